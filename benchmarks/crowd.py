@@ -48,18 +48,18 @@ from unittest import mock
 import psutil
 
 from benchmarks.real_size import RANKS, holdings_of, lease_of, member_of
-from lmres.cli.text import table
+from lmres.cli.text import format_table
 from lmres.drill.cluster import free_port, wait_until
 from lmres.errors import StoreError, StoreLost
 from lmres.policy.schema import Recovery
-from lmres.rendezvous.agent.driver import WATCH_MS, Driver, StoreWatch
+from lmres.rendezvous.agent.driver import WATCH_TIMEOUT_MS, CycleDriver, StoreWatch
 from lmres.rendezvous.phases import PHASES
 from lmres.rendezvous.protocol.agent import Agent
 from lmres.rendezvous.protocol.codec import decode
+from lmres.rendezvous.protocol.control_cycle import AgentSettings, CycleInputs, CycleOutcome, FreezeVault
 from lmres.rendezvous.protocol.plan import Cause, Plan
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
-from lmres.rendezvous.protocol.records import Evidence, Keys, Recovered, Roster, RunConfig
-from lmres.rendezvous.protocol.rounds import AgentSettings, Freeze, Inputs, Outcome
+from lmres.rendezvous.protocol.records import Evidence, Recovered, Roster, RunConfig, RunKeys
 from lmres.store.address import StoreAddress
 from lmres.store.api import Range, Store, StoreClient, Txn, TxnResult
 from lmres.store.etcd import changes
@@ -78,8 +78,8 @@ REQUEST_MS = 900_000
 SWITCH_S = 0.2
 """With Python's default of 5 ms, hundreds of waiting threads keep the processor busy with waking up."""
 _THREAD = threading.local()
-_KEYS = Keys(run="crowd")
-_PLANS = (_KEYS.of(Plan), _KEYS.of(Roster))
+_KEYS = RunKeys(run="crowd")
+_PLANS = (_KEYS.key(Plan), _KEYS.key(Roster))
 _KEPT = Checkpointing(enabled=True, directory="/durable")
 
 
@@ -123,9 +123,9 @@ class Crowded:
     work: Counter[str] = field(default_factory=Counter)
     rounds: int = 0
     traffic: int = 0
-    outcome: Outcome | None = None
+    outcome: CycleOutcome | None = None
     errors: list[BaseException] = field(default_factory=list)
-    host: Inputs = field(default_factory=lambda: Inputs(now_ms=0, waiting=True, master_port=20_000))
+    host: CycleInputs = field(default_factory=lambda: CycleInputs(now_ms=0, waiting=True, master_port=20_000))
     _crashes_in: int = -1
     _agent: Agent = field(init=False)
     _watch: StoreWatch = field(init=False)
@@ -180,10 +180,10 @@ class Crowded:
             self.errors.append(error)
 
     def _run(self) -> None:
-        driver = Driver(
+        driver = CycleDriver(
             agent=self._agent,
             store=Counted(self, self.stores[0]),
-            inputs=lambda: replace(self.host, now_ms=time.monotonic_ns() // 1_000_000),
+            get_inputs=lambda: replace(self.host, now_ms=time.monotonic_ns() // 1_000_000),
             sleep=self._pause,
             endpoint="the store",
             read_timeout_s=FORM_S,
@@ -191,33 +191,35 @@ class Crowded:
             heartbeat_timeout_s=LEASE_S,
         )
         while not self.over.is_set():
-            self.outcome, _ = driver.round()
+            self.outcome, _ = driver.run_cycle()
             self.rounds += 1
-            self._watch.follow(self._agent)
+            self._watch.on_cycle(self._agent)
             before, self.host = self.host, self._host_after(self.outcome)
             if self.host is before or not self.kept.enabled:
-                self._woken.wait(self.outcome.next_ms / 1000)
+                self._woken.wait(self.outcome.next_cycle_ms / 1000)
                 self._woken.clear()
 
-    def _host_after(self, outcome: Outcome) -> Inputs:
+    def _host_after(self, outcome: CycleOutcome) -> CycleInputs:
         """Return the state of the host when it has carried out the orders of a round."""
-        host, me, plan, freeze = self.host, self._agent.me, outcome.plan, outcome.order(Freeze)
+        host, me, plan, freeze = self.host, self._agent.me, outcome.plan, outcome.find_command(FreezeVault)
         generation = plan.generation if plan is not None else 0
         step = generation * STEPS
         if outcome.formed is not None and host.workers_generation < generation:
             phases: dict[str, float | None] = dict.fromkeys(PHASES, 1.234)
             report = Recovered(generation=generation, node_id=me.node_id, cause="a crash", phases=phases, level="exact")
             facts, lease = (report,) if generation > 1 else (), lease_of(outcome.slot, step)
-            return replace(host, waiting=False, workers_generation=generation, holdings=None, facts=facts, lease=lease)
+            return replace(
+                host, waiting=False, workers_generation=generation, inventory=None, reports=facts, lease=lease
+            )
         if host.workers_generation < generation and not host.waiting:
             return replace(host, waiting=True)
         is_first = self._crashes_in == generation
         is_asked = is_first or (freeze is not None and freeze.generation == generation)
-        if not is_asked or (host.holdings is not None and host.holdings.generation == generation):
+        if not is_asked or (host.inventory is not None and host.inventory.generation == generation):
             return host
         held = holdings_of(me, plan, generation, step)
         if outcome.slot is None:
-            return replace(host, holdings=held)
+            return replace(host, inventory=held)
         cause = Cause(
             failure_class="process_crash",
             node_id=me.node_id,
@@ -236,7 +238,7 @@ class Crowded:
             boot_id=me.boot_id,
             at_ms=0,
         )
-        return replace(host, holdings=held, facts=(evidence,))
+        return replace(host, inventory=held, reports=(evidence,))
 
     def _pause(self, seconds: float) -> None:
         """Wait between two tries. At the end the connection is closed under a round, which must not try on."""
@@ -310,9 +312,9 @@ def _in_one_process(hosts: int, watch_ms: int) -> Iterator[None]:
         _counted_traffic(),
         # Records never change, so the agents can share them. None is read during the heartbeats that are measured.
         mock.patch("lmres.rendezvous.protocol.view.decode", lru_cache(maxsize=4 * hosts)(decode)),
-        mock.patch("lmres.rendezvous.agent.driver.WATCH_MS", watch_ms),
-        mock.patch.object(changes, "LATE_MS", REQUEST_MS),
-        mock.patch("lmres.rendezvous.protocol.timing.REPORT_MS", REQUEST_MS),
+        mock.patch("lmres.rendezvous.agent.driver.WATCH_TIMEOUT_MS", watch_ms),
+        mock.patch.object(changes, "WATCH_TIMEOUT_MS", REQUEST_MS),
+        mock.patch("lmres.rendezvous.protocol.timing.INVENTORY_TIMEOUT_MS", REQUEST_MS),
     ):
         yield
 
@@ -323,7 +325,7 @@ def heartbeats(
     """Yield the cost of a heartbeat after each of these numbers of recoveries."""
     slowed, began_s = max(1.0, hosts / REAL_HOSTS), time.monotonic()
     with (
-        _in_one_process(hosts, round(WATCH_MS * slowed)),
+        _in_one_process(hosts, round(WATCH_TIMEOUT_MS * slowed)),
         formed(address, hosts, REAL_BEAT_S * slowed, _KEPT) as crowd,
     ):
         print(f"{hosts} hosts have formed a group in {time.monotonic() - began_s:.0f} s", file=sys.stderr, flush=True)
@@ -461,7 +463,7 @@ def main() -> None:
             print(results[-1], file=sys.stderr, flush=True)
     keys = list(results[0])
     rows = [[f"{r[k]:.2f}" if isinstance(r[k], float) else str(r[k]) for k in keys] for r in results]
-    print("\n".join(table([keys, *rows], width=10_000)))
+    print("\n".join(format_table([keys, *rows], width=10_000)))
     if options.json:
         options.json.write_text(json.dumps(results, indent=1) + "\n")
 

@@ -18,7 +18,7 @@ from benchmarks.measure import Run, cell, show, summary
 from benchmarks.products import HERE, in_turn
 from benchmarks.trial import Trial
 from lmres.drill.cluster import C10D, ClusterError, Node, ends_of_logs, wait_until
-from lmres.rendezvous.phases import combined
+from lmres.rendezvous.phases import merge_start_parts
 
 PROGRAM = HERE / "large_start.py"
 BLOCKS = 10
@@ -75,7 +75,10 @@ def one(product: str, folder: Path, arguments: argparse.Namespace) -> Run:
         if product == "lmres":
             wait_until("the reports", lambda: len(trial.all_events("recovery_completed")) == 2, BOUND_S)
             events = trial.all_events("recovery_completed")
-            run |= {"levels": [each["level"] for each in events], **combined(each["start_parts"] for each in events)}
+            run |= {
+                "levels": [each["level"] for each in events],
+                **merge_start_parts(each["start_parts"] for each in events),
+            }
         return run
 
 

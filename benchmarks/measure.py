@@ -11,7 +11,7 @@ from typing import Any
 
 from benchmarks.products import HERE, SAVE_EVERY, Product, hurt, resumed
 from benchmarks.trial import Trial
-from lmres.cli.text import table
+from lmres.cli.text import format_table
 from lmres.drill.cluster import ClusterError
 from lmres.errors import LmresError
 
@@ -92,4 +92,4 @@ def cell(value: float | None) -> str:
 
 
 def show(rows: list[list[str]]) -> None:
-    print("\n".join(table(rows, width=10_000)), flush=True)
+    print("\n".join(format_table(rows, width=10_000)), flush=True)

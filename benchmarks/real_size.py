@@ -4,10 +4,18 @@ from __future__ import annotations
 
 import hashlib
 
-from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Holdings, Place, StatePart, to_report, topology_text
+from lmres.gemini.protocol.inventory import (
+    PART_NAMES,
+    SnapshotInfo,
+    SnapshotInventory,
+    StatePart,
+    StorageTier,
+    encode_topology,
+    select_for_report,
+)
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.records import Lease, Member, VaultSummary
-from lmres.scout.hangs.report import RankPace
+from lmres.scout.hangs.report import RankTiming
 
 RANKS = 8
 RACK = 16
@@ -49,7 +57,7 @@ def member_of(number: int) -> Member:
 
 
 def lease_of(slot: int | None, step: int) -> Lease:
-    """Return ``Inputs.lease`` of a node that trains, or of a standby."""
+    """Return ``CycleInputs.lease`` of a node that trains, or of a standby."""
     ranks = () if slot is None else range(slot * RANKS, (slot + 1) * RANKS)
     return Lease(
         incarnation="",
@@ -72,26 +80,26 @@ def lease_of(slot: int | None, step: int) -> Lease:
             buffers=2,
         ),
         paces=tuple(
-            RankPace(rank=rank, steps=step, busy_us=step * 812_345, input_us=step * 1_234, waiting_us=step * 98_765)
+            RankTiming(rank=rank, steps=step, busy_us=step * 812_345, input_us=step * 1_234, waiting_us=step * 98_765)
             for rank in ranks
         ),
         clock_s=1_800_000_000.123,
     )
 
 
-def holdings_of(member: Member, plan: Plan | None, generation: int, step: int) -> Holdings:
+def holdings_of(member: Member, plan: Plan | None, generation: int, step: int) -> SnapshotInventory:
     """Return what the vault of a node reports after ``step``: two steps in memory, and two of its own in files.
 
     It also holds the copies of the slot half the group away, which is in another rack.
     """
     slot = plan.slot_of(member.node_id, member.incarnation) if plan is not None else None
-    copies: tuple[Copy, ...] = ()
+    copies: tuple[SnapshotInfo, ...] = ()
     if plan is not None and slot is not None:
         nodes, written = len(plan.active), step - step % FILES_EVERY
         memory = [c for s in (slot, (slot + nodes // 2) % nodes) for c in _copies(plan, s, (step - 1, step), "memory")]
         files = _copies(plan, slot, tuple(s for s in (written - FILES_EVERY, written) if s > 0), "durable")
-        copies = to_report(memory, files)
-    return Holdings(
+        copies = select_for_report(memory, files)
+    return SnapshotInventory(
         node_id=member.node_id,
         incarnation=member.incarnation,
         generation=generation,
@@ -102,10 +110,10 @@ def holdings_of(member: Member, plan: Plan | None, generation: int, step: int) -
     )
 
 
-def _copies(plan: Plan, slot: int, steps: tuple[int, ...], place: Place) -> list[Copy]:
-    topology = topology_text(nodes=len(plan.active), local_world_size=RANKS)
+def _copies(plan: Plan, slot: int, steps: tuple[int, ...], place: StorageTier) -> list[SnapshotInfo]:
+    topology = encode_topology(nodes=len(plan.active), local_world_size=RANKS)
     return [
-        Copy(
+        SnapshotInfo(
             rank=rank,
             step=step,
             origin=plan.origin,

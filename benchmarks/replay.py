@@ -19,7 +19,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from lmres.adapters.replay.player import Player
+from lmres.adapters.replay.player import Replayer
 
 
 def mlp() -> tuple[nn.Module, tuple[int, ...]]:
@@ -51,17 +51,17 @@ def measure(name: str, *, interval: int, batch: int, steps: int, generated: bool
     optimizer = torch.optim.AdamW(model.parameters())
     counts: list[tuple[int, int, str]] = []
     results: list[dict[str, Any]] = []
-    player = Player(
+    player = Replayer(
         interval,
-        tell=lambda **fields: results.append(fields),
-        covered=lambda *count: counts.append(count),
+        on_result=lambda **fields: results.append(fields),
+        on_coverage=lambda *count: counts.append(count),
     )
     plain, replays = [], []
     for step in range(steps):
         x = torch.randn(batch, *shape)
         began = time.perf_counter()
-        player.end_looking()
-        player.at_boundary(step, [model], ((x,), {}))
+        player.stop_recording_inputs()
+        player.on_step_boundary(step, [model], ((x,), {}))
         middle = time.perf_counter()
         output = model(x)
         output.float().square().mean().backward()

@@ -35,7 +35,7 @@ import psutil
 from lmres.gemini.client.agent import SOCKET_NAME, Vault
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.memory import Segment
-from lmres.gemini.protocol.messages import Assignment, Prepare, Seal, VaultOptions, VaultPeer
+from lmres.gemini.protocol.messages import Assignment, RestoreRequest, Seal, VaultOptions, VaultPeer
 
 CALL_BYTES = 4 << 20
 OWN_BYTES = 4096
@@ -91,7 +91,7 @@ class Pair:
             (folder / name).mkdir()
             options = VaultOptions(run_id="benchmark", node_id=name, address="127.0.0.1", memory_limit_fraction=0.9)
             self.vaults.append(Vault.start(options, state_dir=folder / name, on_event=lambda *_: None))
-            stack.callback(self.vaults[-1].end)
+            stack.callback(self.vaults[-1].shutdown)
         self._begin(None)
         stack.callback(self._end_worker)
         self._worker.reserve(shared_bytes=size, own_bytes=OWN_BYTES)
@@ -145,7 +145,9 @@ class Pair:
         self._generation += 1
 
         def work() -> None:
-            self.vaults[0].prepare(Prepare(generation=self._generation, step=self._step, origin=origin, ranks=(0,)))
+            self.vaults[0].prepare(
+                RestoreRequest(generation=self._generation, step=self._step, origin=origin, ranks=(0,))
+            )
             self._begin((self._step, origin))
             found = self._worker.await_restore(BOUND_S)
             assert found is not None
@@ -162,7 +164,7 @@ def measure(size: int, runs: int) -> tuple[dict[str, list[tuple[Times, Times]]],
     """Return the times of ours and of the plain way in each run, and the bytes allocated after the first rounds."""
     source, other = Segment(size), Segment(size)
     for segment in (source, other):
-        segment.touch()
+        segment.populate()
     state, target, block = source.view(0, size), other.view(0, size), random.Random(1).randbytes(1 << 20)
     for start in range(0, size, len(block)):
         state[start : start + len(block)] = block[: size - start]

@@ -24,17 +24,17 @@ from typing import Any
 from unittest import mock
 
 from benchmarks.real_size import RACK, RANKS, holdings_of, lease_of, member_of
-from lmres.cli.text import table
-from lmres.gemini.protocol.inventory import Holdings
+from lmres.cli.text import format_table
+from lmres.gemini.protocol.inventory import SnapshotInventory
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol import agent as protocol
 from lmres.rendezvous.protocol import decider
-from lmres.rendezvous.protocol.codec import encode, packed
+from lmres.rendezvous.protocol.codec import encode, encode_compressed
+from lmres.rendezvous.protocol.control_cycle import AgentSettings, CycleInputs, CycleOutcome, FreezeVault
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner.replicas import decide_run
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
-from lmres.rendezvous.protocol.records import Keys, Member, Ready, RunConfig, VaultAddress
-from lmres.rendezvous.protocol.rounds import AgentSettings, Freeze, Inputs, Outcome
+from lmres.rendezvous.protocol.records import Member, Ready, RunConfig, RunKeys, VaultAddress
 from lmres.store.api import Put, Txn
 from lmres.store.tcp.engine import StoreEngine
 
@@ -48,24 +48,24 @@ class Real:
     """An agent that runs the real code. ``moved``: bytes that it has read and written, by the kind of their key."""
 
     agent: protocol.Agent
-    holdings: Holdings | None = None
+    holdings: SnapshotInventory | None = None
     workers_generation: int = 0
-    outcome: Outcome | None = None
+    outcome: CycleOutcome | None = None
     moved: dict[str, int] = field(default_factory=dict)
 
     def round(self, run: Run) -> None:
         before = self.outcome
         trains = before is not None and before.plan is not None and before.plan.generation == self.workers_generation
-        inputs = Inputs(
+        inputs = CycleInputs(
             now_ms=run.now_ms,
             waiting=not trains,
             workers_alive=trains,
             workers_generation=self.workers_generation,
             master_port=29_500,
             lease=lease_of(before.slot if before is not None else None, run.step),
-            holdings=self.holdings,
+            inventory=self.holdings,
         )
-        steps = self.agent.round(inputs)
+        steps = self.agent.run_cycle(inputs)
         try:
             txn = next(steps)
             while True:
@@ -81,7 +81,7 @@ class Real:
         except StopIteration as stop:
             self._follow(stop.value, run)
 
-    def _follow(self, outcome: Outcome, run: Run) -> None:
+    def _follow(self, outcome: CycleOutcome, run: Run) -> None:
         self.outcome = outcome
         if self.frozen is not None and (self.holdings is None or self.holdings.generation != self.frozen):
             self.holdings = holdings_of(self.agent.me, outcome.plan, self.frozen, run.step)
@@ -90,8 +90,8 @@ class Real:
 
     @property
     def frozen(self) -> int | None:
-        orders = self.outcome.orders if self.outcome is not None else ()
-        return next((order.generation for order in orders if isinstance(order, Freeze)), None)
+        orders = self.outcome.commands if self.outcome is not None else ()
+        return next((order.generation for order in orders if isinstance(order, FreezeVault)), None)
 
 
 class Run:
@@ -109,7 +109,7 @@ class Run:
             written_by="benchmark",
             version="benchmark",
         )
-        self.keys = Keys(run="scale")
+        self.keys = RunKeys(run="scale")
         self.engine = StoreEngine()
         self.now_ms = self.step = self.largest_reply = 0
         self.reals: list[Real] = []
@@ -147,7 +147,7 @@ class Run:
 
     def put(self, records: Iterable[object]) -> None:
         for record in records:
-            self.engine.apply(Txn(success=(Put(key=self.keys.of_record(record), value=packed(record)),)))
+            self.engine.apply(Txn(success=(Put(key=self.keys.record_key(record), value=encode_compressed(record)),)))
 
     def tick(self) -> None:
         """Let one heartbeat pass. The played agents do what the first decider does."""
@@ -232,7 +232,11 @@ def main() -> None:
     if min(options.hosts) < 4 * RACK:
         parser.error(f"--hosts must be at least {4 * RACK}, found {min(options.hosts)}")
     results = [measure(Run(hosts)) for hosts in options.hosts]
-    print("\n".join(table([list(results[0]), *([str(value) for value in r.values()] for r in results)], width=10_000)))
+    print(
+        "\n".join(
+            format_table([list(results[0]), *([str(value) for value in r.values()] for r in results)], width=10_000)
+        )
+    )
     if options.json:
         options.json.write_text(json.dumps(results, indent=1) + "\n")
 

@@ -35,7 +35,7 @@ from torch import nn
 
 from lmres.adapters.watch.groups import WatchedGroup
 from lmres.adapters.watch.install import build
-from lmres.adapters.watch.marks import FORWARD, WorkerWatch
+from lmres.adapters.watch.worker_watch import FORWARD, WorkerWatch
 from lmres.link.page import PAGE_BYTES
 
 COLLECTIVES = 2000
@@ -72,17 +72,17 @@ def watched() -> WorkerWatch:
 def marks() -> dict[str, float]:
     session: Any = SimpleNamespace(page=mmap.mmap(-1, PAGE_BYTES), events=itertools.count(1))
     watch = WorkerWatch(session, "", lambda reason: None)
-    watch.begin()
+    watch.start()
     group = WatchedGroup("0", "0-1")
 
     def nothing() -> None:
         pass
 
     def phase() -> None:
-        watch.within(FORWARD, nothing, (), {})
+        watch.run_in_phase(FORWARD, nothing, (), {})
 
     def operation() -> None:
-        watch.entered(group, b"allreduce", b"float32[16]", counts=True)
+        watch.record_op_entered(group, b"allreduce", b"float32[16]", is_counted=True)
 
     found = {}
     for name, call in (("phase_ns", phase), ("operation_ns", operation)):

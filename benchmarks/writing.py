@@ -58,9 +58,9 @@ from lmres.gemini import vault_events
 from lmres.gemini.client.agent import SOCKET_NAME, Vault
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.files import layout
-from lmres.gemini.files.bucket.multipart import LEAST_IN_FLIGHT, MOST_IN_FLIGHT, PartWindow
+from lmres.gemini.files.bucket.multipart import MAX_IN_FLIGHT, MIN_IN_FLIGHT, PartWindow
 from lmres.gemini.files.bucket.s3 import S3Client
-from lmres.gemini.files.place import Url
+from lmres.gemini.files.storage_path import Url
 from lmres.gemini.protocol.messages import Assignment, Seal, VaultOptions
 from lmres.gemini.protocol.retention import Retention
 from tests.s3_server import environment, logged_in, running_s3
@@ -90,7 +90,7 @@ class LmresSaver:
             retention=Retention(newest=100),
         )
         vault = Vault.start(options, state_dir=folder, on_event=self._on_event)
-        stack.callback(vault.end)
+        stack.callback(vault.shutdown)
         vault.assign(Assignment(generation=1, ranks=(0,), world_size=1, topology=TOPOLOGY, members=("n0",)))
         self._worker = WorkerVault.connect(folder / SOCKET_NAME, rank=0, generation=1)
         stack.callback(self._worker.close)
@@ -209,20 +209,20 @@ class DistantStore(BaseHTTPRequestHandler):
 
 
 def compare_uploads(size: int, runs: int, latency_s: float) -> None:
-    DistantStore.latency_s, ThreadingHTTPServer.request_queue_size = latency_s, MOST_IN_FLIGHT
+    DistantStore.latency_s, ThreadingHTTPServer.request_queue_size = latency_s, MAX_IN_FLIGHT
     with ThreadingHTTPServer(("127.0.0.1", 0), DistantStore) as server, logged_in(environment(server.server_port)):
         threading.Thread(target=server.serve_forever, daemon=True).start()
         url = Url("s3://bucket/file")
         client = S3Client(url.root)
         client.put(url, b"")  # connects
-        times: dict[int, list[float]] = {client.window.most: [], LEAST_IN_FLIGHT: []}
+        times: dict[int, list[float]] = {client.window.max_size: [], MIN_IN_FLIGHT: []}
         for _ in range(runs):
             for most, found in times.items():
                 client.window = PartWindow(most)
                 found.append(seconds(lambda: client.upload(url, size, lambda _: None)))
         server.shutdown()
     medians = {most: statistics.median(found) for most, found in times.items()}
-    rows = [[str(most), f"{each:.1f}", f"{each / medians[LEAST_IN_FLIGHT]:.2f}"] for most, each in medians.items()]
+    rows = [[str(most), f"{each:.1f}", f"{each / medians[MIN_IN_FLIGHT]:.2f}"] for most, each in medians.items()]
     show([["most parts in flight", "complete s", "ratio"], *rows])
 
 

@@ -13,13 +13,13 @@ from functools import partial
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 
 from lmres.errors import ConfigError
-from lmres.policy.load import load_policy, unavailable, webhook_of
+from lmres.policy.load import load_policy, resolve_webhook, unsupported_reason
 from lmres.policy.schema import Policy, diff_policies, policy_to_dict
 from lmres.rendezvous.agent.context import Extensions, MetricsSink, Notifier
 from lmres.rendezvous.agent.reporting.log_output import setup_logging
 from lmres.rendezvous.handler import LmresHandler
 from lmres.rendezvous.options import POLL_KEY, AgentOptions, parse_options, policy_file
-from lmres.rendezvous.protocol.records import Keys
+from lmres.rendezvous.protocol.records import RunKeys
 from lmres.store.open import open_store
 from lmres.system.addresses import default_node_id
 
@@ -40,8 +40,8 @@ def make_handler(parameters: RendezvousParameters) -> LmresHandler:
     policy = None
     notes: list[str] = []
     if options.policy_path is not None:
-        policy = options.applied_to(load_policy(policy_file(options.policy_path), notes.append))
-        problem = unavailable(policy)
+        policy = options.effective_policy(load_policy(policy_file(options.policy_path), notes.append))
+        problem = unsupported_reason(policy)
         if problem is not None:
             raise ConfigError(f"{options.policy_path}: {problem}")
 
@@ -60,12 +60,12 @@ def make_handler(parameters: RendezvousParameters) -> LmresHandler:
 
     extensions = Extensions(start_metrics=partial(_start_metrics, options, policy or Policy()))
     if policy is not None:
-        warn_of_idle_settings(policy)
+        warn_of_unused_settings(policy)
         extensions = replace(extensions, notifier=_start_webhook(options, policy))
     if policy is not None and policy.mode == "quorum":
-        from lmres.quorum.launch import check_nodes, replica_env
+        from lmres.quorum.launch import check_node_count, replica_env
 
-        check_nodes(options, policy.quorum)
+        check_node_count(options, policy.quorum)
         extensions = replace(extensions, replica_env=partial(replica_env, options, policy))
     return LmresHandler(options, policy, extensions)
 
@@ -80,7 +80,7 @@ def _start_metrics(options: AgentOptions, policy: Policy, node_id: str, address:
 
 
 def _start_webhook(options: AgentOptions, policy: Policy) -> Notifier | None:
-    url = webhook_of(policy)
+    url = resolve_webhook(policy)
     if url is None:
         return None
     from lmres.observer.webhook.messages import MessageRules
@@ -88,16 +88,16 @@ def _start_webhook(options: AgentOptions, policy: Policy) -> Notifier | None:
 
     rules = MessageRules(policy=policy, run_id=options.run_id, node_id=options.node_id or default_node_id())
     store = open_store(options.store, client_id=uuid.uuid4().hex, role="observer")
-    return WebhookNotifier(url, rules, store, Keys(run=options.run_key).posted)
+    return WebhookNotifier(url, rules, store, RunKeys(run=options.run_key).webhook_claims)
 
 
-_NOT_IN_QUORUM = ("workers.resume: mine 'exact'",)  # no replica trains the batches of one that is away
+_UNUSED_IN_QUORUM_MODE = ("workers.resume: mine 'exact'",)  # no replica trains the batches of one that is away
 
 
-def warn_of_idle_settings(policy: Policy) -> None:
+def warn_of_unused_settings(policy: Policy) -> None:
     """Log a warning about settings that have no effect in this version."""
     differences = diff_policies(policy_to_dict(policy), policy_to_dict(Policy()), ("mine", "default"))
-    unused_prefixes = _NOT_IN_QUORUM if policy.mode == "quorum" else ("quorum.",)
+    unused_prefixes = _UNUSED_IN_QUORUM_MODE if policy.mode == "quorum" else ("quorum.",)
     unused_fields = [line.split(":")[0] for line in differences if line.startswith(unused_prefixes)]
     if policy.workers.preload and not policy.workers.warm:
         unused_fields.append("workers.preload")

@@ -22,7 +22,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from lmres.system.torch_names import OLDEST
+from lmres.system.torch_support import MIN_TORCH_VERSION
 
 ROOT = Path(__file__).parent.parent
 FOLDER = Path(sys.prefix) / "matrix"
@@ -49,7 +49,7 @@ class Environment:
 
 
 ENVIRONMENTS = {
-    "oldest": Environment("3.10", OLDEST),
+    "oldest": Environment("3.10", MIN_TORCH_VERSION),
     "pinned": Environment("3.11", PINNED),
     "conda": Environment("3.13", "2.14", is_conda=True),
     "recent": Environment("3.13", "2.15"),

@@ -2,31 +2,38 @@
 
 from __future__ import annotations
 
-from lmres.rendezvous.protocol.rounds import Freeze, InspectWorkers, Outcome, Pause, SaveStep, StopWorkers
+from lmres.rendezvous.protocol.control_cycle import (
+    CycleOutcome,
+    FreezeVault,
+    InspectWorkers,
+    PauseWorkers,
+    SaveStep,
+    StopWorkers,
+)
 
 
-def freeze(outcome: Outcome) -> int | None:
+def freeze(outcome: CycleOutcome) -> int | None:
     """The generation whose holdings are asked for."""
-    order = outcome.order(Freeze)
+    order = outcome.find_command(FreezeVault)
     return None if order is None else order.generation
 
 
-def look(outcome: Outcome) -> int | None:
+def look(outcome: CycleOutcome) -> int | None:
     """The generation whose workers are to be reported."""
-    order = outcome.order(InspectWorkers)
+    order = outcome.find_command(InspectWorkers)
     return None if order is None else order.generation
 
 
-def pause(outcome: Outcome) -> int | None:
+def pause(outcome: CycleOutcome) -> int | None:
     """The step at which workers are to stand still."""
-    order = outcome.order(Pause)
+    order = outcome.find_command(PauseWorkers)
     return None if order is None else order.step
 
 
-def save(outcome: Outcome) -> SaveStep | None:
-    return outcome.order(SaveStep)
+def save(outcome: CycleOutcome) -> SaveStep | None:
+    return outcome.find_command(SaveStep)
 
 
-def stops(outcome: Outcome) -> bool:
+def stops(outcome: CycleOutcome) -> bool:
     """Whether the workers are to be stopped."""
-    return outcome.order(StopWorkers) is not None
+    return outcome.find_command(StopWorkers) is not None

@@ -173,19 +173,22 @@ def api() -> str:
 TABLES: dict[str, Callable[[], str]] = {
     "api": api,
     "policy": policy,
-    "keys": lambda: meanings("key", options.KEYS),
-    "variables": lambda: meanings("variable", options.VARIABLES),
-    "variables of a worker": lambda: meanings("variable", options.WORKER_VARIABLES),
+    "keys": lambda: meanings("key", options.RDZV_CONF_KEYS),
+    "variables": lambda: meanings("variable", options.ENV_VARIABLES),
+    "variables of a worker": lambda: meanings("variable", options.WORKER_ENV_VARIABLES),
     "selection": lambda: arguments(selection()),
     "commands": cli,
     "common fields": lambda: meanings("field", event_table.COMMON_FIELDS),
-    "events of agents": lambda: events(event_table.OF_AGENTS),
-    "events of recoveries": lambda: events(event_table.OF_RECOVERIES),
-    "events of the state": lambda: events(event_table.OF_STATE),
+    "events of agents": lambda: events(event_table.AGENT_EVENTS),
+    "events of recoveries": lambda: events(event_table.RECOVERY_EVENTS),
+    "events of the state": lambda: events(event_table.STATE_EVENTS),
     **{name: lambda name=name: meanings("field", event_table.EVENTS[name].fields) for name in OWN_TABLES},
     "parts": lambda: table(
         "part, the worker is in, to shorten it",
-        ((f"`{name}`", phases.PART_PLACES[name], advice) for name, advice in phases.START_PARTS.items()),
+        (
+            (f"`{name}`", phases.START_PART_DESCRIPTIONS[name], advice)
+            for name, advice in phases.START_PART_ADVICE.items()
+        ),
     ),
     "metrics": metrics,
     "patches": patches_table,

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from lmres.drill.cluster import free_port, wait_until
-from lmres.gemini.files.bucket.storage import client_of
+from lmres.gemini.files.bucket.storage import get_client
 
 KEY, SECRET = "test-access-key", "test-secret-0123456789"
 
@@ -42,11 +42,11 @@ def logged_in(variables: Mapping[str, str]) -> Iterator[None]:
                 patch.delenv(name)
         for name, value in variables.items():
             patch.setenv(name, value)
-        client_of.cache_clear()
+        get_client.cache_clear()
         try:
             yield
         finally:
-            client_of.cache_clear()
+            get_client.cache_clear()
 
 
 class S3Server:

@@ -8,24 +8,24 @@ from typing import Any
 
 import xxhash
 
-from lmres.gemini.memory import digest_of
-from lmres.gemini.protocol.inventory import PART_NAMES, Copy, StatePart
+from lmres.gemini.memory import compute_digest
+from lmres.gemini.protocol.inventory import PART_NAMES, SnapshotInfo, StatePart
 from lmres.rendezvous.protocol.plan import ActiveNode, Plan
 from lmres.rendezvous.protocol.records import Member, RunConfig
 
 PART = StatePart(digest=xxhash.xxh3_128_hexdigest(bytes(64)), length=64)
 
 
-def copy_of(rank: int, step: int = 7, **changes: Any) -> Copy:
+def copy_of(rank: int, step: int = 7, **changes: Any) -> SnapshotInfo:
     """Return a verified copy in memory, whose parts are all ``PART``."""
     where = {"has": PART_NAMES, "place": "memory", "topology": "4 ranks as 2 nodes of 2"}
     usual = {"origin": 1, "finite": True, "trust": "verified", **where, **dict.fromkeys(PART_NAMES, PART)}
-    return Copy(rank=rank, step=step, **(usual | changes))
+    return SnapshotInfo(rank=rank, step=step, **(usual | changes))
 
 
 def part_of(content: bytes) -> StatePart:
     """Return the part that has this content."""
-    return StatePart(digest=digest_of(memoryview(content)), length=len(content))
+    return StatePart(digest=compute_digest(memoryview(content)), length=len(content))
 
 
 def member_of(node_id: str, **changes: Any) -> Member:

@@ -63,7 +63,7 @@ class Session:
         Raises:
             ValueError: ``obj`` is anything else, or the name is used for a different object.
         """
-        check_addable(name, obj)
+        validate_state(name, obj)
         attachment = self._inner.attachment
         if attachment is None:
             return
@@ -78,7 +78,7 @@ class Session:
             attachment.checkpointer.capture_soon()
 
 
-def check_addable(name: str, obj: object) -> None:
+def validate_state(name: str, obj: object) -> None:
     """Raise ValueError if ``add_state`` cannot capture this object."""
     is_tensor = hasattr(obj, "data_ptr")
     if not is_tensor and not (hasattr(obj, "state_dict") and hasattr(obj, "load_state_dict")):

@@ -11,13 +11,13 @@ import tempfile
 import time
 from pathlib import Path
 
-from lmres.cli.command import CommandOutput, file_to_read, new_folder, up_to
-from lmres.cli.text import columns, seconds, table, wrap
-from lmres.drill.bench import FAULTS, QUIET_S, Bench, TimedRecovery
+from lmres.cli.command import CommandOutput, create_folder, input_path, positive_duration
+from lmres.cli.text import format_seconds, format_table, output_width, wrap
+from lmres.drill.bench import FAULTS, SETTLE_S, RecoveryBenchmark, TimedRecovery
 from lmres.drill.cluster import Cluster, exit_on_signals
 from lmres.errors import ConfigError
 from lmres.policy.load import load_policy
-from lmres.policy.messages import shown
+from lmres.policy.messages import format_value
 from lmres.rendezvous.options import parse_endpoint
 from lmres.rendezvous.phases import PHASES
 
@@ -25,7 +25,7 @@ HELP = "kill a worker and a node of a temporary run, and time the recoveries"
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--policy", metavar="FILE", type=file_to_read, help="policy file (default: the default policy)")
+    parser.add_argument("--policy", metavar="FILE", type=input_path, help="policy file (default: the default policy)")
     parser.add_argument(
         "--faults",
         nargs="+",
@@ -38,7 +38,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "--timeout",
         metavar="SECONDS",
         default=180.0,
-        type=up_to(3600, "seconds"),
+        type=positive_duration(3600, "seconds"),
         help="time limit for the whole benchmark (default: 180)",
     )
     parser.add_argument("--keep", metavar="FOLDER", help="keep logs and events in this new folder")
@@ -54,7 +54,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     multi_host.add_argument("--nnodes", metavar="MIN:MAX", help="number of hosts, the same on all hosts (default: 2:3)")
 
 
-def check(arguments: argparse.Namespace) -> None:
+def validate_arguments(arguments: argparse.Namespace) -> None:
     """Check the arguments, and give those that are missing their defaults. Raises ConfigError."""
     load_policy(arguments.policy)
     if arguments.rdzv_endpoint is not None:
@@ -68,7 +68,7 @@ def check(arguments: argparse.Namespace) -> None:
     node_range = re.fullmatch(r"(?P<min>[0-9]+):(?P<max>[0-9]+)", arguments.nnodes)
     if node_range is None or not 2 <= int(node_range["min"]) < int(node_range["max"]):
         allowed = "MIN:MAX with MIN at least 2 and less than MAX"
-        raise ConfigError(f"--nnodes: found {shown(arguments.nnodes)}; allowed: {allowed}")
+        raise ConfigError(f"--nnodes: found {format_value(arguments.nnodes)}; allowed: {allowed}")
 
 
 def render(results: dict[str, TimedRecovery], *, width: int) -> str:
@@ -76,14 +76,14 @@ def render(results: dict[str, TimedRecovery], *, width: int) -> str:
     rows = []
     for fault, result in results.items():
         for agent in result["agents"]:
-            durations = [seconds(agent[phase]) for phase in PHASES]
+            durations = [format_seconds(agent[phase]) for phase in PHASES]
             rows.append([f"{fault} killed", str(agent["slot"]), *durations])
 
     lines: list[str] = []
     if rows:
         phase_labels = [phase.removesuffix("_s").replace("_", " ") for phase in PHASES]
         header = ["fault", "slot", *phase_labels]
-        lines += table([header, *rows], width=width)
+        lines += format_table([header, *rows], width=width)
 
     for fault, result in results.items():
         if result["step_s"] is not None:
@@ -97,12 +97,12 @@ def render(results: dict[str, TimedRecovery], *, width: int) -> str:
 
 
 def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
-    check(arguments)
+    validate_arguments(arguments)
     faults = [fault for fault in FAULTS if fault in arguments.faults]
     if not output.json:
         targets = " and a ".join(faults)
         message = f"starting a temporary run, then killing a {targets}; this takes about a minute"
-        print("\n".join(wrap(message, width=columns())), flush=True)
+        print("\n".join(wrap(message, width=output_width())), flush=True)
 
     exit_on_signals()
     deadline_s = time.monotonic() + arguments.timeout
@@ -110,10 +110,10 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
         if arguments.keep is None:
             folder = Path(temporary_folder)
         else:
-            folder = new_folder("--keep", arguments.keep)
+            folder = create_folder("--keep", arguments.keep)
         results = _measure_recoveries(arguments, faults, folder, deadline_s)
 
-    output.emit({"nnodes": arguments.nnodes, "faults": results}, render(results, width=columns()))
+    output.emit({"nnodes": arguments.nnodes, "faults": results}, render(results, width=output_width()))
     return 0
 
 
@@ -134,13 +134,13 @@ def _measure_recoveries(
         else:
             cluster.form("a", "b", "c")
 
-        bench = Bench(cluster, deadline_s)
+        bench = RecoveryBenchmark(cluster, deadline_s)
         for generation, fault in enumerate(faults, 1):
             results[fault] = bench.measure(fault, generation)
             if not cluster.living():
                 return results
 
         if is_multi_host:
-            time.sleep(QUIET_S)  # the other hosts may still read the events of the last recovery
+            time.sleep(SETTLE_S)  # the other hosts may still read the events of the last recovery
         bench.stop(len(faults) + 1)
     return results

@@ -11,31 +11,32 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from lmres.cli.command import CommandOutput, add_json_option, between
+from lmres.cli.command import CommandOutput, add_json_option, number_in_range
 from lmres.cli.run_selection import add_run_options, select_run
-from lmres.cli.text import clean, columns, size_text, table
+from lmres.cli.text import format_bytes, format_table, output_width, sanitize
 from lmres.errors import ConfigError, StateError
-from lmres.export.directory import Directory
+from lmres.export.directory import CheckpointDirectory
 from lmres.export.running_job import RunningJob
-from lmres.export.steps import Checkpoints, KeptStep, choose, defaults, select, verify
+from lmres.export.steps import SavedStep, StepCatalog, choose_export_step, select_steps, verify_step
+from lmres.export.steps import default_steps as defaults
 from lmres.export.target import ExportTarget
-from lmres.gemini.files.damage import REMEDIES, Damage, explain
+from lmres.gemini.files.damage import REMEDIES, Damage, describe_damage
 from lmres.policy.paths import local_path
 from lmres.prefix.reports import local_runs
-from lmres.system.words import counted, first_few
+from lmres.system.formatting import join_truncated, pluralize
 
 HELP = "list or verify the saved steps, or export one for plain PyTorch"
-DAMAGED = 1
+EXIT_DAMAGED = 1
 """The exit code of ``verify``."""
-_NUMBER = between(int, 0, 1e18)
-_WHERE_STEPS_ARE = "DIRECTORY is the value of checkpoint.durable.directory, and --rdzv-id selects a run in it"
+_NON_NEGATIVE_INT = number_in_range(int, 0, 1e18)
+_DIRECTORY_HINT = "DIRECTORY is the value of checkpoint.durable.directory, and --rdzv-id selects a run in it"
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
     subparsers = parser.add_subparsers(title="actions", metavar="ACTION", required=True)
     for name, action, description in (
         ("list", _list, "list the saved steps"),
-        ("verify", _verify, f"verify all checksums; exit {DAMAGED} if a step is damaged or no step is complete"),
+        ("verify", _verify, f"verify all checksums; exit {EXIT_DAMAGED} if a step is damaged or no step is complete"),
         ("export", _export, "write one step in a format that torch loads without lmres"),
     ):
         subparser = subparsers.add_parser(name, help=description, description=description)
@@ -48,7 +49,9 @@ def configure(parser: argparse.ArgumentParser) -> None:
         if action is _export:
             _add_export_options(subparser)
         else:
-            subparser.add_argument("--step", type=_NUMBER, metavar="STEP", help=f"step to {name} (default: all)")
+            subparser.add_argument(
+                "--step", type=_NON_NEGATIVE_INT, metavar="STEP", help=f"step to {name} (default: all)"
+            )
         add_run_options(subparser)
         add_json_option(subparser)
         subparser.set_defaults(action=action)
@@ -56,7 +59,10 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def _add_export_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "--step", type=_NUMBER, metavar="STEP", help="step to export (default: the step a new job would resume from)"
+        "--step",
+        type=_NON_NEGATIVE_INT,
+        metavar="STEP",
+        help="step to export (default: the step a new job would resume from)",
     )
     parser.add_argument("--to", metavar="PATH", required=True, help="output folder, or a .safetensors file")
     parser.add_argument(
@@ -72,23 +78,26 @@ def _add_export_options(parser: argparse.ArgumentParser) -> None:
         "--submodule", metavar="NAME", help="export only this submodule, with tensor names relative to it"
     )
     parser.add_argument(
-        "--rank", type=_NUMBER, metavar="RANK", help="export this rank's model, even if it differs between ranks"
+        "--rank",
+        type=_NON_NEGATIVE_INT,
+        metavar="RANK",
+        help="export this rank's model, even if it differs between ranks",
     )
     parser.add_argument("--overwrite", action="store_true", help="replace an earlier export at PATH")
 
 
 def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     if arguments.directory is not None:
-        directory = Directory(arguments.directory)
+        directory = CheckpointDirectory(arguments.directory)
         all_steps = directory.steps()
         if all_steps:
-            return _act(arguments, output, directory, all_steps, arguments.rdzv_id)
+            return _run_action(arguments, output, directory, all_steps, arguments.rdzv_id)
 
-        output_with_hint = replace(output, notes=[_WHERE_STEPS_ARE])
+        output_with_hint = replace(output, notes=[_DIRECTORY_HINT])
         try:
-            return _act(arguments, output_with_hint, directory, all_steps, arguments.rdzv_id)
+            return _run_action(arguments, output_with_hint, directory, all_steps, arguments.rdzv_id)
         except ConfigError as error:
-            raise ConfigError(f"{error}; {_WHERE_STEPS_ARE}") from error
+            raise ConfigError(f"{error}; {_DIRECTORY_HINT}") from error
 
     endpoint = arguments.rdzv_endpoint or os.environ.get("PET_RDZV_ENDPOINT")
     if not endpoint and not local_runs():
@@ -97,51 +106,57 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     with closing(RunningJob(select_run(arguments), arguments.step)) as job:
         if arguments.action is _export:
             import_module("lmres.export.write")  # torch takes a while, for which no step need be held
-        return _act(arguments, replace(output, notes=job.notes), job, job.steps(), run_id=None)
+        return _run_action(arguments, replace(output, notes=job.notes), job, job.steps(), run_id=None)
 
 
-def _act(
+def _run_action(
     arguments: argparse.Namespace,
     output: CommandOutput,
-    checkpoints: Checkpoints,
-    all_steps: Sequence[KeptStep],
+    checkpoints: StepCatalog,
+    all_steps: Sequence[SavedStep],
     run_id: str | None,
 ) -> int:
     step_number = None if arguments.action is _list else arguments.step  # the default is one of all steps
-    steps = select(all_steps, where=checkpoints.where, run_id=run_id, number=step_number)
+    steps = select_steps(all_steps, where=checkpoints.where, run_id=run_id, number=step_number)
     return int(arguments.action(arguments, output, checkpoints, steps))
 
 
 def _list(
-    arguments: argparse.Namespace, output: CommandOutput, checkpoints: Checkpoints, steps: Sequence[KeptStep]
+    arguments: argparse.Namespace, output: CommandOutput, checkpoints: StepCatalog, steps: Sequence[SavedStep]
 ) -> int:
     default_steps = defaults(steps)
-    listed_steps = select(steps, where=checkpoints.where, run_id=None, number=arguments.step)
+    listed_steps = select_steps(steps, where=checkpoints.where, run_id=None, number=arguments.step)
 
     entries = []
     rows = [["run", "step", "generation", "ranks", "size", "state"]]
     for step in listed_steps:
-        entry = _facts(step)
+        entry = _step_to_dict(step)
         entry["default"] = any(step is default_step for default_step in default_steps)
         entries.append(entry)
-        cells = (entry["run_id"], entry["step"], entry["generation"], entry["ranks"] or "-", size_text(entry["bytes"]))
-        rows.append([*map(str, cells), ", ".join(_remarks(entry))])
+        cells = (
+            entry["run_id"],
+            entry["step"],
+            entry["generation"],
+            entry["ranks"] or "-",
+            format_bytes(entry["bytes"]),
+        )
+        rows.append([*map(str, cells), ", ".join(_state_labels(entry))])
 
-    lines = table(rows, width=columns(), shrink=(5,))
+    lines = format_table(rows, width=output_width(), shrink=(5,))
     for step in listed_steps:
         if step.damaged:
-            fallback = _instead(steps, step.run_id, "complete")
-            lines.append(clean(explain(step.damaged, fallback)))
+            fallback = _describe_fallback(steps, step.run_id, "complete")
+            lines.append(sanitize(describe_damage(step.damaged, fallback)))
 
     if listed_steps:
         text = "\n".join(lines)
     else:
-        text = f"{clean(checkpoints.where)} has no steps"
+        text = f"{sanitize(checkpoints.where)} has no steps"
     output.emit({"where": checkpoints.where, "steps": entries}, text)
     return 0
 
 
-def _instead(steps: Sequence[KeptStep], run_id: str, adjective: str) -> str:
+def _describe_fallback(steps: Sequence[SavedStep], run_id: str, adjective: str) -> str:
     """Return which step of this run is left for a new job. ``adjective``: the word for a step that serves."""
     run_steps = [step for step in steps if step.run_id == run_id]
     if any(damage.kind in ("newer", "forbidden") for step in run_steps for damage in step.damaged):
@@ -153,17 +168,17 @@ def _instead(steps: Sequence[KeptStep], run_id: str, adjective: str) -> str:
     return f"No step is {adjective}"
 
 
-def _facts(step: KeptStep) -> dict[str, Any]:
+def _step_to_dict(step: SavedStep) -> dict[str, Any]:
     copies = step.copies
     return {
         "run_id": step.run_id,
         "step": step.key.step,
         "generation": step.key.origin,
-        "ranks": step.ranks,
-        "bytes": sum(part.length for copy in copies for part in copy.held()),
+        "ranks": step.world_size,
+        "bytes": sum(part.length for copy in copies for part in copy.stored_parts()),
         "places": sorted({copy.place for copy in copies}),
         "complete": step.is_complete,
-        "missing_ranks": step.missing,
+        "missing_ranks": step.missing_ranks,
         "damaged": list(map(asdict, step.damaged)),
         "finite": step.is_finite,
         "verified": step.is_complete and all(copy.trust == "verified" for copy in copies),
@@ -174,32 +189,32 @@ def _facts(step: KeptStep) -> dict[str, Any]:
     }
 
 
-def _remarks(facts: dict[str, Any]) -> list[str]:
-    if facts["missing_ranks"]:
-        missing_ranks = f" (no rank {first_few(facts['missing_ranks'])})"
+def _state_labels(entry: dict[str, Any]) -> list[str]:
+    if entry["missing_ranks"]:
+        missing_ranks = f" (no rank {join_truncated(entry['missing_ranks'])})"
     else:
         missing_ranks = ""
     labels = {
-        "complete": facts["complete"],
-        f"incomplete{missing_ranks}": not facts["complete"],
-        "in memory": "memory" in facts["places"],
-        "in files": len(facts["places"]) > 1,
-        "damaged": facts["damaged"],
-        "not finite": not facts["finite"],
-        "replicas agree": facts["verified"],
-        "verified by replay": facts["certified"],
-        "set aside": facts["set_aside"],
-        "banned": facts["banned"],
-        "finished": facts["finished"],
-        "default": facts["default"],
+        "complete": entry["complete"],
+        f"incomplete{missing_ranks}": not entry["complete"],
+        "in memory": "memory" in entry["places"],
+        "in files": len(entry["places"]) > 1,
+        "damaged": entry["damaged"],
+        "not finite": not entry["finite"],
+        "replicas agree": entry["verified"],
+        "verified by replay": entry["certified"],
+        "set aside": entry["set_aside"],
+        "banned": entry["banned"],
+        "finished": entry["finished"],
+        "default": entry["default"],
     }
     return [label for label, applies in labels.items() if applies]
 
 
 def _verify(
-    arguments: argparse.Namespace, output: CommandOutput, checkpoints: Checkpoints, steps: Sequence[KeptStep]
+    arguments: argparse.Namespace, output: CommandOutput, checkpoints: StepCatalog, steps: Sequence[SavedStep]
 ) -> int:
-    results = [(step, verify(checkpoints, step)) for step in steps]
+    results = [(step, verify_step(checkpoints, step)) for step in steps]
     if any(damaged for _, damaged in results):  # a job that runs removes its old steps
         remaining = {(step.run_id, step.key) for step in checkpoints.steps()}
         results = [(step, damaged) for step, damaged in results if not damaged or (step.run_id, step.key) in remaining]
@@ -210,12 +225,12 @@ def _verify(
         lines.append(f"{checkpoints.where} has no complete step")
 
     is_ok = has_complete_step and not any(damaged for _, damaged in results)
-    entries = [{**_facts(step), "damaged": list(map(asdict, damaged))} for step, damaged in results]
-    output.emit({"where": checkpoints.where, "ok": is_ok, "steps": entries}, "\n".join(map(clean, lines)))
-    return 0 if is_ok else DAMAGED
+    entries = [{**_step_to_dict(step), "damaged": list(map(asdict, damaged))} for step, damaged in results]
+    output.emit({"where": checkpoints.where, "ok": is_ok, "steps": entries}, "\n".join(map(sanitize, lines)))
+    return 0 if is_ok else EXIT_DAMAGED
 
 
-def _verification_lines(results: Sequence[tuple[KeptStep, list[Damage]]], *, covers_all_steps: bool) -> list[str]:
+def _verification_lines(results: Sequence[tuple[SavedStep, list[Damage]]], *, covers_all_steps: bool) -> list[str]:
     """Format the result for each step, with a remedy if the step is damaged or its files are incomplete."""
     checked_steps = []
     for step, damaged in results:
@@ -229,13 +244,13 @@ def _verification_lines(results: Sequence[tuple[KeptStep, list[Damage]]], *, cov
         elif step.is_complete:
             state = "intact"
         else:
-            state = f"incomplete: {step.lack}"
+            state = f"incomplete: {step.incomplete_reason}"
         lines.append(f"run {step.run_id}, {step.key}: {state}")
         lines += [f"  {damage}" for damage in damaged]
 
         if damaged or (step.folder and not step.is_complete):
             if covers_all_steps:
-                fallback = _instead(checked_steps, step.run_id, "intact")
+                fallback = _describe_fallback(checked_steps, step.run_id, "intact")
             else:
                 fallback = "Omit --step to verify all steps"
             remedy = damaged[0].remedy if damaged else REMEDIES["missing"]
@@ -244,13 +259,13 @@ def _verification_lines(results: Sequence[tuple[KeptStep, list[Damage]]], *, cov
 
 
 def _export(
-    arguments: argparse.Namespace, output: CommandOutput, checkpoints: Checkpoints, steps: Sequence[KeptStep]
+    arguments: argparse.Namespace, output: CommandOutput, checkpoints: StepCatalog, steps: Sequence[SavedStep]
 ) -> int:
     path = Path(local_path(arguments.to, what="--to")).absolute()
-    if isinstance(checkpoints, Directory | RunningJob) and checkpoints.contains(path):
+    if isinstance(checkpoints, CheckpointDirectory | RunningJob) and checkpoints.contains(path):
         raise ConfigError(f"--to {path} is in the folder of a run, where only the run may write; choose another path")
     target = ExportTarget(path, arguments.format, overwrite=arguments.overwrite)
-    step, notes = choose(steps, where=checkpoints.where, is_named=arguments.rdzv_id is not None)
+    step, notes = choose_export_step(steps, where=checkpoints.where, has_run_id=arguments.rdzv_id is not None)
 
     from lmres.export.write import export  # imports torch
 
@@ -264,9 +279,9 @@ def _export(
     except StateError as error:
         hint = "Nothing was exported; find an intact step with 'lmres checkpoints verify', and select it with --step"
         if step.folder:
-            damaged = verify(checkpoints, step)
+            damaged = verify_step(checkpoints, step)
             if damaged:
-                raise StateError(explain(damaged, hint)) from error
+                raise StateError(describe_damage(damaged, hint)) from error
         raise StateError(f"{error}. {hint}") from error
     finally:
         signal.signal(signal.SIGTERM, previous_handler)
@@ -275,7 +290,7 @@ def _export(
     contents = result.model
     if result.has_optimizer:
         contents += " and its optimizer"
-    size = f"{counted(result.tensors, 'tensor')}, {size_text(result.bytes)}"
+    size = f"{pluralize(result.tensors, 'tensor')}, {format_bytes(result.bytes)}"
     lines = [f"run {step.run_id}, step {step.key.step}: {contents} ({size}) exported to {path}"]
     lines += [f"note: {note}" for note in notes]
 
@@ -288,5 +303,5 @@ def _export(
         **asdict(result),
         "notes": notes,
     }
-    output.emit(report, "\n".join(map(clean, lines)))
+    output.emit(report, "\n".join(map(sanitize, lines)))
     return 0

@@ -12,56 +12,58 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from lmres.cli.text import clean
+from lmres.cli.text import sanitize
 from lmres.errors import ConfigError
-from lmres.policy.messages import shown
+from lmres.policy.messages import format_value
 from lmres.policy.paths import local_path
-from lmres.policy.values import number, whole_number
+from lmres.policy.values import parse_int, parse_number
 
 
-def up_to(most: float, unit: str) -> Callable[[str], float]:
+def positive_duration(maximum: float, unit: str) -> Callable[[str], float]:
     """Return a type of argument: so many seconds or other units of time, more than 0 and at most ``most``."""
 
     def parse(text: str) -> float:
-        value = number(text, unit)
-        if value is not None and 0 < value <= most:
+        value = parse_number(text, unit)
+        if value is not None and 0 < value <= maximum:
             return value
-        allowed = f"a number of {unit} above 0 and at most {most:.0f}, or a duration such as 90s or 2m"
-        raise argparse.ArgumentTypeError(f"found {shown(text)}; allowed: {allowed}")
+        allowed = f"a number of {unit} above 0 and at most {maximum:.0f}, or a duration such as 90s or 2m"
+        raise argparse.ArgumentTypeError(f"found {format_value(text)}; allowed: {allowed}")
 
     return parse
 
 
-def between(kind: type[float], least: float, most: float, unit: str | None = None) -> Callable[[str], float]:
+def number_in_range(
+    number_type: type[float], minimum: float, maximum: float, unit: str | None = None
+) -> Callable[[str], float]:
     """Return a type of argument: a number in these limits. With a ``unit`` of time, also a duration such as 2m."""
 
     def parse(text: str) -> float:
-        value = whole_number(text, unit) if kind is int else number(text, unit)
-        if value is not None and least <= value <= most:
+        value = parse_int(text, unit) if number_type is int else parse_number(text, unit)
+        if value is not None and minimum <= value <= maximum:
             return value
 
-        noun = "an integer" if kind is int else "a number"
-        allowed = f"{noun} from {least:g} to {most:g}"
+        noun = "an integer" if number_type is int else "a number"
+        allowed = f"{noun} from {minimum:g} to {maximum:g}"
         if unit:
             allowed += f" ({unit}), or a duration such as 90s or 2h"
-        raise argparse.ArgumentTypeError(f"found {shown(text)}; allowed: {allowed}")
+        raise argparse.ArgumentTypeError(f"found {format_value(text)}; allowed: {allowed}")
 
     return parse
 
 
-def file_to_read(text: str) -> str:
+def input_path(text: str) -> str:
     """A type of argument: the path of something that exists. Raises ConfigError."""
     return local_path(text, what="path", to_read=True)
 
 
-def new_folder(option: str, given: str) -> Path:
+def create_folder(option: str, raw_path: str) -> Path:
     """Make the folder that an option names. Raises ConfigError."""
-    path = Path(local_path(given, what=option)).absolute()
+    path = Path(local_path(raw_path, what=option)).absolute()
     try:
         path.mkdir(parents=True)
     except OSError as error:
         raise ConfigError(
-            f"{option}: cannot create {shown(given)}: {error.strerror}; choose a writable path that does not exist yet"
+            f"{option}: cannot create {format_value(raw_path)}: {error.strerror}; choose a writable path that does not exist yet"
         ) from error
     return path
 
@@ -71,7 +73,7 @@ def write_file(option: str, path: str, text: str) -> None:
     try:
         Path(local_path(path, what=option)).write_text(text, encoding="utf-8")
     except OSError as error:
-        raise ConfigError(f"{option} {shown(path)}: cannot be written ({error.strerror})") from error
+        raise ConfigError(f"{option} {format_value(path)}: cannot be written ({error.strerror})") from error
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,7 +87,7 @@ class CommandOutput:
         """Print the result: ``value`` as JSON, or ``text``. Call it once in a command."""
         if self.notes is not None:
             notes = list(dict.fromkeys(self.notes))
-            text += "".join(f"\nnote: {clean(note)}" for note in notes)
+            text += "".join(f"\nnote: {sanitize(note)}" for note in notes)
             result_notes = value.get("notes")
             if isinstance(result_notes, list):
                 notes = result_notes + notes

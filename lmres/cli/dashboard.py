@@ -3,13 +3,13 @@
 import argparse
 import contextlib
 
-from lmres.cli.command import CommandOutput, between
-from lmres.cli.requests import reason_or_command
+from lmres.cli.command import CommandOutput, number_in_range
+from lmres.cli.requests import resolve_reason
 from lmres.cli.run_selection import add_run_options, select_run
 from lmres.dashboard.server import Dashboard
 from lmres.observer.client import Observer
-from lmres.observer.following import LiveRun
-from lmres.observer.requests import HoldResult, Kind, hold_node
+from lmres.observer.live_run import LiveRun
+from lmres.observer.requests import HoldKind, HoldResult, hold_node
 
 HELP = "show a live view of a run as a web page on this host"
 
@@ -20,7 +20,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--port",
-        type=between(int, 0, 65535),
+        type=number_in_range(int, 0, 65535),
         default=8400,
         help="port to listen on, or 0 for any free port (default: 8400)",
     )
@@ -30,12 +30,12 @@ def configure(parser: argparse.ArgumentParser) -> None:
 def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     run = select_run(arguments)
 
-    def drain_or_readmit(node_id: str, kind: Kind, reason: str | None) -> HoldResult:
+    def drain_or_readmit(node_id: str, kind: HoldKind, reason: str | None) -> HoldResult:
         with Observer(run) as observer:
-            return hold_node(observer, node_id, kind, reason_or_command(reason or None, "dashboard"))
+            return hold_node(observer, node_id, kind, resolve_reason(reason or None, "dashboard"))
 
     with LiveRun(run) as live, Dashboard(arguments.host, arguments.port, live, drain_or_readmit) as dashboard:
-        if dashboard.may_read_freely:
+        if dashboard.allows_anonymous_reads:
             access = "Any user on this host can view the page. Draining or readmitting nodes requires the URL's token."
         else:
             access = "Viewing the page and draining or readmitting nodes require the URL's token."

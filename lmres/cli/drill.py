@@ -9,16 +9,16 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from statistics import median
 
-from lmres.cli.command import CommandOutput, new_folder, up_to
-from lmres.cli.text import columns, seconds, table, wrap
-from lmres.drill.campaign import SHIPPED, Campaign, due_faults, load_campaign
+from lmres.cli.command import CommandOutput, create_folder, positive_duration
+from lmres.cli.text import format_seconds, format_table, output_width, wrap
+from lmres.drill.campaign import BUILTIN_CAMPAIGNS, Campaign, load_campaign, schedule_faults
 from lmres.drill.cluster import exit_on_signals
-from lmres.drill.conduct import DrillResult, carry_out
 from lmres.drill.outages import length_days
-from lmres.drill.score import BurstScore, Effectiveness, effectiveness
+from lmres.drill.runner import DrillResult, run_campaign
+from lmres.drill.score import BurstScore, Effectiveness, estimate_effectiveness
 from lmres.drill.trace import read_trace
 from lmres.errors import ConfigError, ExitCode
-from lmres.policy.load import on_this_host, read_policy
+from lmres.policy.load import expand_variables, read_policy
 from lmres.policy.schema import AUTO, Policy
 
 HELP = "inject faults into a temporary run on this host, and check that it recovers; exit 1 if a check fails"
@@ -27,21 +27,23 @@ MAX_LISTED = 10
 
 def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "campaign", metavar="CAMPAIGN", help=f"fault campaign: {', '.join(SHIPPED)}, or the path of a YAML file"
+        "campaign",
+        metavar="CAMPAIGN",
+        help=f"fault campaign: {', '.join(BUILTIN_CAMPAIGNS)}, or the path of a YAML file",
     )
     parser.add_argument("trace", metavar="FILE", nargs="?", help="fault trace to replay (default: the built-in trace)")
     parser.add_argument("--policy", metavar="FILE", help="policy file to use instead of the campaign's policy")
     parser.add_argument(
         "--minutes",
         metavar="MINUTES",
-        type=up_to(100_000, "minutes"),
+        type=positive_duration(100_000, "minutes"),
         help="how long to inject random or replayed faults",
     )
     parser.add_argument("--seed", metavar="N", type=int, help="seed for choosing the target nodes and random faults")
     parser.add_argument("--keep", metavar="FOLDER", help="keep logs and events in this new folder")
 
 
-def chosen(arguments: argparse.Namespace) -> Campaign:
+def resolve_campaign(arguments: argparse.Namespace) -> Campaign:
     """Return the campaign with the changes that the options make. Raises ConfigError."""
     campaign = load_campaign(arguments.campaign)
     if arguments.trace is not None and not campaign.replay:
@@ -57,8 +59,8 @@ def chosen(arguments: argparse.Namespace) -> Campaign:
     options = {"minutes": arguments.minutes, "seed": arguments.seed}
     overrides = {name: value for name, value in options.items() if value is not None}
     if arguments.policy is not None:
-        policy = on_this_host(read_policy(arguments.policy), source=f"policy {arguments.policy}")
-        overrides["policy"] = without_waiting(policy, campaign.policy)
+        policy = expand_variables(read_policy(arguments.policy), source=f"policy {arguments.policy}")
+        overrides["policy"] = override_auto_settings(policy, campaign.policy)
     campaign = replace(campaign, **overrides)
 
     for problem in campaign.problems():
@@ -66,19 +68,19 @@ def chosen(arguments: argparse.Namespace) -> Campaign:
     return campaign
 
 
-def without_waiting(policy: Policy, own: Policy) -> Policy:
+def override_auto_settings(policy: Policy, campaign_policy: Policy) -> Policy:
     """Return the user's policy with the campaign's own hang timeout and capture interval where it has ``auto``. With
     ``auto`` a drill would wait for minutes."""
     detection = policy.detection
     checkpoint = policy.checkpoint
     if detection.hang_timeout_s == AUTO:
-        detection = replace(detection, hang_timeout_s=own.detection.hang_timeout_s)
+        detection = replace(detection, hang_timeout_s=campaign_policy.detection.hang_timeout_s)
     if checkpoint.interval_steps == AUTO:
-        checkpoint = replace(checkpoint, interval_steps=own.checkpoint.interval_steps)
+        checkpoint = replace(checkpoint, interval_steps=campaign_policy.checkpoint.interval_steps)
     return replace(policy, detection=detection, checkpoint=checkpoint)
 
 
-def summary(bursts: Sequence[BurstScore], *, is_quorum: bool = False) -> list[list[str]]:
+def summary_rows(bursts: Sequence[BurstScore], *, is_quorum: bool = False) -> list[list[str]]:
     """Return a table with a row for each kind of fault. Times are medians, apart from the longest and the pause."""
     bursts_by_kind: dict[str, list[BurstScore]] = {}
     for burst in bursts:
@@ -112,10 +114,10 @@ def _summary_row(kind: str, bursts: Sequence[BurstScore], *, is_quorum: bool) ->
         kind,
         str(len(bursts)),
         _format_median(detection_times),
-        _share([fault.class_right for fault in single_faults]),
-        _share([fault.place_right for fault in single_faults]),
+        _format_accuracy([fault.class_right for fault in single_faults]),
+        _format_accuracy([fault.place_right for fault in single_faults]),
         _format_median(recovery_times),
-        seconds(longest_s),
+        format_seconds(longest_s),
         str(sum(burst.steps_lost for burst in bursts)),
         f"{num_failed} FAILED" if num_failed else "ok",
     ]
@@ -124,10 +126,10 @@ def _summary_row(kind: str, bursts: Sequence[BurstScore], *, is_quorum: bool) ->
 def _format_median(times_s: Sequence[float]) -> str:
     if not times_s:
         return "-"
-    return seconds(median(times_s))
+    return format_seconds(median(times_s))
 
 
-def _share(values: Sequence[bool | None]) -> str:
+def _format_accuracy(values: Sequence[bool | None]) -> str:
     """Return how many are right. A fault that needs no report does not count."""
     scored = [value for value in values if value is not None]
     if not scored:
@@ -135,7 +137,7 @@ def _share(values: Sequence[bool | None]) -> str:
     return f"{scored.count(True)} of {len(scored)}"
 
 
-def totals(result: DrillResult) -> str:
+def format_totals(result: DrillResult) -> str:
     """Return what all faults have cost together. A right final state says nothing about that."""
     steps_lost = [burst.steps_lost for burst in result.bursts]
     num_faults = sum(len(burst.faults) for burst in result.bursts)
@@ -151,7 +153,7 @@ def render(result: DrillResult, effective: Effectiveness | None, *, width: int) 
     """Format the result as text."""
     lines = [""]
     if result.bursts:
-        lines += table(summary(result.bursts, is_quorum=result.is_quorum), width=width)
+        lines += format_table(summary_rows(result.bursts, is_quorum=result.is_quorum), width=width)
         lines.append("")
 
     problems = [f"{burst.faults[0].kind}: {problem}" for burst in result.bursts for problem in burst.problems]
@@ -167,7 +169,7 @@ def render(result: DrillResult, effective: Effectiveness | None, *, width: int) 
         lines.append(f"{comparison} (digest {result.digest})")
 
     if result.bursts and not result.is_quorum:
-        lines += wrap(totals(result), width=width)
+        lines += wrap(format_totals(result), width=width)
     if effective is not None:
         lines += wrap(
             f"a fault costs {effective.lost_s_per_fault:.1f} s of training here; at the trace's rate of "
@@ -175,7 +177,7 @@ def render(result: DrillResult, effective: Effectiveness | None, *, width: int) 
             width=width,
         )
 
-    if result.holds:
+    if result.passed:
         lines.append("all expectations hold")
     else:
         lines.append("the drill FAILED")
@@ -198,26 +200,26 @@ def _problem_lines(title: str, problems: Sequence[str], width: int) -> list[str]
 
 
 def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
-    campaign = chosen(arguments)
+    campaign = resolve_campaign(arguments)
     trace = read_trace(arguments.trace) if campaign.replay else ()
     start_s = time.monotonic()
 
     def print_progress(text: str) -> None:
         if not output.json:
             elapsed_s = time.monotonic() - start_s
-            print("\n".join(wrap(f"{elapsed_s:6.1f} s  {text}", width=columns())), flush=True)
+            print("\n".join(wrap(f"{elapsed_s:6.1f} s  {text}", width=output_width())), flush=True)
 
     exit_on_signals()
     keep_folder = arguments.keep is not None
     if keep_folder:
-        folder = new_folder("--keep", arguments.keep)
+        folder = create_folder("--keep", arguments.keep)
     else:
         folder = Path(tempfile.mkdtemp(prefix="lmres-drill-"))
 
     try:
         print_progress("starting a temporary run on this host")
-        result = carry_out(campaign, due_faults(campaign, trace), folder, print_progress)
-        if not result.holds:
+        result = run_campaign(campaign, schedule_faults(campaign, trace), folder, print_progress)
+        if not result.passed:
             keep_folder = True
     finally:
         if not keep_folder:
@@ -226,10 +228,10 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     effective = None
     if trace:
         faults_per_day = len(trace) / length_days(trace)
-        effective = effectiveness(result.bursts, result.steps, faults_per_day)
+        effective = estimate_effectiveness(result.bursts, result.steps, faults_per_day)
 
     report = {
-        "holds": result.holds,
+        "holds": result.passed,
         "problems": result.problems,
         "faults": [asdict(burst) for burst in result.bursts],
         "degraded": result.degraded,
@@ -237,11 +239,11 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
         "effective": None if effective is None else asdict(effective),
         "folder": str(folder) if keep_folder else None,
     }
-    text = render(result, effective, width=columns())
+    text = render(result, effective, width=output_width())
     if keep_folder:
         text += f"\nlogs and events: {folder}"
     output.emit(report, text)
 
-    if result.holds:
+    if result.passed:
         return int(ExitCode.SUCCEEDED)
     return int(ExitCode.TRAINING_FAILED)

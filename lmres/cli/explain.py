@@ -6,23 +6,23 @@ from collections.abc import Iterator
 from dataclasses import fields
 
 from lmres.cli.command import CommandOutput
-from lmres.cli.text import columns, wrap
+from lmres.cli.text import output_width, wrap
 from lmres.errors import AGENT_EXITS, ConfigError
 from lmres.observer.metrics import METRICS
-from lmres.policy.messages import shown
+from lmres.policy.messages import format_value
 from lmres.policy.schema import Policy
 from lmres.policy.strict_yaml import Section
 from lmres.rendezvous.event_table import EVENTS, EventDescription
-from lmres.rendezvous.options import KEYS, VARIABLES, WORKER_VARIABLES
+from lmres.rendezvous.options import ENV_VARIABLES, RDZV_CONF_KEYS, WORKER_ENV_VARIABLES
 
 KINDS = "a policy field, a key of --rdzv-conf, an environment variable, an event, a metric or an agent's exit code"
 HELP = f"describe {KINDS}"
 
 
-def _settings(section: Section, prefix: str = "") -> Iterator[tuple[str, str]]:
+def _iter_policy_fields(section: Section, prefix: str = "") -> Iterator[tuple[str, str]]:
     for field in fields(section):
         if isinstance(field.default, Section):
-            yield from _settings(field.default, f"{prefix}{field.name}.")
+            yield from _iter_policy_fields(field.default, f"{prefix}{field.name}.")
         else:
             yield prefix + field.name, field.metadata["description"]
 
@@ -43,10 +43,10 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     tables = {
-        "policy field": dict(_settings(Policy())),
-        "key of --rdzv-conf": KEYS,
-        "variable": VARIABLES,
-        "variable of a worker": WORKER_VARIABLES,
+        "policy field": dict(_iter_policy_fields(Policy())),
+        "key of --rdzv-conf": RDZV_CONF_KEYS,
+        "variable": ENV_VARIABLES,
+        "variable of a worker": WORKER_ENV_VARIABLES,
         "event": {name: _describe_event(event) for name, event in EVENTS.items()},
         "metric": {metric.name: metric.help for metric in METRICS},
         "exit code": {str(int(code)): ". What to do: ".join(texts) for code, texts in AGENT_EXITS.items()},
@@ -60,9 +60,11 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
             if query in name.lower():
                 meaning = description.replace("`", "")
                 matches.append({"name": name, "kind": kind, "meaning": meaning})
-                lines += wrap(f"{name} ({kind}): {meaning}", width=columns(), hanging="  ")
+                lines += wrap(f"{name} ({kind}): {meaning}", width=output_width(), hanging="  ")
 
     if not matches:
-        raise ConfigError(f"no match for {shown(arguments.name)}; expected {KINDS}; try a shorter part of the name")
+        raise ConfigError(
+            f"no match for {format_value(arguments.name)}; expected {KINDS}; try a shorter part of the name"
+        )
     output.emit({"found": matches}, "\n".join(lines))
     return 0

@@ -7,41 +7,50 @@ from collections.abc import Sequence
 
 import msgspec
 
-from lmres.cli.command import CommandOutput, file_to_read, write_file
-from lmres.cli.run_selection import add_run_options, given_run_id, select_run
+from lmres.cli.command import CommandOutput, input_path, write_file
+from lmres.cli.run_selection import add_run_options, resolve_run_id, select_run
 from lmres.cli.status import unreadable_lines
-from lmres.cli.text import columns, cut, dashed, item, seconds, table, wrap
+from lmres.cli.text import format_optional, format_seconds, format_table, output_width, truncate, wrap, wrap_item
 from lmres.dashboard.page import build_page
-from lmres.dashboard.trace import trace_of
+from lmres.dashboard.trace import build_trace
 from lmres.errors import ConfigError
 from lmres.observer.client import Observer
 from lmres.observer.event_files import read_events
 from lmres.observer.events import choose_run, incidents_of_events
-from lmres.observer.history import lost_text
-from lmres.observer.incidents import PENDING, Incident, Observation, WorkerActivity, incidents_of_run, removed_incidents
-from lmres.observer.run import Unreadable, unreadable
-from lmres.policy.messages import shown
-from lmres.rendezvous.phases import PHASES, START_PARTS
-from lmres.system.stacks import innermost
-from lmres.system.words import first_few
+from lmres.observer.history import format_lost_steps
+from lmres.observer.incidents import (
+    PENDING,
+    Incident,
+    Observation,
+    WorkerActivity,
+    incidents_of_run,
+    removed_incident_count,
+)
+from lmres.observer.run import Unreadable, unreadable_records
+from lmres.policy.messages import format_value
+from lmres.rendezvous.phases import PHASES, START_PART_ADVICE
+from lmres.system.formatting import join_truncated
+from lmres.system.stacks import truncate_stack
 
 HELP = "list the incidents of a run, and show the evidence, recovery plan and timing of one"
 LAST = "last"
-MAX_LINES = 20
-SHOWN_FRAMES = 6
-_REMOVED = "the store keeps only the newest incidents; use --events to see the older ones ({} more)"
+MAX_OUTPUT_LINES = 20
+MAX_STACK_FRAMES = 6
+_REMOVED_INCIDENTS_HINT = "the store keeps only the newest incidents; use --events to see the older ones ({} more)"
 
 
-def choose(incidents: Sequence[Incident], wanted: str | None, removed: int = 0) -> list[Incident]:
+def select_incidents(incidents: Sequence[Incident], incident_id: str | None, num_removed: int = 0) -> list[Incident]:
     """Return all incidents, the last one, or the one with the wanted id. Raises ConfigError with the valid ids."""
-    if wanted is None:
+    if incident_id is None:
         return list(incidents)
-    if wanted == LAST:
+    if incident_id == LAST:
         return list(incidents[-1:])
 
-    plan_number = wanted.rpartition(".")[2]  # a plan for all replicas is also that of each
+    plan_number = incident_id.rpartition(".")[2]  # a plan for all replicas is also that of each
     matches = [
-        incident for incident in incidents if incident.name in (wanted, plan_number) or str(incident.id) == wanted
+        incident
+        for incident in incidents
+        if incident.name in (incident_id, plan_number) or str(incident.id) == incident_id
     ]
     if matches:
         return matches
@@ -51,9 +60,9 @@ def choose(incidents: Sequence[Incident], wanted: str | None, removed: int = 0) 
         hint = f"valid ids: {valid_ids}, {LAST}"
     else:
         hint = "this run has no incidents"
-    if removed:
-        hint += f"; {_REMOVED.format(removed)}"
-    raise ConfigError(f"no incident {shown(wanted)}; {hint}")
+    if num_removed:
+        hint += f"; {_REMOVED_INCIDENTS_HINT.format(num_removed)}"
+    raise ConfigError(f"no incident {format_value(incident_id)}; {hint}")
 
 
 def render_list(incidents: Sequence[Incident], width: int) -> list[str]:
@@ -62,12 +71,12 @@ def render_list(incidents: Sequence[Incident], width: int) -> list[str]:
     for incident in incidents:
         total = "-" if incident.total_s is None else f"{incident.total_s:.2f} s"
         rows.append([incident.name, incident.kind, incident.action, total, *level_cells(incident), incident.cause])
-    return table(rows, width=width, shrink=(6,))
+    return format_table(rows, width=width, shrink=(6,))
 
 
 def level_cells(incident: Incident) -> tuple[str, str]:
     """Return the level and the lost steps, for a table."""
-    steps_lost = dashed(incident.steps_lost)
+    steps_lost = format_optional(incident.steps_lost)
     if incident.level:
         return incident.level, steps_lost
     if incident.result == "failed":
@@ -98,7 +107,7 @@ def render_timeline(incident: Incident, width: int) -> list[str]:
 
 def _worker_lines(worker: WorkerActivity, width: int) -> list[str]:
     if worker.phase:
-        activity = f"{worker.phase} for {seconds(worker.phase_s)} s"
+        activity = f"{worker.phase} for {format_seconds(worker.phase_s)} s"
     else:
         activity = "not known"
     if worker.step is not None:
@@ -108,8 +117,8 @@ def _worker_lines(worker: WorkerActivity, width: int) -> list[str]:
     if worker.state:
         activity += f", state {worker.state}"
 
-    lines = item(f"rank {worker.rank} on {worker.node_id}: {activity}", width, depth=4)
-    lines += [cut(f"      | {frame}", width) for frame in innermost(worker.stack, SHOWN_FRAMES)]
+    lines = wrap_item(f"rank {worker.rank} on {worker.node_id}: {activity}", width, depth=4)
+    lines += [truncate(f"      | {frame}", width) for frame in truncate_stack(worker.stack, MAX_STACK_FRAMES)]
     return lines
 
 
@@ -117,13 +126,13 @@ def _rank0_output_lines(incident: Incident, width: int) -> list[str]:
     """Format the last output of rank 0, without the lines that are already part of the evidence."""
     evidence_output: set[str] = set()
     for observation in incident.evidence:
-        if not _is_echo(observation):
+        if not _is_secondary_failure(observation):
             evidence_output.update(observation.output)
 
     new_output = [line for line in incident.rank0_output if line not in evidence_output]
     if not new_output:
         return []
-    quoted_lines = [cut(f"    | {line}", width) for line in new_output[-MAX_LINES:]]
+    quoted_lines = [truncate(f"    | {line}", width) for line in new_output[-MAX_OUTPUT_LINES:]]
     return ["", "  last lines of rank 0", *quoted_lines]
 
 
@@ -145,15 +154,15 @@ def _result_lines(incident: Incident, width: int) -> list[str]:
     title = f"incident {incident.name}: {incident.kind}"
     if incident.action != incident.kind:
         title += f", {incident.action}"
-    lines = [cut(f"{title}, {_describe_outcome(incident)}", width)]
+    lines = [truncate(f"{title}, {_describe_outcome(incident)}", width)]
 
     if incident.level is not None or incident.level_reason:
         text = f"level {incident.level or 'not known'}"
         if incident.steps_lost is not None:
-            text += f", {lost_text(incident.steps_lost)}"
+            text += f", {format_lost_steps(incident.steps_lost)}"
         if incident.level_reason:
             text += f": {incident.level_reason}"
-        lines += item(text, width, depth=2)
+        lines += wrap_item(text, width, depth=2)
         if incident.result == "recovered":
             lines.append(f"  verified: {incident.verified}")
     return lines
@@ -167,23 +176,23 @@ def _phase_lines(incident: Incident, width: int) -> list[str]:
     reported_phases = [phase for phase in PHASES if any(node.phases.get(phase) is not None for node in nodes)]
     rows = [["NODE", *(phase.removesuffix("_s") for phase in reported_phases)]]
     for node in nodes:
-        durations = [seconds(node.phases.get(phase)) for phase in reported_phases]
+        durations = [format_seconds(node.phases.get(phase)) for phase in reported_phases]
         rows.append([node.node_id, *durations])
-    lines = ["  phases in seconds", *table(rows, width=width, shrink=(0,), indent="    ")]
+    lines = ["  phases in seconds", *format_table(rows, width=width, shrink=(0,), indent="    ")]
 
     largest = incident.largest_part
     if largest is not None:
         lines += ["", "  from the workers' start to their first step, in seconds"]
         for node in nodes:  # a table would need more than 100 columns
             if parts := node.start_parts:
-                times = ", ".join(f"{part}={seconds(parts.get(part))}" for part in START_PARTS)
-                lines += item(f"{node.node_id}: {times}", width, depth=4)
-        advice = f"the largest part is {largest.part} ({seconds(largest.time_s)} s): {largest.advice}"
-        lines += item(advice, width, depth=2)
+                times = ", ".join(f"{part}={format_seconds(parts.get(part))}" for part in START_PART_ADVICE)
+                lines += wrap_item(f"{node.node_id}: {times}", width, depth=4)
+        advice = f"the largest part is {largest.part} ({format_seconds(largest.time_s)} s): {largest.advice}"
+        lines += wrap_item(advice, width, depth=2)
     return lines
 
 
-def _is_echo(observation: Observation) -> bool:
+def _is_secondary_failure(observation: Observation) -> bool:
     """Return whether another failure has caused this one. Then only --json has its details."""
     return observation.weight == "secondary" and not observation.first
 
@@ -207,9 +216,9 @@ def _describe_source(observation: Observation) -> str:
 
 
 def _observation_lines(observation: Observation, width: int) -> list[str]:
-    is_secondary = _is_echo(observation)
+    is_secondary = _is_secondary_failure(observation)
     max_headline_chars = 160 if is_secondary else 400
-    headline = cut(observation.headline, max_headline_chars)
+    headline = truncate(observation.headline, max_headline_chars)
     time_offset = "" if observation.at_s is None else f"{observation.at_s:+.2f} s"
     text = f"{time_offset:>9}  {observation.weight:<9}  {headline} ({_describe_source(observation)})"
     if observation.first:
@@ -222,13 +231,13 @@ def _observation_lines(observation: Observation, width: int) -> list[str]:
             details = observation.exception.last_lines
         else:
             details = observation.output
-        lines += [cut(f"{hanging}| {line.rstrip()}", width) for line in innermost(details, MAX_LINES)]
+        lines += [truncate(f"{hanging}| {line.rstrip()}", width) for line in truncate_stack(details, MAX_OUTPUT_LINES)]
     return lines
 
 
 def _plan_lines(incident: Incident, width: int) -> list[str]:
     if incident.plan_id is None:
-        return item(f"no plan yet: {incident.decision}", width, depth=2)
+        return wrap_item(f"no plan yet: {incident.decision}", width, depth=2)
 
     title = f"plan {incident.plan_id}"
     if incident.plan_at_s is not None:
@@ -239,7 +248,7 @@ def _plan_lines(incident: Incident, width: int) -> list[str]:
         lines.append(f"    the agents exit with code {incident.exit_code}")
 
     if incident.replica is not None and incident.moves and incident.starts_workers:
-        nodes = first_few([move.after for move in incident.moves], 20)
+        nodes = join_truncated([move.after for move in incident.moves], 20)
         text = f"replica {incident.replica} was restarted on {nodes}"
         if incident.healed_from is not None:
             text += f", and received the state from replica {incident.healed_from}"
@@ -249,7 +258,7 @@ def _plan_lines(incident: Incident, width: int) -> list[str]:
         lines += _slot_lines(incident, width)
     lines += _excluded_node_lines(incident, width)
     if incident.charged:
-        charged_nodes = first_few(incident.charged, 20)
+        charged_nodes = join_truncated(incident.charged, 20)
         lines += wrap(f"counts against --max-restarts on: {charged_nodes}", width=width, indent="    ")
     return lines
 
@@ -261,7 +270,7 @@ def _slot_lines(incident: Incident, width: int) -> list[str]:
         if move.before is not None and move.before != move.after:
             assignment = f"{move.before or 'empty'} -> {assignment}"
         lines += wrap(f"slot {move.slot}: {assignment}", width=width, indent="    ")
-    lines += wrap(f"standby: {first_few(incident.standby, 20)}", width=width, indent="    ")
+    lines += wrap(f"standby: {join_truncated(incident.standby, 20)}", width=width, indent="    ")
     return lines
 
 
@@ -273,20 +282,20 @@ def _excluded_node_lines(incident: Incident, width: int) -> list[str]:
     lines: list[str] = []
     for label, reason in exclusions:
         if reason in incident.reason:
-            lines += item(label, width, depth=4)
+            lines += wrap_item(label, width, depth=4)
         else:
-            lines += item(f"{label}: {reason}", width, depth=4)
+            lines += wrap_item(f"{label}: {reason}", width, depth=4)
     return lines
 
 
 def render(
-    run_id: str, incidents: Sequence[Incident], problems: Sequence[Unreadable], *, listed: bool, width: int
+    run_id: str, incidents: Sequence[Incident], problems: Sequence[Unreadable], *, show_list: bool, width: int
 ) -> str:
     """Format the timeline of one incident. With ``listed``, format the list and the timeline of the newest."""
     if not incidents:
         lines = wrap(f"run {run_id}: no incidents", width=width)
-    elif listed:
-        lines = [cut(f"run {run_id}", width), *render_list(incidents, width), ""]
+    elif show_list:
+        lines = [truncate(f"run {run_id}", width), *render_list(incidents, width), ""]
         lines += render_timeline(incidents[-1], width)
     else:
         lines = render_timeline(incidents[-1], width)
@@ -298,7 +307,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--events",
         metavar="FILE_OR_DIR",
-        type=file_to_read,
+        type=input_path,
         nargs="+",
         help="read incidents from these events.jsonl files or agent state directories, for example after a run ended",
     )
@@ -314,7 +323,7 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
         source = "events"
         num_removed = 0
         all_events, problems = read_events(arguments.events)
-        run_id, events = choose_run(all_events, given_run_id(arguments, os.environ))
+        run_id, events = choose_run(all_events, resolve_run_id(arguments, os.environ))
         incidents = incidents_of_events(events)
     else:
         source = "store"
@@ -323,18 +332,18 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
             run_id = run.run_id
             snapshot = observer.read()
         incidents = incidents_of_run(snapshot.view)
-        problems = unreadable(snapshot)
-        num_removed = removed_incidents(snapshot.view)
+        problems = unreadable_records(snapshot)
+        num_removed = removed_incident_count(snapshot.view)
 
-    selected = choose(incidents, arguments.id, num_removed)
+    selected = select_incidents(incidents, arguments.id, num_removed)
     report = {"run_id": run_id, "source": source, "incidents": selected, "removed": num_removed, "unreadable": problems}
     if arguments.html is not None:
         write_file("--html", arguments.html, build_page(f"run {run_id}: incidents", report))
     if arguments.trace is not None:
-        write_file("--trace", arguments.trace, json.dumps(trace_of(run_id, selected)))
+        write_file("--trace", arguments.trace, json.dumps(build_trace(run_id, selected)))
 
-    text = render(run_id, selected, problems, listed=arguments.id is None, width=columns())
+    text = render(run_id, selected, problems, show_list=arguments.id is None, width=output_width())
     if num_removed and arguments.id is None:
-        text = "\n".join([text, "", *wrap(_REMOVED.format(num_removed), width=columns())])
+        text = "\n".join([text, "", *wrap(_REMOVED_INCIDENTS_HINT.format(num_removed), width=output_width())])
     output.emit(msgspec.to_builtins(report), text)
     return 0

@@ -5,14 +5,14 @@ import signal
 import sys
 from typing import Any
 
-from lmres.cli.command import CommandOutput, between, file_to_read
-from lmres.quorum.lighthouse.quorums import DEFAULT_PORT, MOST_MS
-from lmres.system.auth import NO_SECRET
-from lmres.system.daemon import allow_files
+from lmres.cli.command import CommandOutput, input_path, number_in_range
+from lmres.quorum.lighthouse.quorums import DEFAULT_PORT, MAX_SETTING_VALUE
+from lmres.system.auth import NO_SECRET_WARNING
+from lmres.system.daemon import raise_open_file_limit
 
 HELP = "start a lighthouse server, which coordinates lmres.quorum replicas that are launched with plain torchrun"
-_ENDS = {signal.SIGINT, signal.SIGTERM}
-_TIMES = (
+_SHUTDOWN_SIGNALS = {signal.SIGINT, signal.SIGTERM}
+_TIMING_OPTIONS = (
     ("join_timeout_ms", 0, 60_000, "how long the quorum waits for a replica that is alive but has not joined yet"),
     ("quorum_tick_ms", 1, 100, "interval between attempts to form a quorum requested through LighthouseClient"),
     ("heartbeat_timeout_ms", 1, 5000, "time without a heartbeat after which a replica is removed from the quorum"),
@@ -28,15 +28,15 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
     add_option(
         "min_replicas",
-        type=between(int, 1, 100_000),
+        type=number_in_range(int, 1, 100_000),
         default=1,
         metavar="N",
         help="minimum number of replicas in a quorum; with fewer, training waits (default: 1)",
     )
-    for name, minimum, default, description in _TIMES:
+    for name, minimum, default, description in _TIMING_OPTIONS:
         add_option(
             name,
-            type=between(int, minimum, MOST_MS, "ms"),
+            type=number_in_range(int, minimum, MAX_SETTING_VALUE, "ms"),
             default=default,
             metavar="MS",
             help=f"{description} (default: {default})",
@@ -46,7 +46,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     )
     add_option(
         "secret_file",
-        type=file_to_read,
+        type=input_path,
         metavar="FILE",
         help="accept only clients that have this shared secret (see lmres secret)",
     )
@@ -56,14 +56,14 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     from lmres.quorum.lighthouse.server import LighthouseServer
     from lmres.store.tcp.server import MAX_CONNECTIONS
 
-    allow_files(MAX_CONNECTIONS + 64)
-    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, _ENDS)  # the threads inherit that
+    raise_open_file_limit(MAX_CONNECTIONS + 64)
+    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, _SHUTDOWN_SIGNALS)  # the threads inherit that
     try:
-        timeouts = {name: getattr(arguments, name) for name, *_ in _TIMES}
+        timeouts = {name: getattr(arguments, name) for name, *_ in _TIMING_OPTIONS}
         server = LighthouseServer(arguments.bind, arguments.min_replicas, **timeouts, secret_file=arguments.secret_file)
         if server.is_exposed:
             print(
-                f"lmres: this lighthouse has no secret, so {NO_SECRET}. To secure future runs, run lmres secret FILE, "
+                f"lmres: this lighthouse has no secret, so {NO_SECRET_WARNING}. To secure future runs, run lmres secret FILE, "
                 "copy the file to every host, and start the lighthouse with --secret-file FILE",
                 file=sys.stderr,
             )
@@ -74,7 +74,7 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
             text += f" LMRES_QUORUM_CONF=secret_file={arguments.secret_file}"
         output.emit({"address": address}, text)
 
-        signal.sigwait(_ENDS)
+        signal.sigwait(_SHUTDOWN_SIGNALS)
         server.shutdown()
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)

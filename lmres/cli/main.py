@@ -31,7 +31,7 @@ from lmres.cli import (
 from lmres.cli.command import CommandOutput, add_json_option
 from lmres.cli.doctor import command as doctor
 from lmres.cli.run_selection import add_run_options
-from lmres.cli.text import clean
+from lmres.cli.text import sanitize
 from lmres.errors import ConfigError, LmresError
 
 
@@ -74,20 +74,20 @@ class Parser(argparse.ArgumentParser):
         raise ConfigError(f"{message}\n{self.format_usage().rstrip()}")
 
 
-class _VersionAsked(Exception):
+class _VersionRequested(Exception):
     """Like ``--help``, ``--version`` ends the reading of the arguments."""
 
 
-class _AskVersion(argparse.Action):
+class _VersionAction(argparse.Action):
     def __call__(self, *_: object, **__: object) -> None:
-        raise _VersionAsked
+        raise _VersionRequested
 
 
 def build_parser() -> Parser:
     """Build the parser for all subcommands. It stores the chosen one in ``namespace.command``."""
     parser = Parser("lmres", "Launch, monitor and control fault-tolerant training runs.")
     add_json_option(parser)
-    parser.add_argument("-V", "--version", action=_AskVersion, nargs=0, help="print the version of lmres")
+    parser.add_argument("-V", "--version", action=_VersionAction, nargs=0, help="print the version of lmres")
 
     subparsers = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
     for command in COMMANDS:
@@ -111,7 +111,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             lmres_argv = argv[: len(argv) - len(arguments.wrapped_command)]
             output = CommandOutput(json="--json" in lmres_argv)
         return command.execute(arguments, output)
-    except _VersionAsked:
+    except _VersionRequested:
         output.emit({"lmres": __version__}, f"lmres {__version__}")
         return 0
     except LmresError as error:
@@ -119,7 +119,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             output.emit({"error": str(error), "exit_code": int(error.exit_code)}, "")
         else:
             # The message may quote data from other hosts.
-            message = "\n".join(clean(line) for line in str(error).split("\n"))
+            message = "\n".join(sanitize(line) for line in str(error).split("\n"))
             print("lmres:", message, file=sys.stderr)
         return int(error.exit_code)
     except BrokenPipeError:

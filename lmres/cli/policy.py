@@ -5,7 +5,7 @@ import json
 
 from lmres.cli.command import CommandOutput, add_json_option
 from lmres.errors import ConfigError
-from lmres.policy.load import load_policy, unavailable
+from lmres.policy.load import load_policy, unsupported_reason
 from lmres.policy.schema import policy_digest, policy_schema, policy_to_dict, policy_to_yaml
 
 HELP = "show the effective policy, validate a policy file, or print the policy schema"
@@ -44,7 +44,7 @@ def _check(path: str, output: CommandOutput) -> int:
     notes: list[str] = []
     try:
         policy = load_policy(path, notes.append)
-        if problem := unavailable(policy):
+        if problem := unsupported_reason(policy):
             raise ConfigError(f"policy {path}: agents will refuse to start with it: {problem}")
     except ConfigError as error:
         if not output.json:

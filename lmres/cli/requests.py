@@ -5,14 +5,14 @@ import getpass
 import socket
 from dataclasses import asdict, replace
 
-from lmres.cli.command import CommandOutput, between, up_to
+from lmres.cli.command import CommandOutput, number_in_range, positive_duration
 from lmres.cli.run_selection import add_run_options, select_run
-from lmres.cli.text import columns, wrap
+from lmres.cli.text import output_width, wrap
 from lmres.errors import ConfigError
 from lmres.observer.client import Observer
 from lmres.observer.requests import HoldResult, StopResult, hold_node, stop_run, wait_for_end
 from lmres.observer.restarts import RehearsalResult, RollbackResult, rehearse, roll_back
-from lmres.policy.messages import shown
+from lmres.policy.messages import format_value
 
 HELP = {
     "drain": "take a node out of service until it is readmitted; a standby replaces it",
@@ -24,27 +24,27 @@ HELP = {
 MAX_REASON_CHARS = 300
 
 
-def checked_reason(text: str | None, default: str) -> str:
+def validate_reason(text: str | None, default: str) -> str:
     """Return the reason, or the default. Raises ConfigError if it is not one line of limited length."""
     if text is None:
         return default
     if not text.strip() or not text.isprintable() or len(text) > MAX_REASON_CHARS:
         allowed = f"one printable line, 1 to {MAX_REASON_CHARS} characters"
-        raise ConfigError(f"--reason: found {shown(text)}; allowed: {allowed}")
+        raise ConfigError(f"--reason: found {format_value(text)}; allowed: {allowed}")
     return text.strip()
 
 
-def reason_or_command(text: str | None, command: str) -> str:
+def resolve_reason(text: str | None, command: str) -> str:
     """Return the reason that was given, or the command with its user and host. Raises ConfigError."""
     try:
         user = getpass.getuser()
     except (OSError, KeyError, ImportError):
         user = "unknown"
-    return checked_reason(text, f"lmres {command} by {user}@{socket.gethostname()}")
+    return validate_reason(text, f"lmres {command} by {user}@{socket.gethostname()}")
 
 
 def configure(name: str, parser: argparse.ArgumentParser) -> None:
-    parse_seconds = up_to(86_400, "seconds")
+    parse_seconds = positive_duration(86_400, "seconds")
     if name in ("drain", "readmit"):
         parser.add_argument("node", metavar="NODE", help="node id, as shown by lmres status")
     elif name == "stop":
@@ -66,14 +66,14 @@ def configure(name: str, parser: argparse.ArgumentParser) -> None:
             parser.add_argument(
                 "step",
                 metavar="STEP",
-                type=between(int, 1, 10**15),
+                type=number_in_range(int, 1, 10**15),
                 help="step to roll back to, as shown by lmres checkpoints list",
             )
             parser.add_argument(
                 "--skip",
                 metavar="N",
                 default=0,
-                type=between(int, 0, 10**9),
+                type=number_in_range(int, 0, 10**9),
                 help="skip the optimizer updates of the next N steps, also in later recoveries and jobs (default: 0)",
             )
         parser.add_argument(
@@ -91,7 +91,7 @@ def configure(name: str, parser: argparse.ArgumentParser) -> None:
 def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     name = arguments.command.name
     run = select_run(arguments)
-    reason = reason_or_command(arguments.reason, name)
+    reason = resolve_reason(arguments.reason, name)
 
     has_succeeded = True
     result: HoldResult | StopResult | RehearsalResult | RollbackResult
@@ -111,5 +111,5 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
         else:
             result = hold_node(observer, arguments.node, name, reason)
 
-    output.emit(asdict(result), "\n".join(wrap(result.message, width=columns())))
+    output.emit(asdict(result), "\n".join(wrap(result.message, width=output_width())))
     return 0 if has_succeeded else 1

@@ -8,15 +8,15 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from lmres.cli.command import CommandOutput, between
+from lmres.cli.command import CommandOutput, number_in_range
 from lmres.errors import ConfigError
-from lmres.link.environment import ALONE_VARIABLE, RUN_VARIABLE, launcher_in
+from lmres.link.environment import ALONE_VARIABLE, RUN_VARIABLE, find_launcher
 from lmres.policy.load import load_policy
-from lmres.policy.messages import shown
-from lmres.policy.paths import directory, escaped, local_path
-from lmres.prefix.hook import torchrun_for
-from lmres.prefix.reports import Request
-from lmres.prefix.scheduler import MAX_HOSTS, check_one_task
+from lmres.policy.messages import format_value
+from lmres.policy.paths import escape_dollars, local_path, resolve_directory
+from lmres.prefix.hook import torchrun_argv
+from lmres.prefix.reports import RunRequest
+from lmres.prefix.scheduler import MAX_HOSTS, check_one_task_per_host
 from lmres.prefix.supervisor import Supervisor
 from lmres.rendezvous.options import encode_run_id
 
@@ -33,7 +33,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--standbys",
         metavar="N",
-        type=between(int, 0, MAX_HOSTS),
+        type=number_in_range(int, 0, MAX_HOSTS),
         default=0,
         help="reserve N of the job's hosts as standbys that replace failed nodes",
     )
@@ -46,7 +46,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "--nproc-per-node",
         "--nproc_per_node",
         metavar="P",
-        type=_workers,
+        type=_parse_nproc_per_node,
         help="run COMMAND as a worker, P times on each host; P may also be gpu, cpu or auto",
     )
     worker_options.add_argument(
@@ -62,10 +62,10 @@ def configure(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _workers(text: str) -> str:
+def _parse_nproc_per_node(text: str) -> str:
     if text in ("gpu", "xpu", "cpu", "auto"):
         return text
-    return str(between(int, 1, 4096)(text))
+    return str(number_in_range(int, 1, 4096)(text))
 
 
 def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
@@ -77,16 +77,16 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     if RUN_VARIABLE in os.environ or "LMRES_GENERATION" in os.environ:
         raise ConfigError("this command is already running under lmres; remove the nested 'lmres run'")
 
-    request = _request(arguments)
-    launcher, _ = launcher_in(command)
+    request = _build_request(arguments)
+    launcher, _ = find_launcher(command)
     is_plain_python = Path(command[0]).name.startswith("python") and not launcher
     if request.is_worker or (is_plain_python and not arguments.alone):  # several torchruns may share a host
-        check_one_task(os.environ)
+        check_one_task_per_host(os.environ)
 
     if request.is_worker:
-        command = _as_worker(command, f"--nproc-per-node={arguments.nproc_per_node}")
+        command = _wrap_in_torchrun(command, f"--nproc-per-node={arguments.nproc_per_node}")
     elif arguments.alone:
-        command = _as_worker(command, "--standalone")
+        command = _wrap_in_torchrun(command, "--standalone")
         os.environ[ALONE_VARIABLE] = "1"
 
     if arguments.dry_run:
@@ -95,15 +95,15 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     return Supervisor(request).run(command)
 
 
-def _print_dry_run(request: Request, command: Sequence[str], output: CommandOutput, *, is_alone: bool) -> None:
+def _print_dry_run(request: RunRequest, command: Sequence[str], output: CommandOutput, *, is_alone: bool) -> None:
     from lmres.prefix.rewrite import dry_run
 
-    launcher, launcher_args = launcher_in(command)
+    launcher, launcher_args = find_launcher(command)
     if launcher in ("torchrun", "torch.distributed.run"):
         summary, command_line = dry_run(request, launcher_args)
     else:
         summary, command_line = dry_run(request, ["PROGRAM"])
-        summary += f". This is an example: PROGRAM, hosts and workers are unknown until {shown(command[0])} runs"
+        summary += f". This is an example: PROGRAM, hosts and workers are unknown until {format_value(command[0])} runs"
     if is_alone:
         command_line = f"{ALONE_VARIABLE}=1 {command_line}"
 
@@ -112,7 +112,7 @@ def _print_dry_run(request: Request, command: Sequence[str], output: CommandOutp
     output.emit({"chosen": summary, "command": command_line}, command_line)
 
 
-def _request(arguments: argparse.Namespace) -> Request:
+def _build_request(arguments: argparse.Namespace) -> RunRequest:
     """Check the options before anything starts. Paths become absolute, because a script may change its folder."""
     policy = arguments.policy
     checkpoints = arguments.checkpoints
@@ -127,8 +127,8 @@ def _request(arguments: argparse.Namespace) -> Request:
     if policy is not None:
         policy = str(Path(local_path(policy, what="--policy", to_read=True)).absolute())
     if checkpoints is not None:
-        checkpoints = escaped(directory(checkpoints, what="--checkpoints"))
-    return Request(
+        checkpoints = escape_dollars(resolve_directory(checkpoints, what="--checkpoints"))
+    return RunRequest(
         policy=policy,
         run_id=arguments.id,
         standbys=arguments.standbys,
@@ -137,9 +137,9 @@ def _request(arguments: argparse.Namespace) -> Request:
     )
 
 
-def _as_worker(command: Sequence[str], option: str) -> list[str]:
+def _wrap_in_torchrun(command: Sequence[str], option: str) -> list[str]:
     """Return the torchrun command that starts this worker. Workers start warm if it names their Python itself."""
-    launcher, _ = launcher_in(command)
+    launcher, _ = find_launcher(command)
     if launcher:
         if launcher.startswith(("torch", "accelerate")):
             remedy = "remove --nproc-per-node or --alone from the options of lmres run"
@@ -151,8 +151,10 @@ def _as_worker(command: Sequence[str], option: str) -> list[str]:
     executable = shutil.which(program)
     if executable is None:
         if program.endswith(".py") and Path(program).is_file():
-            return torchrun_for(command, option)
-        raise ConfigError(f"the command {shown(program)} was not found; expected a command such as: python train.py")
+            return torchrun_argv(command, option)
+        raise ConfigError(
+            f"the command {format_value(program)} was not found; expected a command such as: python train.py"
+        )
 
     if program_args[:1] == ["-u"]:
         program_args = program_args[1:]
@@ -161,5 +163,5 @@ def _as_worker(command: Sequence[str], option: str) -> list[str]:
         has_interpreter_option = re.match("-(?!m$)", program_args[0]) is not None
         if not has_interpreter_option:
             os.environ["PYTHON_EXEC"] = str(Path(executable).absolute())
-            return torchrun_for(program_args, option)
-    return torchrun_for(command, option, "--no-python")
+            return torchrun_argv(program_args, option)
+    return torchrun_argv(command, option, "--no-python")

@@ -6,9 +6,9 @@ from collections.abc import Mapping
 
 from lmres.errors import ConfigError
 from lmres.observer.client import RunAddress
-from lmres.prefix.reports import LocalRun, local_runs, own_folders
+from lmres.prefix.reports import LocalRun, context_dirs, local_runs
 from lmres.rendezvous.options import STORE_KEYS, split_conf
-from lmres.system.words import first_few
+from lmres.system.formatting import join_truncated
 
 
 def add_run_options(parser: argparse.ArgumentParser) -> None:
@@ -27,10 +27,10 @@ def add_run_options(parser: argparse.ArgumentParser) -> None:
 def select_run(arguments: argparse.Namespace, env: Mapping[str, str] = os.environ) -> RunAddress:
     """Read the selected run from the arguments and the environment. Raises ConfigError for wrong values."""
     endpoint = arguments.rdzv_endpoint or env.get("PET_RDZV_ENDPOINT") or None
-    run_id = given_run_id(arguments, env)
-    store_conf = {key: value for key, value in given_conf(arguments, env).items() if key in STORE_KEYS}
+    run_id = resolve_run_id(arguments, env)
+    store_conf = {key: value for key, value in resolve_rdzv_conf(arguments, env).items() if key in STORE_KEYS}
 
-    local_run = _local_run(endpoint, run_id)
+    local_run = _find_local_run(endpoint, run_id)
     if local_run is not None:
         endpoint = local_run.endpoint
         run_id = local_run.run_id
@@ -47,11 +47,11 @@ def select_run(arguments: argparse.Namespace, env: Mapping[str, str] = os.enviro
     return RunAddress(endpoint, run_id or "none", store_conf)  # torchrun's default
 
 
-def _local_run(endpoint: str | None, run_id: str | None) -> LocalRun | None:
+def _find_local_run(endpoint: str | None, run_id: str | None) -> LocalRun | None:
     """Return the run of ``lmres run`` on this host that fits. Of several, it is the one started in this folder."""
     runs = [run for run in local_runs() if run_id in (None, run.run_id)]
     runs = [run for run in runs if endpoint in (None, run.endpoint, *run.endpoint.split(";"))]
-    for index, folder in enumerate(own_folders()):
+    for index, folder in enumerate(context_dirs()):
         runs_in_folder = [run for run in runs if run.folders[index] == folder]
         if runs_in_folder:
             runs = runs_in_folder
@@ -60,17 +60,17 @@ def _local_run(endpoint: str | None, run_id: str | None) -> LocalRun | None:
 
     run_ids = sorted({run.run_id for run in runs})
     if len(run_ids) > 1:
-        raise ConfigError(f"this host has several runs: {first_few(run_ids)}; choose one with --rdzv-id")
+        raise ConfigError(f"this host has several runs: {join_truncated(run_ids)}; choose one with --rdzv-id")
     return runs[0]
 
 
-def given_conf(arguments: argparse.Namespace, environ: Mapping[str, str]) -> Mapping[str, str]:
+def resolve_rdzv_conf(arguments: argparse.Namespace, environ: Mapping[str, str]) -> Mapping[str, str]:
     """Return the keys of ``--rdzv-conf``."""
     if arguments.rdzv_conf is not None:
         return split_conf(arguments.rdzv_conf)
     return split_conf(environ.get("PET_RDZV_CONF", ""))
 
 
-def given_run_id(arguments: argparse.Namespace, environ: Mapping[str, str]) -> str | None:
+def resolve_run_id(arguments: argparse.Namespace, environ: Mapping[str, str]) -> str | None:
     """Return the run id that was given, or None."""
     return arguments.rdzv_id or environ.get("PET_RDZV_ID") or None

@@ -8,27 +8,36 @@ import msgspec
 
 from lmres.cli.command import CommandOutput
 from lmres.cli.run_selection import select_run
-from lmres.cli.text import clock_text, columns, dashed, duration_text, item, size_text, table, wrap
-from lmres.gemini.protocol.budget import NO_MEMORY_FOR
+from lmres.cli.text import (
+    format_bytes,
+    format_duration,
+    format_optional,
+    format_table,
+    format_timestamp,
+    output_width,
+    wrap,
+    wrap_item,
+)
+from lmres.gemini.protocol.budget import SHORTAGE_MESSAGES
+from lmres.gemini.protocol.interval import IntervalReason, replay_interval
 from lmres.gemini.protocol.lag import MeasuredLag
-from lmres.gemini.protocol.pace import Reason, replay_interval
 from lmres.observer.client import Observer, RunAddress
-from lmres.observer.history import LossHistory, StepHistory, lost_text
+from lmres.observer.history import LossHistory, StepHistory, format_lost_steps
 from lmres.observer.last_resume import LastResume
-from lmres.observer.run import OVER, Unreadable
+from lmres.observer.run import TERMINAL_STATES, Unreadable
 from lmres.observer.status import NodeStatus, ReplicaStatus, RunStatus
-from lmres.rendezvous.protocol.plan import some_names
+from lmres.rendezvous.protocol.plan import format_names
 from lmres.rendezvous.protocol.records import VaultSummary
-from lmres.system.words import counted, first_few, steps_text
+from lmres.system.formatting import format_step_ranges, join_truncated, pluralize
 
 HELP = "show the state of a run and of each node"
 MAX_LISTED = 10
 CHART_COLUMNS = 60
 CHART_ROWS = 4
-MARKS = "_-'"
+CHART_GLYPHS = "_-'"
 """The heights within a row. They are ASCII, so every terminal and every log shows them."""
-MAX_CHARTED = 5
-WHY: dict[Reason, str] = {
+MAX_RECENT_INCIDENTS = 5
+INTERVAL_REASONS: dict[IntervalReason, str] = {
     "unmeasured": "this cost is still being measured",
     "failures": "a failure is expected every {between}, so this interval minimizes the lost time",
     "corruption": "failures are rare, but replicas are compared at least every ten minutes",
@@ -43,16 +52,16 @@ _LABEL_WIDTH = 12
 
 def render_status(run: RunAddress, status: RunStatus, width: int) -> str:
     """Format the status as text."""
-    lines = wrap(f"run {run.run_id} at {run.endpoint}: {state_text(status)}", width=width)
+    lines = wrap(f"run {run.run_id} at {run.endpoint}: {format_state(status)}", width=width)
     for text in (status.reason, status.advice):
         if text:
             lines += wrap(text, width=width, indent="  ")
-    if status.stop_requested is not None and status.state not in OVER:
+    if status.stop_requested is not None and status.state not in TERMINAL_STATES:
         lines += wrap(f"stop requested: {status.stop_requested}", width=width, indent="  ")
     for warning in status.warnings:
         lines += wrap(warning, width=width, indent="! ", hanging="  ")
 
-    lines += ["", *_summary(status, width), ""]
+    lines += ["", *_summary_lines(status, width), ""]
     lines += chart_lines(status.history, width)
     lines += replica_lines(status, width)
     lines += _node_lines(status, width)
@@ -63,7 +72,7 @@ def render_status(run: RunAddress, status: RunStatus, width: int) -> str:
     lines += _bullet_section("workers", _worker_details(status.nodes), width)
     lines += _bullet_section("could not join", rejections, width)
     lines += _bullet_section("reported", findings, width)
-    if status.state not in OVER:
+    if status.state not in TERMINAL_STATES:
         coverage_gaps = [text for text in status.not_covered if text not in status.warnings]
         lines += _bullet_section("not covered", coverage_gaps, width)
     lines += unreadable_lines(status.unreadable, width)
@@ -86,24 +95,24 @@ def _worker_details(nodes: Sequence[NodeStatus]) -> list[str]:
     for node in nodes:
         for name, text in node.facts.items():
             nodes_by_detail.setdefault(f"{name}: {text}", []).append(node.node_id)
-    return [f"{detail} ({some_names(node_ids)})" for detail, node_ids in sorted(nodes_by_detail.items())]
+    return [f"{detail} ({format_names(node_ids)})" for detail, node_ids in sorted(nodes_by_detail.items())]
 
 
-def state_text(status: RunStatus) -> str:
+def format_state(status: RunStatus) -> str:
     text = str(status.state).replace("_", " ")
     if status.warnings:
-        text += f", {counted(len(status.warnings), 'warning')}"
+        text += f", {pluralize(len(status.warnings), 'warning')}"
     return text
 
 
-def _summary(status: RunStatus, width: int) -> list[str]:
+def _summary_lines(status: RunStatus, width: int) -> list[str]:
     def labeled(label: str, text: str) -> list[str]:
         return wrap(text, width=width, indent=label.ljust(_LABEL_WIDTH), hanging=" " * _LABEL_WIDTH)
 
     lines = []
     if status.history.time is not None:
-        lines.append(f"time        {clock_text(status.history.time)}")
-    lines += labeled("mode", mode_text(status))
+        lines.append(f"time        {format_timestamp(status.history.time)}")
+    lines += labeled("mode", format_mode(status))
 
     plan = status.plan
     if plan is not None:
@@ -116,19 +125,19 @@ def _summary(status: RunStatus, width: int) -> list[str]:
     if status.step is not None:
         lines.append(f"step        {status.step}")
     if status.losses is not None:
-        lines += labeled("loss", loss_text(status.losses))
+        lines += labeled("loss", format_loss(status.losses))
     if plan is not None and plan.skipped:
-        lines += labeled("left out", steps_text(plan.skipped))
+        lines += labeled("left out", format_step_ranges(plan.skipped))
 
-    if status.state in OVER:
+    if status.state in TERMINAL_STATES:
         lines.append(f"restorable  {status.restorable_step or 'no step'} (in files)")
     if status.lag is not None:
-        text = f"{lag_text(status.lag)}; a step is safe {status.lag.safe_after_s:.2f} s after its capture"
+        text = f"{format_lag(status.lag)}; a step is safe {status.lag.safe_after_s:.2f} s after its capture"
         lines += labeled("lag", text)
     if status.replayed_share is not None:
         lines += labeled("replay", _format_replay_coverage(status, status.replayed_share))
 
-    lines += labeled("resume", resume_text(status.way_back))
+    lines += labeled("resume", format_resume(status.way_back))
     if status.way_back.unsought:
         lines += labeled("", status.way_back.unsought)
     return lines
@@ -139,9 +148,9 @@ def _format_world_size(status: RunStatus, min_nodes: int) -> str:
     if num_nodes == 0:
         num_nodes = min_nodes
 
-    details = f"{counted(num_nodes, 'node')} x {status.local_world_size or '?'}; standbys: {status.standbys}"
+    details = f"{pluralize(num_nodes, 'node')} x {status.local_world_size or '?'}; standbys: {status.standbys}"
     if status.max_nodes is not None:
-        details += f"; at most {counted(status.max_nodes, 'node')}"
+        details += f"; at most {pluralize(status.max_nodes, 'node')}"
     return f"{status.world_size or '-'} ({details})"
 
 
@@ -164,7 +173,7 @@ def _active_vaults(status: RunStatus) -> list[VaultSummary]:
     return [node.state for node in status.nodes if node.state is not None and node.role == "active"]
 
 
-def mode_text(status: RunStatus) -> str:
+def format_mode(status: RunStatus) -> str:
     text = status.mode
     if status.epoch is not None:
         text += f", epoch {status.epoch}"
@@ -173,7 +182,7 @@ def mode_text(status: RunStatus) -> str:
     return text
 
 
-def replica_text(replica: ReplicaStatus) -> str:
+def format_replica_state(replica: ReplicaStatus) -> str:
     text = replica.state.replace("_", " ")
     if replica.heals_from is not None:
         text += f" from {replica.heals_from}"
@@ -187,16 +196,24 @@ def replica_lines(status: RunStatus, width: int) -> list[str]:
     rows = [["REPLICA", "STATE", "STEP", "STARTS", "NODES"]]
     for replica in status.replicas:
         nodes = ", ".join(replica.nodes) or "-"
-        rows.append([str(replica.replica), replica_text(replica), dashed(replica.step), str(replica.starts), nodes])
-    lines = table(rows, width=width, shrink=(4,))
+        rows.append(
+            [
+                str(replica.replica),
+                format_replica_state(replica),
+                format_optional(replica.step),
+                str(replica.starts),
+                nodes,
+            ]
+        )
+    lines = format_table(rows, width=width, shrink=(4,))
 
     for replica in status.replicas:
         if replica.reason:
-            lines += item(f"replica {replica.replica}: {replica.reason}", width, depth=2)
+            lines += wrap_item(f"replica {replica.replica}: {replica.reason}", width, depth=2)
     return [*lines, ""]
 
 
-def resume_text(resume: LastResume) -> str:
+def format_resume(resume: LastResume) -> str:
     """Say how the last try went."""
     if resume.generation is None:
         if resume.level == "none":
@@ -207,7 +224,7 @@ def resume_text(resume: LastResume) -> str:
     if resume.total_s is not None:
         details += f", {resume.total_s:.2f} s"
     if resume.steps_lost is not None:
-        details += f", {lost_text(resume.steps_lost)}"
+        details += f", {format_lost_steps(resume.steps_lost)}"
 
     text = f"{resume.level} on the last attempt ({details})"
     if resume.reason:
@@ -219,7 +236,7 @@ def resume_text(resume: LastResume) -> str:
     return text
 
 
-def loss_text(losses: LossHistory) -> str:
+def format_loss(losses: LossHistory) -> str:
     _, step, loss = losses.points[-1]
     if loss is None:
         text = f"not finite at step {step}"
@@ -230,9 +247,9 @@ def loss_text(losses: LossHistory) -> str:
     return text
 
 
-def lag_text(lag: MeasuredLag) -> str:
+def format_lag(lag: MeasuredLag) -> str:
     """Say what a fault would have cost lately, at worst."""
-    return f"up to {lag.lag_s:.1f} s, {counted(lag.lag_steps, 'step')}"
+    return f"up to {lag.lag_s:.1f} s, {pluralize(lag.lag_steps, 'step')}"
 
 
 def _node_lines(status: RunStatus, width: int) -> list[str]:
@@ -245,19 +262,19 @@ def _node_lines(status: RunStatus, width: int) -> list[str]:
             text = f"{node.node_id}: {node.reason}"
             if node.taken_out:
                 text += f"; to use it again: lmres readmit {node.node_id}"
-            lines += item(text, width, depth=2)
+            lines += wrap_item(text, width, depth=2)
 
     live_nodes = [node for node in status.nodes if node.role != "gone"]
     distinct_kernels = {node.kernel for node in live_nodes if node.kernel}
     if len(distinct_kernels) > 1:  # a cause of stragglers and of failing collectives
         kernels = ", ".join(f"{node.node_id} {node.kernel}" for node in live_nodes if node.kernel)
         lines += ["", *wrap(f"kernels differ: {kernels}", width=width)]
-    if status.state in OVER:  # no worker starts again, and no vault keeps a state
+    if status.state in TERMINAL_STATES:  # no worker starts again, and no vault keeps a state
         return lines
 
     lines += _worker_pid_lines(live_nodes, width)
     lines += _warm_worker_lines(live_nodes, status.local_world_size, width)
-    lines += _state_lines(live_nodes, width, is_recovering=status.state == "recovering")
+    lines += _vault_lines(live_nodes, width, is_recovering=status.state == "recovering")
     return lines
 
 
@@ -271,13 +288,13 @@ def _node_table(nodes: Sequence[NodeStatus], width: int) -> list[str]:
     for node in nodes:
         row = [
             node.node_id,
-            role_text(node),
-            ranks_text(node.ranks),
+            format_role(node),
+            format_rank_range(node.ranks),
             node.host,
             node.address,
             str(node.pid),
-            age_text(node),
-            dashed(node.step),
+            format_heartbeat_age(node),
+            format_optional(node.step),
             str(node.strikes),
         ]
         if show_domains:
@@ -285,7 +302,7 @@ def _node_table(nodes: Sequence[NodeStatus], width: int) -> list[str]:
         rows.append(row)
 
     shrinkable = [index for index, label in enumerate(header) if label in ("HOST", "ADDRESS", "DOMAIN")]
-    return table(rows, width=width, shrink=shrinkable)
+    return format_table(rows, width=width, shrink=shrinkable)
 
 
 def _worker_pid_lines(nodes: Sequence[NodeStatus], width: int) -> list[str]:
@@ -296,7 +313,7 @@ def _worker_pid_lines(nodes: Sequence[NodeStatus], width: int) -> list[str]:
             entries.append(f"{pids} ({node.node_id})")
     if not entries:
         return []
-    return ["", *wrap(f"pids of the workers: {first_few(entries, 4)}", width=width)]
+    return ["", *wrap(f"pids of the workers: {join_truncated(entries, 4)}", width=width)]
 
 
 def _warm_worker_lines(nodes: Sequence[NodeStatus], local_world_size: int | None, width: int) -> list[str]:
@@ -318,7 +335,7 @@ def _warm_worker_lines(nodes: Sequence[NodeStatus], local_world_size: int | None
     return ["", *wrap(text, width=width)]
 
 
-def _state_lines(nodes: Sequence[NodeStatus], width: int, *, is_recovering: bool) -> list[str]:
+def _vault_lines(nodes: Sequence[NodeStatus], width: int, *, is_recovering: bool) -> list[str]:
     vaults = [(node.node_id, node.state) for node in nodes if node.state is not None]
     if not vaults:
         return []
@@ -333,23 +350,23 @@ def _state_lines(nodes: Sequence[NodeStatus], width: int, *, is_recovering: bool
             copies = "-"
         row = [
             node_id,
-            dashed(vault.safe_step),
-            dashed(vault.verified_step),
+            format_optional(vault.safe_step),
+            format_optional(vault.verified_step),
             copies,
-            size_text(vault.memory_bytes),
-            size_text(vault.memory_limit_bytes),
-            dashed(vault.durable_step),
+            format_bytes(vault.memory_bytes),
+            format_bytes(vault.memory_limit_bytes),
+            format_optional(vault.durable_step),
         ]
         rows.append(row)
-    lines = ["", *table(rows, width=width, shrink=(0,))]
+    lines = ["", *format_table(rows, width=width, shrink=(0,))]
 
     for node_id, vault in vaults:
         if vault.problem:
-            lines += item(f"{node_id}: {vault.problem}", width, depth=2)
+            lines += wrap_item(f"{node_id}: {vault.problem}", width, depth=2)
 
     write_s = max(vault.write_s or 0.0 for _, vault in vaults)
     if write_s:
-        lines += item(f"a checkpoint is written in {write_s:.2f} s", width, depth=2)
+        lines += wrap_item(f"a checkpoint is written in {write_s:.2f} s", width, depth=2)
     return lines + _memory_lines(vaults, width)
 
 
@@ -364,11 +381,13 @@ def _memory_lines(vaults: Sequence[tuple[str, VaultSummary]], width: int) -> lis
     for shortage, vaults_by_node in vaults_by_shortage.items():
         largest = max(vaults_by_node.values(), key=lambda vault: vault.state_bytes + vault.copies_bytes)
         if shortage:
-            text = f"{NO_MEMORY_FOR[shortage]}: {largest.shortage}"
+            text = f"{SHORTAGE_MESSAGES[shortage]}: {largest.shortage}"
         else:
-            sizes = f"{size_text(largest.state_bytes)} of state and {size_text(largest.copies_bytes)} of peer copies"
+            sizes = (
+                f"{format_bytes(largest.state_bytes)} of state and {format_bytes(largest.copies_bytes)} of peer copies"
+            )
             text = f"snapshots fit in memory: {largest.buffers} x ({sizes})"
-        lines += item(f"{first_few(vaults_by_node, 20)}: {text}", width, depth=2)
+        lines += wrap_item(f"{join_truncated(vaults_by_node, 20)}: {text}", width, depth=2)
     return lines
 
 
@@ -387,10 +406,12 @@ def _cost_lines(status: RunStatus, width: int) -> list[str]:
 
     budget = status.overhead_budget
     budget_text = "" if budget is None else f" ({budget:.2%})"
-    reason = WHY[interval.reason].format(budget=budget_text, between=duration_text(interval.between_failures_s))
+    reason = INTERVAL_REASONS[interval.reason].format(
+        budget=budget_text, between=format_duration(interval.between_failures_s)
+    )
     notes = [
         f"why: a snapshot costs {1000 * interval.cost_s:.1f} ms, and {reason}",
-        f"a failure costs a restart and {duration_text(lost_work_s)} of work on average",
+        f"a failure costs a restart and {format_duration(lost_work_s)} of work on average",
         f"training waits {status.waiting_share:.1%} of its time for snapshots and corruption checks (replay)",
         "not measured: per-step hooks, and the CPU time of the agent, the vault and snapshot copying",
     ]
@@ -400,19 +421,24 @@ def _cost_lines(status: RunStatus, width: int) -> list[str]:
         replay_steps = max(choice.replay_steps for choice in choices)
         if budget is not None:
             replay_steps = replay_interval(interval.steps, replay_steps)
-        notes.append(f"replicas are compared at each snapshot, and a layer is replayed every {_every(replay_steps)}")
+        notes.append(
+            f"replicas are compared at each snapshot, and a layer is replayed every {_format_step_interval(replay_steps)}"
+        )
 
-    lines = ["", *wrap(f"a snapshot every {_every(interval.steps)} ({duration_text(interval_s)})", width=width)]
+    lines = [
+        "",
+        *wrap(f"a snapshot every {_format_step_interval(interval.steps)} ({format_duration(interval_s)})", width=width),
+    ]
     for note in notes:
-        lines += item(note, width, depth=2)
+        lines += wrap_item(note, width, depth=2)
     return lines
 
 
-def _every(steps: int) -> str:
+def _format_step_interval(steps: int) -> str:
     return "step" if steps == 1 else f"{steps} steps"
 
 
-def role_text(node: NodeStatus) -> str:
+def format_role(node: NodeStatus) -> str:
     if node.role == "active":
         if node.replica_state in (None, "training"):
             activity = "active"
@@ -424,7 +450,7 @@ def role_text(node: NodeStatus) -> str:
     return f"{node.role} (slot {node.slot})"
 
 
-def ranks_text(ranks: Sequence[int]) -> str:
+def format_rank_range(ranks: Sequence[int]) -> str:
     if not ranks:
         return "-"
     if len(ranks) == 1:
@@ -432,7 +458,7 @@ def ranks_text(ranks: Sequence[int]) -> str:
     return f"{ranks[0]}-{ranks[-1]}"
 
 
-def age_text(node: NodeStatus) -> str:
+def format_heartbeat_age(node: NodeStatus) -> str:
     if node.heartbeat_age_s is None:
         return "-"
     if node.heartbeat_moved:
@@ -463,14 +489,14 @@ def chart_lines(history: StepHistory, width: int) -> list[str]:
 
     label_width = len(str(max_step))
     num_columns = min(CHART_COLUMNS, width - label_width - 2)
-    max_level = CHART_ROWS * len(MARKS) - 1
+    max_level = CHART_ROWS * len(CHART_GLYPHS) - 1
     rows = [[" "] * num_columns for _ in range(CHART_ROWS)]
     for column in range(num_columns):
         time_s = min(end_s, start_s + (end_s - start_s) * column / (num_columns - 1))
         step = _interpolate_step(points, time_s)
         level = round((step - min_step) / (max_step - min_step) * max_level)
-        row_from_bottom, mark_index = divmod(level, len(MARKS))
-        rows[-1 - row_from_bottom][column] = MARKS[mark_index]
+        row_from_bottom, mark_index = divmod(level, len(CHART_GLYPHS))
+        rows[-1 - row_from_bottom][column] = CHART_GLYPHS[mark_index]
 
     title = "steps over time"
     if history.interruptions:
@@ -510,20 +536,20 @@ def _time_axis_lines(history: StepHistory, num_columns: int, *, indent: str) -> 
         for column in range(max(0, first_column), min(last_column + 1, num_columns)):
             axis[column] = "x"
 
-    start_label = clock_text(start_s, end_s)
-    end_label = clock_text(end_s, end_s).rjust(num_columns - len(start_label))
+    start_label = format_timestamp(start_s, end_s)
+    end_label = format_timestamp(end_s, end_s).rjust(num_columns - len(start_label))
     return [f"{indent} +{''.join(axis)}", f"{indent}  {start_label}{end_label}"]
 
 
 def _recent_incident_lines(history: StepHistory, width: int) -> list[str]:
-    recent = history.interruptions[-MAX_CHARTED:]
+    recent = history.interruptions[-MAX_RECENT_INCIDENTS:]
     if not recent:
         return []
 
     rows = [["INCIDENT", "TIME", "CLASS", "COST"]]
     for incident in recent:
-        rows.append([incident.name, clock_text(incident.time, history.time), incident.kind, incident.cost])
-    lines = ["", *table(rows, width=width, shrink=(2, 3))]
+        rows.append([incident.name, format_timestamp(incident.time, history.time), incident.kind, incident.cost])
+    lines = ["", *format_table(rows, width=width, shrink=(2, 3))]
 
     num_earlier = len(history.interruptions) - len(recent) + history.removed
     if num_earlier:
@@ -536,5 +562,5 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     with Observer(run) as observer:
         status = observer.status()
     address = {"run_id": run.run_id, "endpoint": run.endpoint, "store_type": run.store.type}
-    output.emit(address | msgspec.to_builtins(status), render_status(run, status, columns()))
+    output.emit(address | msgspec.to_builtins(status), render_status(run, status, output_width()))
     return 0

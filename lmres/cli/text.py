@@ -10,22 +10,22 @@ import textwrap
 import time
 from collections.abc import Sequence
 
-WIDTH = 100
+DEFAULT_WIDTH = 100
 MAX_CHARS = 2000
-_LEAST_CELL = 8
-_MOST_CELL = 160
-_GAP = "  "
+_MIN_CELL_WIDTH = 8
+_MAX_CELL_WIDTH = 160
+_COLUMN_GAP = "  "
 
 
-def columns() -> int:
+def output_width() -> int:
     """Return the output width: that of the terminal, from 72 to 200 columns, or 100 without a terminal."""
     if not sys.stdout.isatty():
-        return WIDTH
-    terminal_width = shutil.get_terminal_size(fallback=(WIDTH, 24)).columns
+        return DEFAULT_WIDTH
+    terminal_width = shutil.get_terminal_size(fallback=(DEFAULT_WIDTH, 24)).columns
     return max(72, min(200, terminal_width))
 
 
-def clean(value: object) -> str:
+def sanitize(value: object) -> str:
     """Return the first ``MAX_CHARS`` characters of the value as one line, with unprintable ones escaped."""
     text = str(value)
     escaped = "".join(
@@ -36,9 +36,9 @@ def clean(value: object) -> str:
     return escaped
 
 
-def cut(text: str, width: int) -> str:
+def truncate(text: str, width: int) -> str:
     """Clean the text, cut it to the width, and mark the cut with '..'."""
-    text = clean(text)
+    text = sanitize(text)
     if len(text) <= width:
         return text
     return f"{text[: max(0, width - 2)]}.."
@@ -48,46 +48,48 @@ def wrap(text: str, *, width: int, indent: str = "", hanging: str | None = None)
     """Clean the text and wrap it to lines of at most ``width`` columns. A longer word is broken."""
     if hanging is None:
         hanging = indent
-    lines = textwrap.wrap(clean(text), width, initial_indent=indent, subsequent_indent=hanging)
+    lines = textwrap.wrap(sanitize(text), width, initial_indent=indent, subsequent_indent=hanging)
     return lines or [indent.rstrip()]
 
 
-def item(text: str, width: int, depth: int) -> list[str]:
+def wrap_item(text: str, width: int, depth: int) -> list[str]:
     """Wrap the text, indented by ``depth``. Its further lines are indented by two more."""
     return wrap(text, width=width, indent=" " * depth, hanging=" " * (depth + 2))
 
 
-def dashed(value: object) -> str:
+def format_optional(value: object) -> str:
     """Format a value for a cell: "-" if it is not known."""
     return "-" if value is None else str(value)
 
 
-def table(rows: Sequence[Sequence[str]], *, width: int, shrink: Sequence[int] = (), indent: str = "") -> list[str]:
+def format_table(
+    rows: Sequence[Sequence[str]], *, width: int, shrink: Sequence[int] = (), indent: str = ""
+) -> list[str]:
     """Clean the cells and align them in columns. If they are too wide, cut the widest of the columns in ``shrink``."""
-    rows = [[cut(cell, _MOST_CELL) for cell in row] for row in rows]
+    rows = [[truncate(cell, _MAX_CELL_WIDTH) for cell in row] for row in rows]
     num_columns = len(rows[0])
     widths = [max(len(row[column]) for row in rows) for column in range(num_columns)]
 
-    available_width = width - len(indent) - len(_GAP) * (num_columns - 1)
+    available_width = width - len(indent) - len(_COLUMN_GAP) * (num_columns - 1)
     while sum(widths) > available_width:
         widest = max(shrink, key=lambda column: widths[column], default=None)
-        if widest is None or widths[widest] <= _LEAST_CELL:
+        if widest is None or widths[widest] <= _MIN_CELL_WIDTH:
             break
         widths[widest] -= 1
 
     lines = []
     for row in rows:
-        cells = [cut(cell, cell_width).ljust(cell_width) for cell, cell_width in zip(row, widths, strict=True)]
-        lines.append((indent + _GAP.join(cells)).rstrip())
+        cells = [truncate(cell, cell_width).ljust(cell_width) for cell, cell_width in zip(row, widths, strict=True)]
+        lines.append((indent + _COLUMN_GAP.join(cells)).rstrip())
     return lines
 
 
-def seconds(value: float | None) -> str:
+def format_seconds(value: float | None) -> str:
     """Format seconds with two decimals, or "-" if not known."""
     return "-" if value is None else f"{value:.2f}"
 
 
-def duration_text(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Format a time in the largest unit of which it has two."""
     for unit, length_s in (("days", 86_400), ("hours", 3600), ("minutes", 60)):
         if seconds >= 2 * length_s:
@@ -95,7 +97,7 @@ def duration_text(seconds: float) -> str:
     return f"{seconds:.3g} s"
 
 
-def clock_text(unix_s: float, now_s: float | None = None) -> str:
+def format_timestamp(unix_s: float, now_s: float | None = None) -> str:
     """Format a time in this host's zone. With ``now_s`` it is short: no zone, and a date only for another day."""
     local_time = time.localtime(unix_s)
     if now_s is None:
@@ -107,9 +109,9 @@ def clock_text(unix_s: float, now_s: float | None = None) -> str:
     return time.strftime("%b %d %H:%M", local_time)
 
 
-def size_text(count: int) -> str:
+def format_bytes(num_bytes: int) -> str:
     """Format a number of bytes in a binary unit, for example "1.5 GiB"."""
-    value = float(count)
+    value = float(num_bytes)
     for unit in ("B", "KiB", "MiB", "GiB"):
         if value < 1024:
             if unit == "B":

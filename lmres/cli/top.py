@@ -21,34 +21,34 @@ from lmres.cli import status as status_format
 from lmres.cli.command import CommandOutput
 from lmres.cli.incidents import level_cells
 from lmres.cli.run_selection import select_run
-from lmres.cli.text import clock_text, cut, dashed, table, wrap
+from lmres.cli.text import format_optional, format_table, format_timestamp, truncate, wrap
 from lmres.errors import ConfigError
-from lmres.observer.following import LiveRun
 from lmres.observer.history import LossHistory, StepHistory
 from lmres.observer.incidents import Incident
 from lmres.observer.live import LiveView
+from lmres.observer.live_run import LiveRun
 from lmres.observer.status import NodeStatus, ReplicaStatus, RunStatus
-from lmres.system.words import steps_text
+from lmres.system.formatting import format_step_ranges
 
 HELP = "show a live view of a run in the terminal; press q to quit"
 REFRESH_S = 1.0
-FIRST_S = 2.0
+INITIAL_SAMPLING_S = 2.0
 """After this time the ages of heartbeats and the speed are known."""
 MAX_INCIDENTS = 5
-NODE_LINES = 4
+MIN_NODE_LINES = 4
 """Warnings leave so many lines for the nodes."""
-WIDE = 60
+MIN_DETAIL_WIDTH = 60
 """A narrower terminal shows no notes, levels and causes."""
-SILENT_S = 3.0
+STALE_HEARTBEAT_S = 3.0
 """A heartbeat that is older stands out."""
-LEAVE_KEYS = (b"q", b"Q", b"\x1b", b"\x04", b"")
+QUIT_KEYS = (b"q", b"Q", b"\x1b", b"\x04", b"")
 """q, Escape, Ctrl-D, and a terminal that is gone. Ctrl-C is a signal."""
-GLUE = "\xa0"
+NON_BREAKING_SPACE = "\xa0"
 BARS = "▁▂▃▄▅▆▇█"
 ASCII_BARS = "_.,-~*'^"
-SIGNS = {"repeated": "r", "rolled_back": "<", "reported": "?", "left_out": "x", "stopped": "#"}
+ACTION_MARKERS = {"repeated": "r", "rolled_back": "<", "reported": "?", "left_out": "x", "stopped": "#"}
 """What was done with steps. In a column with several, the last one shows."""
-STYLES = {"ok": "bold green", "warning": "bold yellow", "stopped": "bold", "failed": "bold red"}
+HEALTH_STYLES = {"ok": "bold green", "warning": "bold yellow", "stopped": "bold", "failed": "bold red"}
 
 
 def render(view: LiveView, incidents: Sequence[Incident], width: int, height: int) -> list[tuple[str, str]]:
@@ -61,8 +61,8 @@ def render(view: LiveView, incidents: Sequence[Incident], width: int, height: in
 
     warning_lines: list[str] = []
     for warning in status.warnings:
-        warning_lines += wrap(cut(warning, 3 * width), width=width, indent="! ", hanging="  ")
-    max_warning_lines = max(1, free_lines - NODE_LINES)
+        warning_lines += wrap(truncate(warning, 3 * width), width=width, indent="! ", hanging="  ")
+    max_warning_lines = max(1, free_lines - MIN_NODE_LINES)
     warnings = _with_style(warning_lines[:max_warning_lines], "yellow")
 
     node_table = _node_lines(status, width, free_lines - len(warnings))
@@ -75,51 +75,53 @@ def _with_style(lines: Iterable[str], style: str) -> list[tuple[str, str]]:
 
 def _header_lines(view: LiveView, width: int) -> list[tuple[str, str]]:
     status = view.status
-    title = f"{view.run_id}  {status_format.state_text(status)}"
+    title = f"{view.run_id}  {status_format.format_state(status)}"
     if status.history.time is not None:
-        title += f"  {clock_text(status.history.time)}"
-    lines = [(cut(title, width), STYLES[view.health])]
+        title += f"  {format_timestamp(status.history.time)}"
+    lines = [(truncate(title, width), HEALTH_STYLES[view.health])]
 
     for text in (status.reason, status.advice):
         if text:
-            lines += _with_style(wrap(cut(text, 3 * width), width=width), "")
+            lines += _with_style(wrap(truncate(text, 3 * width), width=width), "")
     if view.problem:
-        problem = cut(f"status not updated for {view.silent_s:.0f} s: {view.problem}", 3 * width)
+        problem = truncate(f"status not updated for {view.silent_s:.0f} s: {view.problem}", 3 * width)
         lines += _with_style(wrap(problem, width=width), "bold yellow")
     return lines
 
 
 def _summary_lines(view: LiveView, width: int) -> list[str]:
     status = view.status
-    lines = ["", *_number_lines(view, width)]
+    lines = ["", *_metric_lines(view, width)]
     if status.replicas:
-        lines += wrap(f"mode {status_format.mode_text(status)}", width=width)
-    lines += [cut(f"resume {status_format.resume_text(status.way_back)}", width), ""]
+        lines += wrap(f"mode {status_format.format_mode(status)}", width=width)
+    lines += [truncate(f"resume {status_format.format_resume(status.way_back)}", width), ""]
     if status.losses is not None:
         lines += _loss_lines(status.losses, width)
     return lines
 
 
-def _number_lines(view: LiveView, width: int) -> list[str]:
+def _metric_lines(view: LiveView, width: int) -> list[str]:
     status = view.status
-    progress = dashed(status.step)
+    progress = format_optional(status.step)
     if status.step is not None and view.steps_per_s is not None:
         progress += f", {view.steps_per_s:.3g} a second"
 
     metrics = {
         "step": progress,
         "restorable": view.restorable_step,
-        "lag": None if status.lag is None else status_format.lag_text(status.lag),
+        "lag": None if status.lag is None else status_format.format_lag(status.lag),
         "verified": view.verified_step,
         "waits for captures and replays": None if status.waiting_share is None else f"{status.waiting_share:.1%}",
         "standbys": status.standbys,
     }
-    return _side_by_side((f"{name} {dashed(value)}" for name, value in metrics.items()), width)
+    return _wrap_fields((f"{name} {format_optional(value)}" for name, value in metrics.items()), width)
 
 
-def _side_by_side(texts: Iterable[str], width: int) -> list[str]:
-    joined = "   ".join(text.replace(" ", GLUE) for text in texts)  # non-breaking spaces keep each text on one line
-    return [line.replace(GLUE, " ") for line in textwrap.wrap(joined, width)]
+def _wrap_fields(texts: Iterable[str], width: int) -> list[str]:
+    joined = "   ".join(
+        text.replace(" ", NON_BREAKING_SPACE) for text in texts
+    )  # non-breaking spaces keep each text on one line
+    return [line.replace(NON_BREAKING_SPACE, " ") for line in textwrap.wrap(joined, width)]
 
 
 def _loss_lines(losses: LossHistory, width: int) -> list[str]:
@@ -129,7 +131,7 @@ def _loss_lines(losses: LossHistory, width: int) -> list[str]:
 
     markers: dict[int, str] = {}
     legend = []
-    for action, marker in SIGNS.items():
+    for action, marker in ACTION_MARKERS.items():
         step_ranges = [(mark.first, mark.last) for mark in losses.marks if mark.action == action]
         if not step_ranges:
             continue
@@ -138,17 +140,17 @@ def _loss_lines(losses: LossHistory, width: int) -> list[str]:
             last_column = _step_to_column(last_step, losses, num_columns)
             for column in range(first_column, last_column + 1):
                 markers[column] = marker
-        legend.append(cut(f"{marker} {action.replace('_', ' ')}: {steps_text(step_ranges)}", width))
+        legend.append(truncate(f"{marker} {action.replace('_', ' ')}: {format_step_ranges(step_ranges)}", width))
 
     start_step, _ = losses.steps
     low, high = losses.scale
-    title = f"loss {status_format.loss_text(losses)}; {low:.3g} to {high:.3g} since step {start_step}"
-    lines = [cut(title, width)]
+    title = f"loss {status_format.format_loss(losses)}; {low:.3g} to {high:.3g} since step {start_step}"
+    lines = [truncate(title, width)]
     for cells in (bars, markers):
         row = "".join(cells.get(column, " ") for column in range(num_columns)).rstrip()
         if row:
             lines.append(row)
-    return [*lines, *_side_by_side(legend, width), ""]
+    return [*lines, *_wrap_fields(legend, width), ""]
 
 
 def _step_to_column(step: int, losses: LossHistory, num_columns: int) -> int:
@@ -201,7 +203,7 @@ def _node_lines(status: RunStatus, width: int, max_lines: int) -> list[tuple[str
     min_width_for_host = 100 if replicas else 80
     if width >= min_width_for_host:
         columns += ["RANKS", "HOST"]
-    if width >= WIDE and any(node.reason for node in visible_nodes):
+    if width >= MIN_DETAIL_WIDTH and any(node.reason for node in visible_nodes):
         columns.append("NOTE")
 
     rows = [columns]
@@ -210,7 +212,7 @@ def _node_lines(status: RunStatus, width: int, max_lines: int) -> list[tuple[str
         cells = _node_cells(node, replicas)
         rows.append([cells.get(column, "-") for column in columns])
         styles.append("yellow" if needs_attention(node) else "")
-    lines = list(zip(_table(rows, width), styles, strict=True))
+    lines = list(zip(_fit_table(rows, width), styles, strict=True))
 
     num_hidden = len(status.nodes) - len(visible_nodes)
     if num_hidden:
@@ -221,16 +223,16 @@ def _node_lines(status: RunStatus, width: int, max_lines: int) -> list[tuple[str
 def _node_cells(node: NodeStatus, replicas: Mapping[int, ReplicaStatus]) -> dict[str, str]:
     cells = {
         "NODE": node.node_id,
-        "ROLE": status_format.role_text(node),
-        "STEP": dashed(node.step),
-        "HEARTBEAT": status_format.age_text(node),
-        "RANKS": status_format.ranks_text(node.ranks),
+        "ROLE": status_format.format_role(node),
+        "STEP": format_optional(node.step),
+        "HEARTBEAT": status_format.format_heartbeat_age(node),
+        "RANKS": status_format.format_rank_range(node.ranks),
         "HOST": node.host,
         "NOTE": node.reason,
     }
     if node.replica is not None and node.replica in replicas:
         replica = replicas[node.replica]
-        cells["REPLICA"] = f"{node.replica} {status_format.replica_text(replica)}"
+        cells["REPLICA"] = f"{node.replica} {status_format.format_replica_state(replica)}"
         cells["STARTS"] = str(replica.starts)
     return cells
 
@@ -239,7 +241,7 @@ def needs_attention(node: NodeStatus) -> bool:
     if node.role == "gone":
         return False
     has_problem = bool(node.reason or node.unprotected or node.differences)
-    is_unresponsive = node.heartbeat_age_s is not None and node.heartbeat_age_s > SILENT_S
+    is_unresponsive = node.heartbeat_age_s is not None and node.heartbeat_age_s > STALE_HEARTBEAT_S
     is_excluded = node.role in ("quarantined", "drained")
     is_replica_down = node.replica_state not in (None, "training", "finished")
     return has_problem or is_unresponsive or is_excluded or is_replica_down
@@ -259,12 +261,12 @@ def _incident_lines(incidents: Sequence[Incident], history: StepHistory, width: 
     for incident in reversed(incidents[-MAX_INCIDENTS:]):
         total = incident.action if incident.total_s is None else f"{incident.total_s:.2f} s"
         start_time = start_times.get(incident.name)
-        timestamp = "-" if start_time is None else clock_text(start_time, history.time)
+        timestamp = "-" if start_time is None else format_timestamp(start_time, history.time)
         rows.append([incident.name, incident.kind, total, timestamp, *level_cells(incident), incident.cause])
-    if width < WIDE:
+    if width < MIN_DETAIL_WIDTH:
         rows = [row[:4] for row in rows]
 
-    header, *body = _table(rows, width)
+    header, *body = _fit_table(rows, width)
     lines = [(header, "dim"), *_with_style(body, "")]
     num_earlier = len(incidents) - len(body)
     if num_earlier:
@@ -272,14 +274,14 @@ def _incident_lines(incidents: Sequence[Incident], history: StepHistory, width: 
     return lines
 
 
-def _table(rows: Sequence[Sequence[str]], width: int) -> list[str]:
+def _fit_table(rows: Sequence[Sequence[str]], width: int) -> list[str]:
     """Align the columns. In a narrow terminal the last one is cut first."""
     last_column = len(rows[0]) - 1
-    return [cut(line, width) for line in table(rows, width=width, shrink=(last_column,))]
+    return [truncate(line, width) for line in format_table(rows, width=width, shrink=(last_column,))]
 
 
 @contextlib.contextmanager
-def _keyboard() -> Iterator[list[int]]:
+def _keyboard_input() -> Iterator[list[int]]:
     """Yield the terminal from which single keys can be read, in a list that is empty without one."""
     with contextlib.ExitStack() as stack:
         terminals = []
@@ -294,7 +296,7 @@ def _keyboard() -> Iterator[list[int]]:
 def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     with LiveRun(select_run(arguments)) as live:
         if output.json:
-            time.sleep(FIRST_S)
+            time.sleep(INITIAL_SAMPLING_S)
             output.emit(msgspec.to_builtins({"view": live.view, "incidents": live.incidents}), "")
         else:
             _show(live)
@@ -317,18 +319,18 @@ def _show(live: LiveRun) -> None:
         return Text("\n").join(Text(line, style) for line, style in lines)  # never read as markup
 
     if not console.is_terminal:
-        time.sleep(FIRST_S)
+        time.sleep(INITIAL_SAMPLING_S)
         console.print(render_frame())
         return
 
     for signum in (signal.SIGTERM, signal.SIGHUP):  # like Ctrl-C, so that the terminal gets its screen back
         signal.signal(signum, signal.default_int_handler)
 
-    with contextlib.suppress(KeyboardInterrupt), _keyboard() as terminals:
+    with contextlib.suppress(KeyboardInterrupt), _keyboard_input() as terminals:
         with Live(render_frame(), console=console, screen=True, auto_refresh=False) as screen:
             while not live.view.ended:
                 readable, _, _ = select.select(terminals, [], [], REFRESH_S)
-                if any(os.read(fd, 16) in LEAVE_KEYS for fd in readable):
+                if any(os.read(fd, 16) in QUIT_KEYS for fd in readable):
                     return
                 screen.update(render_frame(), refresh=True)
         console.print(render_frame())

@@ -14,16 +14,16 @@ import msgspec
 
 
 @cache
-def _part(name: str) -> str:
+def _read_asset(name: str) -> str:
     return files(__package__).joinpath(name).read_text(encoding="utf-8")
 
 
 def _hash_source(name: str) -> str:
-    digest = hashlib.sha256(_part(name).encode()).digest()
+    digest = hashlib.sha256(_read_asset(name).encode()).digest()
     return f"'sha256-{base64.b64encode(digest).decode()}'"
 
 
-def content_policy() -> str:
+def content_security_policy() -> str:
     """Return the Content-Security-Policy of the page."""
     directives = (
         "default-src 'none'",
@@ -42,14 +42,14 @@ def build_page(title: str, data: object = None) -> str:
     # Within a JSON string, \u003c means "<". So no text can end the element or begin another one.
     json = msgspec.json.encode(data).decode().replace("<", "\\u003c")
     substitutions = {
-        "POLICY": html.escape(content_policy()),
+        "POLICY": html.escape(content_security_policy()),
         "TITLE": html.escape(title),
-        "STYLE": _part("page.css"),
-        "SCRIPT": _part("page.js"),
+        "STYLE": _read_asset("page.css"),
+        "SCRIPT": _read_asset("page.js"),
         "DATA": json,
     }
 
-    head, *sections = _part("page.html").split("{{")
+    head, *sections = _read_asset("page.html").split("{{")
     chunks = [head]
     for section in sections:
         placeholder, literal = section.split("}}", 1)

@@ -26,10 +26,10 @@ from typing import Literal
 
 import msgspec
 
-from lmres.dashboard.page import build_page, content_policy
+from lmres.dashboard.page import build_page, content_security_policy
 from lmres.errors import ConfigError, LmresError
-from lmres.observer.following import LiveRun
-from lmres.observer.requests import HoldResult, Kind
+from lmres.observer.live_run import LiveRun
+from lmres.observer.requests import HoldKind, HoldResult
 
 TOKEN_HEADER = "X-Lmres-Token"
 MAX_BODY_BYTES = 4096
@@ -74,11 +74,13 @@ class Dashboard(ThreadingHTTPServer):
     Raises ConfigError if it can not listen there.
     """
 
-    def __init__(self, host: str, port: int, run: LiveRun, hold: Callable[[str, Kind, str | None], HoldResult]) -> None:
+    def __init__(
+        self, host: str, port: int, run: LiveRun, hold: Callable[[str, HoldKind, str | None], HoldResult]
+    ) -> None:
         self.run = run
         self.hold = hold
         self.token = secrets.token_urlsafe(24)
-        self._free = threading.BoundedSemaphore(MAX_CONNECTIONS)
+        self._connection_slots = threading.BoundedSemaphore(MAX_CONNECTIONS)
         try:
             addresses = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
             self.address_family, *_ = addresses[0]
@@ -88,7 +90,7 @@ class Dashboard(ThreadingHTTPServer):
             raise ConfigError(message) from error
 
         bound_host = str(self.server_address[0])
-        self.may_read_freely = ipaddress.ip_address(bound_host).is_loopback
+        self.allows_anonymous_reads = ipaddress.ip_address(bound_host).is_loopback
 
     def server_bind(self) -> None:
         """Bind without looking up the name of the host, which may take seconds."""
@@ -106,7 +108,7 @@ class Dashboard(ThreadingHTTPServer):
         return f"http://{host}:{port}/#token={self.token}"
 
     def process_request(self, request: _Request, client_address: tuple[str, int]) -> None:
-        if self._free.acquire(blocking=False):
+        if self._connection_slots.acquire(blocking=False):
             super().process_request(request, client_address)
         else:
             self.shutdown_request(request)
@@ -115,7 +117,7 @@ class Dashboard(ThreadingHTTPServer):
         try:
             super().process_request_thread(request, client_address)
         finally:
-            self._free.release()
+            self._connection_slots.release()
 
     def handle_error(self, request: _Request, client_address: tuple[str, int]) -> None:
         """Print errors, except for browsers that close a connection early or are slow."""
@@ -136,7 +138,7 @@ class PageHandler(BaseHTTPRequestHandler):
             return build_page(f"run {dashboard.run.view.run_id}").encode()
         if self.path not in ("/status", "/incidents"):
             raise RequestRefused(HTTPStatus.NOT_FOUND, "no such page")
-        if not dashboard.may_read_freely:
+        if not dashboard.allows_anonymous_reads:
             self._check_token()
 
         if self.path == "/status":
@@ -169,7 +171,7 @@ class PageHandler(BaseHTTPRequestHandler):
                 message = "missing token: use the token that lmres dashboard printed at startup"
             raise RequestRefused(HTTPStatus.FORBIDDEN, message)
 
-    def _answer(self) -> None:
+    def _respond(self) -> None:
         status = HTTPStatus.OK
         if self.path == "/":
             content_type = "text/html; charset=utf-8"
@@ -177,7 +179,7 @@ class PageHandler(BaseHTTPRequestHandler):
             content_type = "application/json"
 
         try:
-            if self.server.may_read_freely and not is_address_or_localhost(self.headers.get("Host", "")):
+            if self.server.allows_anonymous_reads and not is_address_or_localhost(self.headers.get("Host", "")):
                 message = "host name not allowed: open this page via localhost or an IP address"
                 raise RequestRefused(HTTPStatus.MISDIRECTED_REQUEST, message)
             if self.command == "GET":
@@ -192,7 +194,7 @@ class PageHandler(BaseHTTPRequestHandler):
         self.send_response(status)
         self.send_header("Content-Type", content_type)
         self.send_header("Content-Length", str(len(body)))
-        self.send_header("Content-Security-Policy", f"{content_policy()}; frame-ancestors 'none'")
+        self.send_header("Content-Security-Policy", f"{content_security_policy()}; frame-ancestors 'none'")
         self.send_header("Cache-Control", "no-store")
         self.send_header("Referrer-Policy", "no-referrer")
         self.send_header("X-Content-Type-Options", "nosniff")
@@ -200,8 +202,8 @@ class PageHandler(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(body)
 
-    do_GET = _answer
-    do_POST = _answer
+    do_GET = _respond
+    do_POST = _respond
 
     def log_message(self, format: str, *args: object) -> None:
         """Print nothing: a page asks every second."""

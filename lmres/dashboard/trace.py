@@ -12,7 +12,7 @@ from lmres.observer.incidents import Incident, NodePhases
 from lmres.rendezvous.phases import PHASES
 
 
-def trace_of(run_id: str, incidents: Sequence[Incident]) -> dict[str, object]:
+def build_trace(run_id: str, incidents: Sequence[Incident]) -> dict[str, object]:
     """Return the content of a trace file."""
     nodes = sorted({node.node_id for incident in incidents for node in incident.phases})
     rows = {node_id: number for number, node_id in enumerate(nodes, 2)}  # 1 would be called the main thread

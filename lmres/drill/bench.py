@@ -22,8 +22,8 @@ from lmres.observer.requests import stop_run
 from lmres.rendezvous.phases import PHASES
 
 FAULTS = ("worker", "node")
-QUIET_S = 3.0
-WARM_S = 20.0
+SETTLE_S = 3.0
+WARM_TIMEOUT_S = 20.0
 """How long to wait for warm workers. Without them the new workers start cold, which takes longer."""
 
 
@@ -36,11 +36,11 @@ class TimedRecovery(TypedDict):
 
 
 @dataclass(slots=True)
-class Bench:
-    """The run, as far as it is on this host. ``end_s``: when to give up, on the monotonic clock."""
+class RecoveryBenchmark:
+    """The run, as far as it is on this host. ``deadline_s``: when to give up, on the monotonic clock."""
 
     cluster: Cluster
-    end_s: float
+    deadline_s: float
 
     def measure(self, fault: str, generation: int) -> TimedRecovery:
         """Cause the fault in this generation, and return the times of the recovery, as far as this host sees them."""
@@ -77,8 +77,8 @@ class Bench:
 
         self._wait("each node to start training or become a standby", lambda: all(map(is_ready, cluster.living())))
         with contextlib.suppress(ClusterError):
-            self._wait("warm workers", lambda: cluster.is_warm(generation), WARM_S)
-        time.sleep(QUIET_S)
+            self._wait("warm workers", lambda: cluster.is_warm(generation), WARM_TIMEOUT_S)
+        time.sleep(SETTLE_S)
 
     def _inject(self, fault: str, generation: int) -> float | None:
         """Kill a worker or the node of the last slot. Return the Unix time, or None if the slot is on another host."""
@@ -104,7 +104,7 @@ class Bench:
         with contextlib.suppress(ClusterError):
             wait_until("the agents to end", lambda: not self.cluster.living(), 20)
 
-    def _wait(self, what: str, condition: Callable[[], T | None], longest_s: float = 1e9) -> T:
+    def _wait(self, what: str, condition: Callable[[], T | None], timeout_s: float = 1e9) -> T:
         """Wait, but not for agents that have all ended."""
 
         def check() -> T | None:
@@ -112,8 +112,8 @@ class Bench:
                 raise ClusterError(f"all agents exited while waiting for {what}\n{ends_of_logs(self.cluster.folder)}")
             return condition()
 
-        remaining_s = self.end_s - time.monotonic()
-        return wait_until(what, check, max(0.1, min(longest_s, remaining_s)))
+        remaining_s = self.deadline_s - time.monotonic()
+        return wait_until(what, check, max(0.1, min(timeout_s, remaining_s)))
 
     def _has_recovered(self, generation: int) -> bool:
         """Return whether all agents here have seen the plan, and the active ones have recovered."""

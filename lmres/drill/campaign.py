@@ -19,43 +19,43 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta
 
-from lmres.drill.faults import KINDS
+from lmres.drill.faults import FAULT_KINDS
 from lmres.drill.outages import TracedFault, length_days
-from lmres.drill.score import LEAST_VOTERS
+from lmres.drill.score import MIN_VOTERS
 from lmres.errors import ConfigError
-from lmres.policy.load import on_this_host, read_text
-from lmres.policy.messages import nearest_name, shown
+from lmres.policy.load import expand_variables, read_text
+from lmres.policy.messages import format_value, suggest_name
 from lmres.policy.paths import local_path
 from lmres.policy.schema import AUTO, Count, Line, Policy, Seconds, setting
 from lmres.policy.strict_yaml import Section, read_section
 
-FOLDER: Final = Path(__file__).parent / "campaigns"
-SHIPPED: Final = tuple(sorted(path.stem for path in FOLDER.glob("*.yaml")))
-Few = Annotated[int, Meta(ge=1, le=64)]
-BACK_S = 2.0
+CAMPAIGN_DIR: Final = Path(__file__).parent / "campaigns"
+BUILTIN_CAMPAIGNS: Final = tuple(sorted(path.stem for path in CAMPAIGN_DIR.glob("*.yaml")))
+SmallCount = Annotated[int, Meta(ge=1, le=64)]
+REPAIR_DELAY_S = 2.0
 """A node is repaired so long after a listed fault, if the run has recovered."""
-RANDOM_BACK_S = (3.0, 8.0)
-TWO_AT_ONCE = 0.1
-EARLY = 0.2
+RANDOM_REPAIR_DELAY_S = (3.0, 8.0)
+DOUBLE_FAULT_PROBABILITY = 0.1
+OVERLAP_PROBABILITY = 0.2
 """Fraction of the random faults that do not wait until the run has recovered."""
-LEAST_GAP_S = 10.0
+MIN_GAP_S = 10.0
 """Shortest time between two replayed faults. On one host, a run needs it to recover."""
-SUDDEN = frozenset(
+CRASH_KINDS = frozenset(
     {"Unknown Error", "Power Supply", "Motherboard", "CPU", "System Crash", "Operating System", "Other Failures"}
 )
 """Kinds of real faults that stop a server at once. Others are seen by a health check first."""
-PLANNED = frozenset({"Change", "Test", "Training Task Troubleshooting"})
+MAINTENANCE_KINDS = frozenset({"Change", "Test", "Training Task Troubleshooting"})
 """Kinds for which an operator takes the server out."""
-_DEFAULT_RANDOM_KINDS = tuple(name for name, kind in KINDS.items() if kind.weight)
+_DEFAULT_RANDOM_KINDS = tuple(name for name, kind in FAULT_KINDS.items() if kind.weight)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterSize(Section):
     """How many agents run on this host, and how many workers each of them has."""
 
-    active: Few = setting(2, "Number of agents that train.")
+    active: SmallCount = setting(2, "Number of agents that train.")
     standbys: Annotated[int, Meta(ge=0, le=64)] = setting(1, "Number of standby agents.")
-    workers: Few = setting(1, "Number of workers per agent.")
+    workers: SmallCount = setting(1, "Number of workers per agent.")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,7 +73,7 @@ class FaultLine(Section):
         return self.what
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        yield from _unknown("what", self.kinds)
+        yield from _check_fault_kinds("what", self.kinds)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -84,7 +84,7 @@ class RandomFaults(Section):
     what: tuple[Line, ...] = setting(_DEFAULT_RANDOM_KINDS, "Kinds of faults to choose from.")
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        yield from _unknown("what", self.what)
+        yield from _check_fault_kinds("what", self.what)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -114,7 +114,7 @@ class Campaign(Section):
         if sources.count(True) != 1:
             yield "faults", "allowed: exactly one of faults, random (with every_s) and replay: true"
 
-        in_program_kinds = sorted(kind for kind in self.kinds if KINDS[kind].inside)
+        in_program_kinds = sorted(kind for kind in self.kinds if FAULT_KINDS[kind].in_program)
         if self.program and in_program_kinds:
             names = ", ".join(in_program_kinds)
             yield "program", f"only the built-in program can cause {names}; remove these faults or the program field"
@@ -126,7 +126,7 @@ class Campaign(Section):
             yield from self._quorum_problems()
 
     def _kinds_reported_as(self, *failure_classes: str) -> list[str]:
-        return sorted(kind for kind in self.kinds if KINDS[kind].expected in failure_classes)
+        return sorted(kind for kind in self.kinds if FAULT_KINDS[kind].failure_class in failure_classes)
 
     def _policy_problems(self) -> Iterator[tuple[str, str]]:
         hangs = self._kinds_reported_as("hang", "collective_desync")
@@ -150,7 +150,7 @@ class Campaign(Section):
 
         voted_kinds = self._kinds_reported_as("silent_corruption", "collective_desync")
         if voted_kinds:
-            min_replicas = max(LEAST_VOTERS, quorum.min_replicas)
+            min_replicas = max(MIN_VOTERS, quorum.min_replicas)
             reason = f", because {voted_kinds[0]} is found by a majority vote"
         else:
             min_replicas = max(2, quorum.min_replicas)
@@ -161,92 +161,100 @@ class Campaign(Section):
             yield "cluster.active", f"found {active}; allowed: {allowed}{reason}; set it in a campaign of your own"
 
 
-def _unknown(field: str, kinds: tuple[str, ...]) -> Iterator[tuple[str, str]]:
+def _check_fault_kinds(field: str, kinds: tuple[str, ...]) -> Iterator[tuple[str, str]]:
     if not kinds:
         yield field, "found an empty list; allowed: one kind of fault or more"
     for kind in kinds:
-        if kind not in KINDS:
-            yield field, f"unknown fault {shown(kind)}; {nearest_name(kind, KINDS)}"
+        if kind not in FAULT_KINDS:
+            yield field, f"unknown fault {format_value(kind)}; {suggest_name(kind, FAULT_KINDS)}"
 
 
 def load_campaign(name: str) -> Campaign:
     """Return the shipped campaign with this name, or the one in this file. Raises ConfigError."""
-    path = FOLDER / f"{name}.yaml" if name in SHIPPED else local_path(name, what="campaign", to_read=True)
+    path = (
+        CAMPAIGN_DIR / f"{name}.yaml" if name in BUILTIN_CAMPAIGNS else local_path(name, what="campaign", to_read=True)
+    )
     if Path(path).suffix.lower() not in (".yaml", ".yml"):
-        raise ConfigError(f"no campaign {shown(name)}; allowed: {', '.join(SHIPPED)}, or the path of a .yaml file")
+        raise ConfigError(
+            f"no campaign {format_value(name)}; allowed: {', '.join(BUILTIN_CAMPAIGNS)}, or the path of a .yaml file"
+        )
     text = read_text(path, what="campaign")
     campaign = read_section(text, Campaign, source=f"campaign {path}", version="schema_version")
-    return replace(campaign, policy=on_this_host(campaign.policy, source=f"campaign {path}"))
+    return replace(campaign, policy=expand_variables(campaign.policy, source=f"campaign {path}"))
 
 
 # -- when which faults are due: as listed, at random, or as in a trace of real faults ---------------------------------
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Due:
+class ScheduledFaults:
     """Faults that hit at once.
 
     - ``step``, ``at_s``, ``gap_s``: not before this step, so many seconds after the first step, and after the fault
       before.
     - ``after``: wait until all nodes are in use again (``complete``), only until training continues (``recovered``), or
       for nothing.
-    - ``back_s``: the node is repaired after so many seconds.
+    - ``repair_delay_s``: the node is repaired after so many seconds.
     """
 
     kinds: tuple[str, ...]
     step: int = 0
     at_s: float = 0.0
     gap_s: float = 0.0
-    after: Literal["complete", "recovered", "nothing"] = "complete"
-    back_s: float = BACK_S
+    wait_for: Literal["complete", "recovered", "nothing"] = "complete"
+    repair_delay_s: float = REPAIR_DELAY_S
 
 
-def due_faults(campaign: Campaign, trace: Sequence[TracedFault]) -> Iterator[Due]:
+def schedule_faults(campaign: Campaign, trace: Sequence[TracedFault]) -> Iterator[ScheduledFaults]:
     """Yield the faults of a campaign in order. Random ones have no end."""
     if campaign.replay:
-        return iter(replayed(trace, campaign.minutes * 60, campaign.cluster.standbys))
+        return iter(schedule_from_trace(trace, campaign.minutes * 60, campaign.cluster.standbys))
     if campaign.random.every_s is not None:
         return random_faults(campaign.random, campaign.random.every_s, Random(campaign.seed))
-    return (Due(kinds=line.kinds, step=line.step or 0, at_s=line.at_s or 0.0) for line in campaign.faults)
+    return (ScheduledFaults(kinds=line.kinds, step=line.step or 0, at_s=line.at_s or 0.0) for line in campaign.faults)
 
 
-def random_faults(wanted: RandomFaults, every_s: float, chance: Random) -> Iterator[Due]:
-    weights = [max(1, KINDS[kind].weight) for kind in wanted.what]
+def random_faults(settings: RandomFaults, every_s: float, rng: Random) -> Iterator[ScheduledFaults]:
+    weights = [max(1, FAULT_KINDS[kind].weight) for kind in settings.what]
     while True:
-        count = 2 if chance.random() < TWO_AT_ONCE else 1
-        yield Due(
-            kinds=tuple(chance.choices(wanted.what, weights, k=count)),
-            gap_s=min(4 * every_s, chance.expovariate(1 / every_s)),
-            after="nothing" if chance.random() < EARLY else "recovered",
-            back_s=chance.uniform(*RANDOM_BACK_S),
+        count = 2 if rng.random() < DOUBLE_FAULT_PROBABILITY else 1
+        yield ScheduledFaults(
+            kinds=tuple(rng.choices(settings.what, weights, k=count)),
+            gap_s=min(4 * every_s, rng.expovariate(1 / every_s)),
+            wait_for="nothing" if rng.random() < OVERLAP_PROBABILITY else "recovered",
+            repair_delay_s=rng.uniform(*RANDOM_REPAIR_DELAY_S),
         )
 
 
-def replayed(trace: Sequence[TracedFault], seconds: float, standbys: int) -> list[Due]:
+def schedule_from_trace(trace: Sequence[TracedFault], duration_s: float, standbys: int) -> list[ScheduledFaults]:
     """Return the faults of a trace, compressed to this time.
 
     There are fewer nodes here than servers in the trace. A fault is left out if every standby would already be in use,
     or if it comes too soon after the one before.
     """
-    seconds_per_day = seconds / length_days(trace)
-    schedule: list[Due] = []
+    seconds_per_day = duration_s / length_days(trace)
+    schedule: list[ScheduledFaults] = []
     repair_times: list[float] = []
     for outage in trace:
         at_s = outage.start_days * seconds_per_day
-        end_s = min(outage.end_days * seconds_per_day, seconds)
+        end_s = min(outage.end_days * seconds_per_day, duration_s)
         repair_times = [repair_s for repair_s in repair_times if repair_s > at_s]
-        is_spaced_out = not schedule or at_s >= schedule[-1].at_s + LEAST_GAP_S
+        is_spaced_out = not schedule or at_s >= schedule[-1].at_s + MIN_GAP_S
         if len(repair_times) < standbys and is_spaced_out:
             repair_times.append(end_s)
-            schedule.append(Due(kinds=(replayed_kind(outage.kind),), at_s=at_s, after="recovered", back_s=end_s - at_s))
+            schedule.append(
+                ScheduledFaults(
+                    kinds=(drill_fault_kind(outage.kind),), at_s=at_s, wait_for="recovered", repair_delay_s=end_s - at_s
+                )
+            )
     return schedule
 
 
-def replayed_kind(kind: str) -> str:
+def drill_fault_kind(kind: str) -> str:
     """Return the fault that stands for a real one of this kind."""
     name = kind.title().rstrip(".")
-    if name in PLANNED:
+    if name in MAINTENANCE_KINDS:
         return "drain"
-    if name in map(str.title, SUDDEN):
+    if name in map(str.title, CRASH_KINDS):
         return "kill_node"
     return "unhealthy"

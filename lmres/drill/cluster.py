@@ -36,7 +36,7 @@ MARK = "LMRES_CLUSTER"
 BOUND_S = 180.0
 """How long to wait for an event, unless the caller says something else."""
 POLL_S = 0.02
-_LAST_CHARS = 4000
+_LOG_TAIL_CHARS = 4000
 
 T = TypeVar("T")
 
@@ -94,7 +94,7 @@ class GrowingFile(Generic[T]):
     def __init__(self, path: Path, parse: Callable[[str], T]) -> None:
         self._path = path
         self._parse = parse
-        self._read_bytes = 0
+        self._offset = 0
         self._lines: list[T] = []
 
     def lines(self) -> list[T]:
@@ -105,19 +105,19 @@ class GrowingFile(Generic[T]):
         """Return the lines that came since the last call. They are not kept."""
         lines: list[T] = []
         with contextlib.suppress(FileNotFoundError):
-            if self._path.stat().st_size < self._read_bytes:
-                lines += self._rest(Path(f"{self._path}.1"))
-                self._read_bytes = 0
-            lines += self._rest(self._path)
+            if self._path.stat().st_size < self._offset:
+                lines += self._read_remaining(Path(f"{self._path}.1"))
+                self._offset = 0
+            lines += self._read_remaining(self._path)
         return lines
 
-    def _rest(self, path: Path) -> list[T]:
+    def _read_remaining(self, path: Path) -> list[T]:
         """Return the lines of the file after those that were read."""
         with path.open("rb") as file:
-            file.seek(self._read_bytes)
+            file.seek(self._offset)
             data = file.read()
         complete_lines = data[: data.rfind(b"\n") + 1]
-        self._read_bytes += len(complete_lines)
+        self._offset += len(complete_lines)
         return list(map(self._parse, complete_lines.decode(errors="replace").splitlines()))
 
 
@@ -231,7 +231,7 @@ class Node:
 def ends_of_logs(folder: Path) -> str:
     """Return the end of each log in the folder of a node or of a run. Deeper folders come and go while it runs."""
     logs = sorted([*folder.glob("log.txt"), *folder.glob("*/log.txt")])
-    return "\n".join(f"--- {path.parent.name}:\n{path.read_text(errors='replace')[-_LAST_CHARS:]}" for path in logs)
+    return "\n".join(f"--- {path.parent.name}:\n{path.read_text(errors='replace')[-_LOG_TAIL_CHARS:]}" for path in logs)
 
 
 @dataclass

@@ -17,14 +17,14 @@ class FaultKind:
     - ``weight``: how often it is chosen among random faults, relative to the others.
     """
 
-    text: str
-    expected: FailureClass | None
+    description: str
+    failure_class: FailureClass | None
     restarts: bool = True
-    inside: bool = False
+    in_program: bool = False
     weight: int = 0
 
 
-KINDS: Final = {
+FAULT_KINDS: Final = {
     "kill_worker": FaultKind("a worker is killed", "process_crash", weight=6),
     "stop_worker": FaultKind("a worker is stopped (SIGSTOP)", "hang", weight=2),
     "slow": FaultKind("a worker is slowed to a third of its speed", "straggler"),
@@ -36,16 +36,16 @@ KINDS: Final = {
     "kill_vault": FaultKind("a vault (snapshot process) is killed", None, restarts=False, weight=2),
     "kill_guardian": FaultKind("a guardian (worker cleanup process) is killed", None, restarts=False, weight=1),
     "kill_standby": FaultKind("a standby is killed", None, restarts=False, weight=2),
-    "exception": FaultKind("a worker raises an exception", "user_exception", inside=True),
-    "out_of_memory": FaultKind("an allocation fails in a worker", "out_of_memory", inside=True),
-    "hang": FaultKind("the training thread of a worker sleeps", "hang", inside=True),
-    "hang_in_c": FaultKind("the training thread of a worker is busy in C code", "hang", inside=True),
-    "hang_in_loader": FaultKind("a worker hangs in its data loader", "hang", inside=True),
-    "hang_in_save": FaultKind("a worker is stuck while it saves a file", "hang", inside=True),
-    "skip_collective": FaultKind("a rank skips a collective", "collective_desync", inside=True),
-    "other_shape": FaultKind("a rank enters a collective with a wrong shape", "collective_desync", inside=True),
-    "flip_bit": FaultKind("a bit flips in a parameter", "silent_corruption", inside=True),
-    "flip_moment": FaultKind("a bit flips in the optimizer state", "silent_corruption", inside=True),
-    "wrong_layer": FaultKind("a layer of one rank computes wrong results", "silent_corruption", inside=True),
-    "nan": FaultKind("the loss of one rank is NaN, once", "bad_numbers", inside=True),
+    "exception": FaultKind("a worker raises an exception", "user_exception", in_program=True),
+    "out_of_memory": FaultKind("an allocation fails in a worker", "out_of_memory", in_program=True),
+    "hang": FaultKind("the training thread of a worker sleeps", "hang", in_program=True),
+    "hang_in_c": FaultKind("the training thread of a worker is busy in C code", "hang", in_program=True),
+    "hang_in_loader": FaultKind("a worker hangs in its data loader", "hang", in_program=True),
+    "hang_in_save": FaultKind("a worker is stuck while it saves a file", "hang", in_program=True),
+    "skip_collective": FaultKind("a rank skips a collective", "collective_desync", in_program=True),
+    "other_shape": FaultKind("a rank enters a collective with a wrong shape", "collective_desync", in_program=True),
+    "flip_bit": FaultKind("a bit flips in a parameter", "silent_corruption", in_program=True),
+    "flip_moment": FaultKind("a bit flips in the optimizer state", "silent_corruption", in_program=True),
+    "wrong_layer": FaultKind("a layer of one rank computes wrong results", "silent_corruption", in_program=True),
+    "nan": FaultKind("the loss of one rank is NaN, once", "bad_numbers", in_program=True),
 }

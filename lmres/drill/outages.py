@@ -4,9 +4,9 @@ import math
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-SERVERS = 400
-DAYS = 348.0
-"""The shipped trace has the faults of ``SERVERS`` servers in ``DAYS`` days."""
+TRACE_SERVERS = 400
+TRACE_DAYS = 348.0
+"""The shipped trace has the faults of ``TRACE_SERVERS`` servers in ``TRACE_DAYS`` days."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -11,17 +11,17 @@ from dataclasses import dataclass
 from itertools import combinations, pairwise
 from statistics import median
 
-from lmres.drill.faults import KINDS
+from lmres.drill.faults import FAULT_KINDS
 from lmres.observer.events import EventFields
 
 STEADY_S = 2.0
 """A step this long after a fault shows that training was not interrupted."""
-LEAST_VOTERS = 3
+MIN_VOTERS = 3
 """With fewer ranks, two that differ can not be told apart."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Planted:
+class InjectedFault:
     """A fault that was caused. ``at_s``: Unix seconds. ``burst``: its number.
 
     ``rank`` and ``pid`` are None if it hit a whole node, ``slot`` if that was a standby.
@@ -37,7 +37,7 @@ class Planted:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class StepSeen:
+class ObservedStep:
     """A worker had completed this step of the training. ``at_s``: Unix seconds.
 
     In ``mode: quorum`` each worker of the built-in program tells its ``pid``, and the ``digest`` of its state.
@@ -50,23 +50,25 @@ class StepSeen:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Rules:
+class ScoringRules:
     """What to expect of the run.
 
-    - ``ranks``: their number. ``only_reported``: failure classes after which nothing is restarted.
-    - ``patience_s``: if training continues for so long after several faults, none of them had a later effect.
+    - ``ranks``: their number. ``report_only_classes``: failure classes after which nothing is restarted.
+    - ``settle_s``: if training continues for so long after several faults, none of them had a later effect.
     - ``replica_nodes``: None in ``mode: restart``.
     """
 
     ranks: int
-    only_reported: frozenset[str] = frozenset()
-    patience_s: float = 10.0
+    report_only_classes: frozenset[str] = frozenset()
+    settle_s: float = 10.0
     replica_nodes: int | None = None
 
-    def restarts(self, fault: Planted) -> bool:
-        return KINDS[fault.kind].restarts and KINDS[fault.kind].expected not in self.only_reported
+    def expects_restart(self, fault: InjectedFault) -> bool:
+        return (
+            FAULT_KINDS[fault.kind].restarts and FAULT_KINDS[fault.kind].failure_class not in self.report_only_classes
+        )
 
-    def replica(self, fault: Planted) -> int | None:
+    def replica(self, fault: InjectedFault) -> int | None:
         if self.replica_nodes is None or fault.slot is None:
             return None
         return fault.slot // self.replica_nodes
@@ -106,8 +108,8 @@ class BurstScore:
     problems: tuple[str, ...]
 
 
-def score(
-    planted: Sequence[Planted], events: Iterable[EventFields], steps: Iterable[StepSeen], rules: Rules
+def score_bursts(
+    injected: Sequence[InjectedFault], events: Iterable[EventFields], steps: Iterable[ObservedStep], rules: ScoringRules
 ) -> list[BurstScore]:
     """Return the score of each burst, in order."""
     # All agents report the same, and one that joins later reports old plans too.
@@ -119,37 +121,43 @@ def score(
     events = list(unique_events.values())
     steps = sorted(steps, key=lambda step: step.at_s)
 
-    faults_by_burst: dict[int, list[Planted]] = {}
-    for fault in planted:
+    faults_by_burst: dict[int, list[InjectedFault]] = {}
+    for fault in injected:
         faults_by_burst.setdefault(fault.burst, []).append(fault)
     bursts = list(faults_by_burst.values())
     end_times = [next_burst[0].at_s for next_burst in bursts[1:]]
     end_times.append(float("inf"))
-    return [_burst(faults, until_s, events, steps, rules) for faults, until_s in zip(bursts, end_times, strict=True)]
+    return [
+        _score_burst(faults, until_s, events, steps, rules) for faults, until_s in zip(bursts, end_times, strict=True)
+    ]
 
 
-def _burst(
-    faults: list[Planted], until_s: float, events: list[EventFields], steps: list[StepSeen], rules: Rules
+def _score_burst(
+    faults: list[InjectedFault],
+    until_s: float,
+    events: list[EventFields],
+    steps: list[ObservedStep],
+    rules: ScoringRules,
 ) -> BurstScore:
     since_s = faults[0].at_s
     last_fault_s = faults[-1].at_s
     is_single_fault = len(faults) == 1
     reports = _fault_reports(events, since_s, until_s)
     false_verdicts = _false_verdicts(reports, faults)
-    scores = tuple(_fault(fault, reports) for fault in faults)
+    scores = tuple(_score_fault(fault, reports) for fault in faults)
     awaits_report = is_single_fault and scores[0].class_right is not None and scores[0].reported_s is None
 
     window = [event for event in events if since_s < event["time"] < until_s]
     resumes = [event for event in window if event["event"] == "training_resumed"]
     plans = [event for event in window if event["event"] == "plan_committed" and event["action"] != "stop"]
-    must_restart = {rules.replica(fault) for fault in faults if rules.restarts(fault)}
+    must_restart = {rules.replica(fault) for fault in faults if rules.expects_restart(fault)}
     restarted = {resume.get("replica") for resume in resumes}
     if any(fault.kind == "nan" for fault in faults):  # it reaches all replicas
         must_restart |= restarted
 
     def has_recovered(replica: int | None) -> bool:
         replica_resumes = [resume for resume in resumes if resume.get("replica") == replica]
-        planned_generation = max((plan["generation"] for plan in plans if replica in _replicas(plan)), default=0)
+        planned_generation = max((plan["generation"] for plan in plans if replica in _plan_replicas(plan)), default=0)
         resumed_generation = max((resume["generation"] for resume in replica_resumes), default=0)
         if planned_generation > resumed_generation:
             return False  # the workers of the newest plan have made no step yet
@@ -161,12 +169,12 @@ def _burst(
             return False
 
         # One of several faults may hit what another one has already ended. So it is enough that training continues.
-        settle_s = rules.patience_s if replica in must_restart else STEADY_S
+        settle_s = rules.settle_s if replica in must_restart else STEADY_S
         return any(last_fault_s + settle_s < step.at_s < until_s for step in steps)
 
     affected_replicas = {rules.replica(fault) for fault in faults}
     for plan in plans:
-        affected_replicas.update(_replicas(plan))
+        affected_replicas.update(_plan_replicas(plan))
     recovered = all(map(has_recovered, affected_replicas))
 
     problems = []
@@ -175,7 +183,7 @@ def _burst(
         problems.append(f"training did not continue{scope}")
     problems += [f"false verdict: {detail}" for detail in false_verdicts]
     if is_single_fault:
-        problems += _problems(scores[0], rules)
+        problems += _report_problems(scores[0], rules)
     if is_single_fault or rules.replica_nodes:
         problems += sorted(map(_describe_needless_restart, restarted - must_restart))
 
@@ -199,23 +207,23 @@ def _fault_reports(events: list[EventFields], since_s: float, until_s: float) ->
     """Return the ``fault_detected`` events of a time window, except those about earlier generations."""
     # An agent that was frozen may still report what happened to its workers before.
     generation_by_replica: dict[int | None, int] = {}
-    for generation, plan in sorted(_named(events, "plan_committed").items()):
+    for generation, plan in sorted(_events_by_generation(events, "plan_committed").items()):
         if plan["time"] <= since_s:
-            for replica in _replicas(plan):
+            for replica in _plan_replicas(plan):
                 generation_by_replica[replica] = generation
 
     reports = [event for event in events if event["event"] == "fault_detected" and since_s <= event["time"] < until_s]
     return [report for report in reports if report["generation"] >= generation_by_replica.get(report.get("replica"), 0)]
 
 
-def _false_verdicts(reports: list[EventFields], faults: list[Planted]) -> tuple[str, ...]:
+def _false_verdicts(reports: list[EventFields], faults: list[InjectedFault]) -> tuple[str, ...]:
     """Return the details of the reports that blame a node or rank where no fault was injected."""
     details = set()
     for report in reports:
         # An abort may also follow from the fault of another rank, so its report accuses no one.
         if not report["suspects"] or any(evidence.get("weight") == "ambiguous" for evidence in report["evidence"]):
             continue
-        if not any(_names(report, fault) for fault in faults):
+        if not any(_blames_fault(report, fault) for fault in faults):
             details.add(report["detail"])
     return tuple(sorted(details))
 
@@ -227,14 +235,17 @@ def _describe_needless_restart(replica: int | None) -> str:
 
 
 def _restart_cost(
-    resumes: list[EventFields], events: list[EventFields], steps: list[StepSeen]
+    resumes: list[EventFields], events: list[EventFields], steps: list[ObservedStep]
 ) -> tuple[float | None, int]:
     """Return the total seconds without a step (None if nothing restarted), and the number of repeated steps."""
     if not resumes:
         return None, 0
-    starts = _named(events, "generation_started")
+    starts = _events_by_generation(events, "generation_started")
     start_times = {generation: float(start["time"]) for generation, start in starts.items()}
-    costs = [_pause(resume, start_times, steps) for resume in _named(resumes, "training_resumed").values()]
+    costs = [
+        _pause_and_lost_steps(resume, start_times, steps)
+        for resume in _events_by_generation(resumes, "training_resumed").values()
+    ]
     return sum(seconds for seconds, _ in costs), sum(steps_lost for _, steps_lost in costs)
 
 
@@ -247,12 +258,12 @@ def _seconds_to_resume(resumes: list[EventFields], fault_s: float) -> float | No
     return max(delay_by_replica.values(), default=None)
 
 
-def _replicas(plan: EventFields) -> list[int | None]:
+def _plan_replicas(plan: EventFields) -> list[int | None]:
     """Return the replicas that the plan starts or stops. None stands for a whole run in ``mode: restart``."""
     return [part["replica"] for part in plan.get("replicas", ())] or [None]
 
 
-def _names(report: EventFields, fault: Planted) -> bool:
+def _blames_fault(report: EventFields, fault: InjectedFault) -> bool:
     """Return whether the report blames the place of this fault, and no other."""
     for suspect in report["suspects"]:
         if suspect["node_id"] != fault.node:
@@ -262,12 +273,12 @@ def _names(report: EventFields, fault: Planted) -> bool:
     return bool(report["suspects"])
 
 
-def _fault(fault: Planted, reports: list[EventFields]) -> FaultScore:
-    expected = KINDS[fault.kind].expected
+def _score_fault(fault: InjectedFault, reports: list[EventFields]) -> FaultScore:
+    expected = FAULT_KINDS[fault.kind].failure_class
     later_reports = [report for report in reports if report["time"] >= fault.at_s]
-    localized = [report for report in later_reports if _names(report, fault)]
+    localized = [report for report in later_reports if _blames_fault(report, fault)]
     of_expected_class = [report for report in later_reports if report["failure_class"] == expected]
-    classified = [report for report in of_expected_class if not report["suspects"] or _names(report, fault)]
+    classified = [report for report in of_expected_class if not report["suspects"] or _blames_fault(report, fault)]
 
     reported_s = None
     matching = classified or localized
@@ -283,40 +294,42 @@ def _fault(fault: Planted, reports: list[EventFields]) -> FaultScore:
     )
 
 
-def _problems(found: FaultScore, rules: Rules) -> Iterator[str]:
+def _report_problems(fault_score: FaultScore, rules: ScoringRules) -> Iterator[str]:
     """Yield what is wrong with the report of a single fault."""
-    expected = KINDS[found.kind].expected
+    expected = FAULT_KINDS[fault_score.kind].failure_class
     if expected is None:
         return
-    if found.reported_s is None:
+    if fault_score.reported_s is None:
         yield f"the fault was not reported; expected: {expected}"
         return
 
-    if not found.class_right:
+    if not fault_score.class_right:
         yield f"the fault was reported with the wrong failure class; expected: {expected}"
-    can_localize = rules.ranks >= LEAST_VOTERS or expected != "silent_corruption"
-    if can_localize and not found.place_right:
-        yield f"the fault report does not name {found.node}, where the fault was injected"
+    can_localize = rules.ranks >= MIN_VOTERS or expected != "silent_corruption"
+    if can_localize and not fault_score.place_right:
+        yield f"the fault report does not name {fault_score.node}, where the fault was injected"
 
 
-def _named(events: list[EventFields], name: str) -> dict[int, EventFields]:
+def _events_by_generation(events: list[EventFields], name: str) -> dict[int, EventFields]:
     return {event["generation"]: event for event in events if event["event"] == name}
 
 
-def _pause(start: EventFields, begun: Mapping[int, float], steps: list[StepSeen]) -> tuple[float, int]:
+def _pause_and_lost_steps(
+    resume: EventFields, start_times: Mapping[int, float], steps: list[ObservedStep]
+) -> tuple[float, int]:
     """Return the seconds without a step before this first step of new workers, and how many steps they repeat.
 
     ``begun``: when the workers of each generation were started.
     """
-    until_s = begun.get(start["generation"], start["time"])
-    since_s = max((at_s for generation, at_s in begun.items() if generation < start["generation"]), default=0.0)
+    until_s = start_times.get(resume["generation"], resume["time"])
+    since_s = max((at_s for generation, at_s in start_times.items() if generation < resume["generation"]), default=0.0)
     previous_steps = [step for step in steps if since_s <= step.at_s < until_s]
     if not previous_steps:
         return 0.0, 0
 
-    pause_s = start["time"] - previous_steps[-1].at_s
+    pause_s = resume["time"] - previous_steps[-1].at_s
     highest_step = max(step.number for step in previous_steps)
-    return pause_s, max(0, highest_step - start["step"] + 1)
+    return pause_s, max(0, highest_step - resume["step"] + 1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -328,8 +341,8 @@ class Effectiveness:
     fraction: float
 
 
-def effectiveness(
-    scores: Sequence[BurstScore], steps: Iterable[StepSeen], faults_per_day: float
+def estimate_effectiveness(
+    scores: Sequence[BurstScore], steps: Iterable[ObservedStep], faults_per_day: float
 ) -> Effectiveness | None:
     """Return the effective training time. A lost step costs the time that it had taken. None without any fault."""
     pairs = pairwise(sorted(steps, key=lambda step: step.at_s))
@@ -342,14 +355,14 @@ def effectiveness(
     return Effectiveness(faults_per_day, mean_s, fraction=max(0.0, 1 - faults_per_day * mean_s / 86_400))
 
 
-def step_problems(steps: Sequence[StepSeen], planted: Iterable[Planted], ranks: int) -> Iterator[str]:
+def step_problems(steps: Sequence[ObservedStep], injected: Iterable[InjectedFault], ranks: int) -> Iterator[str]:
     """Yield what is wrong with the steps of a run that has ended well. ``ranks``: their number.
 
     Workers are compared if they trained at the same time, because after a loss of all replicas steps are made again
     with other batches. Two kinds of steps are not compared: those of a worker after a bit was flipped in it, and the
     last one of a worker that was lost, which the others may have finished without it.
     """
-    steps_by_pid: dict[int, list[StepSeen]] = {}
+    steps_by_pid: dict[int, list[ObservedStep]] = {}
     for step in steps:
         steps_by_pid.setdefault(step.pid, []).append(step)
 
@@ -361,7 +374,7 @@ def step_problems(steps: Sequence[StepSeen], planted: Iterable[Planted], ranks: 
     if len(finished_pids) < ranks:
         yield f"only {len(finished_pids)} of {ranks} ranks completed the last step, {last_step}"
 
-    flip_times = {fault.pid: fault.at_s for fault in planted if fault.kind in ("flip_bit", "flip_moment")}
+    flip_times = {fault.pid: fault.at_s for fault in injected if fault.kind in ("flip_bit", "flip_moment")}
     digests = {}
     for pid, worker_steps in steps_by_pid.items():
         for previous, step in pairwise(worker_steps):
@@ -381,5 +394,5 @@ def step_problems(steps: Sequence[StepSeen], planted: Iterable[Planted], ranks: 
                 break
 
 
-def _overlap_in_time(steps: list[StepSeen], other_steps: list[StepSeen]) -> bool:
+def _overlap_in_time(steps: list[ObservedStep], other_steps: list[ObservedStep]) -> bool:
     return steps[0].at_s <= other_steps[-1].at_s and other_steps[0].at_s <= steps[-1].at_s

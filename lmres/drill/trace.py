@@ -18,17 +18,17 @@ from pathlib import Path
 from lmres.drill.outages import TracedFault
 from lmres.errors import ConfigError
 from lmres.policy.load import read_text
-from lmres.policy.messages import shown
-from lmres.system.words import counted, first_few
+from lmres.policy.messages import format_value
+from lmres.system.formatting import join_truncated, pluralize
 
-SHIPPED = Path(__file__).parent / "data" / "fault_trace.csv"
+BUILTIN_TRACE = Path(__file__).parent / "data" / "fault_trace.csv"
 COLUMNS = ("node", "start_days", "end_days", "level", "kind", "description")
 MAX_BYTES = 16 * 1024 * 1024
 MAX_TITLE_LINES = 50
-_USED = ("node", "start_days", "end_days", "kind")
+_REQUIRED_COLUMNS = ("node", "start_days", "end_days", "kind")
 _SEPARATORS = ",;\t|"
-_TOTAL = re.compile(r"(grand |sub)?totals?\b|sum(me)?\b|gesamt|ergebnis", re.IGNORECASE)
-_EITHER = re.compile(r"[1-9]\d{0,2}[.,]\d{3}")
+_TOTAL_LABEL = re.compile(r"(grand |sub)?totals?\b|sum(me)?\b|gesamt|ergebnis", re.IGNORECASE)
+_AMBIGUOUS_NUMBER = re.compile(r"[1-9]\d{0,2}[.,]\d{3}")
 """A number whose mark may also separate thousands."""
 
 _Row = tuple[int, dict[str, str]]
@@ -42,9 +42,9 @@ class _BadLine(Exception):
 
 def read_trace(path: str | Path | None = None) -> tuple[TracedFault, ...]:
     """Return the faults of a trace in order of their start; None: the shipped trace. Raises ConfigError."""
-    source = SHIPPED if path is None else path
+    source = BUILTIN_TRACE if path is None else path
     # Names are only compared with each other, so another code page than the right one does no harm.
-    text = read_text(source, what="trace", most_bytes=MAX_BYTES, else_encoding="cp1252")
+    text = read_text(source, what="trace", max_bytes=MAX_BYTES, fallback_encoding="cp1252")
     return parse_trace(text, source=str(source))
 
 
@@ -54,10 +54,10 @@ def parse_trace(text: str, *, source: str) -> tuple[TracedFault, ...]:
     faults: list[TracedFault] = []
     try:
         if text.strip():
-            header_index, separator = _table(lines)
-            rows = list(_rows(lines, header_index, separator))
-            decimal_mark = _decimal_mark(rows, separator)
-            faults = [_outage(line, cells, decimal_mark) for line, cells in rows]
+            header_index, separator = _find_header(lines)
+            rows = list(_read_rows(lines, header_index, separator))
+            decimal_mark = _detect_decimal_mark(rows, separator)
+            faults = [_parse_fault(line, cells, decimal_mark) for line, cells in rows]
     except _BadLine as error:
         raise ConfigError(f"trace {source}, {error}") from error
     if not faults:
@@ -66,12 +66,12 @@ def parse_trace(text: str, *, source: str) -> tuple[TracedFault, ...]:
     return tuple(sorted(faults, key=lambda fault: fault.start_days))
 
 
-def _names(cells: Iterable[str]) -> list[str]:
+def _column_names(cells: Iterable[str]) -> list[str]:
     """Return cells as names of columns: "Start (days)" is start_days."""
     return ["_".join(re.findall(r"[^\W_]+", cell.lower())) for cell in cells]
 
 
-def _table(lines: list[str]) -> tuple[int, str]:
+def _find_header(lines: list[str]) -> tuple[int, str]:
     """Return the index of the line with the names of the columns, and the separator."""
     candidates = [
         (index, separator, [cell.strip(' "\n') for cell in line.split(separator)])
@@ -81,76 +81,78 @@ def _table(lines: list[str]) -> tuple[int, str]:
 
     def count_required_columns(candidate: tuple[int, str, list[str]]) -> int:
         _, _, cells = candidate
-        return len(set(_USED) & set(_names(cells)))
+        return len(set(_REQUIRED_COLUMNS) & set(_column_names(cells)))
 
     index, separator, cells = max(candidates, key=count_required_columns)
-    names = _names(cells)
-    bad_columns = [name for name in _USED if names.count(name) != 1]
+    names = _column_names(cells)
+    bad_columns = [name for name in _REQUIRED_COLUMNS if names.count(name) != 1]
     if bad_columns:
-        problem = f"found the columns {first_few(map(shown, cells), 20)}; expected: {','.join(COLUMNS)}"
+        problem = f"found the columns {join_truncated(map(format_value, cells), 20)}; expected: {','.join(COLUMNS)}"
         raise _BadLine(index + 1, f"{problem}; missing or given twice: {', '.join(bad_columns)}")
     return index, separator
 
 
-def _rows(lines: list[str], first: int, separator: str) -> Iterator[_Row]:
+def _read_rows(lines: list[str], header_index: int, separator: str) -> Iterator[_Row]:
     """Yield the rows that are faults."""
-    reader = csv.reader(lines[first:], delimiter=separator, skipinitialspace=True, strict=True)
+    reader = csv.reader(lines[header_index:], delimiter=separator, skipinitialspace=True, strict=True)
     try:
-        names = _names(next(reader))
+        names = _column_names(next(reader))
         width = max(index for index, name in enumerate(names, 1) if name)
         for row in reader:
-            line = first + reader.line_num
+            line = header_index + reader.line_num
             values = [cell.strip() for cell in row]
             cells = dict(zip(names, values, strict=False))
             first_value = next(filter(None, values), "")
-            if not first_value or _is_total_row(first_value, cells) or _names(values) == names:
+            if not first_value or _is_total_row(first_value, cells) or _column_names(values) == names:
                 continue
             if len(values) < width or any(values[width:]):
-                value_count = counted(len(values), "value")
+                value_count = pluralize(len(values), "value")
                 raise _BadLine(line, f"found {value_count}; expected {width}: {separator.join(names[:width])}")
             yield line, cells
     except csv.Error as error:
-        raise _BadLine(first + reader.line_num, str(error)) from error
+        raise _BadLine(header_index + reader.line_num, str(error)) from error
 
 
 def _is_total_row(first_value: str, cells: dict[str, str]) -> bool:
     """Return whether a row is a spreadsheet's total: it has a label such as "Total", and names no kind of fault."""
-    if not _TOTAL.match(first_value):
+    if not _TOTAL_LABEL.match(first_value):
         return False
-    kind = _TOTAL.sub("", cells.get("kind", ""))
+    kind = _TOTAL_LABEL.sub("", cells.get("kind", ""))
     return not any(map(str.isalpha, kind))
 
 
-def _decimal_mark(rows: list[_Row], separator: str) -> str:
+def _detect_decimal_mark(rows: list[_Row], separator: str) -> str:
     """Return the last mark of the first number that leaves no doubt."""
     numbers = [(line, cells[column]) for line, cells in rows for column in ("start_days", "end_days")]
     for _, text in numbers:
         last_mark = re.search(r"([.,])\d+$", text)
-        if last_mark and not _EITHER.fullmatch(text):
+        if last_mark and not _AMBIGUOUS_NUMBER.fullmatch(text):
             return last_mark.group(1)
 
-    ambiguous = [(line, text) for line, text in numbers if "," in text and _EITHER.fullmatch(text)]
+    ambiguous = [(line, text) for line, text in numbers if "," in text and _AMBIGUOUS_NUMBER.fullmatch(text)]
     if not ambiguous:
         return "."
     if separator == ";" and not any("." in text for _, text in numbers):
         return ","
     line, text = ambiguous[0]
-    raise _BadLine(line, f"found {shown(text)}, whose comma may separate decimals or thousands; write 1.5 or 1500")
+    raise _BadLine(
+        line, f"found {format_value(text)}, whose comma may separate decimals or thousands; write 1.5 or 1500"
+    )
 
 
-def _outage(line: int, cells: dict[str, str], mark: str) -> TracedFault:
+def _parse_fault(line: int, cells: dict[str, str], decimal_mark: str) -> TracedFault:
     def parse_days(column: str) -> float:
         text = cells[column]
-        thousands_mark = "," if mark == "." else "."
-        if re.fullmatch(rf"[1-9]\d{{0,2}}([{thousands_mark}'\u2019\s]\d{{3}})+([{mark}]\d*)?", text):
-            text = re.sub(rf"[^\d{mark}]", "", text)
+        thousands_mark = "," if decimal_mark == "." else "."
+        if re.fullmatch(rf"[1-9]\d{{0,2}}([{thousands_mark}'\u2019\s]\d{{3}})+([{decimal_mark}]\d*)?", text):
+            text = re.sub(rf"[^\d{decimal_mark}]", "", text)
         try:
-            value = math.nan if thousands_mark in text else float(text.replace(mark, "."))
+            value = math.nan if thousands_mark in text else float(text.replace(decimal_mark, "."))
         except ValueError:
             value = math.nan
         if not 0 <= value < math.inf:
-            expected = f"days since the beginning, such as 3{mark}25"
-            raise _BadLine(line, f"{column}: found {shown(cells[column])}; expected: {expected}")
+            expected = f"days since the beginning, such as 3{decimal_mark}25"
+            raise _BadLine(line, f"{column}: found {format_value(cells[column])}; expected: {expected}")
         return value
 
     if not cells["node"]:

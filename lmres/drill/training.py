@@ -24,10 +24,10 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 FOLDER = Path(os.environ["DRILL_FOLDER"])
 STEP_S = float(os.environ["DRILL_STEP_S"])
 IS_QUORUM = os.environ.get("DRILL_MODE") == "quorum"
-LONG_S = 3600
+HANG_S = 3600
 
 
-def goes_wrong(kind: str) -> bool:
+def should_inject(kind: str) -> bool:
     """Return whether this fault happens now, on this rank. True only once."""
     file = FOLDER / f"fault-{dist.get_rank()}"
     if not file.exists() or file.read_text() != kind:
@@ -37,12 +37,12 @@ def goes_wrong(kind: str) -> bool:
     return True
 
 
-def is_last(step: int) -> bool:
+def is_last_step(step: int) -> bool:
     """Return whether all ranks end after this step. One of them may see the file earlier."""
-    if goes_wrong("skip_collective"):
+    if should_inject("skip_collective"):
         return False
     file = FOLDER / "last-step"
-    votes = torch.zeros(5 if goes_wrong("other_shape") else 3)
+    votes = torch.zeros(5 if should_inject("other_shape") else 3)
     votes[0] = file.exists() and step >= int(file.read_text())
     dist.all_reduce(votes)
     return bool(votes[0].item() > 0)
@@ -50,8 +50,8 @@ def is_last(step: int) -> bool:
 
 class Rows(TensorDataset):  # type: ignore[misc]
     def __getitem__(self, index: int) -> object:
-        if goes_wrong("hang_in_loader"):
-            time.sleep(LONG_S)
+        if should_inject("hang_in_loader"):
+            time.sleep(HANG_S)
         return super().__getitem__(index)
 
 
@@ -67,45 +67,45 @@ class Net(nn.Module):  # type: ignore[misc]
         return self.outer(self.drop(self.inner(x).relu()))
 
 
-def flip(tensor: torch.Tensor) -> None:
+def flip_bit(tensor: torch.Tensor) -> None:
     """Flip a bit in the upper half of the mantissa."""
     with torch.no_grad():
         tensor.view(-1)[:1].view(torch.int32).bitwise_xor_(1 << 18)
 
 
-def a_little_wrong(module: nn.Module, inputs: object, output: torch.Tensor) -> torch.Tensor:
+def perturb_output(module: nn.Module, inputs: object, output: torch.Tensor) -> torch.Tensor:
     return output * (1 + 2**-8)
 
 
 def with_nan_if_requested(loss: torch.Tensor) -> torch.Tensor:
-    if goes_wrong("nan"):
+    if should_inject("nan"):
         return loss * torch.nan
     return loss
 
 
-def go_wrong(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
+def inject_requested_faults(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
     weight = model.module.inner.weight
-    if goes_wrong("exception"):
+    if should_inject("exception"):
         raise ValueError("exception injected by lmres drill")
-    if goes_wrong("out_of_memory"):
+    if should_inject("out_of_memory"):
         bytearray(1 << 62)
-    if goes_wrong("hang"):
-        time.sleep(LONG_S)
-    if goes_wrong("hang_in_c"):
+    if should_inject("hang"):
+        time.sleep(HANG_S)
+    if should_inject("hang_in_c"):
         sum(range(10**15))
-    if goes_wrong("hang_in_save"):
+    if should_inject("hang_in_save"):
         pipe = FOLDER / "pipe"
         os.mkfifo(pipe)
         torch.save(model.state_dict(), pipe)  # no process reads the pipe, so this blocks
-    if goes_wrong("flip_bit"):
-        flip(weight)
-    if goes_wrong("flip_moment"):
-        flip(optimizer.state[weight]["exp_avg"])
-    if goes_wrong("wrong_layer"):
-        model.module.outer.register_forward_hook(a_little_wrong)
+    if should_inject("flip_bit"):
+        flip_bit(weight)
+    if should_inject("flip_moment"):
+        flip_bit(optimizer.state[weight]["exp_avg"])
+    if should_inject("wrong_layer"):
+        model.module.outer.register_forward_hook(perturb_output)
 
 
-def state_of(model: nn.Module, optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
+def state_tensors(model: nn.Module, optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
     optimizer_tensors = [tensor for state in optimizer.state.values() for tensor in state.values()]
     return [tensor.detach().reshape(-1) for tensor in [*model.parameters(), *optimizer_tensors]]
 
@@ -135,20 +135,20 @@ def main() -> None:
             scheduler.step()
             step += 1
             if IS_QUORUM:  # one write, because the workers of a node share their output
-                bits = torch.cat(state_of(model, optimizer)).view(torch.int32)
+                bits = torch.cat(state_tensors(model, optimizer)).view(torch.int32)
                 checksum = (bits * torch.arange(1, len(bits) + 1)).sum().item() % 2**64  # cheap enough for each step
                 print(f"step {step} {time.time()} {os.getpid()} {checksum:016x}\n", end="", flush=True)
             elif rank == 0:
                 print("step", step, time.time(), flush=True)
-            go_wrong(model, optimizer)
-            is_done = is_last(step)
+            inject_requested_faults(model, optimizer)
+            is_done = is_last_step(step)
             if is_done:
                 break
         epoch += 1
 
     if rank == 0:
         digest = hashlib.sha256()
-        for tensor in [torch.get_rng_state(), *state_of(model, optimizer)]:
+        for tensor in [torch.get_rng_state(), *state_tensors(model, optimizer)]:
             digest.update(bytes(tensor.view(torch.uint8).tolist()))  # works without NumPy
         print("digest", digest.hexdigest()[:16], flush=True)
     dist.barrier()  # otherwise a rank that ends early breaks the connections of the others

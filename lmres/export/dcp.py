@@ -19,36 +19,36 @@ from torch.distributed.checkpoint.planner import SavePlan, WriteItemType
 from torch.utils._pytree import tree_map_only
 
 from lmres.errors import ConfigError
-from lmres.export.stages import WholeTensor
+from lmres.export.stages import LazyTensor
 
-_LEAST_FILE_BYTES = 1 << 20
-_LEAST_CHUNK_BYTES = 256 << 10
-_ROW_CHUNKS = 64
+_MIN_FILE_BYTES = 1 << 20
+_MIN_CHUNK_BYTES = 256 << 10
+_MAX_ROW_CHUNKS = 64
 """Unless the run had more shards. Each chunk is an entry in the meta data, which every rank loads."""
 
 
-class _Planner(DefaultSavePlanner):  # type: ignore[misc]
+class _LazySavePlanner(DefaultSavePlanner):  # type: ignore[misc]
     """Reads a tensor when the writer asks for it."""
 
     def __init__(self, state: dict[str, object]) -> None:
         super().__init__()
-        self.wholes: dict[int, WholeTensor] = {}
-        self._last: dict[WholeTensor, torch.Tensor] = {}
-        self.set_up_planner(tree_map_only(WholeTensor, self._stand_in, state), is_coordinator=True)
+        self.lazy_tensors: dict[int, LazyTensor] = {}
+        self._cache: dict[LazyTensor, torch.Tensor] = {}
+        self.set_up_planner(tree_map_only(LazyTensor, self._make_placeholder, state), is_coordinator=True)
 
-    def _stand_in(self, whole: WholeTensor) -> torch.Tensor:
-        tensor = torch.empty(whole.shape, dtype=whole.dtype, device="meta")
-        self.wholes[id(tensor)] = whole
+    def _make_placeholder(self, lazy: LazyTensor) -> torch.Tensor:
+        tensor = torch.empty(lazy.shape, dtype=lazy.dtype, device="meta")
+        self.lazy_tensors[id(tensor)] = lazy
         return tensor
 
     def create_local_plan(self) -> SavePlan:
         plan = super().create_local_plan()
-        self.plan = replace(plan, items=[chunk for item in plan.items for chunk in self._chunks(item)])
+        self.plan = replace(plan, items=[chunk for item in plan.items for chunk in self._split_item(item)])
         return self.plan
 
-    def _chunks(self, item: WriteItem) -> Iterator[WriteItem]:
-        tensor = self.wholes.get(id(self.state_dict[item.index.fqn]))
-        if tensor is None or tensor.nbytes <= _LEAST_CHUNK_BYTES:
+    def _split_item(self, item: WriteItem) -> Iterator[WriteItem]:
+        tensor = self.lazy_tensors.get(id(self.state_dict[item.index.fqn]))
+        if tensor is None or tensor.nbytes <= _MIN_CHUNK_BYTES:
             yield item
             return
 
@@ -66,38 +66,38 @@ class _Planner(DefaultSavePlanner):  # type: ignore[misc]
     def resolve_data(self, write_item: WriteItem) -> object:
         if write_item.type != WriteItemType.SHARD:
             return super().resolve_data(write_item)
-        tensor = self.wholes[id(self.state_dict[write_item.index.fqn])]
+        tensor = self.lazy_tensors[id(self.state_dict[write_item.index.fqn])]
         chunk = write_item.tensor_data.chunk
-        if tensor not in self._last:
-            self._last.clear()  # before the next one is read
-            self._last[tensor] = tensor.read()
+        if tensor not in self._cache:
+            self._cache.clear()  # before the next one is read
+            self._cache[tensor] = tensor.read()
         index = tuple(slice(offset, offset + size) for offset, size in zip(chunk.offsets, chunk.sizes, strict=True))
-        return self._last[tensor][index].clone(memory_format=torch.contiguous_format)
+        return self._cache[tensor][index].clone(memory_format=torch.contiguous_format)
 
     def lookup_object(self, index: MetadataIndex) -> object:
         """Torch stores a tuple as one object, also if it has tensors, as the ``betas`` of Adam may."""
         return tree_map_only(
-            torch.Tensor, lambda placeholder: self.wholes[id(placeholder)].read(), self.state_dict[index.fqn]
+            torch.Tensor, lambda placeholder: self.lazy_tensors[id(placeholder)].read(), self.state_dict[index.fqn]
         )
 
 
-def _chunk_shape(whole: WholeTensor) -> tuple[int, ...]:
+def _chunk_shape(tensor: LazyTensor) -> tuple[int, ...]:
     """Double or halve the rows of a shard, so that the borders fit other numbers of ranks too."""
-    rows, *other_dims = whole.shard
-    row_bytes = math.prod(other_dims) * whole.dtype.itemsize
-    while rows * row_bytes < _LEAST_CHUNK_BYTES and rows < whole.shape[0]:
+    rows, *other_dims = tensor.shard_shape
+    row_bytes = math.prod(other_dims) * tensor.dtype.itemsize
+    while rows * row_bytes < _MIN_CHUNK_BYTES and rows < tensor.shape[0]:
         rows *= 2
 
-    min_rows = -(-whole.shape[0] // _ROW_CHUNKS)  # rounded up
-    while rows * row_bytes >= 2 * _LEAST_CHUNK_BYTES and rows > min_rows:
+    min_rows = -(-tensor.shape[0] // _MAX_ROW_CHUNKS)  # rounded up
+    while rows * row_bytes >= 2 * _MIN_CHUNK_BYTES and rows > min_rows:
         rows = (rows + 1) // 2
     return rows, *other_dims
 
 
 def write_dcp(folder: Path, state: dict[str, object]) -> None:
-    """Write nested dictionaries in which each tensor is a ``WholeTensor``. Raises ConfigError and OSError."""
+    """Write nested dictionaries in which each tensor is a ``LazyTensor``. Raises ConfigError and OSError."""
     try:
-        planner = _Planner(state)
+        planner = _LazySavePlanner(state)
     except ValueError as error:  # two paths give the same key
         raise ConfigError(f"torch.distributed.checkpoint cannot save this state: {error}") from error
 
@@ -106,8 +106,8 @@ def write_dcp(folder: Path, state: dict[str, object]) -> None:
     local_plan = writer.prepare_local_plan(planner.create_local_plan())
     (plan,), metadata = planner.create_global_plan([local_plan])
 
-    largest_bytes = max((tensor.nbytes for tensor in planner.wholes.values()), default=0)
-    files = _split_into_files(plan.items, max(_LEAST_FILE_BYTES, largest_bytes // 4))
+    largest_bytes = max((tensor.nbytes for tensor in planner.lazy_tensors.values()), default=0)
+    files = _split_into_files(plan.items, max(_MIN_FILE_BYTES, largest_bytes // 4))
     file_plans = writer.prepare_global_plan([replace(plan, items=items) for items in files])
     try:
         results = [writer.write_data(file_plan, planner).wait() for file_plan in file_plans]

@@ -13,37 +13,37 @@ from dataclasses import replace
 from pathlib import Path
 
 from lmres.errors import ConfigError, DurableError, RecordError
-from lmres.export.steps import KeptStep
+from lmres.export.steps import SavedStep
 from lmres.gemini.files import layout
 from lmres.gemini.files.damage import Damage
-from lmres.gemini.files.place import Place, place_of
-from lmres.gemini.files.storage import Storage, storage_of
-from lmres.gemini.protocol.inventory import Copy, Key
-from lmres.gemini.reading import FilesSource
+from lmres.gemini.files.storage import Storage, open_storage
+from lmres.gemini.files.storage_path import StoragePath, to_storage_path
+from lmres.gemini.protocol.inventory import SnapshotInfo, SnapshotKey
+from lmres.gemini.reading import CheckpointSource
 from lmres.policy import paths
 
-_RUN = re.compile(r"[\w-]+-[0-9a-f]{24}")
-_MANIFEST = re.compile(r"rank-\d+\.json")
+_RUN_PATTERN = re.compile(r"[\w-]+-[0-9a-f]{24}")
+_MANIFEST_PATTERN = re.compile(r"rank-\d+\.json")
 
 
-class Directory:
-    """``Checkpoints`` in files. They are only read."""
+class CheckpointDirectory:
+    """``StepCatalog`` in files. They are only read."""
 
-    def __init__(self, given: str) -> None:
+    def __init__(self, directory: str) -> None:
         """Raises ConfigError."""
-        self.where = paths.directory(given, what="DIRECTORY", to_read=True)
-        self._place = place_of(self.where)
-        self._folders: dict[tuple[str, Key], Place] = {}
-        if isinstance(self._place, Path) and not self._place.is_dir():
+        self.where = paths.resolve_directory(directory, what="DIRECTORY", to_read=True)
+        self._path = to_storage_path(self.where)
+        self._folders: dict[tuple[str, SnapshotKey], StoragePath] = {}
+        if isinstance(self._path, Path) and not self._path.is_dir():
             raise ConfigError(
                 f"DIRECTORY: {self.where} is not a directory; pass the checkpoint.durable.directory of the run"
             )
 
-    def steps(self) -> list[KeptStep]:
-        storage = storage_of(self._place)
+    def steps(self) -> list[SavedStep]:
+        storage = open_storage(self._path)
         steps = []
         try:
-            for folders in _runs(storage, self._place):
+            for folders in _step_folders_by_run(storage, self._path):
                 storage.ahead(storage.list, folders)
                 run_steps = _read_run(storage, folders)
                 known_run_id = next((step.run_id for _, step in run_steps if step.run_id), None)
@@ -55,11 +55,11 @@ class Directory:
             raise DurableError(f"{self.where} cannot be read: {error}") from error
         return steps
 
-    def source(self, step: KeptStep) -> contextlib.AbstractContextManager[FilesSource]:
+    def source(self, step: SavedStep) -> contextlib.AbstractContextManager[CheckpointSource]:
         folder = self._folders[step.run_id, step.key]
-        return contextlib.nullcontext(FilesSource(self._place, step.run_id, step.key, step.copies, folder=folder))
+        return contextlib.nullcontext(CheckpointSource(self._path, step.run_id, step.key, step.copies, folder=folder))
 
-    def name_of(self, step: KeptStep, copy: Copy, part: str) -> str:
+    def describe_part(self, step: SavedStep, copy: SnapshotInfo, part: str) -> str:
         return str(layout.data_file(self._folders[step.run_id, step.key], copy))
 
     def contains(self, path: Path) -> bool:
@@ -68,31 +68,33 @@ class Directory:
             if not isinstance(folder, Path):
                 continue
             root = folder.resolve()
-            if _RUN.fullmatch(root.parent.name):
+            if _RUN_PATTERN.fullmatch(root.parent.name):
                 root = root.parent
             if path.resolve().is_relative_to(root):
                 return True
         return False
 
 
-def _entries(storage: Storage[Place], folder: Place) -> Sequence[Place]:
+def _list_entries(storage: Storage[StoragePath], folder: StoragePath) -> Sequence[StoragePath]:
     try:
         return storage.list(folder)
     except (FileNotFoundError, NotADirectoryError):  # a job that runs removes its old steps
         return ()
 
 
-def _runs(storage: Storage[Place], place: Place) -> Iterator[list[Place]]:
+def _step_folders_by_run(storage: Storage[StoragePath], root: StoragePath) -> Iterator[list[StoragePath]]:
     """Yield the folders of the steps, run by run."""
-    entries = _entries(storage, place)
-    if layout.key_of(place) is not None or any(_MANIFEST.fullmatch(path.name) for path in entries):
-        yield [place]
-    run_folders = [path for path in entries if _RUN.fullmatch(path.name)]
-    for run in (place, *run_folders):
-        yield [path for path in _entries(storage, run) if layout.key_of(path) is not None]
+    entries = _list_entries(storage, root)
+    if layout.parse_step_folder(root) is not None or any(_MANIFEST_PATTERN.fullmatch(path.name) for path in entries):
+        yield [root]
+    run_folders = [path for path in entries if _RUN_PATTERN.fullmatch(path.name)]
+    for run in (root, *run_folders):
+        yield [path for path in _list_entries(storage, run) if layout.parse_step_folder(path) is not None]
 
 
-def _read_run(storage: Storage[Place], folders: Sequence[Place], run_id: str = "") -> list[tuple[Place, KeptStep]]:
+def _read_run(
+    storage: Storage[StoragePath], folders: Sequence[StoragePath], run_id: str = ""
+) -> list[tuple[StoragePath, SavedStep]]:
     """Return the steps in these folders. If their parent is named after the run of one, other runs are foreign."""
     steps = []
     for folder in folders:
@@ -107,25 +109,29 @@ def _read_run(storage: Storage[Place], folders: Sequence[Place], run_id: str = "
     return steps
 
 
-def _read_step(storage: Storage[Place], folder: Place, run_id: str) -> KeptStep | None:
+def _read_step(storage: Storage[StoragePath], folder: StoragePath, run_id: str) -> SavedStep | None:
     """Return the step in a folder, None if that is gone. An empty ``run_id`` is taken from the first manifest."""
-    entries = _entries(storage, folder)
+    entries = _list_entries(storage, folder)
     names = {path.name for path in entries}
-    manifests = [path for path in entries if _MANIFEST.fullmatch(path.name)]
-    drafted = {name.removeprefix(layout.DRAFT).rpartition(".")[0] for name in names if name.startswith(layout.DRAFT)}
-    storage.ahead(lambda path: layout.open_manifest(storage, path), manifests)
+    manifests = [path for path in entries if _MANIFEST_PATTERN.fullmatch(path.name)]
+    drafted = {
+        name.removeprefix(layout.DRAFT_PREFIX).rpartition(".")[0]
+        for name in names
+        if name.startswith(layout.DRAFT_PREFIX)
+    }
+    storage.ahead(lambda path: layout.read_manifest(storage, path), manifests)
 
-    key = layout.key_of(folder)
-    copies: list[Copy] = []
+    key = layout.parse_step_folder(folder)
+    copies: list[SnapshotInfo] = []
     damaged: list[Damage] = []
     for path in manifests:
         try:
-            stored_run_id, copy, _ = layout.open_manifest(storage, path)
+            stored_run_id, copy, _ = layout.read_manifest(storage, path)
         except FileNotFoundError:
             continue
         except (RecordError, PermissionError) as error:
             if path.name not in drafted:  # else its writer has not finished
-                damaged.append(Damage.of(path, error))
+                damaged.append(Damage.from_error(path, error))
             continue
 
         run_id = run_id or stored_run_id
@@ -133,25 +139,25 @@ def _read_step(storage: Storage[Place], folder: Place, run_id: str) -> KeptStep 
         if (stored_run_id, copy.key, layout.manifest_name(copy.rank)) != (run_id, key, path.name):
             problem = f"belongs to rank {copy.rank} in {copy.key} of the run {stored_run_id!r}"
             damaged.append(Damage(file=str(path), problem=problem, kind="foreign"))
-        elif damage := _damage_of(storage, layout.data_file(folder, copy), layout.data_bytes(copy)):
+        elif damage := _check_data_file(storage, layout.data_file(folder, copy), layout.data_bytes(copy)):
             damaged.append(damage)
         else:
-            copies.append(layout.with_marks(copy, names))
+            copies.append(layout.with_markers(copy, names))
 
     if key is None and damaged:
         raise DurableError(f"{damaged[0]}. {damaged[0].remedy}")
     if key is None or not entries:
         return None
     damaged = [replace(damage, step=key.step) for damage in damaged]
-    return KeptStep(run_id=run_id, key=key, copies=tuple(copies), damaged=tuple(damaged), folder=str(folder))
+    return SavedStep(run_id=run_id, key=key, copies=tuple(copies), damaged=tuple(damaged), folder=str(folder))
 
 
-def _damage_of(storage: Storage[Place], path: Place, wanted_bytes: int) -> Damage | None:
+def _check_data_file(storage: Storage[StoragePath], path: StoragePath, expected_bytes: int) -> Damage | None:
     try:
         size = storage.size(path)
-        if size != wanted_bytes:
-            return Damage(file=str(path), problem=f"has {size} bytes, but should have {wanted_bytes}")
+        if size != expected_bytes:
+            return Damage(file=str(path), problem=f"has {size} bytes, but should have {expected_bytes}")
         storage.check_readable(path)
     except (FileNotFoundError, PermissionError, RecordError) as error:
-        return Damage.of(path, error)
+        return Damage.from_error(path, error)
     return None

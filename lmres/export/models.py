@@ -15,43 +15,43 @@ from typing import Any, TypeAlias, TypeVar
 
 import msgspec
 
-from lmres.adapters.capture.program import WRAPPED
-from lmres.adapters.capture.state import ModelNames
+from lmres.adapters.capture.program import WRAPPED_MODULE_NAMES
+from lmres.adapters.capture.state import StateDictInfo
 from lmres.adapters.capture.stored import RootMeta, StoredMeta
 from lmres.errors import ConfigError
-from lmres.export.stages import Stage, StageItem, Stages, WholeTensor
-from lmres.system.words import first_few
+from lmres.export.stages import LazyTensor, PipelineStages, Stage, StageItem
+from lmres.system.formatting import join_truncated
 
 T = TypeVar("T")
-ALL = "all"
-_FSDP1 = ("_fsdp_wrapped_module", "_flat_param")
-_OLD_FORMAT = (
+ALL_MODELS = "all"
+_FSDP1_NAMES = ("_fsdp_wrapped_module", "_flat_param")
+_OLD_FORMAT_NOTE = (
     "a release before 0.5.0 wrote this step. It did not record which buffers are persistent (all are exported), the"
     " second name of a module that is registered twice, or the config.json of a model of Transformers"
 )
 _ParamGroup: TypeAlias = dict[str, Any]
 """An entry of ``param_groups``. Its settings are the user's."""
-_WAY_OUT = "use --format safetensors to export only the model"
-_BY_PARAMETER = ("params", "param_names")
+_MODEL_ONLY_HINT = "use --format safetensors to export only the model"
+_PER_PARAMETER_KEYS = ("params", "param_names")
 """The entries of a group that have one element for each parameter."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Model:
+class ExportableModel:
     """A model that can be exported.
 
     ``name``, ``kind``: what ``--model`` accepts. ``parameters``: the first name of each item that is one.
-    ``files``: see ``ModelNames``. ``refusal``: why its tensors are only pieces. ``optimizers``: the dictionaries of
+    ``files``: see ``StateDictInfo``. ``refusal``: why its tensors are only pieces. ``optimizers``: the dictionaries of
     optimizers beside it in an added state.
     """
 
     name: str
     kind: str
-    tensors: Mapping[str, WholeTensor]
+    tensors: Mapping[str, LazyTensor]
     parameters: Mapping[StageItem, str] = field(default_factory=dict)
     files: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     notes: tuple[str, ...] = ()
-    refusal: str = ""
+    unsupported_reason: str = ""
     optimizers: tuple[dict[str, object], ...] = ()
 
     def __str__(self) -> str:
@@ -60,17 +60,17 @@ class Model:
         return self.name
 
 
-def choose_model(stages: Stages, name: str | None, submodule: str | None) -> Model:
+def choose_model(stages: PipelineStages, name: str | None, submodule: str | None) -> ExportableModel:
     """Return the model that is meant. Raises ConfigError."""
     roots, default_roots = _root_models(stages)
-    added = list(_added(stages, stages.all[0]))
+    added = list(_added_state_models(stages, stages.all[0]))
     models = [*roots, *added]
     if not models:
         raise ConfigError("this step holds no model: no module with parameters, and no dictionary of tensors")
 
-    if name == ALL and roots:
-        prefixed_roots = [_moved(root, "", f"{index}.") for index, root in enumerate(roots)]
-        matches = [_joined(stages, ALL, prefixed_roots)]
+    if name == ALL_MODELS and roots:
+        prefixed_roots = [_replace_prefix(root, "", f"{index}.") for index, root in enumerate(roots)]
+        matches = [_merge_models(stages, ALL_MODELS, prefixed_roots)]
     elif name is None:
         matches = default_roots or added
     else:
@@ -83,79 +83,83 @@ def choose_model(stages: Stages, name: str | None, submodule: str | None) -> Mod
             problem = f"--model {name} matches {len(matches)} models"
         else:
             problem = "this step has several models"
-        choices = first_few(models)
+        choices = join_truncated(models)
         if len(roots) > 1:
-            choices += f", or {ALL}"
+            choices += f", or {ALL_MODELS}"
         raise ConfigError(f"{problem}; pass --model with one of: {choices}")
 
     model = matches[0]
     if submodule is not None:
         model = _select_submodule(model, submodule)
-    if model.refusal:
-        raise ConfigError(f"{model.refusal}, which lmres cannot merge: export with the framework's own tools")
+    if model.unsupported_reason:
+        raise ConfigError(
+            f"{model.unsupported_reason}, which lmres cannot merge: export with the framework's own tools"
+        )
 
-    if stages.has_others:
+    if stages.has_omitted_stages:
         model = replace(model, notes=(*model.notes, "other ranks hold different parameters, which are not exported"))
     if name is None and len(models) > 1:
-        alternatives = first_few(other for other in models if other is not matches[0])
+        alternatives = join_truncated(other for other in models if other is not matches[0])
         model = replace(model, notes=(*model.notes, f"use --model to export a different model: {alternatives}"))
     return model
 
 
-def _root_models(stages: Stages) -> tuple[list[Model], list[Model]]:
+def _root_models(stages: PipelineStages) -> tuple[list[ExportableModel], list[ExportableModel]]:
     """Return all root models, and the candidates for an export without ``--model``. Pipeline stages are merged."""
-    roots: list[Model] = []
-    default_roots: list[Model] = []
+    roots: list[ExportableModel] = []
+    default_roots: list[ExportableModel] = []
     for stage in stages.all:
-        stage_roots = _roots(stages, stage)
-        trained_items = {StageItem(stage, item) for item in stage.trained}
+        stage_roots = _stage_models(stages, stage)
+        trained_items = {StageItem(stage, item) for item in stage.trained_items}
         trained_roots = [root for root in stage_roots if root.parameters.keys() & trained_items]
         roots += stage_roots
         default_roots += trained_roots or stage_roots
 
     if len(stages.all) > 1:
         note = f"the model was merged from {len(stages.all)} groups of ranks, which hold different parts of it"
-        merged = _joined(stages, "0", default_roots, note)
+        merged = _merge_models(stages, "0", default_roots, note)
         return [merged], [merged]
     return roots, default_roots
 
 
-def _select_submodule(model: Model, submodule: str) -> Model:
-    selected = _moved(model, f"{submodule}.", "")
+def _select_submodule(model: ExportableModel, submodule: str) -> ExportableModel:
+    selected = _replace_prefix(model, f"{submodule}.", "")
     if not selected.tensors:
         children = dict.fromkeys(key.partition(".")[0] for key in model.tensors if "." in key)
-        raise ConfigError(f"--submodule: model {model} has no {submodule!r}; its submodules: {first_few(children)}")
+        raise ConfigError(
+            f"--submodule: model {model} has no {submodule!r}; its submodules: {join_truncated(children)}"
+        )
     return replace(selected, name=f"{model.name}.{submodule}", kind="")
 
 
-def _roots(stages: Stages, stage: Stage) -> list[Model]:
+def _stage_models(stages: PipelineStages, stage: Stage) -> list[ExportableModel]:
     """Return the roots with parameters, but not those that are a part of another one."""
     items_by_root = [{item for _, item in root["parameters"]} for root in stage.meta["roots"]]
-    models: list[Model] = []
+    models: list[ExportableModel] = []
     for index, items in enumerate(items_by_root):
         if not items or items in items_by_root[:index]:
             continue
         is_submodule = any(items < other_items for other_items in items_by_root)
         if not is_submodule:
-            models.append(_root(stages, stage, str(len(models)), index))
+            models.append(_build_model(stages, stage, str(len(models)), index))
     return models
 
 
-def _root(stages: Stages, stage: Stage, number: str, index: int) -> Model:
+def _build_model(stages: PipelineStages, stage: Stage, number: str, index: int) -> ExportableModel:
     root = stage.meta["roots"][index]
-    naming = msgspec.convert(stage.meta["state_dicts"][index], ModelNames)
+    naming = msgspec.convert(stage.meta["state_dicts"][index], StateDictInfo)
     wrapped = set(naming.wrapped)
     transient = set(naming.transient or ())
 
-    tensors: dict[str, WholeTensor] = {}
+    tensors: dict[str, LazyTensor] = {}
     parameters: dict[StageItem, str] = {}
     for is_parameter, pairs in ((True, root["parameters"]), (False, root["buffers"])):
         for path, item in pairs:
             if path not in transient:
-                name = _unwrapped(path, wrapped)
+                name = _strip_wrappers(path, wrapped)
                 stage_item = StageItem(stage, item)
                 # Replicas keep running statistics of their own. DDP takes those of its first rank, too.
-                tensors[name] = stages.whole(
+                tensors[name] = stages.lazy_tensor(
                     (stage_item,), name, is_compared=is_parameter, shape=naming.shapes.get(path)
                 )
                 if is_parameter:
@@ -163,85 +167,85 @@ def _root(stages: Stages, stage: Stage, number: str, index: int) -> Model:
 
     for root_index, prefix, value, _ in stage.meta["extra_states"]:
         if root_index == index and isinstance(value, dict) and "tensor" in value:
-            name = _unwrapped(f"{prefix}_extra_state", wrapped)
+            name = _strip_wrappers(f"{prefix}_extra_state", wrapped)
             tensors[name] = stages.decode(stage, value, name, is_compared=False)
 
     for alias_path, original_path in naming.aliases:
-        alias = _unwrapped(alias_path, wrapped)
-        original = _unwrapped(original_path, wrapped)
+        alias = _strip_wrappers(alias_path, wrapped)
+        original = _strip_wrappers(original_path, wrapped)
         tensors |= {
             alias + name.removeprefix(original): tensor for name, tensor in tensors.items() if name.startswith(original)
         }
 
     notes = list(naming.remarks)
     if naming.transient is None:
-        notes.append(_OLD_FORMAT)
-    return Model(
+        notes.append(_OLD_FORMAT_NOTE)
+    return ExportableModel(
         name=number,
         kind=naming.kind,
         tensors=tensors,
         parameters=parameters,
-        files={_unwrapped(prefix, wrapped): files for prefix, files in naming.files.items()},
+        files={_strip_wrappers(prefix, wrapped): files for prefix, files in naming.files.items()},
         notes=tuple(notes),
-        refusal=_refusal(root, [tensors[name] for name in parameters.values()]),
+        unsupported_reason=_unsupported_reason(root, [tensors[name] for name in parameters.values()]),
     )
 
 
-def _unwrapped(path: str, wrapped: set[str]) -> str:
+def _strip_wrappers(path: str, wrapped: set[str]) -> str:
     """Return a name or a prefix without the parts that wrappers have added."""
     kept_parts = []
     prefix = ""
     for part in path.split("."):
         prefix += f"{part}."
-        if part not in WRAPPED and prefix not in wrapped:
+        if part not in WRAPPED_MODULE_NAMES and prefix not in wrapped:
             kept_parts.append(part)
     return ".".join(kept_parts)
 
 
-def _refusal(root: RootMeta, parameters: Sequence[WholeTensor]) -> str:
+def _unsupported_reason(root: RootMeta, parameters: Sequence[LazyTensor]) -> str:
     """Name the layouts that have lost the shapes. With a single rank, no comparison would show that."""
-    if any(part in _FSDP1 for path, _ in root["parameters"] for part in path.split(".")):
+    if any(part in _FSDP1_NAMES for path, _ in root["parameters"] for part in path.split(".")):
         return "FSDP1 stores the parameters as flattened shards"
     if root["class"] == "DeepSpeedEngine" and all(len(parameter.shape) == 1 for parameter in parameters):
         return "DeepSpeed's ZeRO 3 stores the parameters as flattened shards"
     return ""
 
 
-def _added(stages: Stages, stage: Stage) -> Iterator[Model]:
+def _added_state_models(stages: PipelineStages, stage: Stage) -> Iterator[ExportableModel]:
     for name, encoded in stage.meta.get("states", ()):
-        state_dicts = list(_dictionaries(name, stages.decode(stage, encoded, name)))
+        state_dicts = list(_find_state_dicts(name, stages.decode(stage, encoded, name)))
         optimizers = tuple(state_dict for _, state_dict in state_dicts if _is_optimizer(state_dict))
         for path, tensors in state_dicts:
             if not _is_optimizer(tensors) and any(tensor.dtype.is_floating_point for tensor in tensors.values()):
-                names = [_unwrapped(key, set()) for key in tensors]
+                names = [_strip_wrappers(key, set()) for key in tensors]
                 while all(key.startswith("module.") for key in names):
                     names = [key.removeprefix("module.") for key in names]
                 renamed = dict(zip(names, tensors.values(), strict=True))
-                yield Model(name=path, kind="", tensors=renamed, optimizers=optimizers)
+                yield ExportableModel(name=path, kind="", tensors=renamed, optimizers=optimizers)
 
 
-def _dictionaries(path: str, value: object) -> Iterator[tuple[str, dict[str, Any]]]:
+def _find_state_dicts(path: str, value: object) -> Iterator[tuple[str, dict[str, Any]]]:
     """Yield the parts of a value that look like the ``state_dict`` of a model or an optimizer."""
     if isinstance(value, dict):
         if _is_optimizer(value) or _is_tensor_dict(value):
             yield path, value
             return
         for key, child in value.items():
-            yield from _dictionaries(f"{path}.{key}", child)
+            yield from _find_state_dicts(f"{path}.{key}", child)
     elif isinstance(value, (list, tuple)):
         for index, child in enumerate(value):
-            yield from _dictionaries(f"{path}.{index}", child)
+            yield from _find_state_dicts(f"{path}.{index}", child)
 
 
 def _is_tensor_dict(value: Mapping[object, object]) -> bool:
-    return bool(value) and all(type(key) is str and type(item) is WholeTensor for key, item in value.items())
+    return bool(value) and all(type(key) is str and type(item) is LazyTensor for key, item in value.items())
 
 
 def _is_optimizer(value: Container[object]) -> bool:
     return "state" in value and "param_groups" in value
 
 
-def _moved(model: Model, old: str, new: str) -> Model:
+def _replace_prefix(model: ExportableModel, old: str, new: str) -> ExportableModel:
     """Return what is below the prefix ``old``, below ``new``."""
 
     def rekey(by_name: Mapping[str, T]) -> dict[str, T]:
@@ -251,29 +255,29 @@ def _moved(model: Model, old: str, new: str) -> Model:
     return replace(model, tensors=rekey(model.tensors), parameters=parameters, files=rekey(model.files))
 
 
-def _joined(stages: Stages, name: str, parts: Sequence[Model], *notes: str) -> Model:
-    by_name: dict[str, list[WholeTensor]] = {}
+def _merge_models(stages: PipelineStages, name: str, parts: Sequence[ExportableModel], *notes: str) -> ExportableModel:
+    by_name: dict[str, list[LazyTensor]] = {}
     for part in parts:
         for key, tensor in part.tensors.items():
             by_name.setdefault(key, []).append(tensor)
 
     all_notes = [*notes, *(note for part in parts for note in part.notes)]
-    return Model(
+    return ExportableModel(
         name=name,
         kind=", ".join(dict.fromkeys(part.kind for part in parts)),
-        tensors={key: stages.same(tensors) for key, tensors in by_name.items()},
+        tensors={key: stages.merge_tensors(tensors) for key, tensors in by_name.items()},
         parameters={item: key for part in reversed(parts) for item, key in part.parameters.items()},
         files={prefix: files for part in parts for prefix, files in part.files.items()},
         notes=tuple(dict.fromkeys(all_notes)),
-        refusal=next((part.refusal for part in parts if part.refusal), ""),
+        unsupported_reason=next((part.unsupported_reason for part in parts if part.unsupported_reason), ""),
     )
 
 
-def optimizer_of(stages: Stages, model: Model) -> tuple[dict[str, object] | None, list[str]]:
+def optimizer_state_dict(stages: PipelineStages, model: ExportableModel) -> tuple[dict[str, object] | None, list[str]]:
     """Return the state, None if the model has no optimizer, and notes. Raises ConfigError if it is not whole."""
     if len(model.optimizers) > 1:
         raise ConfigError(
-            f"the state of {model} has {len(model.optimizers)} optimizers, but only one can be exported; {_WAY_OUT}"
+            f"the state of {model} has {len(model.optimizers)} optimizers, but only one can be exported; {_MODEL_ONLY_HINT}"
         )
     if model.optimizers:
         return model.optimizers[0], ["the optimizer state keeps the keys of the program's own state_dict"]
@@ -288,17 +292,17 @@ def optimizer_of(stages: Stages, model: Model) -> tuple[dict[str, object] | None
             label = f"optimizer {index} ({optimizer['class']})"
             items = {item for group in optimizer["groups"] for item in group}
             if not any(StageItem(stage, item) in model.parameters for item in items):
-                if items - stage.in_models:
+                if items - stage.model_items:
                     unnamed.append(label)
                 continue
 
-            names = _names(stages, stage, index, label, model)
+            names = _parameter_names(stages, stage, index, label, model)
             existing_names = set(state)
             for group_index, position, encoded in (*optimizer["state"], *stage.meta["changing"][index]):
                 name = names[group_index][position]
                 if name in existing_names and len(stages.all) == 1:
                     raise ConfigError(
-                        f"two optimizers have a state for '{name}', but only one can be exported; {_WAY_OUT}"
+                        f"two optimizers have a state for '{name}', but only one can be exported; {_MODEL_ONLY_HINT}"
                     )
                 state[name] = stages.decode(stage, encoded, f"the optimizer's state of {name}")
 
@@ -306,16 +310,16 @@ def optimizer_of(stages: Stages, model: Model) -> tuple[dict[str, object] | None
                 group = stages.decode(stage, encoded, "the optimizer's settings", is_compared=False)
                 group["params"] = names[position]
                 # The stages of a pipeline build the same groups, each for its own parameters.
-                settings = repr({name: value for name, value in group.items() if name not in _BY_PARAMETER})
+                settings = repr({name: value for name, value in group.items() if name not in _PER_PARAMETER_KEYS})
                 group_key = (position, settings) if len(stages.all) > 1 else len(groups)
-                _merge(groups, group_key, group)
+                _merge_param_group(groups, group_key, group)
             if stages.decode(stage, stage.meta["others"][index], label):
                 notes.append(f"{label} has state that belongs to no parameter, which is not exported")
 
     if unnamed and not groups:
         raise ConfigError(
             f"{unnamed[0]} updates tensors that are not the model's parameters, as with ZeRO or master weights in"
-            f" higher precision, so its state cannot be keyed by parameter name; {_WAY_OUT}"
+            f" higher precision, so its state cannot be keyed by parameter name; {_MODEL_ONLY_HINT}"
         )
     notes += [f"{label} updates tensors outside the model, so it is not exported" for label in unnamed]
     if not groups:
@@ -323,23 +327,31 @@ def optimizer_of(stages: Stages, model: Model) -> tuple[dict[str, object] | None
     return {"state": state, "param_groups": list(groups.values())}, list(dict.fromkeys(notes))
 
 
-def _names(stages: Stages, stage: Stage, index: int, what: str, model: Model) -> list[list[str]]:
+def _parameter_names(
+    stages: PipelineStages, stage: Stage, index: int, label: str, model: ExportableModel
+) -> list[list[str]]:
     """Return the names of an optimizer's parameters, group by group. Raises ConfigError if it is not whole."""
     optimizer = stage.meta["optimizers"][index]
-    first_layout = _layout(stage.meta, index)
-    is_sharded = any(_layout(stages.stored.header(rank).meta, index) != first_layout for rank in stage.ranks)
+    first_layout = _optimizer_layout(stage.meta, index)
+    is_sharded = any(_optimizer_layout(stages.stored.header(rank).meta, index) != first_layout for rank in stage.ranks)
     if optimizer["class"] == "ZeroRedundancyOptimizer" or is_sharded:
-        raise ConfigError(f"{what} is sharded across ranks, as with ZeRO, and lmres cannot merge it; {_WAY_OUT}")
+        raise ConfigError(
+            f"{label} is sharded across ranks, as with ZeRO, and lmres cannot merge it; {_MODEL_ONLY_HINT}"
+        )
 
     outside = {item for item in chain(*optimizer["groups"]) if StageItem(stage, item) not in model.parameters}
-    if outside - stage.in_models:
-        raise ConfigError(f"{what} also updates tensors that are in no model and have no parameter names; {_WAY_OUT}")
+    if outside - stage.model_items:
+        raise ConfigError(
+            f"{label} also updates tensors that are in no model and have no parameter names; {_MODEL_ONLY_HINT}"
+        )
     if outside:
-        raise ConfigError(f"{what} also trains parameters outside model {model}: pass --model {ALL}, or {_WAY_OUT}")
+        raise ConfigError(
+            f"{label} also trains parameters outside model {model}: pass --model {ALL_MODELS}, or {_MODEL_ONLY_HINT}"
+        )
     return [[model.parameters[StageItem(stage, item)] for item in group] for group in optimizer["groups"]]
 
 
-def _layout(meta: StoredMeta, index: int) -> object:
+def _optimizer_layout(meta: StoredMeta, index: int) -> object:
     """Return the parameters of an optimizer, and which of them have a state."""
     if index >= len(meta["optimizers"]):
         return None
@@ -348,13 +360,13 @@ def _layout(meta: StoredMeta, index: int) -> object:
     return optimizer["groups"], [(group_index, position) for group_index, position, _ in entries]
 
 
-def _merge(groups: dict[Hashable, _ParamGroup], key: Hashable, group: _ParamGroup) -> None:
+def _merge_param_group(groups: dict[Hashable, _ParamGroup], key: Hashable, group: _ParamGroup) -> None:
     merged = groups.setdefault(key, group)
     if merged is not group:
         new_indices = [index for index, name in enumerate(group["params"]) if name not in merged["params"]]
     else:
         new_indices = []
-    for entry in _BY_PARAMETER:
+    for entry in _PER_PARAMETER_KEYS:
         if entry in group:
             additions = [group[entry][index] for index in new_indices]
             merged[entry] = [*merged.get(entry, ()), *additions]

@@ -12,67 +12,67 @@ from dataclasses import replace
 from pathlib import Path
 
 from lmres.errors import ConfigError, LmresError, VaultAway
-from lmres.export.directory import Directory
-from lmres.export.steps import KeptStep
-from lmres.gemini.client.source import StepHold, VaultSource, ask_vaults
+from lmres.export.directory import CheckpointDirectory
+from lmres.export.steps import SavedStep
+from lmres.gemini.client.source import StepHold, VaultSource, query_vaults
 from lmres.gemini.files.layout import run_folder
-from lmres.gemini.protocol.inventory import Copy, Key
+from lmres.gemini.protocol.inventory import SnapshotInfo, SnapshotKey
 from lmres.gemini.reading import StepSource
 from lmres.observer.client import NoSuchRun, Observer, RunAddress
 from lmres.observer.run import run_policy, run_state
 from lmres.observer.vaults import RunVaults
-from lmres.policy.messages import shown
+from lmres.policy.messages import format_value
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 
 
 class RunningJob:
-    """``Checkpoints`` of a running job, until ``close``. ``step``: the only one that will be read, None for any.
+    """``StepCatalog`` of a running job, until ``close``. ``step``: the only one that will be read, None for any.
 
     ``notes``: what the user should know afterwards. Raises NoSuchRun or ConfigError.
     """
 
     def __init__(self, run: RunAddress, step: int | None = None) -> None:
-        self.where = f"the job {shown(run.run_id)}"
+        self.where = f"the job {format_value(run.run_id)}"
         with Observer(run) as observer:
             view = observer.read().view
         if view.is_over:
             raise NoSuchRun(f"{self.where} is over ({run_state(view).reason}); pass DIRECTORY to read its checkpoints")
-        if not Checkpointing.of(run_policy(view.config)).enabled:
+        if not Checkpointing.from_policy(run_policy(view.config)).enabled:
             raise ConfigError(
                 f"{self.where} takes no snapshots: it has no policy, or its policy disables checkpoint.enabled "
                 "or workers.resume"
             )
 
-        self._vaults = RunVaults.of(run, view)
+        self._vaults = RunVaults.from_view(run, view)
         self._step = step
         self._hold: StepHold | None = None
         self._held_since_s = 0.0
-        self._files: Directory | None = None
-        self._in_files: dict[Key, KeptStep] = {}
+        self._directory: CheckpointDirectory | None = None
+        self._checkpoints: dict[SnapshotKey, SavedStep] = {}
         self.notes: list[str] = []
 
-    def steps(self) -> list[KeptStep]:
+    def steps(self) -> list[SavedStep]:
         with self._vaults.hold(self._step, in_memory=False) as hold:
-            self._in_files = self._list_files(hold.directory)  # first, since that may be slow
-        steps = dict(self._in_files)
+            self._checkpoints = self._list_files(hold.directory)  # first, since that may be slow
+        steps = dict(self._checkpoints)
         for key, copies in self._list_memory().items():
             if key in steps and steps[key].is_complete:
                 memory_copies = (replace(copy, has=()) for copy in copies)
                 steps[key] = replace(steps[key], copies=(*steps[key].copies, *memory_copies))
             else:
-                self._in_files.pop(key, None)
-                steps[key] = KeptStep(run_id=self._vaults.name, key=key, copies=tuple(copies))
+                self._checkpoints.pop(key, None)
+                steps[key] = SavedStep(run_id=self._vaults.name, key=key, copies=tuple(copies))
         return list(steps.values())
 
     @contextmanager
-    def source(self, step: KeptStep) -> Iterator[StepSource]:
+    def source(self, step: SavedStep) -> Iterator[StepSource]:
         vaults = self._vaults
-        checkpoint = self._in_files.get(step.key)
+        checkpoint = self._checkpoints.get(step.key)
         with ExitStack() as stack:
-            if self._files is not None and checkpoint is not None:
+            if self._directory is not None and checkpoint is not None:
                 self.close()
                 hold = stack.enter_context(vaults.hold(step.key.step, in_memory=False))
-                source: StepSource = stack.enter_context(self._files.source(checkpoint))
+                source: StepSource = stack.enter_context(self._directory.source(checkpoint))
             else:
                 if self._hold and self._hold.key == step.key:
                     hold = self._hold
@@ -80,26 +80,28 @@ class RunningJob:
                     hold = self._hold_in_memory(step.key.step)
                 stack.callback(self._release, step.key.step)
                 source = stack.enter_context(
-                    VaultSource(vaults.peers, vaults.name, step.key, secret=vaults.secret, likely=vaults.home_of)
+                    VaultSource(
+                        vaults.peers, vaults.name, step.key, secret=vaults.secret, preferred_nodes=vaults.nodes_of_rank
+                    )
                 )
 
             try:
                 yield source
             except LmresError as error:
-                if reason := hold.why_lost():
+                if reason := hold.check_lost():
                     raise VaultAway(
                         f"step {step.key.step} became unavailable while it was being read; try again. Cause: {reason}"
                     ) from error
                 raise
 
-    def name_of(self, step: KeptStep, copy: Copy, part: str) -> str:
-        if self._files is not None and step.key in self._in_files:
-            return self._files.name_of(step, copy, part)
+    def describe_part(self, step: SavedStep, copy: SnapshotInfo, part: str) -> str:
+        if self._directory is not None and step.key in self._checkpoints:
+            return self._directory.describe_part(step, copy, part)
         return f"the {part} part of rank {copy.rank} in memory"
 
     def contains(self, path: Path) -> bool:
-        """See ``Directory.contains``."""
-        return self._files is not None and self._files.contains(path)
+        """See ``CheckpointDirectory.contains``."""
+        return self._directory is not None and self._directory.contains(path)
 
     def close(self) -> None:
         if self._hold is not None:
@@ -120,11 +122,11 @@ class RunningJob:
             " training continued, but may have skipped snapshots during that time"
         )
 
-    def _list_memory(self) -> dict[Key, list[Copy]]:
+    def _list_memory(self) -> dict[SnapshotKey, list[SnapshotInfo]]:
         """Return one snapshot of each rank, for each key that the group keeps."""
         vaults = self._vaults
         held_key = self._hold_in_memory(self._step).key
-        responses = ask_vaults(vaults.peers, None, run_id=vaults.name, secret=vaults.secret)
+        responses = query_vaults(vaults.peers, None, run_id=vaults.name, secret=vaults.secret)
         problems = [response.problem for response in responses if response.problem]
         if problems:
             self.notes.append(problems[0])
@@ -132,7 +134,7 @@ class RunningJob:
         coordinator_keys = (response.kept for response in responses if response.peer.node_id == vaults.nodes[0])
         kept_keys = set(next(coordinator_keys, ()))
         copies = sorted((copy for response in responses for copy in response.copies), key=lambda copy: len(copy.has))
-        copies_by_key: dict[Key, dict[int, Copy]] = {}
+        copies_by_key: dict[SnapshotKey, dict[int, SnapshotInfo]] = {}
         for copy in copies:
             if copy.key == held_key or copy.key in kept_keys:
                 copies_by_key.setdefault(copy.key, {})[copy.rank] = copy
@@ -145,7 +147,7 @@ class RunningJob:
             if key == held_key or len(snapshots) >= snapshots[0].world_size
         }
 
-    def _list_files(self, directory: str | None) -> dict[Key, KeptStep]:
+    def _list_files(self, directory: str | None) -> dict[SnapshotKey, SavedStep]:
         if directory is None:
             return {}
         folder = run_folder(directory, self._vaults.name)
@@ -153,8 +155,8 @@ class RunningJob:
             self.notes.append(f"only memory was searched: {folder} does not exist yet, or is on other hosts")
             return {}
         try:
-            self._files = Directory(str(folder))
-            return {step.key: step for step in self._files.steps() if step.run_id == self._vaults.name}
+            self._directory = CheckpointDirectory(str(folder))
+            return {step.key: step for step in self._directory.steps() if step.run_id == self._vaults.name}
         except LmresError as error:
             self.notes.append(f"failed to list the job's checkpoints, so only memory was searched: {error}")
             return {}

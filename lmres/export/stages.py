@@ -28,12 +28,12 @@ class Stage:
     meta: StoredMeta
 
     @property
-    def trained(self) -> set[str]:
+    def trained_items(self) -> set[str]:
         """The items that optimizers step."""
         return {item for optimizer in self.meta["optimizers"] for group in optimizer["groups"] for item in group}
 
     @property
-    def in_models(self) -> set[str]:
+    def model_items(self) -> set[str]:
         """The items that are parameters of a root."""
         return {item for root in self.meta["roots"] for _, item in root["parameters"]}
 
@@ -46,17 +46,17 @@ class StageItem(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
-class WholeTensor:
+class LazyTensor:
     """A tensor that is not read yet. Tied names have the same object. ``held``: by each stage that has it.
     ``shard``: the shape of what the first rank had."""
 
     name: str
     dtype: torch.dtype
     shape: tuple[int, ...]
-    shard: tuple[int, ...]
-    held: tuple[StageItem, ...]
+    shard_shape: tuple[int, ...]
+    items: tuple[StageItem, ...]
     is_compared: bool
-    reader: Callable[[WholeTensor], torch.Tensor]
+    reader: Callable[[LazyTensor], torch.Tensor]
 
     @property
     def nbytes(self) -> int:
@@ -70,20 +70,20 @@ class WholeTensor:
         return f"a tensor of {self.dtype} {list(self.shape)}"
 
 
-class Stages:
+class PipelineStages:
     """The ranks of a step. With ``only_rank`` there is only its stage, and only its tensors count unless they are
     shards."""
 
     def __init__(self, source: StepSource, *, only_rank: int | None = None) -> None:
         self.stored = StoredStep(source)
         self._only_rank = only_rank
-        self._wholes: dict[Hashable, WholeTensor] = {}
+        self._tensors: dict[Hashable, LazyTensor] = {}
         ranks = list(self.stored.ranks)
         if only_rank is not None and only_rank not in ranks:
             raise ConfigError(f"--rank: found {only_rank}, but the step has the ranks 0 to {len(ranks) - 1}")
 
         by_names: dict[Hashable, list[int]] = {}
-        with self.stored.checked():
+        with self.stored.verify_on_error():
             for rank in sorted(ranks, key=lambda rank: rank != only_rank):
                 roots = self.stored.header(rank).meta["roots"]
                 names = tuple(tuple(map(tuple, root["parameters"])) for root in roots)
@@ -91,63 +91,69 @@ class Stages:
 
         stages = [Stage(ranks=ranks, meta=self.stored.header(ranks[0]).meta) for ranks in by_names.values()]
         self.all = stages if only_rank is None else stages[:1]
-        self.has_others = len(stages) > len(self.all)
+        self.has_omitted_stages = len(stages) > len(self.all)
 
-    def whole(
-        self, held: tuple[StageItem, ...], name: str, *, is_compared: bool = True, shape: Sequence[int] | None = None
-    ) -> WholeTensor:
+    def lazy_tensor(
+        self, items: tuple[StageItem, ...], name: str, *, is_compared: bool = True, shape: Sequence[int] | None = None
+    ) -> LazyTensor:
         """``name``: for messages. ``shape``: if the tensor repeats what is stored."""
-        stage, item = held[0]
+        stage, item = items[0]
         entry = self.stored.header(stage.ranks[0]).entries[item]
-        size = entry.whole_shape if shape is None else tuple(shape)
-        if size == entry.whole_shape and all(entry.shape):
+        size = entry.global_shape if shape is None else tuple(shape)
+        if size == entry.global_shape and all(entry.shape):
             shard = entry.shape
         else:
             shard = size
-        tensor = WholeTensor(
-            name=name, dtype=entry.dtype, shape=size, shard=shard, held=held, is_compared=is_compared, reader=self._read
+        tensor = LazyTensor(
+            name=name,
+            dtype=entry.dtype,
+            shape=size,
+            shard_shape=shard,
+            items=items,
+            is_compared=is_compared,
+            reader=self._read,
         )
-        return self._wholes.setdefault((held, size), tensor)
+        return self._tensors.setdefault((items, size), tensor)
 
-    def same(self, wholes: Sequence[WholeTensor]) -> WholeTensor:
+    def merge_tensors(self, tensors: Sequence[LazyTensor]) -> LazyTensor:
         """Return one tensor for several that have the same name."""
-        items = tuple(dict.fromkeys(item for tensor in wholes for item in tensor.held))
-        first = wholes[0]
-        return self.whole(items, first.name, is_compared=first.is_compared, shape=first.shape)
+        items = tuple(dict.fromkeys(item for tensor in tensors for item in tensor.items))
+        first = tensors[0]
+        return self.lazy_tensor(items, first.name, is_compared=first.is_compared, shape=first.shape)
 
     def decode(self, stage: Stage, encoded: object, name: str, *, is_compared: bool = True) -> Any:
-        """Return a captured value, with a ``WholeTensor`` for each of its tensors."""
+        """Return a captured value, with a ``LazyTensor`` for each of its tensors."""
         return values.decode(
-            encoded, lambda item, _: self.whole((StageItem(stage, item),), name, is_compared=is_compared)
+            encoded, lambda item, _: self.lazy_tensor((StageItem(stage, item),), name, is_compared=is_compared)
         )
 
-    def _read(self, whole: WholeTensor) -> torch.Tensor:
-        stage, item = whole.held[0]
-        if whole.is_compared:
-            self._compare(whole)
+    def _read(self, tensor: LazyTensor) -> torch.Tensor:
+        stage, item = tensor.items[0]
+        if tensor.is_compared:
+            self._check_replicas(tensor)
         try:
-            return self.stored.read(item, ranks=stage.ranks).expand(whole.shape).contiguous()
+            return self.stored.read(item, ranks=stage.ranks).expand(tensor.shape).contiguous()
         except CaptureError as error:
-            raise ConfigError(f"{whole.name} cannot be exported: {error}") from error
+            raise ConfigError(f"{tensor.name} cannot be exported: {error}") from error
 
-    def _compare(self, whole: WholeTensor) -> None:
+    def _check_replicas(self, tensor: LazyTensor) -> None:
         first_entry: StoredItem | None = None
         replicas_by_coordinate: dict[Hashable, dict[Hashable, tuple[int, str]]] = {}
-        for stage, item in whole.held:
+        for stage, item in tensor.items:
             for rank in stage.ranks:
                 entry = self.stored.header(rank).entries.get(item)
                 is_shard = entry is not None and entry.spec is not None
                 if self._only_rank not in (None, rank) and not is_shard:
                     continue
                 if entry is None or (first_entry is not None and entry.layout != first_entry.layout):
-                    raise _differs(whole, whole.held[0].stage.ranks[0], rank)
+                    raise _mismatch_error(tensor, tensor.items[0].stage.ranks[0], rank)
                 if first_entry is None:
                     first_entry = entry
 
                 # Along a replicated dimension of one mesh, DTensor itself promises the same values.
                 coordinate = tuple(entry.spec["coordinate"]) if entry.spec else None
                 replicas = replicas_by_coordinate.setdefault(coordinate, {})
-                part = self.stored.source.copy(rank).part(entry.part)
+                part = self.stored.source.snapshot_info(rank).part(entry.part)
                 replicas.setdefault((part, entry.offset), (rank, item))
 
         for replicas in replicas_by_coordinate.values():
@@ -157,12 +163,12 @@ class Stages:
             digest = self.stored.digest(rank, item)
             for other_rank, other_item in others:
                 if self.stored.digest(other_rank, other_item) != digest:
-                    raise _differs(whole, rank, other_rank)
+                    raise _mismatch_error(tensor, rank, other_rank)
 
 
-def _differs(whole: WholeTensor, rank: int, other: int) -> ConfigError:
+def _mismatch_error(tensor: LazyTensor, rank: int, other_rank: int) -> ConfigError:
     return ConfigError(
-        f"{whole.name} differs between rank {rank} and rank {other}, and there is no sharding metadata to merge them."
+        f"{tensor.name} differs between rank {rank} and rank {other_rank}, and there is no sharding metadata to merge them."
         " This happens with Megatron's parallelism, ZeRO, and pipeline stages that use the same names: export these"
         " with the framework's own tools. If each rank holds a different complete model, choose one with --rank"
     )

@@ -14,83 +14,83 @@ import xxhash
 from lmres.errors import ConfigError, TransferError, VaultError
 from lmres.gemini.files.bucket.failures import is_outage
 from lmres.gemini.files.damage import Damage
-from lmres.gemini.protocol.inventory import Copy, Key, StatePart, newest_first
+from lmres.gemini.protocol.inventory import SnapshotInfo, SnapshotKey, StatePart, newest_first
 from lmres.gemini.reading import StepSource
-from lmres.system.words import first_few
+from lmres.system.formatting import join_truncated
 
-_REPLICA = re.compile(r"(.*)\.\d+")
+_REPLICA_RUN_PATTERN = re.compile(r"(.*)\.\d+")
 """In quorum mode each replica writes as the run ``RUN.GROUP``."""
 _MAX_SHOWN = 8
 _READ_BYTES = 16 << 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class KeptStep:
+class SavedStep:
     """The snapshots of one key. ``damaged``: what a listing has shown, without reading the snapshots.
     ``folder``: empty for a step in memory."""
 
     run_id: str
-    key: Key
-    copies: tuple[Copy, ...]
+    key: SnapshotKey
+    copies: tuple[SnapshotInfo, ...]
     damaged: tuple[Damage, ...] = ()
     folder: str = ""
 
     @property
-    def ranks(self) -> int:
+    def world_size(self) -> int:
         """The number of ranks that the run had; 0 if no snapshot tells it."""
         return self.copies[0].world_size if self.copies else 0
 
     @property
-    def missing(self) -> list[int]:
+    def missing_ranks(self) -> list[int]:
         """The ranks of which a part is nowhere."""
-        stored_parts = {part for copy in self.copies for part in copy.held()}
+        stored_parts = {part for copy in self.copies for part in copy.stored_parts()}
         complete_ranks = set()
         for copy in self.copies:
             if all(part in stored_parts or not part.length for _, part in copy.parts()):
                 complete_ranks.add(copy.rank)
-        return [rank for rank in range(self.ranks) if rank not in complete_ranks]
+        return [rank for rank in range(self.world_size) if rank not in complete_ranks]
 
     @property
     def is_complete(self) -> bool:
-        return self.ranks > 0 and not self.missing
+        return self.world_size > 0 and not self.missing_ranks
 
     @property
     def is_finite(self) -> bool:
         return all(copy.finite for copy in self.copies)
 
     @property
-    def lack(self) -> str:
+    def incomplete_reason(self) -> str:
         """Why the step is not complete; empty if it is."""
         if self.is_complete:
             return ""
         if self.damaged:
             return str(self.damaged[0])
-        if self.ranks:
-            reason = f"the state of rank {first_few(self.missing)} is missing"
+        if self.world_size:
+            reason = f"the state of rank {join_truncated(self.missing_ranks)} is missing"
         else:
             reason = "no rank has written it"
         return f"{reason} in {self.folder}" if self.folder else reason
 
 
-class Checkpoints(Protocol):
+class StepCatalog(Protocol):
     """A directory, or the memory of a running job. ``where`` names it in messages."""
 
     @property
     def where(self) -> str: ...
 
-    def steps(self) -> list[KeptStep]:
+    def steps(self) -> list[SavedStep]:
         """Return the steps of all runs. Raises LmresError if some may be missing from the list."""
 
-    def source(self, step: KeptStep) -> AbstractContextManager[StepSource]:
+    def source(self, step: SavedStep) -> AbstractContextManager[StepSource]:
         """Return the snapshots of a step, for reading."""
 
-    def name_of(self, step: KeptStep, copy: Copy, part: str) -> str:
+    def describe_part(self, step: SavedStep, copy: SnapshotInfo, part: str) -> str:
         """Return the file or the vault that has this part."""
 
 
-def in_order(steps: Iterable[KeptStep]) -> list[KeptStep]:
+def in_restore_order(steps: Iterable[SavedStep]) -> list[SavedStep]:
     """Return the steps run by run, and in each run in the order in which a new job would try them."""
-    runs: dict[str, dict[Key, KeptStep]] = {}
+    runs: dict[str, dict[SnapshotKey, SavedStep]] = {}
     for step in steps:
         runs.setdefault(step.run_id, {})[step.key] = step
 
@@ -104,63 +104,63 @@ def in_order(steps: Iterable[KeptStep]) -> list[KeptStep]:
     return ordered
 
 
-def select(steps: Sequence[KeptStep], *, where: str, run_id: str | None, number: int | None) -> list[KeptStep]:
+def select_steps(steps: Sequence[SavedStep], *, where: str, run_id: str | None, number: int | None) -> list[SavedStep]:
     """Return in order the steps of this run or its replicas, with this number. Raises ConfigError if one that was
     asked for is not there."""
-    selected = in_order(steps)
+    selected = in_restore_order(steps)
     if run_id is not None:
         runs = sorted({step.run_id for step in selected})
         if run_id in runs:
             selected_runs = [run_id]
         else:
-            selected_runs = [run for run in runs if _job_of(run) == run_id]
+            selected_runs = [run for run in runs if _job_id(run) == run_id]
         if not selected_runs:
-            raise ConfigError(f"{where} has no run {run_id!r}; its runs: {first_few(map(repr, runs))}")
+            raise ConfigError(f"{where} has no run {run_id!r}; its runs: {join_truncated(map(repr, runs))}")
         selected = [step for step in selected if step.run_id in selected_runs]
 
     if number is not None:
         numbers = sorted({step.key.step for step in selected}, reverse=True)
         if number not in numbers:
-            raise ConfigError(f"{where} has no step {number}; its steps: {first_few(numbers)}")
+            raise ConfigError(f"{where} has no step {number}; its steps: {join_truncated(numbers)}")
         selected = [step for step in selected if step.key.step == number]
     return selected
 
 
-def defaults(steps: Sequence[KeptStep]) -> list[KeptStep]:
+def default_steps(steps: Sequence[SavedStep]) -> list[SavedStep]:
     """Return for each run the step from which a new job would continue. ``steps`` are in order."""
-    step_by_run: dict[str, KeptStep] = {}
+    step_by_run: dict[str, SavedStep] = {}
     for step in steps:
         if step.is_complete and step.is_finite:
             step_by_run.setdefault(step.run_id, step)
     return list(step_by_run.values())
 
 
-def choose(steps: Sequence[KeptStep], *, where: str, is_named: bool) -> tuple[KeptStep, list[str]]:
+def choose_export_step(steps: Sequence[SavedStep], *, where: str, has_run_id: bool) -> tuple[SavedStep, list[str]]:
     """Return the one of the selected steps to export, and notes about that choice. Raises ConfigError.
 
     ``is_named``: the user has selected these runs by one id.
     """
     runs = sorted({step.run_id for step in steps})
-    ambiguity = f"{where} has several runs: {first_few(map(repr, runs))}; choose one with --rdzv-id"
-    if len(set(map(_job_of, runs))) > 1:
+    ambiguity = f"{where} has several runs: {join_truncated(map(repr, runs))}; choose one with --rdzv-id"
+    if len(set(map(_job_id, runs))) > 1:
         raise ConfigError(ambiguity)
 
-    usable = defaults(steps)
+    usable = default_steps(steps)
     if not usable and len({step.key.step for step in steps}) == 1:  # it was asked for, perhaps to find its NaN
         usable = [step for step in steps if step.is_complete][:1]
     if not usable:
-        detail = f" (step {steps[0].key.step}: {_unfit(steps[0])})" if steps else ""
+        detail = f" (step {steps[0].key.step}: {_unusable_reason(steps[0])})" if steps else ""
         raise ConfigError(f"{where} has no complete step to export{detail}")
 
     chosen = max(usable, key=lambda step: step.key.step)
-    if len(runs) > 1 and not is_named and not _are_replicas(steps, chosen.run_id):
-        job_id = shlex.quote(_job_of(runs[0]))
+    if len(runs) > 1 and not has_run_id and not _are_replicas(steps, chosen.run_id):
+        job_id = shlex.quote(_job_id(runs[0]))
         raise ConfigError(f"{ambiguity}, or pass --rdzv-id {job_id} if they are replicas of one job")
 
     skipped = [step for step in steps[: steps.index(chosen)] if step.run_id == chosen.run_id]
     notes = []
     for step in skipped[:_MAX_SHOWN]:
-        note = f"step {step.key.step} is skipped: {_unfit(step)}"
+        note = f"step {step.key.step} is skipped: {_unusable_reason(step)}"
         if step.damaged:
             note += f". {step.damaged[0].remedy}"
         notes.append(note)
@@ -168,36 +168,36 @@ def choose(steps: Sequence[KeptStep], *, where: str, is_named: bool) -> tuple[Ke
         notes.append(f"step {chosen.key.step} has values that are not finite")
     if len(runs) > 1:
         notes.append(
-            f"treating the runs {first_few(runs)} as replicas of one job; use --rdzv-id to export a specific one"
+            f"treating the runs {join_truncated(runs)} as replicas of one job; use --rdzv-id to export a specific one"
         )
     return chosen, notes
 
 
-def _are_replicas(steps: Sequence[KeptStep], run_id: str) -> bool:
+def _are_replicas(steps: Sequence[SavedStep], run_id: str) -> bool:
     """Return whether this run also has the newest state of each other run, with the same shared parts.
 
     Names prove nothing (``lr0.1``, ``lr0.3``), nor does an older step: runs may begin alike.
     """
 
-    def content(step: KeptStep) -> tuple[int, frozenset[tuple[int, StatePart]]]:
+    def content(step: SavedStep) -> tuple[int, frozenset[tuple[int, StatePart]]]:
         return step.key.step, frozenset((copy.rank, copy.shared) for copy in step.copies if copy.shared.length)
 
     run_contents = {content(step) for step in steps if step.run_id == run_id}
-    newest = [content(step) for step in defaults(steps)]
+    newest = [content(step) for step in default_steps(steps)]
     all_usable = len(newest) == len({step.run_id for step in steps})
     return all_usable and all(parts and (number, parts) in run_contents for number, parts in newest)
 
 
-def _unfit(step: KeptStep) -> str:
-    return step.lack or "it has values that are not finite"
+def _unusable_reason(step: SavedStep) -> str:
+    return step.incomplete_reason or "it has values that are not finite"
 
 
-def _job_of(run_id: str) -> str:
-    match = _REPLICA.fullmatch(run_id)
+def _job_id(run_id: str) -> str:
+    match = _REPLICA_RUN_PATTERN.fullmatch(run_id)
     return match[1] if match else run_id
 
 
-def verify(checkpoints: Checkpoints, step: KeptStep) -> list[Damage]:
+def verify_step(checkpoints: StepCatalog, step: SavedStep) -> list[Damage]:
     """Compare every byte with the digests from the capture, and return all that is damaged, each file once.
 
     A step that is not complete is read as far as it is there. Raises VaultError if a bucket or a vault fails, since
@@ -207,15 +207,15 @@ def verify(checkpoints: Checkpoints, step: KeptStep) -> list[Damage]:
     with checkpoints.source(step) as source:
         for copy in step.copies:
             for part in copy.has:
-                name = checkpoints.name_of(step, copy, part)
+                name = checkpoints.describe_part(step, copy, part)
                 if name in damage_by_file:
                     continue
-                if damage := _damage(source, copy, part, name):
+                if damage := _verify_part(source, copy, part, name):
                     damage_by_file[name] = damage
     return sorted(damage_by_file.values(), key=lambda damage: damage.file)
 
 
-def _damage(source: StepSource, copy: Copy, part: str, name: str) -> Damage | None:
+def _verify_part(source: StepSource, copy: SnapshotInfo, part: str, name: str) -> Damage | None:
     expected = copy.part(part)
     hasher = xxhash.xxh3_128()
     buffer = memoryview(bytearray(min(expected.length, _READ_BYTES)))
@@ -227,7 +227,7 @@ def _damage(source: StepSource, copy: Copy, part: str, name: str) -> Damage | No
     except VaultError as error:
         if is_outage(error) or isinstance(error, TransferError):
             raise
-        return Damage.of(name, error.__cause__ or error, copy.step)
+        return Damage.from_error(name, error.__cause__ or error, copy.step)
 
     digest = hasher.hexdigest()
     if digest != expected.digest:

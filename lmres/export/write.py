@@ -8,20 +8,24 @@ from pathlib import Path
 
 from torch.utils._pytree import tree_leaves
 
-from lmres.adapters.capture.tensors import FORMAT_NAMES, NAMES, borrowed
+from lmres.adapters.capture.tensors import DTYPE_NAMES, SAFETENSORS_CODES, readonly_view
 from lmres.errors import ConfigError
-from lmres.export.models import Model, choose_model, optimizer_of
-from lmres.export.stages import Stages, WholeTensor
-from lmres.export.target import WEIGHTS, ExportTarget
+from lmres.export.models import ExportableModel, choose_model, optimizer_state_dict
+from lmres.export.stages import LazyTensor, PipelineStages
+from lmres.export.target import WEIGHTS_NAME, ExportTarget
 from lmres.gemini.reading import StepSource
 from lmres.system import linux
-from lmres.system.words import counted, first_few
+from lmres.system.formatting import join_truncated, pluralize
 
-_CODES = FORMAT_NAMES | {"complex64": "C64", "float8_e4m3fnuz": "F8_E4M3FNUZ", "float8_e5m2fnuz": "F8_E5M2FNUZ"}
+_DTYPE_CODES = SAFETENSORS_CODES | {
+    "complex64": "C64",
+    "float8_e4m3fnuz": "F8_E4M3FNUZ",
+    "float8_e5m2fnuz": "F8_E5M2FNUZ",
+}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Exported:
+class ExportSummary:
     """What an export has written."""
 
     model: str
@@ -33,39 +37,39 @@ class Exported:
 
 def export(
     source: StepSource, target: ExportTarget, *, model_name: str | None, submodule: str | None, rank: int | None
-) -> Exported:
+) -> ExportSummary:
     """Write a step as the options of ``lmres checkpoints export`` say.
 
     Raises ConfigError if the step cannot be exported in this way, and VaultError if reading or writing fails."""
-    linux.give_back_blocks(1 << 20)  # else the gaps between freed tensors add up
-    stages = Stages(source, only_rank=rank)
-    with stages.stored.checked():  # a damaged header must not be reported as a layout that cannot be exported
+    linux.set_mmap_threshold(1 << 20)  # else the gaps between freed tensors add up
+    stages = PipelineStages(source, only_rank=rank)
+    with stages.stored.verify_on_error():  # a damaged header must not be reported as a layout that cannot be exported
         model = choose_model(stages, model_name, submodule)
         if target.is_dcp:
-            optimizer, notes = optimizer_of(stages, model)
+            optimizer, notes = optimizer_state_dict(stages, model)
         else:
             optimizer = None
-            notes = _left_out(stages)
+            notes = _omitted_tensor_notes(stages)
 
     state: dict[str, object] = {"model": dict(model.tensors)}
     if optimizer is not None:
         state["optimizer"] = optimizer
 
     with target.staged() as folder:
-        with stages.stored.checked():
+        with stages.stored.verify_on_error():
             if target.is_dcp:
                 from lmres.export.dcp import write_dcp  # it takes seconds to import
 
                 write_dcp(folder, state)
             else:
-                _write_safetensors(folder / target.main, model.tensors, {"step": str(source.key.step)})
+                _write_safetensors(folder / target.main_file, model.tensors, {"step": str(source.key.step)})
                 notes += _write_side_files(folder, target, model)
         stages.stored.finish()
 
-    tensors = [leaf for leaf in tree_leaves(state) if isinstance(leaf, WholeTensor)]
+    tensors = [leaf for leaf in tree_leaves(state) if isinstance(leaf, LazyTensor)]
     if not target.is_dcp:
         tensors = list(dict.fromkeys(tensors))
-    return Exported(
+    return ExportSummary(
         model=f"model {model}",
         has_optimizer=optimizer is not None,
         tensors=len(tensors),
@@ -74,37 +78,37 @@ def export(
     )
 
 
-def _left_out(stages: Stages) -> list[str]:
+def _omitted_tensor_notes(stages: PipelineStages) -> list[str]:
     """Return a note if an optimizer steps tensors that no model has."""
     for stage in stages.all:
-        outside = stage.trained - stage.in_models
+        outside = stage.trained_items - stage.model_items
         if outside:
             return [
-                f"an optimizer updates {counted(len(outside), 'tensor that is', 'tensors that are')} in no model,"
+                f"an optimizer updates {pluralize(len(outside), 'tensor that is', 'tensors that are')} in no model,"
                 " such as master weights in higher precision; such tensors are not exported"
             ]
     return []
 
 
-def _write_side_files(folder: Path, target: ExportTarget, model: Model) -> list[str]:
+def _write_side_files(folder: Path, target: ExportTarget, model: ExportableModel) -> list[str]:
     """Write what a framework needs beside the weights, and return notes."""
     files = model.files.get("", {})
     if not files and model.files:
-        submodules = first_few(prefix.removesuffix(".") for prefix in model.files)
+        submodules = join_truncated(prefix.removesuffix(".") for prefix in model.files)
         return [
             f"for from_pretrained, export a submodule with its configuration: pass --submodule with one of {submodules}"
         ]
-    if files and target.main != WEIGHTS:  # what loads the weights would not find them
-        return [f"to also export {first_few(files)}, set --to to a folder, or to a file named {WEIGHTS}"]
+    if files and target.main_file != WEIGHTS_NAME:  # what loads the weights would not find them
+        return [f"to also export {join_truncated(files)}, set --to to a folder, or to a file named {WEIGHTS_NAME}"]
 
-    preserved = [name for name in files if target.keeps(name)]
+    preserved = [name for name in files if target.should_preserve(name)]
     for name, text in files.items():
         if name not in preserved:
             (folder / Path(name).name).write_text(text, encoding="utf-8")  # a snapshot must not name another folder
     return [f"{target.folder / name} exists and was not overwritten" for name in preserved]
 
 
-def _write_safetensors(path: Path, tensors: Mapping[str, WholeTensor], metadata: Mapping[str, str]) -> None:
+def _write_safetensors(path: Path, tensors: Mapping[str, LazyTensor], metadata: Mapping[str, str]) -> None:
     """Write one tensor at a time; the library's own writer needs all of them in memory. Raises ConfigError and OSError.
 
     The format (github.com/huggingface/safetensors): the length of the header in 8 bytes, the header as JSON, and then
@@ -119,10 +123,10 @@ def _write_safetensors(path: Path, tensors: Mapping[str, WholeTensor], metadata:
     offset = 0
     for lazy in stored:
         name = first_names[lazy]
-        if NAMES[lazy.dtype] not in _CODES:
+        if DTYPE_NAMES[lazy.dtype] not in _DTYPE_CODES:
             raise ConfigError(f"'{name}' has dtype {lazy.dtype}, which safetensors does not support: use --format dcp")
         span = [offset, offset + lazy.nbytes]
-        header[name] = {"dtype": _CODES[NAMES[lazy.dtype]], "shape": list(lazy.shape), "data_offsets": span}
+        header[name] = {"dtype": _DTYPE_CODES[DTYPE_NAMES[lazy.dtype]], "shape": list(lazy.shape), "data_offsets": span}
         offset += lazy.nbytes
 
     header_bytes = json.dumps(header, separators=(",", ":")).encode()
@@ -131,7 +135,7 @@ def _write_safetensors(path: Path, tensors: Mapping[str, WholeTensor], metadata:
         file.write(len(header_bytes).to_bytes(8, "little") + header_bytes)
         for lazy in stored:
             tensor = lazy.read()
-            file.write(borrowed(tensor))
+            file.write(readonly_view(tensor))
             del tensor  # before the next one is read
         file.flush()
         os.fsync(file.fileno())

@@ -6,11 +6,11 @@ from itertools import accumulate
 from random import Random
 from typing import Final
 
-from lmres.drill.outages import DAYS, SERVERS, TracedFault
+from lmres.drill.outages import TRACE_DAYS, TRACE_SERVERS, TracedFault
 
 DAY_S: Final = 86_400.0
 KINDS: Final = ("node_lost", "node_unhealthy", "process_crash", "hang", "run_lost")
-OF_HOSTS: Final = frozenset({"node_lost", "node_unhealthy"})
+HOST_FAULT_KINDS: Final = frozenset({"node_lost", "node_unhealthy"})
 """After these faults the host needs a repair. The others need only a restart, unless the node has too many strikes."""
 
 REPAIR_S: Final = 5.5 * DAY_S
@@ -21,11 +21,11 @@ _LLAMA3 = {"node_lost": 318, "node_unhealthy": 38, "process_crash": 56, "hang": 
 """The 419 unexpected interruptions of 2,048 hosts in 54 days: Llama Team, "The Llama 3 Herd of Models", arXiv
 2407.21783, table 5. Unhealthy: maintenance, temperature. Crashes: bugs, dependencies. Hangs: watchdog timeouts."""
 
-RUN_LOST: Final = {"run_lost": 1 / 30}
+RUN_LOSS_RATE: Final = {"run_lost": 1 / 30}
 """Per day and run: an assumption."""
 RATES: Final[Mapping[str, Mapping[str, float]]] = {
-    "llama3": {kind: count / 54 / 2048 for kind, count in _LLAMA3.items()} | RUN_LOST,
-    "trace": RUN_LOST,  # the faults of hosts are in the trace itself
+    "llama3": {kind: count / 54 / 2048 for kind, count in _LLAMA3.items()} | RUN_LOSS_RATE,
+    "trace": RUN_LOSS_RATE,  # the faults of hosts are in the trace itself
 }
 """Faults per day and node."""
 
@@ -69,23 +69,23 @@ def drawn(
     return faults
 
 
-def replayed(trace: Sequence[TracedFault], *, hosts: int, days: float, random: Random) -> list[Fault]:
+def replay_trace(trace: Sequence[TracedFault], *, hosts: int, days: float, random: Random) -> list[Fault]:
     """Return the faults of the shipped trace, for this number of hosts.
 
-    Each group of ``SERVERS`` hosts repeats the whole trace from a day of its own, so faults at the same moment stay
+    Each group of ``TRACE_SERVERS`` hosts repeats the whole trace from a day of its own, so faults at the same moment stay
     together. A smaller group has some of its servers.
     """
     names = sorted({outage.node for outage in trace})
     faults = []
-    for first_host in range(0, hosts, SERVERS):
-        start_day = random.uniform(0, DAYS)
-        host_indices = random.sample(range(first_host, first_host + SERVERS), len(names))
+    for first_host in range(0, hosts, TRACE_SERVERS):
+        start_day = random.uniform(0, TRACE_DAYS)
+        host_indices = random.sample(range(first_host, first_host + TRACE_SERVERS), len(names))
         host_by_name = dict(zip(names, host_indices, strict=True))
         for outage in trace:
-            day = (outage.start_days - start_day) % DAYS
+            day = (outage.start_days - start_day) % TRACE_DAYS
             node = host_by_name[outage.node]
             while day < days and node < hosts:
                 downtime_s = (outage.end_days - outage.start_days) * DAY_S
                 faults.append(Fault(at_s=day * DAY_S, node=node, kind="node_lost", repair_s=downtime_s))
-                day += DAYS
+                day += TRACE_DAYS
     return faults

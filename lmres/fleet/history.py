@@ -7,10 +7,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from lmres.errors import ConfigError
 from lmres.fleet.faults import DAY_S
 from lmres.observer.events import AgentEvent, choose_run, incidents_of_events
-from lmres.scout.failures import traits_of
+from lmres.scout.failures import failure_traits
 
 
-def measured(events: Sequence[AgentEvent]) -> tuple[dict[str, float], float | None]:
+def measure_rates(events: Sequence[AgentEvent]) -> tuple[dict[str, float], float | None]:
     """Return the faults per day and node, and the seconds of a restart. Raises ConfigError if there are no faults."""
     _, events = choose_run(events, None)
     replicas = len({e.replica for e in events if e.is_of_own_run}) or 1
@@ -18,18 +18,18 @@ def measured(events: Sequence[AgentEvent]) -> tuple[dict[str, float], float | No
     incidents = [
         incident
         for incident in incidents_of_events(events)
-        if incident.failure_class != "none" and traits_of(incident.failure_class).sized_as
+        if incident.failure_class != "none" and failure_traits(incident.failure_class).simulated_as
     ]
     days = (events[-1].time - events[0].time) / DAY_S if events else 0.0
     if not incidents or days <= 0:
         raise ConfigError("--events: the newest run in these files had no faults; use --rates instead")
 
-    counts: Counter[str] = Counter(traits_of(incident.failure_class).sized_as for incident in incidents)
+    counts: Counter[str] = Counter(failure_traits(incident.failure_class).simulated_as for incident in incidents)
     rates = {kind: count / days / max(node_counts) for kind, count in counts.items()}
-    return rates, restart_s(recovery.phases for incident in incidents for recovery in incident.phases)
+    return rates, median_restart_s(recovery.phases for incident in incidents for recovery in incident.phases)
 
 
-def restart_s(recoveries: Iterable[Mapping[str, float | None]]) -> float | None:
+def median_restart_s(recoveries: Iterable[Mapping[str, float | None]]) -> float | None:
     """Return the median time from the detection of a fault to the next step, None if it was never measured."""
     durations_s = []
     for phases in recoveries:

@@ -9,9 +9,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from lmres.fleet.faults import OF_HOSTS
+from lmres.fleet.faults import HOST_FAULT_KINDS
 from lmres.fleet.slots import Interruption
-from lmres.scout.hangs.timeout import AUTO_LEAST_MS
+from lmres.scout.hangs.timeout import AUTO_MIN_MS
 
 SOURCES: Final = (
     "captures",
@@ -23,7 +23,7 @@ SOURCES: Final = (
     "missing replicas",
     "slower steps",
 )
-DETECT_S: Final[Mapping[str, float]] = {"node_lost": 0.7, "process_crash": 0.1, "hang": AUTO_LEAST_MS / 1000}
+DETECT_S: Final[Mapping[str, float]] = {"node_lost": 0.7, "process_crash": 0.1, "hang": AUTO_MIN_MS / 1000}
 """Measured, except for a hang: that is the shortest time limit of ``detection.hang_timeout_s: auto``."""
 QUORUM_SLOWDOWN: Final = 0.12
 """How much longer a step takes in quorum mode, where gradients go through the hosts' memory (measured on CPUs)."""
@@ -49,7 +49,7 @@ class Times:
     join_s: float = 0.0
 
 
-def cost_of(lost: Mapping[str, float]) -> float:
+def overhead_of(lost: Mapping[str, float]) -> float:
     """Return the sum of the losses, without the waits for hosts. Those depend on the repairs, not on the software."""
     return math.fsum(share for source, share in lost.items() if source not in ("no standby", "run lost"))
 
@@ -67,10 +67,10 @@ def restarting(stops: Sequence[Interruption], times: Times, *, end_s: float) -> 
         at_s = stop.at_s
         if at_s >= end_s:
             break
-        if at_s < resumes_s and stop.kind not in OF_HOSTS and stop.kind != "run_lost":
+        if at_s < resumes_s and stop.kind not in HOST_FAULT_KINDS and stop.kind != "run_lost":
             continue  # no worker runs that could fail
 
-        _add(lost, recovery, until_s=at_s)
+        _add_phases(lost, recovery, until_s=at_s)
         worked_s = max(0.0, at_s - resumes_s)
         repeated_s = min(worked_s, (worked_s - times.lag_s) % cycle_s + times.lag_s)
         if stop.kind == "node_unhealthy":  # all pause first, so no step is lost
@@ -94,18 +94,18 @@ def restarting(stops: Sequence[Interruption], times: Times, *, end_s: float) -> 
             ("restarts", ready_s, resumes_s),
         ]
 
-    _add(lost, recovery, until_s=end_s)
+    _add_phases(lost, recovery, until_s=end_s)
     trained_s += max(0.0, end_s - resumes_s)
     lost["captures"] = trained_s * times.capture_s / cycle_s
     return lost
 
 
-def _add(lost: dict[str, float], phases: Sequence[tuple[str, float, float]], *, until_s: float) -> None:
+def _add_phases(lost: dict[str, float], phases: Sequence[tuple[str, float, float]], *, until_s: float) -> None:
     for source, begin_s, phase_end_s in phases:
         lost[source] += max(0.0, min(phase_end_s, until_s) - begin_s)
 
 
-def in_quorum(stops: Sequence[Interruption], times: Times, *, end_s: float, replicas: int) -> dict[str, float]:
+def quorum_mode_losses(stops: Sequence[Interruption], times: Times, *, end_s: float, replicas: int) -> dict[str, float]:
     """Return the losses in ``mode: quorum``, where the other replicas continue.
 
     Of two nodes that are away at the same time, each counts as a replica of its own.

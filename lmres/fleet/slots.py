@@ -13,14 +13,14 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Literal
 
-from lmres.fleet.faults import OF_HOSTS, Fault
+from lmres.fleet.faults import HOST_FAULT_KINDS, Fault
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan, Strike
 from lmres.rendezvous.protocol.planner.decide import decide
-from lmres.rendezvous.protocol.planner.decisions import ClockFacts, Commit, Wait
-from lmres.rendezvous.protocol.records import Evidence, Gone, HostHealth, Keys, Member, RunConfig
-from lmres.rendezvous.protocol.view import View
+from lmres.rendezvous.protocol.planner.decisions import ClockObservations, Commit, Wait
+from lmres.rendezvous.protocol.records import Evidence, Gone, HostHealth, Member, RunConfig, RunKeys
+from lmres.rendezvous.protocol.view import StoreView
 from lmres.scout.failures import FailureClass
 from lmres.store.api import StoreEntry
 
@@ -33,20 +33,20 @@ _STANDBY = "standby"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Reaction:
+class PlannerReaction:
     """``slot``: the same node restarts, a standby takes over, it stays empty, the run ends, or training goes on.
 
     ``strikes_s``: the age of each strike that the node has from now on.
     """
 
     slot: Literal["restarts", "taken", "empty", "ends", "trains"]
-    strikes_s: tuple[int, ...] = ()
+    strike_ages_s: tuple[int, ...] = ()
 
 
 @lru_cache(maxsize=100_000)
-def reaction(
-    policy: Recovery, kind: str, *, has_standby: bool, strikes_s: tuple[int, ...] = (), wait_over: bool = False
-) -> Reaction:
+def planner_reaction(
+    policy: Recovery, kind: str, *, has_standby: bool, strike_ages_s: tuple[int, ...] = (), wait_over: bool = False
+) -> PlannerReaction:
     """Return what the agents decide.
 
     ``strikes_s``: the age of each strike of the node. ``wait_over``: no standby has come within ``join_timeout``.
@@ -54,27 +54,27 @@ def reaction(
     names = [_OTHER, _VICTIM]
     if has_standby:
         names.append(_STANDBY)
-    records = [*_records(names, strikes_s), _fault(kind)]
-    view = View(keys=Keys(run="simulated"))
+    records = [*_initial_records(names, strike_ages_s), _fault_record(kind)]
+    view = StoreView(keys=RunKeys(run="simulated"))
     for revision, record in enumerate(records, 1):
-        key = view.keys.of_record(record)
+        key = view.keys.record_key(record)
         value = encode(record)
         view.apply([StoreEntry(key=key, value=value, create_revision=revision, mod_revision=revision)], revision)
 
-    decision = decide(view, policy, ClockFacts(wait_over=wait_over))
+    decision = decide(view, policy, ClockObservations(wait_over=wait_over))
     if isinstance(decision, Wait):
-        return Reaction(slot="empty" if decision.for_standby else "trains")
+        return PlannerReaction(slot="empty" if decision.for_standby else "trains")
     assert isinstance(decision, Commit), decision
     plan = decision.plan
     if plan.action == "stop":
-        return Reaction(slot="ends")
+        return PlannerReaction(slot="ends")
     if plan.action == "shrink":  # smaller groups are not simulated
-        return Reaction(slot="empty")
+        return PlannerReaction(slot="empty")
     ages = tuple((_NOW_MS - s.at_run_ms) // 1000 for s in plan.strikes if s.node_id == _VICTIM)
-    return Reaction(slot="taken" if plan.action == "replace" else "restarts", strikes_s=ages)
+    return PlannerReaction(slot="taken" if plan.action == "replace" else "restarts", strike_ages_s=ages)
 
 
-def _records(names: Sequence[str], strikes_s: tuple[int, ...]) -> Iterator[object]:
+def _initial_records(names: Sequence[str], strike_ages_s: tuple[int, ...]) -> Iterator[object]:
     """Yield the records of a run in its first generation."""
     yield RunConfig(
         min_nodes=2,
@@ -104,12 +104,12 @@ def _records(names: Sequence[str], strikes_s: tuple[int, ...]) -> Iterator[objec
         action="start",
         active=tuple(ActiveNode(slot=i, node_id=name, incarnation=name) for i, name in enumerate(names[:2])),
         reason="",
-        strikes=tuple(Strike(node_id=_VICTIM, at_run_ms=_NOW_MS - 1000 * age) for age in strikes_s),
+        strikes=tuple(Strike(node_id=_VICTIM, at_run_ms=_NOW_MS - 1000 * age) for age in strike_ages_s),
         run_ms=_NOW_MS,
     )
 
 
-def _fault(kind: str) -> Gone | HostHealth | Evidence:
+def _fault_record(kind: str) -> Gone | HostHealth | Evidence:
     """Return the record that reports this fault of the victim."""
     if kind == "node_lost":
         return Gone(node_id=_VICTIM, incarnation=_VICTIM, how="lost", reason=kind, by=_OTHER)
@@ -132,84 +132,86 @@ class Interruption:
     at_s: float
     kind: str
     filled_s: float
-    ends: bool = False
+    ends_job: bool = False
 
 
 @dataclass(slots=True, kw_only=True)
-class _Hosts:
-    """``spare``: the standbys in order of registration. ``back_s``: when a host that is out of use returns.
+class _HostPool:
+    """``spare``: the standbys in order of registration. ``repaired_at_s``: when a host that is out of use returns.
 
     ``empty``: the faults that left a slot without a node. ``ailing``: unhealthy nodes that still train.
     """
 
     policy: Recovery
-    spare: dict[int, None]
-    back_s: dict[int, float] = field(default_factory=dict)
-    returns: list[tuple[float, int]] = field(default_factory=list)
-    strikes_s: dict[int, tuple[float, ...]] = field(default_factory=dict)
-    empty: deque[Fault] = field(default_factory=deque)
-    ailing: dict[int, Fault] = field(default_factory=dict)
-    found: list[Interruption] = field(default_factory=list)
+    standbys: dict[int, None]
+    repaired_at_s: dict[int, float] = field(default_factory=dict)
+    repair_heap: list[tuple[float, int]] = field(default_factory=list)
+    strike_times_s: dict[int, tuple[float, ...]] = field(default_factory=dict)
+    unfilled: deque[Fault] = field(default_factory=deque)
+    unhealthy: dict[int, Fault] = field(default_factory=dict)
+    interruptions: list[Interruption] = field(default_factory=list)
 
-    def fails(self, fault: Fault) -> None:
+    def on_fault(self, fault: Fault) -> None:
         node = fault.node
         until_s = fault.at_s + fault.repair_s
         if fault.kind == "run_lost":
-            self.found.append(Interruption(fault.at_s, fault.kind, until_s, ends=True))
-        elif node in self.back_s or node in self.spare:  # no worker runs there
-            if fault.kind in OF_HOSTS:
-                self._leaves(node, until_s)
+            self.interruptions.append(Interruption(fault.at_s, fault.kind, until_s, ends_job=True))
+        elif node in self.repaired_at_s or node in self.standbys:  # no worker runs there
+            if fault.kind in HOST_FAULT_KINDS:
+                self._start_repair(node, until_s)
         else:
-            self._active_fails(fault)
+            self._on_active_fault(fault)
 
-    def _active_fails(self, fault: Fault) -> None:
+    def _on_active_fault(self, fault: Fault) -> None:
         node = fault.node
         at_s = fault.at_s
         max_age_s = int(self.policy.strikes_window_s) + 1  # no older strike counts, so all of them are one question
-        ages = tuple(min(max_age_s, int(at_s - strike_s)) for strike_s in self.strikes_s.get(node, ()))
-        outcome = reaction(self.policy, fault.kind, has_standby=bool(self.spare), strikes_s=ages)
+        ages = tuple(min(max_age_s, int(at_s - strike_s)) for strike_s in self.strike_times_s.get(node, ()))
+        outcome = planner_reaction(self.policy, fault.kind, has_standby=bool(self.standbys), strike_ages_s=ages)
 
-        self.strikes_s.pop(node, None)
+        self.strike_times_s.pop(node, None)
         if outcome.slot == "trains":
-            self.ailing[node] = fault
+            self.unhealthy[node] = fault
         elif outcome.slot == "restarts":
-            self.strikes_s[node] = tuple(at_s - age for age in outcome.strikes_s)
-            self.found.append(Interruption(at_s, fault.kind, filled_s=at_s))
+            self.strike_times_s[node] = tuple(at_s - age for age in outcome.strike_ages_s)
+            self.interruptions.append(Interruption(at_s, fault.kind, filled_s=at_s))
         elif outcome.slot == "taken":
-            self._leaves(node, at_s + fault.repair_s)
-            del self.spare[next(iter(self.spare))]
-            self.found.append(Interruption(at_s, fault.kind, filled_s=at_s))
+            self._start_repair(node, at_s + fault.repair_s)
+            del self.standbys[next(iter(self.standbys))]
+            self.interruptions.append(Interruption(at_s, fault.kind, filled_s=at_s))
         else:
-            self._leaves(node, at_s + fault.repair_s)
-            self.empty.append(fault)
+            self._start_repair(node, at_s + fault.repair_s)
+            self.unfilled.append(fault)
 
-    def _leaves(self, node: int, until_s: float) -> None:
-        self.spare.pop(node, None)
-        self.ailing.pop(node, None)
-        self.back_s[node] = max(until_s, self.back_s.get(node, 0))
-        heapq.heappush(self.returns, (until_s, node))
+    def _start_repair(self, node: int, until_s: float) -> None:
+        self.standbys.pop(node, None)
+        self.unhealthy.pop(node, None)
+        self.repaired_at_s[node] = max(until_s, self.repaired_at_s.get(node, 0))
+        heapq.heappush(self.repair_heap, (until_s, node))
 
-    def return_until(self, now_s: float) -> None:
-        while self.returns:
-            at_s, node = self.returns[0]
+    def finish_repairs(self, now_s: float) -> None:
+        while self.repair_heap:
+            at_s, node = self.repair_heap[0]
             if at_s > now_s:
                 break
-            heapq.heappop(self.returns)
-            if self.back_s.get(node) != at_s:  # it has failed again before its return
+            heapq.heappop(self.repair_heap)
+            if self.repaired_at_s.get(node) != at_s:  # it has failed again before its return
                 continue
 
-            del self.back_s[node]
-            if self.empty:
-                fault = self.empty.popleft()
+            del self.repaired_at_s[node]
+            if self.unfilled:
+                fault = self.unfilled.popleft()
                 timed_out = at_s - fault.at_s > JOIN_TIMEOUT_S
-                outcome = reaction(self.policy, fault.kind, has_standby=False, wait_over=timed_out)
-                self.found.append(Interruption(fault.at_s, fault.kind, filled_s=at_s, ends=outcome.slot == "ends"))
-            elif self.ailing:
-                health_fault = next(iter(self.ailing.values()))
-                self._leaves(health_fault.node, at_s + health_fault.repair_s)
-                self.found.append(Interruption(at_s=at_s, kind=health_fault.kind, filled_s=at_s))
+                outcome = planner_reaction(self.policy, fault.kind, has_standby=False, wait_over=timed_out)
+                self.interruptions.append(
+                    Interruption(fault.at_s, fault.kind, filled_s=at_s, ends_job=outcome.slot == "ends")
+                )
+            elif self.unhealthy:
+                health_fault = next(iter(self.unhealthy.values()))
+                self._start_repair(health_fault.node, at_s + health_fault.repair_s)
+                self.interruptions.append(Interruption(at_s=at_s, kind=health_fault.kind, filled_s=at_s))
             else:
-                self.spare[node] = None
+                self.standbys[node] = None
 
 
 def interruptions(faults: Iterable[Fault], *, nodes: int, standbys: int, policy: Recovery) -> list[Interruption]:
@@ -217,10 +219,10 @@ def interruptions(faults: Iterable[Fault], *, nodes: int, standbys: int, policy:
 
     ``faults`` are in order of time. Those of hosts that this run does not have are ignored.
     """
-    hosts = _Hosts(policy=policy, spare=dict.fromkeys(range(nodes, nodes + standbys)))
+    hosts = _HostPool(policy=policy, standbys=dict.fromkeys(range(nodes, nodes + standbys)))
     for fault in faults:
         if fault.node < nodes + standbys or fault.kind == "run_lost":
-            hosts.return_until(fault.at_s)
-            hosts.fails(fault)
-    hosts.return_until(math.inf)  # then every slot has a node again
-    return sorted(hosts.found, key=lambda stop: stop.at_s)
+            hosts.finish_repairs(fault.at_s)
+            hosts.on_fault(fault)
+    hosts.finish_repairs(math.inf)  # then every slot has a node again
+    return sorted(hosts.interruptions, key=lambda stop: stop.at_s)

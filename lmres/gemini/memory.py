@@ -26,40 +26,40 @@ import psutil
 import xxhash
 
 from lmres.errors import VaultError
-from lmres.gemini.populate import FORGET, POPULATE, REMOVE, advise
+from lmres.gemini.madvise import DONTNEED, POPULATE_WRITE, REMOVE, advise
 from lmres.gemini.protocol.inventory import StatePart
-from lmres.gemini.protocol.limits import MemoryRoom
+from lmres.gemini.protocol.limits import VaultHeadroom
 from lmres.system import cgroups, linux
 
 PAGE_BYTES = mmap.PAGESIZE
-_TOUCH_BYTES = 64 << 20
-_TOUCHERS = 4
-_COPY_BYTES = 4 << 20
-_LARGE_BYTES = 16 << 20
+_POPULATE_CHUNK_BYTES = 64 << 20
+_POPULATE_THREADS = 4
+_COPY_CHUNK_BYTES = 4 << 20
+_ASYNC_FREE_BYTES = 16 << 20
 _SLACK_BYTES = 1 << 20  # a larger segment would take memory that the budget has given to something else
-_HASH_BYTES = 8 << 20  # short enough that another thread gets its turn
+_HASH_CHUNK_BYTES = 8 << 20  # short enough that another thread gets its turn
 
 
 class MemoryRefused(VaultError):
     """The limit or the system does not allow this much memory. The message has the numbers."""
 
 
-def whole_pages(size: int) -> int:
+def round_up_to_pages(size: int) -> int:
     """Return the capacity of a segment for ``size`` bytes."""
     pages = -(-size // PAGE_BYTES)  # rounded up
     return max(1, pages) * PAGE_BYTES
 
 
-def digest_of(view: memoryview, on_progress: Callable[[], None] = lambda: None) -> str:
+def compute_digest(view: memoryview, on_progress: Callable[[], None] = lambda: None) -> str:
     """Return the xxh3_128 digest of the bytes. Other threads can run meanwhile."""
     hasher = xxhash.xxh3_128()
-    add_to(hasher, view, on_progress)
+    update_hash(hasher, view, on_progress)
     return hasher.hexdigest()
 
 
-def add_to(hasher: xxhash.xxh3_128, view: memoryview, on_progress: Callable[[], None] = lambda: None) -> None:
-    for start in range(0, len(view), _HASH_BYTES):
-        with view[start : start + _HASH_BYTES] as chunk:
+def update_hash(hasher: xxhash.xxh3_128, view: memoryview, on_progress: Callable[[], None] = lambda: None) -> None:
+    for start in range(0, len(view), _HASH_CHUNK_BYTES):
+        with view[start : start + _HASH_CHUNK_BYTES] as chunk:
             hasher.update(chunk)
         on_progress()
 
@@ -76,16 +76,19 @@ def copy_bytes(source: memoryview, target: memoryview) -> None:
 def copy_with_digest(source: memoryview, target: memoryview, on_progress: Callable[[], None]) -> str:
     """Copy, and return the digest of ``target``. Each piece is hashed while it is still in the processor's cache."""
     hasher = xxhash.xxh3_128()
-    for start in range(0, len(source), _COPY_BYTES):
-        with source[start : start + _COPY_BYTES] as source_chunk, target[start : start + _COPY_BYTES] as target_chunk:
+    for start in range(0, len(source), _COPY_CHUNK_BYTES):
+        with (
+            source[start : start + _COPY_CHUNK_BYTES] as source_chunk,
+            target[start : start + _COPY_CHUNK_BYTES] as target_chunk,
+        ):
             copy_bytes(source_chunk, target_chunk)
-            add_to(hasher, target_chunk, on_progress)
+            update_hash(hasher, target_chunk, on_progress)
     return hasher.hexdigest()
 
 
-def _create(capacity: int, name: str) -> int:
+def _create_memfd(capacity: int, name: str) -> int:
     try:
-        fd = linux.memfd_create(name, may_be_sealed=True)
+        fd = linux.memfd_create(name, allow_sealing=True)
         os.ftruncate(fd, capacity)
     except OSError as error:
         raise MemoryRefused(f"failed to create a shared memory segment of {capacity} bytes: {error}") from error
@@ -93,7 +96,7 @@ def _create(capacity: int, name: str) -> int:
     return fd
 
 
-def _adopt(capacity: int, fd: int) -> int:
+def _adopt_memfd(capacity: int, fd: int) -> int:
     """Check an existing segment. Its size must be sealed: reading memory that shrinks would kill this process."""
     with contextlib.suppress(OSError):  # not a memory segment
         if os.fstat(fd).st_size == capacity and fcntl.fcntl(fd, linux.F_GET_SEALS) & linux.F_SEAL_SHRINK:
@@ -107,26 +110,26 @@ class Segment:
 
     def __init__(self, capacity: int, *, name: str = "lmres", fd: int | None = None) -> None:
         """``fd``: a segment that another vault created. This object owns it from now on. Raises VaultError."""
-        self.capacity = whole_pages(capacity)
-        self.charged = 0
+        self.capacity = round_up_to_pages(capacity)
+        self.charged_bytes = 0
         self._lock = threading.Lock()
         self.readers = 0
         self.is_closed = False
         self._map: mmap.mmap | None = None
         if fd is None:
-            self.fd = _create(self.capacity, name)
+            self.fd = _create_memfd(self.capacity, name)
         else:
-            self.fd = _adopt(self.capacity, fd)
+            self.fd = _adopt_memfd(self.capacity, fd)
 
-    def touch(self, start: int = 0, end: int | None = None) -> None:
+    def populate(self, start: int = 0, end: int | None = None) -> None:
         """Allocate pages, which takes about a second per GiB. Raises MemoryRefused if the system has too little."""
         end = self.capacity if end is None else min(end, self.capacity)
         try:
             with self.view(start, end) as view:
-                if advise(view, POPULATE):  # unlike fallocate, this lets several threads work on one segment
+                if advise(view, POPULATE_WRITE):  # unlike fallocate, this lets several threads work on one segment
                     return
-            for offset in range(start, end, _TOUCH_BYTES):
-                os.posix_fallocate(self.fd, offset, min(_TOUCH_BYTES, end - offset))
+            for offset in range(start, end, _POPULATE_CHUNK_BYTES):
+                os.posix_fallocate(self.fd, offset, min(_POPULATE_CHUNK_BYTES, end - offset))
         except OSError as error:
             raise MemoryRefused(f"failed to allocate {self.capacity} bytes of host memory: {error}") from error
 
@@ -159,7 +162,7 @@ class Segment:
         with self._lock:
             self.readers -= 1
             should_free = self.is_closed and self.readers == 0
-        if should_free and self.capacity > _LARGE_BYTES:
+        if should_free and self.capacity > _ASYNC_FREE_BYTES:
             threading.Thread(target=self._free, name="free", daemon=True).start()
         elif should_free:
             self._free()
@@ -174,31 +177,31 @@ class Segment:
         """Free the memory. This takes half a second per GiB, mostly without the interpreter lock."""
         if self._map is not None:
             with contextlib.suppress(OSError), memoryview(self._map) as view:
-                advise(view, FORGET)
+                advise(view, DONTNEED)
             with contextlib.suppress(BufferError):  # a view is still open: the memory is freed with the last one
                 self._map.close()
         os.close(self.fd)
 
 
-def host_room(held: int, fraction: float, below_peaks: Collection[int] = ()) -> MemoryRoom:
+def measure_headroom(held_bytes: int, fraction: float, peak_gaps: Collection[int] = ()) -> VaultHeadroom:
     """Return how much memory the host, or this process's container, can still give.
 
     ``below_peaks``: for each worker, the bytes that it has released since its peak and may need again.
     """
     free_bytes = [psutil.virtual_memory().available, *(group.free for group in cgroups.memory_groups())]
-    headroom = MemoryRoom(available=max(0, min(free_bytes)), held=held, fraction=fraction)
-    return headroom.at_peaks(below_peaks)
+    headroom = VaultHeadroom(available=max(0, min(free_bytes)), held=held_bytes, fraction=fraction)
+    return headroom.with_peak_reserve(peak_gaps)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Wish:
+class BufferRequest:
     """A buffer that the budget gives and that is missing. ``is_urgent``: no step can become safe without it.
 
     ``on_begin`` is called if its allocation starts. Then ``on_done`` gets the segment, or None after a failure.
     """
 
     size: int
-    what: str
+    purpose: str
     is_urgent: bool
     on_begin: Callable[[], None]
     on_done: Callable[[Segment | None], None]
@@ -207,88 +210,90 @@ class Wish:
 class SegmentPool:
     """Creates segments within the limit, and keeps a few spare ones for reuse. Thread-safe."""
 
-    def __init__(self, room: Callable[[int], MemoryRoom]) -> None:
-        self._room = room
+    def __init__(self, measure: Callable[[int], VaultHeadroom]) -> None:
+        self._measure_headroom = measure
         self._lock = threading.RLock()
-        self.held = 0
-        self._spare: list[Segment] = []
-        self.allocated = 0
+        self.held_bytes = 0
+        self._spares: list[Segment] = []
+        self.total_allocated_bytes = 0
         """The bytes of all segments that were ever created."""
 
     @property
-    def room(self) -> MemoryRoom:
-        return self._room(self.held)
+    def headroom(self) -> VaultHeadroom:
+        return self._measure_headroom(self.held_bytes)
 
-    def take(self, capacity: int, what: str) -> Segment:
+    def allocate(self, capacity: int, purpose: str) -> Segment:
         """Return a new segment without allocated pages. Raises MemoryRefused with the numbers."""
-        size = whole_pages(capacity)
+        size = round_up_to_pages(capacity)
         with self._lock:
-            headroom = self.room
+            headroom = self.headroom
             # Spare segments stay if their memory would not be enough, or they would be allocated again and again.
             if not headroom.fits(size):
-                spare_bytes = sum(segment.charged for segment in self._spare)
+                spare_bytes = sum(segment.charged_bytes for segment in self._spares)
                 if headroom.fits(size - spare_bytes):
-                    self.unspare(self._spare)
-                    headroom = self.room
+                    self.free_spares(self._spares)
+                    headroom = self.headroom
             if not headroom.fits(size):
-                raise MemoryRefused(headroom.refusal(size, what))
+                raise MemoryRefused(headroom.describe_refusal(size, purpose))
 
             segment = Segment(size)
-            segment.charged = size
-            self.held += size
-            self.allocated += size
+            segment.charged_bytes = size
+            self.held_bytes += size
+            self.total_allocated_bytes += size
             return segment
 
-    def take_touched(self, capacity: int, what: str, on_progress: Callable[[], None] = lambda: None) -> Segment:
+    def allocate_populated(
+        self, capacity: int, purpose: str, on_progress: Callable[[], None] = lambda: None
+    ) -> Segment:
         """Return one segment with allocated pages, a spare one if its size fits. Raises MemoryRefused."""
         with self._lock:
             slack_bytes = min(capacity + (1 << 16), _SLACK_BYTES)
             max_capacity = capacity + slack_bytes
             reusable = [
-                spare for spare in self._spare if capacity <= spare.capacity <= max_capacity and not spare.readers
+                spare for spare in self._spares if capacity <= spare.capacity <= max_capacity and not spare.readers
             ]
             if reusable:
                 best = min(reusable, key=lambda spare: spare.capacity)
-                self._spare.remove(best)
+                self._spares.remove(best)
                 return best
 
-        segment = self.take(capacity, what)
+        segment = self.allocate(capacity, purpose)
 
         def populate_chunk(start: int) -> None:
-            segment.touch(start, start + _TOUCH_BYTES)
+            segment.populate(start, start + _POPULATE_CHUNK_BYTES)
             on_progress()
 
         try:
-            with ThreadPoolExecutor(_TOUCHERS, "touch") as executor:
-                list(executor.map(populate_chunk, range(0, segment.capacity, _TOUCH_BYTES)))
+            with ThreadPoolExecutor(_POPULATE_THREADS, "touch") as executor:
+                list(executor.map(populate_chunk, range(0, segment.capacity, _POPULATE_CHUNK_BYTES)))
         except MemoryRefused:
-            self.give_back(segment)
+            self.free(segment)
             raise
         return segment
 
-    def spare(self, segment: Segment, *, most: int | None = None) -> None:
+    def recycle(self, segment: Segment, *, max_spares: int | None = None) -> None:
         """Keep the segment for reuse. If there are more than ``most`` spare ones, close the oldest."""
         with self._lock:
-            self._spare.append(segment)
-            if most is not None and len(self._spare) > most:
-                self.give_back(self._spare.pop(0))
+            self._spares.append(segment)
+            if max_spares is not None and len(self._spares) > max_spares:
+                self.free(self._spares.pop(0))
 
-    def unspare(self, segments: Iterable[Segment]) -> None:
+    def free_spares(self, segments: Iterable[Segment]) -> None:
         """Free those of these segments that are still spare."""
         with self._lock:
-            for segment in set(segments).intersection(self._spare):
-                self._spare.remove(segment)
-                self.give_back(segment)
+            for segment in set(segments).intersection(self._spares):
+                self._spares.remove(segment)
+                self.free(segment)
 
-    def give_back(self, segment: Segment) -> None:
+    def free(self, segment: Segment) -> None:
         with self._lock:
-            self.held -= segment.charged
-            segment.charged = 0
+            self.held_bytes -= segment.charged_bytes
+            segment.charged_bytes = 0
         segment.close()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
-class PartPlace:
+class PartLocation:
     """Where a part is stored: in the first ``part.length`` bytes of the segment, for a snapshot of ``rank``."""
 
     part: StatePart
@@ -301,38 +306,38 @@ class PartIndex:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._places: dict[str, list[PartPlace]] = {}
+        self._locations: dict[str, list[PartLocation]] = {}
 
-    def add(self, part: StatePart, segment: Segment, rank: int) -> PartPlace:
-        location = PartPlace(part=part, segment=segment, rank=rank)
+    def add(self, part: StatePart, segment: Segment, rank: int) -> PartLocation:
+        location = PartLocation(part=part, segment=segment, rank=rank)
         with self._lock:
-            self._places.setdefault(part.digest, []).append(location)
+            self._locations.setdefault(part.digest, []).append(location)
         return location
 
-    def remove(self, places: Iterable[PartPlace]) -> None:
+    def remove(self, locations: Iterable[PartLocation]) -> None:
         with self._lock:
-            for location in places:
-                indexed = self._places.pop(location.part.digest, ())
+            for location in locations:
+                indexed = self._locations.pop(location.part.digest, ())
                 remaining = [other for other in indexed if other is not location]
                 if remaining:
-                    self._places[location.part.digest] = remaining
+                    self._locations[location.part.digest] = remaining
 
     def has(self, part: StatePart) -> bool:
         with self._lock:
-            return any(location.part == part for location in self._places.get(part.digest, ()))
+            return any(location.part == part for location in self._locations.get(part.digest, ()))
 
     def ranks(self, digest: str) -> list[int]:
         """Return the ranks whose snapshots here contain this part."""
         with self._lock:
-            return sorted({location.rank for location in self._places.get(digest, ())})
+            return sorted({location.rank for location in self._locations.get(digest, ())})
 
     @contextmanager
-    def reading(self, digest: str, *, but: Segment | None = None) -> Iterator[PartPlace | None]:
+    def open_part(self, digest: str, *, exclude: Segment | None = None) -> Iterator[PartLocation | None]:
         """Yield a place that holds this part and keep it open meanwhile; None if there is none."""
         location = None
         with self._lock:
-            for candidate in self._places.get(digest, ()):
-                if candidate.segment is not but and candidate.segment.acquire():
+            for candidate in self._locations.get(digest, ()):
+                if candidate.segment is not exclude and candidate.segment.acquire():
                     location = candidate
                     break
 

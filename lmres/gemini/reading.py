@@ -14,11 +14,11 @@ import xxhash
 from lmres.errors import DurableError, StateError
 from lmres.gemini.files import layout
 from lmres.gemini.files.damage import REMEDIES
-from lmres.gemini.files.place import Place
-from lmres.gemini.protocol.inventory import FIRST_RANKS, Copy, Key, StatePart
+from lmres.gemini.files.storage_path import StoragePath
+from lmres.gemini.protocol.inventory import DEFAULT_WRITER_RANKS, SnapshotInfo, SnapshotKey, StatePart
 
-_LEAST_BUFFER = 1 << 20
-_MOST_BUFFER = 64 << 20
+_MIN_BUFFER_BYTES = 1 << 20
+_MAX_BUFFER_BYTES = 64 << 20
 
 
 class StepSource(Protocol):
@@ -26,57 +26,57 @@ class StepSource(Protocol):
     later call may get it."""
 
     @property
-    def key(self) -> Key: ...
+    def key(self) -> SnapshotKey: ...
 
-    def copy(self, rank: int) -> Copy:
+    def snapshot_info(self, rank: int) -> SnapshotInfo:
         """Return the description of a rank's snapshot."""
 
     def read(self, rank: int, part: str, offset: int, into: memoryview) -> None:
         """Fill ``into`` with the bytes of a part from this offset on. No digest is checked."""
 
-    def file_of(self, rank: int, part: str) -> str:
+    def file_path(self, rank: int, part: str) -> str:
         """Return the file from which this part is read, "" if it comes from memory."""
 
 
 @dataclass(eq=False)
-class FilesSource:
+class CheckpointSource:
     """The ``StepSource`` of a durable directory. It reads a manifest that is not ``known`` when it is first needed.
 
-    After ``one_by_one`` ranks it reads all manifests at once, since each scan of a bucket takes several round trips.
+    After ``max_single_scans`` ranks it reads all manifests at once, since each scan of a bucket takes several round trips.
     ``folder``: that of the step, if it was copied or renamed. Then all snapshots that are read must be ``known``.
     """
 
-    directory: str | Place
+    directory: str | StoragePath
     run_id: str
-    key: Key
-    known: Iterable[Copy] = ()
-    one_by_one: int = 4
-    folder: Place | None = None
+    key: SnapshotKey
+    known_snapshots: Iterable[SnapshotInfo] = ()
+    max_single_scans: int = 4
+    folder: StoragePath | None = None
 
     def __post_init__(self) -> None:
         self._folder = self.folder or layout.step_folder(layout.run_folder(self.directory, self.run_id), self.key)
-        self._copies = {copy.rank: copy for copy in self.known if copy.key == self.key}
+        self._copies = {copy.rank: copy for copy in self.known_snapshots if copy.key == self.key}
         self._writers: frozenset[int] = frozenset()  # as named by the manifests that were read
 
-    def copy(self, rank: int) -> Copy:
+    def snapshot_info(self, rank: int) -> SnapshotInfo:
         if rank not in self._copies:
-            self._scan([rank] if len(self._copies) < self.one_by_one else None)
+            self._scan([rank] if len(self._copies) < self.max_single_scans else None)
         if rank not in self._copies:
             raise StateError(f"{self.directory} has no checkpoint file for rank {rank} at {self.key}")
         return self._copies[rank]
 
     def read(self, rank: int, part: str, offset: int, into: memoryview) -> None:
-        layout.read_range(self._folder, self._writer(rank, part), part, offset, into)
+        layout.read_range(self._folder, self._find_writer(rank, part), part, offset, into)
 
-    def file_of(self, rank: int, part: str) -> str:
-        return str(layout.data_file(self._folder, self._writer(rank, part)))
+    def file_path(self, rank: int, part: str) -> str:
+        return str(layout.data_file(self._folder, self._find_writer(rank, part)))
 
-    def _writer(self, rank: int, part: str) -> Copy:
-        copy = self.copy(rank)
+    def _find_writer(self, rank: int, part: str) -> SnapshotInfo:
+        copy = self.snapshot_info(rank)
         if part in copy.has:
             return copy
 
-        searches: list[Collection[int] | None] = [self._writers, range(FIRST_RANKS), None]  # None: all ranks
+        searches: list[Collection[int] | None] = [self._writers, range(DEFAULT_WRITER_RANKS), None]  # None: all ranks
         while True:
             for other in list(self._copies.values()):
                 if "shared" in other.has and other.shared == copy.shared:
@@ -89,7 +89,7 @@ class FilesSource:
             self._scan(ranks)
 
     def _scan(self, ranks: Collection[int] | None) -> None:
-        result = layout.scan(self.directory, self.run_id, ranks, only=self.key)
+        result = layout.scan(self.directory, self.run_id, ranks, only_key=self.key)
         self._writers |= result.writers
         self._copies |= {copy.rank: copy for copy in result.copies}
         if problem := result.unlisted or result.unreadable:
@@ -97,15 +97,15 @@ class FilesSource:
 
 
 @dataclass(slots=True)
-class _Touched:
+class _PartProgress:
     """A part that has been read from. ``state`` has hashed its first ``hashed`` bytes. ``earlier``: start, end and
     digest of the ranges that were read behind that point."""
 
     rank: int
-    name: str
-    state: xxhash.xxh3_128 = field(default_factory=xxhash.xxh3_128)
-    hashed: int = 0
-    earlier: list[tuple[int, int, int]] = field(default_factory=list)
+    part_name: str
+    hasher: xxhash.xxh3_128 = field(default_factory=xxhash.xxh3_128)
+    hashed_bytes: int = 0
+    unordered_ranges: list[tuple[int, int, int]] = field(default_factory=list)
 
 
 class CheckedReader:
@@ -116,12 +116,12 @@ class CheckedReader:
 
     def __init__(self, source: StepSource) -> None:
         self.source = source
-        self._touched: dict[StatePart, _Touched] = {}
-        self._buffer_bytes = _LEAST_BUFFER
+        self._progress: dict[StatePart, _PartProgress] = {}
+        self._buffer_bytes = _MIN_BUFFER_BYTES
 
     def read(self, rank: int, part: str, offset: int, into: memoryview) -> None:
         """See ``StepSource.read``."""
-        expected = self.source.copy(rank).part(part)
+        expected = self.source.snapshot_info(rank).part(part)
         end = offset + len(into)
         if not 0 <= offset <= end <= expected.length:
             raise StateError(
@@ -131,42 +131,42 @@ class CheckedReader:
         if not len(into):
             return
 
-        progress = self._touched.setdefault(expected, _Touched(rank, part))
+        progress = self._progress.setdefault(expected, _PartProgress(rank, part))
         # Large requests are faster, but the caller's own reads show how much memory it can spare.
-        self._buffer_bytes = min(max(self._buffer_bytes, len(into) // 4), _MOST_BUFFER)
+        self._buffer_bytes = min(max(self._buffer_bytes, len(into) // 4), _MAX_BUFFER_BYTES)
         self._hash_until(progress, offset)
-        self.source.read(progress.rank, progress.name, offset, into)
-        if offset == progress.hashed:
-            progress.state.update(into)
-            progress.hashed = end
+        self.source.read(progress.rank, progress.part_name, offset, into)
+        if offset == progress.hashed_bytes:
+            progress.hasher.update(into)
+            progress.hashed_bytes = end
         else:
-            progress.earlier.append((offset, end, xxhash.xxh3_128_intdigest(into)))
+            progress.unordered_ranges.append((offset, end, xxhash.xxh3_128_intdigest(into)))
 
     def finish(self) -> None:
         """Read the rest of each part that was touched. Raises StateError if a byte was not that of the capture."""
-        for expected, progress in self._touched.items():
+        for expected, progress in self._progress.items():
             self._hash_until(progress, expected.length)
-            if progress.state.hexdigest() != expected.digest or not self._agrees(progress, expected):
-                description = f"the {progress.name} part of rank {progress.rank} at {self.source.key}"
-                if file := self.source.file_of(progress.rank, progress.name):
+            if progress.hasher.hexdigest() != expected.digest or not self._verify_unordered(progress, expected):
+                description = f"the {progress.part_name} part of rank {progress.rank} at {self.source.key}"
+                if file := self.source.file_path(progress.rank, progress.part_name):
                     raise StateError(f"{file} is damaged: digest mismatch in {description}. {REMEDIES['damaged']}")
                 raise StateError(f"{description} is damaged in memory: digest mismatch, expected {expected.digest}")
-            progress.earlier.clear()
+            progress.unordered_ranges.clear()
 
-    def _hash_until(self, touched: _Touched, end: int) -> None:
-        for start, chunk in self._pieces(touched, touched.hashed, end):
-            touched.state.update(chunk)
-            touched.hashed = start + len(chunk)
+    def _hash_until(self, progress: _PartProgress, end: int) -> None:
+        for start, chunk in self._read_chunks(progress, progress.hashed_bytes, end):
+            progress.hasher.update(chunk)
+            progress.hashed_bytes = start + len(chunk)
 
-    def _agrees(self, touched: _Touched, wanted: StatePart) -> bool:
+    def _verify_unordered(self, progress: _PartProgress, expected: StatePart) -> bool:
         """Read the part again, and return whether the ranges that were read out of order are ranges of it."""
-        if not touched.earlier:
+        if not progress.unordered_ranges:
             return True
 
         part_hasher = xxhash.xxh3_128()
-        pending_ranges = sorted(set(touched.earlier), reverse=True)
+        pending_ranges = sorted(set(progress.unordered_ranges), reverse=True)
         range_hashers: dict[tuple[int, int, int], xxhash.xxh3_128] = {}
-        for offset, chunk in self._pieces(touched, 0, wanted.length):
+        for offset, chunk in self._read_chunks(progress, 0, expected.length):
             part_hasher.update(chunk)
             chunk_end = offset + len(chunk)
             while pending_ranges:
@@ -181,11 +181,11 @@ class CheckedReader:
                     del range_hashers[start, end, digest]
                     if hasher.intdigest() != digest:
                         return False
-        return part_hasher.hexdigest() == wanted.digest
+        return part_hasher.hexdigest() == expected.digest
 
-    def _pieces(self, touched: _Touched, start: int, end: int) -> Iterator[tuple[int, memoryview]]:
+    def _read_chunks(self, progress: _PartProgress, start: int, end: int) -> Iterator[tuple[int, memoryview]]:
         buffer_bytes = max(0, min(end - start, self._buffer_bytes))
         buffer = memoryview(bytearray(buffer_bytes))
         for offset in range(start, end, self._buffer_bytes):
-            self.source.read(touched.rank, touched.name, offset, buffer[: end - offset])
+            self.source.read(progress.rank, progress.part_name, offset, buffer[: end - offset])
             yield offset, buffer[: end - offset]

@@ -1,6 +1,6 @@
 """The events that a vault reports to its agent.
 
-The vault process emits them with ``Services.emit``, and ``client.agent.Vault`` passes them to its ``on_event``
+The vault process emits them with ``VaultServices.emit``, and ``client.agent.Vault`` passes them to its ``on_event``
 callback. On the socket, an event travels as a ``messages.Event``. To add an event, define a direct subclass of
 ``VaultEvent`` in this module.
 """
@@ -12,8 +12,8 @@ import msgspec
 from lmres.errors import RecordError
 from lmres.gemini.files import damage as file_damage
 from lmres.gemini.protocol import messages
-from lmres.gemini.protocol.certify import Check
-from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.certify import CheckKind
+from lmres.gemini.protocol.inventory import SnapshotKey
 
 _TAG_FIELD: Final = "event"
 
@@ -105,7 +105,7 @@ class CheckpointDamaged(VaultEvent, frozen=True, tag="damaged"):
 
     file: str
     problem: str
-    kind: file_damage.Kind
+    kind: file_damage.DamageKind
     step: int
 
 
@@ -145,7 +145,7 @@ class SnapshotCertified(VaultEvent, frozen=True, tag="verified"):
 
 
 class CheckCoverageChanged(VaultEvent, frozen=True, tag="covered"):
-    """The set of ranks that a corruption check covers has changed. The fields are those of ``certify.Covered``."""
+    """The set of ranks that a corruption check covers has changed. The fields are those of ``certify.CheckCoverage``."""
 
     check: Literal["state", "replay"]
     ranks: tuple[int, ...]
@@ -159,12 +159,12 @@ class CorruptionFound(VaultEvent, frozen=True, tag="corruption"):
     The fields are those of ``certify.ReplicaMismatch``, plus the step and the origin of ``key``.
     """
 
-    check: Check
-    key: Key
+    check: CheckKind
+    key: SnapshotKey
     groups: tuple[tuple[int, ...], ...]
     ranks: tuple[int, ...]
     what: str
-    trusted: Key | None
+    trusted: SnapshotKey | None
     then: int
     """The origin in which the mismatch was first seen."""
     step: int

@@ -1,7 +1,7 @@
 """The messages between a worker and its agent: one JSON object on each line of a stream socket. Pure.
 
 Each message is a class below. A worker sends one with ``WorkerSession.send``, and the agent gets it in
-``WorkerGroup._reported``. The user's program can write to the same socket, so ``LinkReader`` checks every field. It
+``WorkerGroup._on_worker_message``. The user's program can write to the same socket, so ``LinkReader`` checks every field. It
 skips a line that is too long or is no valid message.
 
 A worker imports this module only after torch, or when it fails, because it needs msgspec. Times that are named
@@ -20,7 +20,7 @@ from typing import Annotated, Literal, TypeAlias
 
 import msgspec
 
-LINE_BYTES = 64 * 1024
+MAX_LINE_BYTES = 64 * 1024
 MAX_CHARS = 4096
 Text: TypeAlias = Annotated[str, msgspec.Meta(max_length=MAX_CHARS)]
 Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
@@ -85,25 +85,25 @@ class StartTimes(LinkMessage, frozen=True):
     parts: dict[Text, Number]
 
 
-class Modules(LinkMessage, frozen=True, tag="modules"):
+class ImportedModules(LinkMessage, frozen=True, tag="modules"):
     """What the program has imported, as ``lmres.link.modules.pack`` returns it."""
 
     packed: bytes
 
 
-class KeptOpen(LinkMessage, frozen=True, tag="kept_open"):
-    """The files that the program keeps open for writing, such as its logs, as ``lmres.link.files.checksum``."""
+class FilesKeptOpen(LinkMessage, frozen=True, tag="kept_open"):
+    """The files that the program keeps open for writing, such as its logs, as ``lmres.link.files.path_checksum``."""
 
     checksums: frozenset[int]
 
 
-class UsualPlaces(LinkMessage, frozen=True, tag="usual_places"):
+class StepCallSites(LinkMessage, frozen=True, tag="usual_places"):
     """The places that each step passes, as ``lmres.scout.hangs.places.checksums``."""
 
     checksums: frozenset[int]
 
 
-class Compiled(LinkMessage, frozen=True, tag="compiled"):
+class CompileCacheUpdated(LinkMessage, frozen=True, tag="compiled"):
     """The worker has written a new bundle of compiled code."""
 
 
@@ -114,7 +114,7 @@ class LogLine(LinkMessage, frozen=True):
     level: Text
 
 
-class WorkerFact(LinkMessage, frozen=True, tag="worker_fact"):
+class WorkerStatusEntry(LinkMessage, frozen=True, tag="worker_fact"):
     """Something that ``lmres status`` shows for this node, until its workers restart. An empty value removes it."""
 
     name: Text
@@ -157,7 +157,7 @@ class NotFinite(LinkMessage, frozen=True):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Trouble:
+class NumericalFault:
     """Bad numbers that began at ``step``, or at the earliest after the step ``since``.
 
     - ``nonfinite``: a parameter is NaN or infinite.
@@ -181,11 +181,11 @@ class Trouble:
         return self.since <= step and since < self.step
 
 
-class BadNumbers(LinkMessage, frozen=True, tag="bad_numbers"):
+class NumericalFaultDetected(LinkMessage, frozen=True, tag="bad_numbers"):
     """The worker has found a ``trouble``. ``ranks``: those on which it began, if they are known.
     ``waits``: the worker has stopped, and waits for a plan."""
 
-    trouble: Trouble
+    trouble: NumericalFault
     detail: Text
     ranks: tuple[Count, ...] = ()
     waits: bool = False
@@ -215,19 +215,19 @@ class PauseAnswer(LinkMessage, frozen=True):
     problem: Text = ""
 
 
-class PauseLeft(LinkMessage, frozen=True, tag="pause_left"):
+class PauseTimedOut(LinkMessage, frozen=True, tag="pause_left"):
     """The worker has left its pause at this step without permission, after its time limit."""
 
     step: Count
 
 
-class ProgramSaves(LinkMessage, frozen=True, tag="program_saves"):
+class UserSaveStarted(LinkMessage, frozen=True, tag="program_saves"):
     """The program begins to write a checkpoint of its own."""
 
     path: Text
 
 
-class ProgramLoads(LinkMessage, frozen=True, tag="program_loads"):
+class UserLoadStarted(LinkMessage, frozen=True, tag="program_loads"):
     """The program's set-up begins to load a checkpoint. ``written_s``: when this job wrote it (Unix time), else 0."""
 
     path: Text
@@ -243,7 +243,7 @@ class StateLoaded(LinkMessage, frozen=True):
     bytes: Count
 
 
-class Seeks(LinkMessage, frozen=True, tag="seeks"):
+class SeekStarted(LinkMessage, frozen=True, tag="seeks"):
     """The program's set-up has ended, so an error from now on is one of the resume."""
 
 
@@ -266,7 +266,7 @@ class LevelReached(LinkMessage, frozen=True):
     verified: Text = ""
 
 
-class ProofEnded(LinkMessage, frozen=True, tag="proof_ended"):
+class VerificationEnded(LinkMessage, frozen=True, tag="proof_ended"):
     """No step is left to compare. ``way``: that of this resume if repeated steps have proved it, now or earlier in the
     run; else empty."""
 
@@ -300,19 +300,19 @@ class Participation:
     missed: int = 0
     sender: int | None = None
 
-    def counts(self, step: int) -> tuple[int, int]:
+    def batch_counts_at(self, step: int) -> tuple[int, int]:
         """Return ``batches`` and ``missed`` after a later step."""
         steps = max(0, step - self.step)
         return self.batches + steps * self.replicas, self.missed + steps * self.absent
 
 
-class ReplicasMet(LinkMessage, frozen=True, tag="replicas_met"):
+class ReplicasReconciled(LinkMessage, frozen=True, tag="replicas_met"):
     """The worker has met the other replicas."""
 
     participation: Participation
 
 
-class Difference(LinkMessage, frozen=True, tag="difference"):
+class ReplicasDiverged(LinkMessage, frozen=True, tag="difference"):
     """Replicas differ (``lmres.quorum.corruption``). ``what``: the part that was replayed. ``groups``: the ranks that
     agree with each other. ``rank``: the worker's own. ``leaves``: it has left the training."""
 
@@ -358,7 +358,7 @@ class Crashed(LinkMessage, frozen=True):
     is_early: bool = False
 
 
-class Holding(LinkMessage, frozen=True, tag="holding"):
+class AwaitingRelease(LinkMessage, frozen=True, tag="holding"):
     """The failed worker has printed its traceback, and waits for ``Release``."""
 
 
@@ -373,18 +373,18 @@ class LinkReader:
     """Splits the bytes of one channel into messages. ``junk`` is the number of invalid lines."""
 
     def __init__(self) -> None:
-        self._rest = b""
-        self.junk = 0
+        self._partial_line = b""
+        self.invalid_lines = 0
 
     def feed(self, data: bytes) -> list[LinkMessage]:
         """Return the messages that ``data`` completes, in order."""
-        *lines, partial_line = (self._rest + data).split(b"\n")
-        self._rest = partial_line[: LINE_BYTES + 1]  # enough to know later that the line is too long
+        *lines, partial_line = (self._partial_line + data).split(b"\n")
+        self._partial_line = partial_line[: MAX_LINE_BYTES + 1]  # enough to know later that the line is too long
 
         messages: list[LinkMessage] = []
         for line in lines:
             with contextlib.suppress(ValueError, RecursionError, msgspec.ValidationError):
-                if len(line) <= LINE_BYTES:
+                if len(line) <= MAX_LINE_BYTES:
                     messages.append(msgspec.convert(json.loads(line), _ANY_MESSAGE))
-        self.junk += len(lines) - len(messages)
+        self.invalid_lines += len(lines) - len(messages)
         return messages

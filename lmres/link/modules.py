@@ -24,18 +24,18 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from importlib.machinery import ModuleSpec
 
-SET = "$"
-OWN = "!"
-LATE = "~"
+ENV_ENTRY_PREFIX = "$"
+USER_MODULE_PREFIX = "!"
+LATE_IMPORT_PREFIX = "~"
 MAX_NAMES = 16_000
 MAX_NAMES_BYTES = 1 << 20
 MAX_PACKED_BYTES = 45 * 1024
 """In base64, that fits into a message."""
 MAX_MESSAGE_BYTES = 4 << 20
 """Between an agent and its fork server."""
-ALL_NAMES = "(all names)"
+ALL_VARIABLES = "(all names)"
 """In place of a variable's name, when an import lists the variables instead of reading one."""
-READ_BY_LIBRARIES = (
+LOAD_TIME_ENV_PREFIXES = (
     *("OMP_", "GOMP_", "KMP_", "MKL_", "OPENBLAS_", "BLIS_", "LD_", "MALLOC_", "TQDM_", "NETWORKX_", "FSSPEC"),
     *("DNNL_", "MKLDNN_", "ONEDNN_", "NPY_", "GFORTRAN_", "GOTO_NUM_THREADS", "OPENSSL_CONF", "KINETO_"),
     *("TORCH_DISTRIBUTED_DEBUG", "TORCH_CPP_LOG_LEVEL", "TORCH_SHOW_CPP_STACKTRACES", "TORCH_CUSTOM_TERMINATE"),
@@ -43,33 +43,33 @@ READ_BY_LIBRARIES = (
     *("PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_HIP_ALLOC_CONF", "PYTORCH_API_USAGE_STDERR"),
 )
 """Libraries read variables with these prefixes when they are loaded, in a way that cannot be observed."""
-_NAME = r"\$\w+=\w*(:([0-9a-f]{2})*)?|[!~]?[^\W\d]\w*(\.[^\W\d]\w*)*"
-_SECRETS = (b"TOKEN_", b"SECRET", b"KEY", b"PASS", b"CREDENTIAL", b"AUTH")
-_OURS = (b"LMRES_", b"PYTHONPATH")
+_ENTRY_PATTERN = r"\$\w+=\w*(:([0-9a-f]{2})*)?|[!~]?[^\W\d]\w*(\.[^\W\d]\w*)*"
+_SECRET_MARKERS = (b"TOKEN_", b"SECRET", b"KEY", b"PASS", b"CREDENTIAL", b"AUTH")
+_INTERNAL_ENV_PREFIXES = (b"LMRES_", b"PYTHONPATH")
 _MAX_VALUE_BYTES = 1000
 
 
-class Places:
+class InstallLocations:
     """The folders of the standard library, of installed packages, and of this package."""
 
     def __init__(self) -> None:
         stdlib_dir = os.path.dirname(os.path.abspath(os.__file__))  # noqa: PTH100, PTH120 (no pathlib in a worker)
         lmres_dir = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))  # noqa: PTH100, PTH120
-        self.site = [folder for folder in site.getsitepackages() if os.path.isdir(folder)]  # noqa: PTH112
+        self.site_dirs = [folder for folder in site.getsitepackages() if os.path.isdir(folder)]  # noqa: PTH112
         if site.ENABLE_USER_SITE:
-            self.site.append(site.getusersitepackages())
-        self.site += [folder for folder in sys.path if folder not in self.site and _has_packages(folder)]
-        self.library = _prefixes([stdlib_dir])
-        self.known = _prefixes([stdlib_dir, lmres_dir, *self.site])
+            self.site_dirs.append(site.getusersitepackages())
+        self.site_dirs += [folder for folder in sys.path if folder not in self.site_dirs and _has_packages(folder)]
+        self.stdlib_prefixes = _prefixes([stdlib_dir])
+        self.installed_prefixes = _prefixes([stdlib_dir, lmres_dir, *self.site_dirs])
 
-    def has(self, spec: ModuleSpec) -> bool:
+    def is_installed(self, spec: ModuleSpec) -> bool:
         """Return whether the module of this spec is installed, not part of the program."""
         origin = spec.origin
         if isinstance(origin, str) and origin not in ("built-in", "frozen", "namespace"):
-            return origin.startswith(self.known)
+            return origin.startswith(self.installed_prefixes)
         # The module is built in, frozen, loaded by its package's own loader, or a package without a file.
         folders = [str(folder) for folder in spec.submodule_search_locations or ()]
-        return all(folder.startswith(self.known) for folder in folders)
+        return all(folder.startswith(self.installed_prefixes) for folder in folders)
 
 
 def _has_packages(folder: str) -> bool:
@@ -85,69 +85,69 @@ def _prefixes(folders: list[str]) -> tuple[str, ...]:
     return tuple(sorted(paths))
 
 
-class ImportOrder:
+class ImportOrderRecorder:
     """A finder that finds nothing. It records where each import begins, and where the environment changes."""
 
     def __init__(self) -> None:
         self.entries: dict[object, str] = {}
-        self._now: dict[bytes, bytes] = vars(os.environ)["_data"]  # quick to compare, and no read of a variable
-        self._before = self._now.copy()
+        self._live_env: dict[bytes, bytes] = vars(os.environ)["_data"]  # quick to compare, and no read of a variable
+        self._recorded_env = self._live_env.copy()
         self._is_warm = "torch" in sys.modules
         # A search for patches would copy most of the memory that a warm worker shares.
-        self._may_search = not self._is_warm or os.environ.get("LMRES_GENERATION") == "1"
+        self._should_detect_patches = not self._is_warm or os.environ.get("LMRES_GENERATION") == "1"
         self._is_patched = False
 
     def find_spec(self, fullname: str, path: object = None, target: object = None) -> None:
         if len(self.entries) >= MAX_NAMES:
             return
-        self.note_variables()
+        self.record_env_changes()
 
         top_level = fullname.partition(".")[0]
         is_third_party = top_level not in sys.stdlib_module_names and top_level != "torch"
-        if is_third_party and top_level == fullname and self._may_search and "torch" in sys.modules:
-            self._search_patches()
+        if is_third_party and top_level == fullname and self._should_detect_patches and "torch" in sys.modules:
+            self._detect_patches()
 
         self.entries.pop(fullname, None)  # an earlier call has only asked whether it is installed
         if is_third_party and self._is_patched:
-            self.entries[fullname] = LATE + fullname
+            self.entries[fullname] = LATE_IMPORT_PREFIX + fullname
         else:
             self.entries[fullname] = fullname
 
-    def note_variables(self) -> None:
-        if self._now == self._before:
+    def record_env_changes(self) -> None:
+        if self._live_env == self._recorded_env:
             return
-        previous = self._before
-        self._before = self._now.copy()
-        for name in sorted(previous.keys() | self._before.keys()):
-            value = self._before.get(name)
-            if previous.get(name) != value and not name.startswith(_OURS):
+        previous = self._recorded_env
+        self._recorded_env = self._live_env.copy()
+        for name in sorted(previous.keys() | self._recorded_env.keys()):
+            value = self._recorded_env.get(name)
+            if previous.get(name) != value and not name.startswith(_INTERNAL_ENV_PREFIXES):
                 self.entries[object()] = self._env_entry(name, value)
 
     def _env_entry(self, name: bytes, value: bytes | None) -> str:
         """Return the list entry for a changed environment variable. ``value`` is None if the variable was removed."""
-        entry = f"{SET}{os.fsdecode(name)}="
+        entry = f"{ENV_ENTRY_PREFIX}{os.fsdecode(name)}="
         if value is None:
             value = b""
         else:
             entry += str(zlib.crc32(value))
 
-        is_secret = any(word in name.upper() + b"_" for word in _SECRETS) or b"@" in value
+        is_secret = any(word in name.upper() + b"_" for word in _SECRET_MARKERS) or b"@" in value
         # A warm worker does not see which of its modules a new one would import before the change.
         if self._is_warm or is_secret or len(value) > _MAX_VALUE_BYTES:
             return entry
         return f"{entry}:{value.hex()}"
 
-    def _search_patches(self) -> None:
+    def _detect_patches(self) -> None:
         """If the program itself imports, note whether an installed module has one of the program's functions."""
         caller = sys._getframe(2)
-        installed = (*Places().known, "<")
+        installed = (*InstallLocations().installed_prefixes, "<")
         while caller.f_back and str(caller.f_globals.get("__name__")).startswith(("importlib", "lmres.")):
             caller = caller.f_back
         if caller.f_code.co_filename.startswith(installed):
             return
 
-        function_type = type(imported)
-        for name in imported():
+        function_type = type(list_imported_modules)
+        for name in list_imported_modules():
             if name.partition(".")[0] in sys.stdlib_module_names:
                 continue
             namespace = getattr(sys.modules.get(name), "__dict__", {})
@@ -159,26 +159,26 @@ class ImportOrder:
 
     def report(self) -> list[str]:
         """Return the list that is described above."""
-        self.note_variables()
-        names = dict.fromkeys(imported())
+        self.record_env_changes()
+        names = dict.fromkeys(list_imported_modules())
         entries = self.entries.copy()
-        recorded = [entry for key, entry in entries.items() if key in names or entry.startswith(SET)]
+        recorded = [entry for key, entry in entries.items() if key in names or entry.startswith(ENV_ENTRY_PREFIX)]
         unrecorded = [name for name in names if name not in entries]
         return recorded + unrecorded
 
 
-def imported() -> list[str]:
+def list_imported_modules() -> list[str]:
     """Return the installed modules, and the program's own as ``!NAME``."""
-    places = Places()
+    places = InstallLocations()
     names = []
     for name, module in list(sys.modules.items()):
         spec = getattr(module, "__dict__", {}).get("__spec__")  # getattr(module, ...) could make a lazy module import
         if spec is None or spec.name != name or name.partition(".")[0] in ("lmres", "__main__", "sitecustomize"):
             continue
-        if places.has(spec):
+        if places.is_installed(spec):
             names.append(name)
         elif "." not in name:
-            names.append(OWN + name)
+            names.append(USER_MODULE_PREFIX + name)
     return names
 
 
@@ -186,8 +186,8 @@ def without_value(entry: str) -> str:
     return entry.partition(":")[0]
 
 
-def variable_of(entry: str) -> str:
-    return entry.removeprefix(SET).partition("=")[0]
+def env_name_of(entry: str) -> str:
+    return entry.removeprefix(ENV_ENTRY_PREFIX).partition("=")[0]
 
 
 def pack(names: Sequence[str]) -> bytes:
@@ -204,7 +204,7 @@ def unpack(packed: bytes) -> tuple[str, ...]:
         names = zlib.decompressobj().decompress(packed, MAX_NAMES_BYTES).decode("utf-8").split(" ")
     except (ValueError, zlib.error):
         return ()
-    return tuple(name for name in names if re.fullmatch(_NAME, name))
+    return tuple(name for name in names if re.fullmatch(_ENTRY_PATTERN, name))
 
 
 def file_stamp(path: str) -> list[int] | None:

@@ -22,7 +22,7 @@ at        content
 176       their events that the device has passed, when it last passed one, when that was checked, its recent stall
 208       written by the agent: a number that rises when held signals are due; then 1 once the worker is stopped
 224       a step, then the lowest and the highest partner of the step before, as distances from this rank
-          (``lmres.adapters.watch.collectives.Partners``); 0 without a pipeline
+          (``lmres.adapters.watch.collectives.PipelineNeighborTracker``); 0 without a pipeline
 248       written by the agent: the steps that the worker makes between saving the step at 120 and its pause
 256       the pace on a device (``lmres.adapters.watch.stream_times``): measured steps plus 1 (0 without a device), time
           of waiting, of kernels, then for 5 phases each: of the stream, of the host, for which the host was held
@@ -42,50 +42,50 @@ PAGE_BYTES = 65536
 
 HEADER = struct.Struct("8sQQ")  # magic, version, pid of the writer
 COUNTERS = struct.Struct("@QQ")  # step, monotonic ns of the last one
-COUNTERS_AT = 24
-FIRST = struct.Struct("@Q")
-FIRST_AT = 40
+COUNTERS_OFFSET = 24
+FIRST_STEP_TIME = struct.Struct("@Q")
+FIRST_STEP_TIME_OFFSET = 40
 EVENT = struct.Struct("@QQ")  # count, ns
-EVENT_AT = 48
+EVENT_OFFSET = 48
 EVENT_PHASE = struct.Struct("@QQQQ")  # the same, then the phase's code and since when
-TIMES = struct.Struct("@QQQ")  # collective, loader, io
-TIMES_AT = 80
-ARMED = struct.Struct("@Q")
-ARMED_AT = 104
-GROUPS = struct.Struct("@Q")
-GROUPS_AT = 112
+WAIT_TIMES = struct.Struct("@QQQ")  # collective, loader, io
+WAIT_TIMES_OFFSET = 80
+RECORDING = struct.Struct("@Q")
+RECORDING_OFFSET = 104
+GROUP_COUNT = struct.Struct("@Q")
+GROUP_COUNT_OFFSET = 112
 PAUSE = struct.Struct("@Q")
-PAUSE_AT = 120
-BEYOND_AT = 248
-NOTE = struct.Struct("@Q")
-IN_LOOP_AT = 128
-SAVES_AT = 144
-SAVED_AT = 152
-RETURNED_AT = 160
-QUEUED_AT = 168
+PAUSE_OFFSET = 120
+EXTRA_STEPS_OFFSET = 248
+WORD = struct.Struct("@Q")
+IN_LOOP_OFFSET = 128
+ACTIVE_SAVES_OFFSET = 144
+LAST_SAVE_TIME_OFFSET = 152
+MAIN_RETURNED_OFFSET = 160
+QUEUED_SPANS_OFFSET = 168
 DEVICE = struct.Struct("@QQQQ")  # events passed, moved ns, polled ns, stall ns
-DEVICE_AT = 176
-DELIVERY_AT = 208
-STOPPED_AT = 216
+DEVICE_OFFSET = 176
+SIGNAL_DELIVERY_OFFSET = 208
+STOPPED_OFFSET = 216
 PARTNERS = struct.Struct("@Qqq")
-PARTNERS_AT = 224
+PARTNERS_OFFSET = 224
 PARTNERS_WITHIN_STEPS = 2
 """Ranks that exchange tensors less often are no stages of a pipeline."""
-PACE = struct.Struct("@18Q")
-PACE_AT = 256
+DEVICE_TIMES = struct.Struct("@18Q")
+DEVICE_TIMES_OFFSET = 256
 
 MAX_GROUPS = 16
-GROUP_AT = 512
+GROUP_TABLE_OFFSET = 512
 GROUP_BYTES = 4064
 GROUP = struct.Struct("@QQQ")  # written to the ring, entered, left
 NAME_BYTES = 64
 RANKS_BYTES = 512
 GROUP_TEXTS = struct.Struct(f"@{NAME_BYTES}s{RANKS_BYTES}s")
-GROUP_TEXTS_AT = 24
-RING_AT = 608
-RING = 32
+GROUP_TEXTS_OFFSET = 24
+RING_OFFSET = 608
+RING_CAPACITY = 32
 OP_BYTES = 32
 SHAPE_BYTES = 40
 OP = struct.Struct(f"@QQQ{OP_BYTES}s{SHAPE_BYTES}sQ")
 """Place in the ring from 1, number in the group (0: none), step, op, shape, place again."""
-STARTED_AT = RING_AT + RING * OP.size
+STARTED_OPS_OFFSET = RING_OFFSET + RING_CAPACITY * OP.size

@@ -9,9 +9,9 @@ from typing import Literal
 
 from lmres.link.environment import CHECKPOINT_VARIABLE
 
-Resume = Literal["auto", "env", "none"]
+ResumeMode = Literal["auto", "env", "none"]
 
-OWN_CHECKPOINT_MOVED_DATA = "the program's own checkpoint may have started its data loader elsewhere"
+USER_CHECKPOINT_MOVED_DATA = "the program's own checkpoint may have started its data loader elsewhere"
 """If a failed verification says this, the next setups of all ranks run without that checkpoint."""
 
 
@@ -25,7 +25,7 @@ class ResumeSettings:
     """The name under which the vault keeps the states."""
     generation: int
     """The origin of the snapshots that this worker takes."""
-    resume: Resume
+    resume: ResumeMode
     """The policy's ``workers.resume``."""
     resume_step: int
     """The step to restore; 0 for a start from the beginning."""
@@ -41,7 +41,7 @@ class ResumeSettings:
     run_s: float = 0.0
     run_failures: int = 0
     is_of_replica: bool = False
-    """These six are explained in ``gemini.protocol.pace.PaceRules``."""
+    """These six are explained in ``gemini.protocol.interval.IntervalConfig``."""
     replay_every: int = 0
     """The steps between two replays of a part of the model; 0 for none."""
     keep_every: int = 0
@@ -71,7 +71,7 @@ class ResumeSettings:
     is_managed: bool = False
     """The program's ``lmres.quorum.Manager`` captures and restores the state, so the engine is not installed."""
     hides_own_checkpoints: bool = False
-    """See ``OWN_CHECKPOINT_MOVED_DATA``."""
+    """See ``USER_CHECKPOINT_MOVED_DATA``."""
     has_set_up_failed: bool = False
     """The program has raised in the set-up of the last attempt."""
     is_rehearsal: bool = False
@@ -93,7 +93,7 @@ class ResumeSettings:
     """The step at which the replicas differed before this restart. It gets a snapshot, to be compared again."""
 
     @property
-    def repeats_trouble(self) -> bool:
+    def reruns_numerical_fault(self) -> bool:
         return self.resume_step < self.careful_until
 
     def encode(self) -> str:

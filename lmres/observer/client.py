@@ -23,22 +23,22 @@ from lmres.errors import (
     StoreRefused,
     StoreUnavailable,
 )
-from lmres.observer.live import Heartbeats
+from lmres.observer.live import HeartbeatTracker
 from lmres.observer.run import LeaseEntry, RunSnapshot
-from lmres.observer.status import INTERVALS, LeaseAge, RunStatus, heartbeat_interval_s, status_of
-from lmres.policy.messages import shown
+from lmres.observer.status import LATE_HEARTBEAT_INTERVALS, LeaseAge, RunStatus, build_status, heartbeat_interval_s
+from lmres.policy.messages import format_value
 from lmres.rendezvous.options import encode_run_id, parse_store
 from lmres.rendezvous.protocol.codec import decode, encode
-from lmres.rendezvous.protocol.records import Keys, Lease, Removed, RunConfig
-from lmres.rendezvous.protocol.store_cache import PAGE
-from lmres.rendezvous.protocol.view import View
+from lmres.rendezvous.protocol.records import Lease, RemovedKeys, RunConfig, RunKeys
+from lmres.rendezvous.protocol.store_cache import REPORT_PAGE_SIZE
+from lmres.rendezvous.protocol.view import StoreView
 from lmres.store.address import StoreAddress
 from lmres.store.api import ROOT, Compare, Get, Put, Range, Store, StoreEntry, Txn, TxnResult
 from lmres.store.open import open_store
-from lmres.system.words import first_few
+from lmres.system.formatting import join_truncated
 
 TIMEOUT_MS = 5_000
-MAX_TRIES = 8
+MAX_ATTEMPTS = 8
 
 MIN_WATCH_S = 0.5
 MAX_WATCH_S = 5.0
@@ -71,8 +71,8 @@ class RunAddress:
         _ = self.store
 
     @property
-    def keys(self) -> Keys:
-        return Keys(run=encode_run_id(self.run_id))
+    def keys(self) -> RunKeys:
+        return RunKeys(run=encode_run_id(self.run_id))
 
     @property
     def store(self) -> StoreAddress:
@@ -109,7 +109,7 @@ class Observer:
 
     def read(self) -> RunSnapshot:
         """Read all records of the run. Raises NoSuchRun."""
-        result = self._transact(Txn(success=self._ranges(after=0)))
+        result = self._transact(Txn(success=self._change_ranges(after=0)))
         control, registrations, *_ = result.reads
         if not control and not registrations:
             other_runs: set[str] = set()
@@ -119,48 +119,48 @@ class Observer:
                     encoded_id, _, _ = entry.key[len(ROOT) + 1 :].partition("/")
                     other_runs.add(encoded_id)
 
-            message = f"no run {shown(self.run.run_id)} in the store at {shown(self.run.endpoint)} (check --rdzv-id)"
+            message = f"no run {format_value(self.run.run_id)} in the store at {format_value(self.run.endpoint)} (check --rdzv-id)"
             if other_runs:
-                message += f"; available runs: {first_few(sorted(map(unquote, other_runs)), 20)}"
+                message += f"; available runs: {join_truncated(sorted(map(unquote, other_runs)), 20)}"
             raise NoSuchRun(message)
 
-        empty = RunSnapshot(view=View(keys=self.keys), leases={}, store_host=self.run.store_host)
-        return self._with_changes(empty, result)
+        empty = RunSnapshot(view=StoreView(keys=self.keys), leases={}, store_host=self.run.store_host)
+        return self._apply_changes(empty, result)
 
     def read_changes(self, before: RunSnapshot) -> RunSnapshot:
         """Bring a snapshot up to date. The store sends only the records that have changed since. Raises NoSuchRun."""
         view = before.view
         # A later run with the same id has another configuration. Deletions show only if all records are read.
-        guard_keys = (self.keys.of(RunConfig), self.keys.of(Removed))
-        unchanged = tuple(map(view.unchanged, guard_keys))
-        result = self._transact(Txn(compares=unchanged, success=self._ranges(after=view.revision)))
+        guard_keys = (self.keys.key(RunConfig), self.keys.key(RemovedKeys))
+        unchanged = tuple(map(view.compare_unchanged, guard_keys))
+        result = self._transact(Txn(compares=unchanged, success=self._change_ranges(after=view.revision)))
         if not result.succeeded or result.revision < view.revision:
             return self.read()
-        return self._with_changes(before, result)
+        return self._apply_changes(before, result)
 
-    def _ranges(self, *, after: int) -> tuple[Range, ...]:
+    def _change_ranges(self, *, after: int) -> tuple[Range, ...]:
         """Return the reads of all that has changed after a revision. Of the reports they bring only one page."""
         keys = self.keys
         min_revision = after + 1 if after else 0
         unpaged = (Range(prefix=prefix, min_mod_revision=min_revision) for prefix in (keys.ctl, keys.reg, keys.leases))
-        reports_page = Range(prefix=keys.reports, min_mod_revision=after + 1, limit=PAGE)
+        reports_page = Range(prefix=keys.reports, min_mod_revision=after + 1, limit=REPORT_PAGE_SIZE)
         return (*unpaged, reports_page)
 
-    def _with_changes(self, before: RunSnapshot, result: TxnResult) -> RunSnapshot:
-        """Take in the answer to ``_ranges``, and read the further pages of reports."""
+    def _apply_changes(self, snapshot: RunSnapshot, result: TxnResult) -> RunSnapshot:
+        """Take in the answer to ``_change_ranges``, and read the further pages of reports."""
         control, registrations, leases, page = result.reads
         entries = [*control, *registrations, *page]
-        while len(page) >= PAGE:
-            *_, next_page = self._ranges(after=max(entry.mod_revision for entry in page))
+        while len(page) >= REPORT_PAGE_SIZE:
+            *_, next_page = self._change_ranges(after=max(entry.mod_revision for entry in page))
             (page,) = self._transact(Txn(success=(next_page,))).reads
             entries += page
-        before.view.apply(entries, result.revision)
-        return replace(before, leases={**before.leases, **self._by_node(leases)})
+        snapshot.view.apply(entries, result.revision)
+        return replace(snapshot, leases={**snapshot.leases, **self._decode_leases(leases)})
 
     def wait(self, prefixes: tuple[str, ...], timeout_ms: int) -> bool:
         """Wait for a change of a record with one of these prefixes, since the last read. Return whether there was one
         in time. Raises NoSuchRun."""
-        with self._explained():
+        with self._translate_errors():
             return self._store.wait(prefixes, after_revision=self._revision, timeout_ms=timeout_ms)
 
     def get(self, key: str) -> StoreEntry | None:
@@ -176,7 +176,7 @@ class Observer:
     def read_leases(self) -> dict[str, LeaseEntry]:
         """Read only the leases, by node id."""
         (entries,) = self._transact(Txn(success=(Range(prefix=self.keys.leases),))).reads
-        return self._by_node(entries)
+        return self._decode_leases(entries)
 
     def status(self) -> RunStatus:
         """Watch the heartbeats of the live nodes, then read all records."""
@@ -184,11 +184,11 @@ class Observer:
         view = snapshot.view
         live_nodes = [member.node_id for member in view.live_members()]
         if view.is_over or not live_nodes:
-            return status_of(snapshot, {})
+            return build_status(snapshot, {})
         heartbeats = watch_heartbeats(self.read_leases, nodes=live_nodes, interval_s=heartbeat_interval_s(view))
-        return status_of(self.read(), heartbeats)
+        return build_status(self.read(), heartbeats)
 
-    def update(self, change: Callable[[View], tuple[object, tuple[str, ...]] | None]) -> tuple[RunSnapshot, bool]:
+    def update(self, change: Callable[[StoreView], tuple[object, tuple[str, ...]] | None]) -> tuple[RunSnapshot, bool]:
         """Read the records, let ``change`` compute what to write, and write it. Retry if another writer was faster.
 
         ``change`` returns a record, and the other keys that must not have changed since the read. It returns None if
@@ -196,15 +196,15 @@ class Observer:
         Returns the records, the change included, and whether this call wrote it. Raises NoSuchRun.
         """
         written = False
-        for _ in range(MAX_TRIES):
+        for _ in range(MAX_ATTEMPTS):
             snapshot = self.read()
             write = change(snapshot.view)
             if write is None:
                 return snapshot, written
 
             record, guard_keys = write
-            put = Put(key=self.keys.of_record(record), value=encode(record))
-            compares = tuple(map(snapshot.view.unchanged, (put.key, *guard_keys)))
+            put = Put(key=self.keys.record_key(record), value=encode(record))
+            compares = tuple(map(snapshot.view.compare_unchanged, (put.key, *guard_keys)))
             try:
                 result = self._transact(Txn(compares=compares, success=(put,)))
             except NoAnswer:
@@ -219,11 +219,11 @@ class Observer:
                 return snapshot, True
 
         raise NoAnswer(
-            f"failed to write the request for run {shown(self.run.run_id)} to the store "
-            f"in {MAX_TRIES} attempts; try again"
+            f"failed to write the request for run {format_value(self.run.run_id)} to the store "
+            f"in {MAX_ATTEMPTS} attempts; try again"
         )
 
-    def _by_node(self, entries: tuple[StoreEntry, ...]) -> dict[str, LeaseEntry]:
+    def _decode_leases(self, entries: tuple[StoreEntry, ...]) -> dict[str, LeaseEntry]:
         leases = {}
         for entry in entries:
             lease = None
@@ -234,15 +234,15 @@ class Observer:
         return leases
 
     def _transact(self, txn: Txn) -> TxnResult:
-        with self._explained():
+        with self._translate_errors():
             result = self._store.transact(txn, timeout_ms=TIMEOUT_MS)
         self._revision = result.revision
         return result
 
     @contextmanager
-    def _explained(self) -> Iterator[None]:
+    def _translate_errors(self) -> Iterator[None]:
         """Turn the errors of a store into NoSuchRun."""
-        prefix = f"no store at {shown(self.run.endpoint)}"
+        prefix = f"no store at {format_value(self.run.endpoint)}"
         try:
             yield
         except StoreRefused as error:
@@ -253,7 +253,7 @@ class Observer:
         except StoreUnavailable as error:
             raise NoAnswer(f"{prefix}: {error}") from error
         except StoreLost as error:
-            raise NoSuchRun(f"the store at {shown(self.run.endpoint)} is no longer running: {error}") from error
+            raise NoSuchRun(f"the store at {format_value(self.run.endpoint)} is no longer running: {error}") from error
         except StoreProtocolError as error:
             raise NoSuchRun(f"{prefix}: {error}") from error
 
@@ -262,11 +262,11 @@ def watch_heartbeats(
     read: Callable[[], dict[str, LeaseEntry]], nodes: Collection[str], interval_s: float
 ) -> dict[str, LeaseAge]:
     """Measure the age of each node's heartbeat by watching the leases, until every node has sent one."""
-    heartbeats = Heartbeats()
+    heartbeats = HeartbeatTracker()
     now_s = time.monotonic()
     heartbeats.observe(read(), now_s)
 
-    deadline_s = now_s + min(MAX_WATCH_S, max(MIN_WATCH_S, INTERVALS * interval_s))
+    deadline_s = now_s + min(MAX_WATCH_S, max(MIN_WATCH_S, LATE_HEARTBEAT_INTERVALS * interval_s))
     poll_interval_s = min(0.5, max(0.02, interval_s / 5))
     while not all(age.moved for age in heartbeats.ages(nodes, now_s).values()) and now_s < deadline_s:
         time.sleep(poll_interval_s)

@@ -6,7 +6,7 @@ from pathlib import Path
 from lmres.errors import ConfigError, RecordError
 from lmres.observer.events import AgentEvent, parse_event
 from lmres.observer.run import Unreadable
-from lmres.policy.messages import shown
+from lmres.policy.messages import format_value
 
 FILE_NAME = "events.jsonl"
 MAX_LINE_BYTES = 1 << 20
@@ -21,10 +21,10 @@ def read_events(paths: Iterable[str | Path]) -> tuple[list[AgentEvent], tuple[Un
     """
     events: list[AgentEvent] = []
     problems: list[Unreadable] = []
-    unique_files = dict.fromkeys(file for path in paths for file in _files(path))
+    unique_files = dict.fromkeys(file for path in paths for file in _find_event_files(path))
     for path in unique_files:
         try:
-            for line_number, line in enumerate(_lines(path), 1):
+            for line_number, line in enumerate(_read_lines(path), 1):
                 try:
                     event = parse_event(line)
                 except RecordError as error:
@@ -39,9 +39,9 @@ def read_events(paths: Iterable[str | Path]) -> tuple[list[AgentEvent], tuple[Un
     return sorted(events, key=lambda event: event.time), tuple(problems)
 
 
-def _files(given: str | Path) -> list[Path]:
+def _find_event_files(location: str | Path) -> list[Path]:
     """Return the file, or that in the folder. Before it comes its older part, if the agent has rotated it."""
-    path = Path(given)
+    path = Path(location)
     if path.is_dir():
         current = path / FILE_NAME
         problem = f"no {FILE_NAME} in the directory"
@@ -52,11 +52,13 @@ def _files(given: str | Path) -> list[Path]:
     rotated = Path(f"{current}.1")
     existing = [file for file in (rotated, current) if file.is_file()]
     if not existing:
-        raise ConfigError(f"--events {shown(str(path))}: {problem}; pass an agent's state_dir or its {FILE_NAME}")
+        raise ConfigError(
+            f"--events {format_value(str(path))}: {problem}; pass an agent's state_dir or its {FILE_NAME}"
+        )
     return existing
 
 
-def _lines(path: Path) -> Iterator[bytes]:
+def _read_lines(path: Path) -> Iterator[bytes]:
     """Yield the lines. One that is too long for an event is cut, because the path may be a checkpoint by mistake."""
     with path.open("rb") as file:
         while line := file.readline(MAX_LINE_BYTES):

@@ -13,8 +13,8 @@ import msgspec
 
 from lmres.errors import ConfigError, RecordError
 from lmres.observer.incidents import Incident, NodePhases, Observation, pending_incident, with_plan
-from lmres.policy.messages import nearest_name, shown
-from lmres.rendezvous.protocol.levels import NOT_REPORTED, depth
+from lmres.policy.messages import format_value, suggest_name
+from lmres.rendezvous.protocol.levels import NOT_REPORTED_REASON, level_severity
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.records import MAX_SLOT
 from lmres.scout.evidence import WEIGHT_ORDER
@@ -74,7 +74,7 @@ def parse_event(line: bytes) -> AgentEvent:
             case "fault_detected":
                 event |= _fault_fields(body)
             case "plan_committed":
-                event |= _plan(body)
+                event |= _plan_fields(body)
             case "last_output":
                 event["output"] = body["lines"]
             case "recovery_completed":
@@ -104,11 +104,11 @@ def _recovery_fields(body: EventFields) -> dict[str, object]:
     durations = {name: value for name, value in body.items() if name.endswith("_s")}
     fields = {**body, "phases": durations}
     if body.get("exact") is False:  # versions without levels
-        fields.setdefault("reason", NOT_REPORTED)
+        fields.setdefault("reason", NOT_REPORTED_REASON)
     return fields
 
 
-def _plan(body: EventFields) -> dict[str, object]:
+def _plan_fields(body: EventFields) -> dict[str, object]:
     """Return the fields of the plan's record, as far as the event has them, and its parts."""
     node_by_slot = {int(slot): node_id for slot, node_id in body["active"].items()}
     parts = body.get("replicas") or [{**body, "slots": list(node_by_slot)}]
@@ -135,10 +135,10 @@ def choose_run(events: Sequence[AgentEvent], run_id: str | None) -> tuple[str, l
         run_id = events[-1].run_id if events else ""
     elif run_id not in run_ids:
         if run_ids:
-            hint = nearest_name(run_id, run_ids)
+            hint = suggest_name(run_id, run_ids)
         else:
             hint = "they contain no faults and no recovery plans"
-        raise ConfigError(f"--rdzv-id: no run {shown(run_id)} in these events; {hint}")
+        raise ConfigError(f"--rdzv-id: no run {format_value(run_id)} in these events; {hint}")
 
     run_events = [event for event in events if event.run_id == run_id]
     if run_events and run_events[-1].run_token:
@@ -159,16 +159,16 @@ def choose_run(events: Sequence[AgentEvent], run_id: str | None) -> tuple[str, l
 def incidents_of_events(events: Sequence[AgentEvent]) -> list[Incident]:
     """Return the incidents, oldest first. ``events`` are those of one run, in order of time."""
     if not any(event.is_of_own_run for event in events):
-        return _incidents(events)
+        return _build_incidents(events)
 
     replicas = sorted({event.replica for event in events if event.replica is not None})
     incidents = []
     for replica in replicas:
-        incidents += _incidents_of_own_run([event for event in events if event.replica == replica])
+        incidents += _legacy_replica_incidents([event for event in events if event.replica == replica])
     return sorted(incidents, key=lambda incident: incident.time or math.inf)
 
 
-def _incidents_of_own_run(events: Sequence[AgentEvent]) -> list[Incident]:
+def _legacy_replica_incidents(events: Sequence[AgentEvent]) -> list[Incident]:
     """Return the incidents of a replica of release 0.3.0. Its plans began anew when all its agents had left."""
     incidents: list[Incident] = []
     start_plan_ids: set[str] = set()
@@ -180,7 +180,7 @@ def _incidents_of_own_run(events: Sequence[AgentEvent]) -> list[Incident]:
 
         start_plan_ids.add(plan.plan_id)
         reason = f"the replica started again on {', '.join(plan.active_map().values())}"
-        for incident in _incidents(events[start_index:index]):
+        for incident in _build_incidents(events[start_index:index]):
             if incident.plan_id:
                 incidents.append(incident)
             else:
@@ -188,10 +188,10 @@ def _incidents_of_own_run(events: Sequence[AgentEvent]) -> list[Incident]:
                 incidents.append(resolved)
         start_index = index
 
-    return incidents + _incidents(events[start_index:])
+    return incidents + _build_incidents(events[start_index:])
 
 
-def _incidents(events: Sequence[AgentEvent]) -> list[Incident]:
+def _build_incidents(events: Sequence[AgentEvent]) -> list[Incident]:
     """Return the incidents of one series of plans."""
     plans: dict[int, Plan] = {}
     plan_events: dict[int, AgentEvent] = {}
@@ -238,7 +238,7 @@ def _incidents(events: Sequence[AgentEvent]) -> list[Incident]:
         faults = _faults_in(events, [(replica, generation)])
         incident_id = max(plans, default=generation) + 1
         reason = "these events contain no plan for this failure"
-        pending = _from_faults(faults, incident_id, reason, outputs.get((replica, generation), ()), replica)
+        pending = _incident_from_faults(faults, incident_id, reason, outputs.get((replica, generation), ()), replica)
         # The other replicas continue without a lost one.
         is_replica_lost = replica is not None and any(fault.failure_class == "node_lost" for fault in pending.evidence)
         if faults and (is_replica_lost or not is_over):
@@ -271,8 +271,8 @@ def _planned_incident(
     faults = _faults_in(events, [(part.replica, part.from_generation) for part in parts])
     fault_time = faults[0].time if faults else None
     generation = plan.generation
-    pending = _from_faults(faults, generation, plan.reason, output, replica)
-    phases = _phases([event for event in events if event.generation == generation], fault_time)
+    pending = _incident_from_faults(faults, generation, plan.reason, output, replica)
+    phases = _node_recoveries([event for event in events if event.generation == generation], fault_time)
     incident = with_plan(pending, plan, previous_plan, phases, slots, has_failed=has_failed)
     return replace(
         incident,
@@ -288,7 +288,7 @@ def _elapsed_s(start_time: float | None, end_time: float) -> float | None:
     return round(end_time - start_time, 3)
 
 
-def _phases(events: Sequence[AgentEvent], fault_s: float | None) -> tuple[NodePhases, ...]:
+def _node_recoveries(events: Sequence[AgentEvent], fault_time: float | None) -> tuple[NodePhases, ...]:
     """Return how the recovery went on each node. A level may have been lowered after the first step.
 
     ``fault_s``: the time of the earliest evidence.
@@ -296,12 +296,16 @@ def _phases(events: Sequence[AgentEvent], fault_s: float | None) -> tuple[NodePh
     by_node = {}
     for event in events:
         if event.phases is not None:
-            by_node[event.node_id] = replace(event.phases, at_s=_elapsed_s(fault_s, event.time))
+            by_node[event.node_id] = replace(event.phases, at_s=_elapsed_s(fault_time, event.time))
 
     for event in events:
         recovery = by_node.get(event.node_id)
         degraded = event.degraded
-        if degraded is not None and recovery is not None and depth(degraded.level) > depth(recovery.level):
+        if (
+            degraded is not None
+            and recovery is not None
+            and level_severity(degraded.level) > level_severity(recovery.level)
+        ):
             by_node[event.node_id] = replace(
                 recovery,
                 level=degraded.level,
@@ -312,8 +316,8 @@ def _phases(events: Sequence[AgentEvent], fault_s: float | None) -> tuple[NodePh
     return tuple(by_node[node_id] for node_id in sorted(by_node))
 
 
-def _from_faults(
-    faults: Sequence[AgentEvent], number: int, reason: str, output: tuple[str, ...], replica: int | None
+def _incident_from_faults(
+    faults: Sequence[AgentEvent], incident_id: int, reason: str, output: tuple[str, ...], replica: int | None
 ) -> Incident:
     """Return the pending incident ``number``, with each fault once. The plan's ``reason`` names the first cause."""
     unique: dict[tuple[object, ...], Observation] = {}
@@ -338,4 +342,4 @@ def _from_faults(
     for event in faults:
         for node_id, worker in event.sights:
             workers.setdefault(worker.rank, (node_id, worker))
-    return pending_incident(number, reason, evidence, workers.values(), output, replica)
+    return pending_incident(incident_id, reason, evidence, workers.values(), output, replica)

@@ -20,12 +20,12 @@ from typing import TYPE_CHECKING
 
 from lmres import __version__
 from lmres.observer.events import EventFields
-from lmres.observer.metrics import COMMON_LABELS, METRICS, Figures, Metric, Values
+from lmres.observer.metrics import COMMON_LABELS, METRICS, Metric, MetricsAggregator, MetricValues
 from lmres.rendezvous.agent.context import now_ms
-from lmres.rendezvous.protocol.rounds import Inputs, Outcome
-from lmres.store.address import joined
+from lmres.rendezvous.protocol.control_cycle import CycleInputs, CycleOutcome
+from lmres.store.address import join_host_port
 from lmres.system.addresses import is_loopback
-from lmres.system.listen import ANY, Ports, listen_on
+from lmres.system.listen import ANY_PORT, PortRange, listen_on
 
 if TYPE_CHECKING:  # they are optional, or slow to import
     from http.server import HTTPServer
@@ -36,57 +36,57 @@ if TYPE_CHECKING:  # they are optional, or slow to import
 log = logging.getLogger("lmres")
 
 MAX_QUEUED = 10_000
-CLOSE_S = 2.0
-CLIENT_S = 5.0
+CLOSE_TIMEOUT_S = 2.0
+CLIENT_TIMEOUT_S = 5.0
 """How long to wait for a client that sends or reads nothing."""
-MORE_PORTS = 32
+MAX_FALLBACK_PORTS = 32
 """How many ports after the one of the policy are tried, for further agents on this host."""
 
 
 class AgentMetrics:
-    """The metrics of one agent. ``add_event`` and ``add_round`` may be called from any thread, take microseconds and
+    """The metrics of one agent. ``add_event`` and ``add_cycle`` may be called from any thread, take microseconds and
     never raise."""
 
-    def __init__(self, *, run_id: str, node_id: str, port: int, address: str, ports: Ports) -> None:
+    def __init__(self, *, run_id: str, node_id: str, port: int, address: str, ports: PortRange) -> None:
         """``port``: for Prometheus, 0 for none. ``address``: this host's own. ``ports``: those that the site opens."""
         self._labels = dict(zip(COMMON_LABELS, (run_id, node_id), strict=True))
         self._port = port
         self._address = address
         self._ports = ports
-        self._figures = Figures()
+        self._aggregator = MetricsAggregator()
         self._lock = threading.Lock()  # never held while anything is sent
         self._queue: queue.Queue[Callable[[], None] | None] = queue.Queue(MAX_QUEUED)
         self._server: HTTPServer | None = None
         self._provider: MeterProvider | None = None
-        self._over = threading.Event()
+        self._stopped = threading.Event()
         try:
             threading.Thread(target=self._run, name="lmres-metrics", daemon=True).start()
         except RuntimeError as error:  # no more threads
             log.warning("failed to start the metrics thread: %s; training continues without metrics", error)
-            self._over.set()
+            self._stopped.set()
 
     def add_event(self, event: EventFields) -> None:
-        self._put(partial(self._figures.add_event, event))
+        self._enqueue(partial(self._aggregator.add_event, event))
 
-    def add_round(self, outcome: Outcome, inputs: Inputs, slot: int | None) -> None:
-        self._put(partial(self._figures.add_round, outcome, inputs, slot))
+    def add_cycle(self, outcome: CycleOutcome, inputs: CycleInputs, slot: int | None) -> None:
+        self._enqueue(partial(self._aggregator.add_round, outcome, inputs, slot))
 
     def close(self) -> None:
         """Send the last values and end. Takes a limited time."""
-        self._put(None)
-        self._over.wait(CLOSE_S)
+        self._enqueue(None)
+        self._stopped.wait(CLOSE_TIMEOUT_S)
 
-    def values(self) -> Values:
+    def values(self) -> MetricValues:
         with self._lock:
-            return self._figures.values(now_ms())
+            return self._aggregator.values(now_ms())
 
-    def _put(self, change: Callable[[], None] | None) -> None:
-        if not self._over.is_set():
+    def _enqueue(self, update: Callable[[], None] | None) -> None:
+        if not self._stopped.is_set():
             with contextlib.suppress(queue.Full):  # the metrics then lack something; the agent does not wait
-                self._queue.put_nowait(change)
+                self._queue.put_nowait(update)
 
     def _run(self) -> None:
-        for start_exporter in (self._serve, self._send):
+        for start_exporter in (self._start_prometheus, self._start_otlp):
             try:
                 start_exporter()
             except Exception:  # one of the two may still work
@@ -103,13 +103,13 @@ class AgentMetrics:
             log.warning("failed to update the metrics; training continues without metrics on this node", exc_info=True)
 
         if self._provider is not None:
-            self._provider.shutdown(CLOSE_S * 1000)
-        self._over.set()
+            self._provider.shutdown(CLOSE_TIMEOUT_S * 1000)
+        self._stopped.set()
         if self._server is not None:
             self._server.shutdown()
             self._server.server_close()
 
-    def _serve(self) -> None:
+    def _start_prometheus(self) -> None:
         """Answer requests for ``/metrics`` in another thread, one after the other."""
         if not self._port:
             return
@@ -131,7 +131,7 @@ class AgentMetrics:
             return
 
         class ScrapeHandler(MetricsHandler):
-            timeout = CLIENT_S
+            timeout = CLIENT_TIMEOUT_S
 
         class ScrapeServer(HTTPServer):
             """It has one thread, so that many clients can not use up the memory of the agent."""
@@ -147,7 +147,7 @@ class AgentMetrics:
         self._server.socket = listener
         threading.Thread(target=self._server.serve_forever, name="lmres-prometheus", daemon=True).start()
 
-        endpoint = joined(self._address, port)
+        endpoint = join_host_port(self._address, port)
         if port == self._port:
             log.debug("metrics for Prometheus: http://%s/metrics", endpoint)
         else:
@@ -167,13 +167,13 @@ class AgentMetrics:
             if family.samples:
                 yield family
 
-    def _send(self) -> None:
+    def _start_otlp(self) -> None:
         """Send the metrics from time to time, in a thread of the library. Its variables say where and how often."""
         is_disabled = os.environ.get("OTEL_SDK_DISABLED", "").lower() == "true"
-        if is_disabled or os.environ.get("OTEL_METRICS_EXPORTER") == "none" or not _variable("ENDPOINT"):
+        if is_disabled or os.environ.get("OTEL_METRICS_EXPORTER") == "none" or not _otlp_setting("ENDPOINT"):
             return
 
-        protocol = _variable("PROTOCOL") or "http/protobuf"
+        protocol = _otlp_setting("PROTOCOL") or "http/protobuf"
         package = "grpc" if protocol == "grpc" else "http"
         try:
             from opentelemetry.metrics import Observation
@@ -202,21 +202,21 @@ class AgentMetrics:
         log.debug("sending metrics to the OTLP endpoint")
 
 
-def _variable(name: str) -> str:
+def _otlp_setting(name: str) -> str:
     """Return a setting of the exporter. The one for metrics wins over the general one."""
     return os.environ.get(f"OTEL_EXPORTER_OTLP_METRICS_{name}") or os.environ.get(f"OTEL_EXPORTER_OTLP_{name}", "")
 
 
-def listen_for_prometheus(address: str, port: int, ports: Ports) -> socket.socket:
+def listen_for_prometheus(address: str, port: int, ports: PortRange) -> socket.socket:
     """Listen on this port. If another agent has it, take the first free one of the site's ports, or else of the next
     ones. Raises OSError.
 
     Prometheus may use another network than the training, so the port is open on all addresses. A run that uses only the
     loopback address stays there.
     """
-    if ports == ANY:
+    if ports == ANY_PORT:
         first = port + 1
-        last = min(65535, port + MORE_PORTS)
+        last = min(65535, port + MAX_FALLBACK_PORTS)
     else:
         first, last = ports
 

@@ -10,14 +10,14 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Literal
 
-from lmres.observer.incidents import PENDING, Incident, incidents_of_run, removed_incidents
+from lmres.observer.incidents import PENDING, Incident, incidents_of_run, removed_incident_count
 from lmres.observer.run import RunSnapshot
 from lmres.rendezvous.protocol.leases import split_abandoned
-from lmres.rendezvous.protocol.levels import steps_made
+from lmres.rendezvous.protocol.levels import steps_before_failure
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.records import Evidence, LossPoint, Point
-from lmres.rendezvous.protocol.view import View
-from lmres.system.words import counted
+from lmres.rendezvous.protocol.records import Evidence, LossPoint, ProgressPoint
+from lmres.rendezvous.protocol.view import StoreView
+from lmres.system.formatting import pluralize
 
 MAX_NUMBER = 10**11
 """A larger time or step is damage."""
@@ -48,7 +48,7 @@ class StepHistory:
     steps between two points are not known. ``removed``: how many older incidents the store no longer has."""
 
     time: float | None = None
-    points: tuple[Point, ...] = ()
+    points: tuple[ProgressPoint, ...] = ()
     interruptions: tuple[ChartedIncident, ...] = ()
     removed: int = 0
 
@@ -75,11 +75,11 @@ class LossHistory:
     scale: tuple[float, float]
 
 
-def history_of(snapshot: RunSnapshot, step: int | None) -> StepHistory:
+def step_history(snapshot: RunSnapshot, step: int | None) -> StepHistory:
     """Return the history of a run that is at this step. It is empty if the agents are too old to report times."""
     view = snapshot.view
     leases = {node_id: entry.lease for node_id, entry in snapshot.leases.items() if entry.lease is not None}
-    clocks = {node_id: lease.clock_s for node_id, lease in leases.items() if _is_sane(lease.clock_s)}
+    clocks = {node_id: lease.clock_s for node_id, lease in leases.items() if _is_plausible(lease.clock_s)}
     live_clocks = list(filter(None, (clocks.get(member.node_id) for member in view.live_members())))
     now: float | None
     if live_clocks:
@@ -88,7 +88,7 @@ def history_of(snapshot: RunSnapshot, step: int | None) -> StepHistory:
         now = max(filter(None, clocks.values()), default=None)
 
     first_plan = view.get(Plan, 1)
-    if now is None or first_plan is None or first_plan.time is None or not _is_sane(first_plan.time):
+    if now is None or first_plan is None or first_plan.time is None or not _is_plausible(first_plan.time):
         return StepHistory(time=now)
 
     points = [(first_plan.time, first_plan.recovery_step)]
@@ -97,23 +97,23 @@ def history_of(snapshot: RunSnapshot, step: int | None) -> StepHistory:
     points = _plausible_points(points)
 
     activity_times = [time for time, _ in points]
-    activity_times += [plan.time or 0.0 for plan in view.plans_after(0) if _is_sane(plan.time)]
+    activity_times += [plan.time or 0.0 for plan in view.plans_after(0) if _is_plausible(plan.time)]
     last_activity = max(activity_times)
 
     failures: list[tuple[float, Incident]] = []
     for incident in incidents_of_run(view):
         failure_time = _failure_time(view, incident, clocks, now, last_activity)
-        if failure_time is not None and _is_sane(failure_time):
+        if failure_time is not None and _is_plausible(failure_time):
             failures.append((failure_time, incident))
     now = max(now, last_activity, *(time for time, _ in failures))
 
     interruptions = []
     for index, (start_time, incident) in enumerate(failures):
         later_times = (time for time, other in failures[index + 1 :] if other.replica in (incident.replica, None))
-        interruption = _interruption(incident, start_time, next(later_times, None), now)
+        interruption = _chart_incident(incident, start_time, next(later_times, None), now)
         interruptions.append(interruption)
 
-        exact_points = _corners(view, incident, interruption)
+        exact_points = _restart_points(view, incident, interruption)
         if exact_points:  # they are exact, unlike the trail
             end_time, _ = exact_points[-1]
             points = [point for point in points if not start_time < point[0] <= end_time]
@@ -123,17 +123,17 @@ def history_of(snapshot: RunSnapshot, step: int | None) -> StepHistory:
     if points:
         latest_time, latest_step = points[-1]
         now = max(now, latest_time)
-        if step is not None and _is_sane(step):
+        if step is not None and _is_plausible(step):
             latest_step = step
         points.append((now, latest_step))
 
     return StepHistory(
-        time=now, points=tuple(points), interruptions=tuple(interruptions), removed=removed_incidents(view)
+        time=now, points=tuple(points), interruptions=tuple(interruptions), removed=removed_incident_count(view)
     )
 
 
 def _failure_time(
-    view: View, incident: Incident, clocks: Mapping[str, float | None], now: float, last_activity: float
+    view: StoreView, incident: Incident, clocks: Mapping[str, float | None], now: float, last_activity: float
 ) -> float | None:
     if incident.action == PENDING:  # no plan has the time yet: take the last sign of life
         last_heartbeat = now
@@ -158,8 +158,8 @@ def _failure_time(
     return incident.time - max(delays_s, default=detect_ms / 1000)
 
 
-def _plausible_points(points: list[Point]) -> list[Point]:
-    return [point for point in points if all(map(_is_sane, point))]
+def _plausible_points(points: list[ProgressPoint]) -> list[ProgressPoint]:
+    return [point for point in points if all(map(_is_plausible, point))]
 
 
 def _format_duration(seconds: float) -> str:
@@ -170,11 +170,11 @@ def _format_duration(seconds: float) -> str:
     return f"{seconds / 3600:.1f} h"
 
 
-def _is_sane(number: float | None) -> bool:
+def _is_plausible(number: float | None) -> bool:
     return number is not None and 0 <= number < MAX_NUMBER
 
 
-def _interruption(incident: Incident, time: float, next_time: float | None, now: float) -> ChartedIncident:
+def _chart_incident(incident: Incident, time: float, next_time: float | None, now: float) -> ChartedIncident:
     """``next_time``: that of the next incident of the same workers."""
     has_stopped = incident.action == "stop"
     steps_lost = incident.steps_lost
@@ -200,7 +200,7 @@ def _interruption(incident: Incident, time: float, next_time: float | None, now:
     elif incident.total_s is None:
         cost += ", until the next incident"
     elif steps_lost is not None:
-        cost += f", {lost_text(steps_lost)}"
+        cost += f", {format_lost_steps(steps_lost)}"
 
     return ChartedIncident(
         name=incident.name,
@@ -214,45 +214,47 @@ def _interruption(incident: Incident, time: float, next_time: float | None, now:
     )
 
 
-def _corners(view: View, incident: Incident, found: ChartedIncident) -> list[Point]:
+def _restart_points(view: StoreView, incident: Incident, interruption: ChartedIncident) -> list[ProgressPoint]:
     """Return the points of a restart of all workers: the step at the failure, then the one where training went on."""
     plan = view.get(Plan, incident.id)
     if plan is None or plan.time is None or plan.parts or plan.action == "stop":
         return []
 
-    reached_step = steps_made([earlier for earlier in view.plans_after(0) if earlier.generation <= plan.generation])
-    if found.steps_lost is None:
+    reached_step = steps_before_failure(
+        [earlier for earlier in view.plans_after(0) if earlier.generation <= plan.generation]
+    )
+    if interruption.steps_lost is None:
         resume_step = plan.recovery_step
     else:
-        resume_step = max(0, reached_step - found.steps_lost)
+        resume_step = max(0, reached_step - interruption.steps_lost)
 
     if plan.steps_made:
-        before_restart = [(found.time, plan.steps_made), (plan.time, plan.steps_made)]
+        before_restart = [(interruption.time, plan.steps_made), (plan.time, plan.steps_made)]
     else:
         before_restart = []
-    end_time = max(plan.time, found.time + found.total_s)
+    end_time = max(plan.time, interruption.time + interruption.total_s)
     return [*before_restart, (plan.time, resume_step), (end_time, resume_step)]
 
 
-def lost_text(steps: int) -> str:
-    return f"{counted(steps, 'step')} lost"
+def format_lost_steps(steps: int) -> str:
+    return f"{pluralize(steps, 'step')} lost"
 
 
-def losses_of(snapshot: RunSnapshot) -> LossHistory | None:
+def loss_history(snapshot: RunSnapshot) -> LossHistory | None:
     """Return the losses of the run, or None if no worker has sent a finite one."""
     leases = (entry.lease for entry in snapshot.leases.values() if entry.lease is not None)
     curves = [lease.losses for lease in leases if lease.losses is not None and lease.losses.points]
-    reported = (point for curve in curves for point in curve.points if _is_sane(point.step))
+    reported = (point for curve in curves for point in curve.points if _is_plausible(point.step))
     points, abandoned = split_abandoned(sorted(reported, key=_training_order))
     for curve in curves:
-        abandoned += [point for point in curve.abandoned if _is_sane(point.step)]
+        abandoned += [point for point in curve.abandoned if _is_plausible(point.step)]
 
     all_points = (*points, *abandoned)
     losses = [point.loss for point in all_points if point.loss is not None and abs(point.loss) < MAX_LOSS]
     if not points or not losses:
         return None
 
-    marks = sorted({mark for mark in _marks(snapshot.view) if points[0].step <= mark.last < MAX_NUMBER})
+    marks = sorted({mark for mark in _loss_marks(snapshot.view) if points[0].step <= mark.last < MAX_NUMBER})
     steps = [point.step for point in all_points] + [mark.last for mark in marks]
     newest_curve = max(curves, key=lambda curve: _training_order(curve.points[-1]))
 
@@ -274,8 +276,8 @@ def _training_order(point: LossPoint) -> tuple[int, int]:
     return point.generation, point.step
 
 
-def _marks(view: View) -> Iterator[LossMark]:
-    for _, evidence in view.under(Evidence):
+def _loss_marks(view: StoreView) -> Iterator[LossMark]:
+    for _, evidence in view.scan(Evidence):
         fault = evidence.cause.trouble
         if fault is not None and evidence.reaction == "report":
             yield LossMark(fault.step, fault.step, "reported")

@@ -13,22 +13,22 @@ from typing import Literal
 
 import msgspec
 
-from lmres.observer.run import has_made_no_step, next_decisions, reason_of, recoveries, replica_state
-from lmres.rendezvous.phases import START_PARTS, combined
+from lmres.observer.run import decision_reason, ended_without_step, forecast_decisions, recovery_reports, replica_state
+from lmres.rendezvous.phases import START_PART_ADVICE, merge_start_parts
 from lmres.rendezvous.protocol.events import evidence_fields
 from lmres.rendezvous.protocol.groups import group_view, group_views
-from lmres.rendezvous.protocol.levels import RESTORED, VERIFIED, lowest
+from lmres.rendezvous.protocol.levels import RESTORED_LEVELS, VERIFICATION_KINDS, least_exact
 from lmres.rendezvous.protocol.plan import Cause, Plan, Quarantined
 from lmres.rendezvous.protocol.planner.decisions import Commit, Wait
 from lmres.rendezvous.protocol.records import Evidence, Gone, LastOutput
-from lmres.rendezvous.protocol.view import View
+from lmres.rendezvous.protocol.view import StoreView
 from lmres.scout.hangs.report import HangReport, WorkerObservation
 from lmres.system.stacks import program_frame
 
 PENDING = "pending"
 """The action of an incident without a plan."""
 
-Result = Literal["recovered", "restarted", "failed"]
+RecoveryOutcome = Literal["recovered", "restarted", "failed"]
 
 MAX_MS = 10**12
 """Larger times are cut: a damaged record may hold any number."""
@@ -161,7 +161,7 @@ class Incident:
     time: float | None = None
     replica: int | None = None
     rank0_output: tuple[str, ...] = ()
-    result: Result | None = None
+    result: RecoveryOutcome | None = None
     level: str | None = None
     level_reason: str = ""
     steps_lost: int | None = None
@@ -202,7 +202,7 @@ def pending_incident(
     generation: int,
     reason: str,
     evidence: tuple[Observation, ...],
-    sights: Iterable[tuple[str, WorkerObservation]],
+    worker_observations: Iterable[tuple[str, WorkerObservation]],
     output: tuple[str, ...],
     replica: int | None,
 ) -> Incident:
@@ -218,7 +218,7 @@ def pending_incident(
         failure_class = "drain"
         cause = reason
 
-    workers = [_activity(node_id, observation) for node_id, observation in sights]
+    workers = [_worker_activity(node_id, observation) for node_id, observation in worker_observations]
     workers.sort(key=lambda worker: worker.rank)
     return Incident(
         id=generation,
@@ -256,7 +256,7 @@ def _strip_evidence(reason: str, evidence: Iterable[Observation]) -> str:
 def with_plan(
     pending: Incident,
     plan: Plan,
-    before: Plan | None,
+    previous_plan: Plan | None,
     phases: tuple[NodePhases, ...],
     slots: Collection[int],
     *,
@@ -268,12 +268,12 @@ def with_plan(
     ``has_failed``: the plan's generation has ended without a step.
     """
     active = [node for node in plan.active if node.slot in slots or not slots]
-    worst = lowest(phases)
-    result: Result | None = None
+    worst = least_exact(phases)
+    result: RecoveryOutcome | None = None
     level = None
     level_reason = ""
     if worst is not None:  # agents of older versions report neither level nor reason, and call each restart a recovery
-        if worst.level in RESTORED or not (worst.level or worst.reason):
+        if worst.level in RESTORED_LEVELS or not (worst.level or worst.reason):
             result = "recovered"
         else:
             result = "restarted"
@@ -284,13 +284,13 @@ def with_plan(
 
     previous_nodes: dict[int, str] = {}
     already_quarantined: set[str] = set()
-    if before is not None:
-        previous_nodes = {node.slot: node.node_id for node in before.active}
-        already_quarantined = {node.node_id for node in before.quarantined}
+    if previous_plan is not None:
+        previous_nodes = {node.slot: node.node_id for node in previous_plan.active}
+        already_quarantined = {node.node_id for node in previous_plan.quarantined}
     moves = (SlotChange(slot=node.slot, before=previous_nodes.get(node.slot), after=node.node_id) for node in active)
 
     totals_s = (node.phases.get("total_s") for node in phases)
-    verified = (node.verified if node.verified in VERIFIED else "none" for node in phases)
+    verified = (node.verified if node.verified in VERIFICATION_KINDS else "none" for node in phases)
     return replace(
         pending,
         action=plan.action,
@@ -315,20 +315,20 @@ def with_plan(
         level=level,
         level_reason=level_reason,
         steps_lost=max((node.steps_lost for node in phases if node.steps_lost is not None), default=None),
-        verified=max(verified, key=VERIFIED.index, default=None),
+        verified=max(verified, key=VERIFICATION_KINDS.index, default=None),
         largest_part=_largest_start_part(phases),
     )
 
 
 def _largest_start_part(phases: Iterable[NodePhases]) -> LargestPart | None:
-    durations_s = combined(node.start_parts or {} for node in phases)
+    durations_s = merge_start_parts(node.start_parts or {} for node in phases)
     if not durations_s:
         return None
     part = max(durations_s, key=durations_s.__getitem__)
-    return LargestPart(part=part, time_s=durations_s[part], advice=START_PARTS[part])
+    return LargestPart(part=part, time_s=durations_s[part], advice=START_PART_ADVICE[part])
 
 
-def _activity(node_id: str, observation: WorkerObservation) -> WorkerActivity:
+def _worker_activity(node_id: str, observation: WorkerObservation) -> WorkerActivity:
     last_per_group = (group.recent[-1] for group in observation.groups if group.recent)
     collective = max(last_per_group, key=lambda collective: collective.step, default=None)
     last_collective = ""
@@ -358,22 +358,24 @@ def _activity(node_id: str, observation: WorkerObservation) -> WorkerActivity:
 # -- from records -----------------------------------------------------------------------------------------------------
 
 
-def incidents_of_run(view: View) -> list[Incident]:
+def incidents_of_run(view: StoreView) -> list[Incident]:
     """Return the incidents that the store keeps, oldest first. The last ones may have no plan yet."""
 
     def build_incidents() -> list[Incident]:
         oldest_generation = max(1, view.removed_generation)
-        incidents = [_planned(view, plan) for plan in view.plans_after(0) if plan.from_generation >= oldest_generation]
+        incidents = [
+            _planned_incident(view, plan) for plan in view.plans_after(0) if plan.from_generation >= oldest_generation
+        ]
         for group_records in group_views(view):
-            pending = _pending(view, group_records)
+            pending = _unplanned_incident(view, group_records)
             if pending is not None:
                 incidents.append(pending)
         return incidents
 
-    return list(view.derived("incidents", build_incidents))
+    return list(view.memoize("incidents", build_incidents))
 
 
-def _planned(view: View, plan: Plan) -> Incident:
+def _planned_incident(view: StoreView, plan: Plan) -> Incident:
     parts = plan.parts or (plan,)
     part = next((candidate for candidate in parts if candidate.cause == plan.cause), parts[0])
     group_records = group_view(view, part.group)
@@ -382,31 +384,31 @@ def _planned(view: View, plan: Plan) -> Incident:
     if replica is not None:
         slots = range(part.first_slot, part.first_slot + len(part.active))
 
-    reports = recoveries(view, plan.generation)
+    reports = recovery_reports(view, plan.generation)
     phases = tuple(msgspec.convert(report, NodePhases, from_attributes=True) for report in reports)
     plan_revision = view.revision_of(Plan, plan.generation)
-    pending = _from_records(
+    pending = _incident_from_records(
         group_records, part.from_generation, plan.cause, plan_revision, plan.generation, plan.reason, replica
     )
 
     previous_plan = view.get(Plan, plan.from_generation)
-    has_failed = has_made_no_step(group_records, plan.generation)
+    has_failed = ended_without_step(group_records, plan.generation)
     incident = with_plan(pending, plan, previous_plan, phases, slots, has_failed=has_failed)
     return replace(incident, run_s=min(part.run_ms, MAX_MS) / 1000, time=plan.time)
 
 
-def removed_incidents(view: View) -> int:
+def removed_incident_count(view: StoreView) -> int:
     """Return how many older incidents the store does not keep any more."""
     return max(0, view.removed_generation - 1)
 
 
-def _pending(view: View, own: View) -> Incident | None:
+def _unplanned_incident(view: StoreView, group_records: StoreView) -> Incident | None:
     """Return the incident of a group that has no plan yet, or None. A lost replica may never get one."""
-    decisions = next_decisions(view)
-    generation = own.generation
-    decision = decisions.get(own.group)
-    is_lost = own.group is not None and replica_state(view, own) == "lost"
-    needs_plan = any(evidence.reaction != "report" for evidence in own.evidence(generation))
+    decisions = forecast_decisions(view)
+    generation = group_records.generation
+    decision = decisions.get(group_records.group)
+    is_lost = group_records.group is not None and replica_state(view, group_records) == "lost"
+    needs_plan = any(evidence.reaction != "report" for evidence in group_records.evidence(generation))
     is_waiting = isinstance(decision, Wait) and (decision.for_standby or needs_plan)
     expects_plan = is_waiting or isinstance(decision, Commit)
     is_open = bool(generation) and not view.is_over and expects_plan
@@ -416,16 +418,24 @@ def _pending(view: View, own: View) -> Incident | None:
     cause = None
     if isinstance(decision, Commit):
         cause = decision.plan.cause
-    reason = reason_of(decision) or reason_of(decisions[None]) or "the run ends without this replica"
-    return _from_records(own, generation, cause, view.revision, view.generation + 1, reason, own.group)
+    reason = decision_reason(decision) or decision_reason(decisions[None]) or "the run ends without this replica"
+    return _incident_from_records(
+        group_records, generation, cause, view.revision, view.generation + 1, reason, group_records.group
+    )
 
 
-def _from_records(
-    view: View, generation: int, cause: Cause | None, until: int, number: int, reason: str, replica: int | None
+def _incident_from_records(
+    view: StoreView,
+    generation: int,
+    cause: Cause | None,
+    max_revision: int,
+    incident_id: int,
+    reason: str,
+    replica: int | None,
 ) -> Incident:
     """Return the pending incident ``number`` from what the records say about the end of ``generation``: its evidence
     and its lost nodes up to the revision ``until``, in order of arrival. ``cause``, ``reason``: those of the plan."""
-    evidence = sorted(view.under(Evidence, generation), key=lambda pair: pair[0].created)
+    evidence = sorted(view.scan(Evidence, generation), key=lambda pair: pair[0].create_revision)
     # Times are those of the first reporter's host. Clocks of other hosts can not be compared with it.
     boot_id = next((report.boot_id for _, report in evidence), "")
     start_ms = min((report.at_ms for _, report in evidence if report.boot_id == boot_id), default=0)
@@ -436,27 +446,27 @@ def _from_records(
         if boot_id and report.boot_id == boot_id:
             at_s = min(report.at_ms - start_ms, MAX_MS) / 1000
         observation = _observation(report.cause, report.reporter, report.weight, first=report.cause == cause, at_s=at_s)
-        by_revision.append((entry.created, observation))
+        by_revision.append((entry.create_revision, observation))
 
     plan = view.get(Plan, generation)
     if plan is not None:
         for node in plan.active:
             gone = view.get(Gone, node.node_id)
             revision = view.revision_of(Gone, node.node_id)
-            if gone is not None and gone.incarnation == node.incarnation and revision <= until:
+            if gone is not None and gone.incarnation == node.incarnation and revision <= max_revision:
                 is_cause = cause is not None and cause.rank is None and cause.incarnation == node.incarnation
                 by_revision.append((revision, _observation(view.gone_cause(gone), gone.by, "primary", first=is_cause)))
 
     if cause is not None and not any(observation.first for _, observation in by_revision):
         # The record was overwritten, because the node came back and left again. The plan still has the cause.
-        by_revision.append((until, _observation(cause, "", "primary", first=True)))
+        by_revision.append((max_revision, _observation(cause, "", "primary", first=True)))
 
     by_revision.sort(key=lambda pair: pair[0])
     observations = tuple(observation for _, observation in by_revision)
     hang_reports = view.by_node(HangReport, generation).values()
     workers = ((report.node_id, worker) for report in hang_reports for worker in report.workers)
     output = next((record.lines for record in view.by_node(LastOutput, generation).values()), ())
-    return pending_incident(number, reason, observations, workers, output, replica)
+    return pending_incident(incident_id, reason, observations, workers, output, replica)
 
 
 def _observation(cause: Cause, reporter: str, weight: str, *, first: bool, at_s: float | None = None) -> Observation:

@@ -3,12 +3,12 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from lmres.observer.run import has_made_no_step, most_steps_lost, recoveries, slowest_s
-from lmres.rendezvous.protocol.levels import LEVELS, lowest
-from lmres.rendezvous.protocol.records import Unsought
-from lmres.rendezvous.protocol.view import View
+from lmres.observer.run import ended_without_step, max_steps_lost, recovery_reports, slowest_recovery_s
+from lmres.rendezvous.protocol.levels import LEVELS, least_exact
+from lmres.rendezvous.protocol.records import ResumeWarning
+from lmres.rendezvous.protocol.view import StoreView
 
-_WORST_LAST = ("none", "untried", "unknown", *LEVELS, "failed")
+_LEVELS_BY_SEVERITY = ("none", "untried", "unknown", *LEVELS, "failed")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,27 +38,27 @@ class LastResume:
     is_measured: bool = False
 
 
-def last_resume(view: View) -> LastResume:
+def last_resume(view: StoreView) -> LastResume:
     """Return the last try that is over, with the first warning of a node about the next one."""
-    warnings = (record.warning for _, record in sorted(view.by_node(Unsought, view.generation).items()))
+    warnings = (record.warning for _, record in sorted(view.by_node(ResumeWarning, view.generation).items()))
     first_warning = next(filter(None, warnings), "")
 
     for plan in reversed(view.plans_after(0)):
-        reports = recoveries(view, plan.generation)
-        worst = lowest(reports)
+        reports = recovery_reports(view, plan.generation)
+        worst = least_exact(reports)
         if worst is not None and (worst.level or plan.recovery_step):
             return LastResume(
                 level=worst.level if worst.level in LEVELS else "unknown",
                 generation=plan.generation,
-                total_s=slowest_s(reports),
-                steps_lost=most_steps_lost(reports),
+                total_s=slowest_recovery_s(reports),
+                steps_lost=max_steps_lost(reports),
                 reason=worst.reason,
                 proved_by=worst.proved_by or "",
                 unsought=first_warning,
             )
 
         next_plan = next(iter(view.plans_after(plan.generation)), None)
-        if plan.recovery_step and next_plan is not None and has_made_no_step(view, plan.generation):
+        if plan.recovery_step and next_plan is not None and ended_without_step(view, plan.generation):
             if next_plan.cause is not None:
                 reason = next_plan.cause.headline()
             else:
@@ -69,6 +69,6 @@ def last_resume(view: View) -> LastResume:
 
 def worst_resume(replicas: Sequence[LastResume]) -> LastResume:
     """Return the worst of the replicas' last tries, the newest of equal ones, with the first warning of any."""
-    worst = max(replicas, key=lambda resume: (_WORST_LAST.index(resume.level), resume.generation or 0))
+    worst = max(replicas, key=lambda resume: (_LEVELS_BY_SEVERITY.index(resume.level), resume.generation or 0))
     first_warning = next((resume.unsought for resume in replicas if resume.unsought), "")
     return replace(worst, unsought=first_warning)

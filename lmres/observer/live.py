@@ -5,19 +5,19 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from lmres.observer.run import OVER, LeaseEntry
+from lmres.observer.run import TERMINAL_STATES, LeaseEntry
 from lmres.observer.status import Health, LeaseAge, RunStatus
 
-WINDOW_S = 10.0
+RATE_WINDOW_S = 10.0
 MAX_GAP_S = 5.0
-LATE_S = 3.0
+STORE_LATE_S = 3.0
 """A store that answers later is a problem worth a message."""
-GONE_S = 10.0
+STORE_GONE_S = 10.0
 """When a store that is gone will not come back. Agents give up after the same time."""
 
 
 @dataclass(slots=True)
-class Heartbeats:
+class HeartbeatTracker:
     """The age of each node's heartbeat.
 
     A lease is a counter without a time, because clocks of different hosts can not be compared. So its age is known only
@@ -25,36 +25,38 @@ class Heartbeats:
     """
 
     _revisions: dict[str, int] = field(default_factory=dict)
-    _moved_s: dict[str, float] = field(default_factory=dict)
-    _ahead_s: dict[str, float] = field(default_factory=dict)
-    _since_s: float | None = None
-    _read_s: float = 0.0
+    _last_change_s: dict[str, float] = field(default_factory=dict)
+    _clock_offset_s: dict[str, float] = field(default_factory=dict)
+    _watch_start_s: float | None = None
+    _last_read_s: float = 0.0
 
     def observe(self, leases: Mapping[str, LeaseEntry], now_s: float, clock_s: float | None = None) -> None:
         """Compare the leases with those read before. After a long gap the ages are not known any more.
 
         ``clock_s``: this host's time since 1970, to compare the clocks of the hosts with it.
         """
-        if self._since_s is None or now_s - self._read_s > MAX_GAP_S:
-            self._since_s = now_s
-            self._moved_s = {}
+        if self._watch_start_s is None or now_s - self._last_read_s > MAX_GAP_S:
+            self._watch_start_s = now_s
+            self._last_change_s = {}
         else:
             for node_id, entry in leases.items():
                 if self._revisions.get(node_id) != entry.revision:
-                    self._moved_s[node_id] = now_s
+                    self._last_change_s[node_id] = now_s
                     if clock_s is not None and entry.lease is not None and entry.lease.clock_s is not None:
-                        self._ahead_s[node_id] = round(entry.lease.clock_s - clock_s, 3)
+                        self._clock_offset_s[node_id] = round(entry.lease.clock_s - clock_s, 3)
 
         self._revisions = {node_id: entry.revision for node_id, entry in leases.items()}
-        self._read_s = now_s
+        self._last_read_s = now_s
 
     def ages(self, nodes: Collection[str], now_s: float) -> dict[str, LeaseAge]:
-        watch_start_s = now_s if self._since_s is None else self._since_s
+        watch_start_s = now_s if self._watch_start_s is None else self._watch_start_s
         ages = {}
         for node_id in nodes:
-            age_s = max(0.0, now_s - self._moved_s.get(node_id, watch_start_s))
+            age_s = max(0.0, now_s - self._last_change_s.get(node_id, watch_start_s))
             ages[node_id] = LeaseAge(
-                moved=node_id in self._moved_s, age_s=round(age_s, 3), clock_ahead_s=self._ahead_s.get(node_id)
+                moved=node_id in self._last_change_s,
+                age_s=round(age_s, 3),
+                clock_ahead_s=self._clock_offset_s.get(node_id),
             )
         return ages
 
@@ -65,22 +67,22 @@ class _StepSample(NamedTuple):
 
 
 @dataclass(slots=True)
-class Speed:
-    """The number of steps a second in this generation, over the last ``WINDOW_S`` or the last two changes."""
+class StepRateMeter:
+    """The number of steps a second in this generation, over the last ``RATE_WINDOW_S`` or the last two changes."""
 
     _generation: int = 0
-    _changes: deque[_StepSample] = field(default_factory=deque)
+    _samples: deque[_StepSample] = field(default_factory=deque)
 
     def observe(self, generation: int, step: int | None, now_s: float) -> float | None:
         """Take in the newest step, and return the speed. None: not known yet."""
-        samples = self._changes
+        samples = self._samples
         if generation != self._generation or step is None:
             self._generation = generation
             samples.clear()
 
         if step is not None and (not samples or step > samples[-1].step):
             samples.append(_StepSample(now_s, step))
-        while len(samples) > 2 and now_s - samples[1].time_s > WINDOW_S:
+        while len(samples) > 2 and now_s - samples[1].time_s > RATE_WINDOW_S:
             samples.popleft()
         if len(samples) < 2:
             return None
@@ -138,20 +140,20 @@ def live_view(
         verified_step=max((vault.verified_step for vault in vaults if vault.verified_step is not None), default=None),
         overhead=max((sum(vault.overhead.values()) for vault in vaults if vault.overhead), default=None),
         health=status.health,
-        ended=status.state in OVER,
+        ended=status.state in TERMINAL_STATES,
     )
 
 
-def without_answer(view: LiveView, problem: str, *, silent_s: float, gone_s: float) -> LiveView:
+def stale_view(view: LiveView, problem: str, *, silent_s: float, gone_s: float) -> LiveView:
     """Return the last view of a run that can not be read now.
 
     ``silent_s``: the time since it could. ``gone_s``: how long there has been no store, or no such run in it. A store
     that only does not answer may come back.
     """
-    if silent_s < LATE_S:
+    if silent_s < STORE_LATE_S:
         problem = ""
 
     health = view.health
     if problem and health == "ok":
         health = "warning"
-    return replace(view, health=health, problem=problem, silent_s=round(silent_s, 1), ended=gone_s >= GONE_S)
+    return replace(view, health=health, problem=problem, silent_s=round(silent_s, 1), ended=gone_s >= STORE_GONE_S)

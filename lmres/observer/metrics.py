@@ -13,22 +13,22 @@ from typing import Literal, get_args
 from lmres.link.messages import Participation
 from lmres.observer.events import EventFields
 from lmres.rendezvous import phases
+from lmres.rendezvous.protocol.control_cycle import AgentStatus, CycleInputs, CycleOutcome
 from lmres.rendezvous.protocol.levels import LEVELS
 from lmres.rendezvous.protocol.plan import Action, Plan
 from lmres.rendezvous.protocol.records import Recovered, Stepped, Unprotected, VaultSummary
-from lmres.rendezvous.protocol.rounds import Inputs, Outcome, Standing
-from lmres.scout.failures import CLASSES
+from lmres.scout.failures import FAILURE_CLASSES
 
-Values = dict[str, dict[tuple[str, ...], float]]
+MetricValues = dict[str, dict[tuple[str, ...], float]]
 """The values of each metric, by its labels."""
 
 ACTIONS = tuple(action for action in get_args(Action) if action not in ("start", "stop"))
-ROLES: tuple[str, ...] = get_args(Standing)
+ROLES: tuple[str, ...] = get_args(AgentStatus)
 PHASES = tuple(name.removesuffix("_s") for name in phases.PHASES if name != "total_s")
 MODES = ("restart", "quorum")
-STEPS = ("new", "repeated")
-KEPT = ("restorable", "verified", "durable")
-SOURCES = ("steps", "captures", "replays", "beside")
+STEP_KINDS = ("new", "repeated")
+KEPT_STEP_KINDS = ("restorable", "verified", "durable")
+OVERHEAD_SOURCES = ("steps", "captures", "replays", "beside")
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,8 +58,8 @@ METRICS = (
     Metric("lmres_waiting_for_node", "1 while the run waits for an agent to join."),
     # training
     Metric("lmres_step", "Newest step completed by a worker on this node."),
-    Metric("lmres_steps_total", "Completed steps, either new or repeated after a recovery.", {"steps": STEPS}),
-    Metric("lmres_training_seconds_total", "Time spent in new and in repeated steps.", {"steps": STEPS}),
+    Metric("lmres_steps_total", "Completed steps, either new or repeated after a recovery.", {"steps": STEP_KINDS}),
+    Metric("lmres_training_seconds_total", "Time spent in new and in repeated steps.", {"steps": STEP_KINDS}),
     Metric("lmres_active_seconds_total", "Time during which this node was active (held a slot)."),
     Metric("lmres_goodput_ratio", "Fraction of this node's active time spent in new steps, since the agent started."),
     Metric("lmres_loss", "Loss of the newest step, reported by one node of the run; absent if it is not finite."),
@@ -69,17 +69,17 @@ METRICS = (
     Metric(
         "lmres_faults_total",
         "Faults detected in the run.",
-        {"failure_class": CLASSES, "verdict": ("attributed", "inconclusive")},
+        {"failure_class": FAILURE_CLASSES, "verdict": ("attributed", "inconclusive")},
     ),
     Metric(
         "lmres_recoveries_total",
         "Recovery plans of the run, excluding its start, its end, rehearsals, rollbacks and scale-ups.",
-        {"failure_class": CLASSES, "action": ACTIONS},
+        {"failure_class": FAILURE_CLASSES, "action": ACTIONS},
     ),
     Metric(
         "lmres_recovery_seconds_total",
         "Time that this node spent in recoveries.",
-        {"failure_class": CLASSES, "phase": PHASES},
+        {"failure_class": FAILURE_CLASSES, "phase": PHASES},
     ),
     Metric(
         "lmres_bad_numbers_total",
@@ -98,10 +98,12 @@ METRICS = (
         "lmres_kept_step",
         "Newest step that is in memory for all ranks (restorable), checked for corruption (verified), "
         "or in a checkpoint (durable).",
-        {"state": KEPT},
+        {"state": KEPT_STEP_KINDS},
     ),
     Metric(
-        "lmres_lag_steps", "Steps completed since the newest restorable, verified or durable step.", {"state": KEPT}
+        "lmres_lag_steps",
+        "Steps completed since the newest restorable, verified or durable step.",
+        {"state": KEPT_STEP_KINDS},
     ),
     Metric("lmres_worst_lag_seconds", "Maximum training time that a fault would have cost in the last minute."),
     Metric("lmres_worst_lag_steps", "Maximum number of steps that a fault would have cost in the last minute."),
@@ -115,7 +117,7 @@ METRICS = (
     Metric(
         "lmres_protection_cost_ratio",
         "Overhead of lmres as a fraction of one rank's time; measured for captures and replays, otherwise estimated.",
-        {"source": SOURCES},
+        {"source": OVERHEAD_SOURCES},
     ),
     # quorum mode
     Metric("lmres_quorum_replicas", "Number of replicas in the quorum."),
@@ -128,7 +130,7 @@ METRICS = (
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Trained:
+class StepDelta:
     """Steps completed since the last look, and the time they took."""
 
     new_steps: int = 0
@@ -152,188 +154,196 @@ class StepTracker:
     The time up to the first step after a start belongs to the start or the recovery.
     """
 
-    reached: int = 0
+    highest_step: int = 0
     _generation: int = 0
     _step: int = 0
-    _at_ms: int | None = None
+    _last_step_ms: int | None = None
 
     def resume(self, generation: int, step: int) -> None:
         """Note the first step that a worker has completed in a generation."""
         if generation > self._generation:
             self._generation = generation
             self._step = step - 1
-            self._at_ms = None
+            self._last_step_ms = None
 
-    def look(self, generation: int, step: int | None, now_ms: int) -> Trained:
+    def update(self, generation: int, step: int | None, now_ms: int) -> StepDelta:
         """Return what was trained since the last look. Time without a completed step is not counted yet, because it is
         lost if the workers fail before they complete it."""
         if generation != self._generation or step is None or step <= self._step:
-            return Trained()
+            return StepDelta()
 
         elapsed_s = 0.0
-        if self._at_ms is not None:
-            elapsed_s = (now_ms - self._at_ms) / 1000
+        if self._last_step_ms is not None:
+            elapsed_s = (now_ms - self._last_step_ms) / 1000
         steps = step - self._step
-        new_steps = max(0, step - max(self.reached, self._step))
+        new_steps = max(0, step - max(self.highest_step, self._step))
 
-        self.reached = max(self.reached, step)
+        self.highest_step = max(self.highest_step, step)
         self._step = step
-        self._at_ms = now_ms
+        self._last_step_ms = now_ms
 
         new_s = elapsed_s * new_steps / steps
-        return Trained(new_steps=new_steps, repeated_steps=steps - new_steps, new_s=new_s, repeated_s=elapsed_s - new_s)
+        return StepDelta(
+            new_steps=new_steps, repeated_steps=steps - new_steps, new_s=new_s, repeated_s=elapsed_s - new_s
+        )
 
 
-class Figures:
+class MetricsAggregator:
     """The values of one agent's metrics. A value that is not known is missing."""
 
     def __init__(self) -> None:
-        self._counts: Values = {}
+        self._counters: MetricValues = {}
         for metric in METRICS:
             if metric.kind == "counter":
                 label_combinations = product(*metric.labels.values())
-                self._counts[metric.name] = dict.fromkeys(label_combinations, 0.0)
+                self._counters[metric.name] = dict.fromkeys(label_combinations, 0.0)
 
-        self._gauges: Values = {"lmres_role": _chosen("joining", ROLES)}
-        self._epoch: Values = {}
-        self._classes: dict[int, str] = {}
+        self._gauges: MetricValues = {"lmres_role": _one_hot("joining", ROLES)}
+        self._quorum_gauges: MetricValues = {}
+        self._failure_classes: dict[int, str] = {}
         """The failure class of each plan, by its generation."""
-        self._requested: set[int] = set()
-        self._steps = StepTracker()
-        self._keeping: VaultSummary | None = None
-        self._kept: Values = {}
-        self._answered_ms: int | None = None
+        self._requested_generations: set[int] = set()
+        self._step_tracker = StepTracker()
+        self._vault_summary: VaultSummary | None = None
+        self._vault_gauges: MetricValues = {}
+        self._last_cycle_ms: int | None = None
         self._had_slot = False
 
     def add_event(self, event: EventFields) -> None:
         """Count an event of this agent."""
         failure_class: str = event.get("failure_class", "")
-        if failure_class not in CLASSES:  # another version of this package may report others
+        if failure_class not in FAILURE_CLASSES:  # another version of this package may report others
             failure_class = "unknown"
 
         match event["event"]:
             case "training_resumed":
-                self._steps.resume(event["generation"], event["step"])
+                self._step_tracker.resume(event["generation"], event["step"])
             case "fault_detected":
-                self._count("lmres_faults_total", failure_class, event["verdict"])
+                self._increment("lmres_faults_total", failure_class, event["verdict"])
                 if "trouble" in event:
-                    self._count("lmres_bad_numbers_total", event["trouble"], event["reaction"])
+                    self._increment("lmres_bad_numbers_total", event["trouble"], event["reaction"])
             case "plan_committed" if event.get("rehearsal") or event.get("rollback") or event.get("newcomers"):
-                self._requested.add(event["to_generation"])
+                self._requested_generations.add(event["to_generation"])
             case "plan_committed" if event["action"] in ACTIONS:
-                self._classes[event["to_generation"]] = failure_class
-                self._count("lmres_recoveries_total", failure_class, event["action"])
-            case "recovery_completed" if event["generation"] not in self._requested:
-                failure_class = self._classes.get(event["generation"], "unknown")
+                self._failure_classes[event["to_generation"]] = failure_class
+                self._increment("lmres_recoveries_total", failure_class, event["action"])
+            case "recovery_completed" if event["generation"] not in self._requested_generations:
+                failure_class = self._failure_classes.get(event["generation"], "unknown")
                 for phase in PHASES:
-                    self._count("lmres_recovery_seconds_total", failure_class, phase, by=event[f"{phase}_s"] or 0.0)
-                self._count("lmres_steps_lost_total", by=event.get("steps_lost") or 0)
+                    self._increment("lmres_recovery_seconds_total", failure_class, phase, by=event[f"{phase}_s"] or 0.0)
+                self._increment("lmres_steps_lost_total", by=event.get("steps_lost") or 0)
             case "quorum_changed":
-                self._epoch = _plain(lmres_quorum_replicas=len(event["members"]), lmres_quorum_epoch=event["quorum_id"])
-                self._count("lmres_quorum_changes_total")
+                self._quorum_gauges = _unlabeled(
+                    lmres_quorum_replicas=len(event["members"]), lmres_quorum_epoch=event["quorum_id"]
+                )
+                self._increment("lmres_quorum_changes_total")
 
-    def add_round(self, outcome: Outcome, inputs: Inputs, slot: int | None) -> None:
+    def add_round(self, outcome: CycleOutcome, inputs: CycleInputs, slot: int | None) -> None:
         """Take over what a round of this agent has shown. ``slot``: the one to report."""
         now_ms = inputs.now_ms
         plan = outcome.plan
         lease = inputs.lease
-        has_slot = outcome.standing == "active"
-        if has_slot and self._had_slot and self._answered_ms is not None:
-            self._count("lmres_active_seconds_total", by=(now_ms - self._answered_ms) / 1000)
-        self._answered_ms = now_ms
+        has_slot = outcome.status == "active"
+        if has_slot and self._had_slot and self._last_cycle_ms is not None:
+            self._increment("lmres_active_seconds_total", by=(now_ms - self._last_cycle_ms) / 1000)
+        self._last_cycle_ms = now_ms
         self._had_slot = has_slot
 
         if plan is not None and plan.cause is not None:  # a standby has not seen the steps of the others
-            self._steps.reached = max(self._steps.reached, plan.cause.step or 0, plan.steps_made)
-        progress = self._steps.look(inputs.workers_generation, lease.step, now_ms)
-        self._count("lmres_steps_total", "new", by=progress.new_steps)
-        self._count("lmres_steps_total", "repeated", by=progress.repeated_steps)
-        self._count("lmres_training_seconds_total", "new", by=progress.new_s)
-        self._count("lmres_training_seconds_total", "repeated", by=progress.repeated_s)
+            self._step_tracker.highest_step = max(
+                self._step_tracker.highest_step, plan.cause.step or 0, plan.steps_made
+            )
+        progress = self._step_tracker.update(inputs.workers_generation, lease.step, now_ms)
+        self._increment("lmres_steps_total", "new", by=progress.new_steps)
+        self._increment("lmres_steps_total", "repeated", by=progress.repeated_steps)
+        self._increment("lmres_training_seconds_total", "new", by=progress.new_s)
+        self._increment("lmres_training_seconds_total", "repeated", by=progress.repeated_s)
 
-        if lease.keeping is not self._keeping:  # the vault was asked just now; only now its steps can be compared
-            self._keeping = lease.keeping
+        if lease.keeping is not self._vault_summary:  # the vault was asked just now; only now its steps can be compared
+            self._vault_summary = lease.keeping
             if lease.keeping is None:
-                self._kept = {}
+                self._vault_gauges = {}
             else:
-                self._kept = _kept(lease.keeping, lease.step)
+                self._vault_gauges = _snapshot_gauges(lease.keeping, lease.step)
 
-        gauges = _plain(lmres_slot=slot, lmres_restarts_left=inputs.restarts_left, lmres_waiting_for_node=outcome.alert)
-        levels = [report.level for report in inputs.facts if isinstance(report, Recovered) and report.level]
-        gauges["lmres_recovery_level"] = _chosen(levels[-1], LEVELS) if levels else {}
-        gauges["lmres_role"] = _chosen(outcome.standing, ROLES)
-        gauges |= self._kept
+        gauges = _unlabeled(
+            lmres_slot=slot, lmres_restarts_left=inputs.restarts_left, lmres_waiting_for_node=outcome.alert
+        )
+        levels = [report.level for report in inputs.reports if isinstance(report, Recovered) and report.level]
+        gauges["lmres_recovery_level"] = _one_hot(levels[-1], LEVELS) if levels else {}
+        gauges["lmres_role"] = _one_hot(outcome.status, ROLES)
+        gauges |= self._vault_gauges
         if has_slot:
             gauges |= _training_gauges(inputs)
         if plan is not None:
             skipped_steps = sum(last - first + 1 for first, last in plan.skipped)
-            gauges |= _plain(lmres_generation=plan.generation, lmres_skipped_steps=skipped_steps)
-            gauges |= _of_replica(plan, inputs)
+            gauges |= _unlabeled(lmres_generation=plan.generation, lmres_skipped_steps=skipped_steps)
+            gauges |= _replica_gauges(plan, inputs)
         self._gauges = gauges
 
-    def values(self, now_ms: int) -> Values:
+    def values(self, now_ms: int) -> MetricValues:
         """Return the values at this time."""
-        values = {name: dict(series) for name, series in self._counts.items()}
+        values = {name: dict(series) for name, series in self._counters.items()}
         values |= self._gauges
-        values |= self._epoch
-        if self._answered_ms:
-            values |= _plain(lmres_heartbeat_age_seconds=(now_ms - self._answered_ms) / 1000)
+        values |= self._quorum_gauges
+        if self._last_cycle_ms:
+            values |= _unlabeled(lmres_heartbeat_age_seconds=(now_ms - self._last_cycle_ms) / 1000)
 
-        active_s = self._counts["lmres_active_seconds_total"][()]
-        new_s = self._counts["lmres_training_seconds_total"][("new",)]
+        active_s = self._counters["lmres_active_seconds_total"][()]
+        new_s = self._counters["lmres_training_seconds_total"][("new",)]
         if new_s and active_s:
-            values |= _plain(lmres_goodput_ratio=min(1.0, new_s / active_s))
+            values |= _unlabeled(lmres_goodput_ratio=min(1.0, new_s / active_s))
         return values
 
-    def _count(self, name: str, *labels: str, by: float = 1.0) -> None:
-        self._counts[name][labels] += by
+    def _increment(self, name: str, *labels: str, by: float = 1.0) -> None:
+        self._counters[name][labels] += by
 
 
-def _chosen(value: str, among: Iterable[str]) -> dict[tuple[str, ...], float]:
+def _one_hot(value: str, choices: Iterable[str]) -> dict[tuple[str, ...], float]:
     """Return 1 for this value of a label, and 0 for the others."""
-    return {(choice,): float(choice == value) for choice in among}
+    return {(choice,): float(choice == value) for choice in choices}
 
 
-def _plain(**values: float | None) -> Values:
+def _unlabeled(**values: float | None) -> MetricValues:
     """Return the values of metrics without labels, as far as they are known."""
     return {name: {(): float(value)} for name, value in values.items() if value is not None}
 
 
-def _training_gauges(inputs: Inputs) -> Values:
-    is_unprotected = any(isinstance(report, Unprotected) and report.reason for report in inputs.facts)
-    gauges = _plain(lmres_unprotected=is_unprotected, lmres_step=inputs.lease.step)
+def _training_gauges(inputs: CycleInputs) -> MetricValues:
+    is_unprotected = any(isinstance(report, Unprotected) and report.reason for report in inputs.reports)
+    gauges = _unlabeled(lmres_unprotected=is_unprotected, lmres_step=inputs.lease.step)
 
     curve = inputs.lease.losses
     if curve is not None and curve.points:
         newest_point = curve.points[-1]
         if newest_point.generation == inputs.workers_generation:
-            gauges |= _plain(lmres_loss=newest_point.loss, lmres_update_size=curve.update)
+            gauges |= _unlabeled(lmres_loss=newest_point.loss, lmres_update_size=curve.update)
     return gauges
 
 
-def _of_replica(plan: Plan, inputs: Inputs) -> Values:
+def _replica_gauges(plan: Plan, inputs: CycleInputs) -> MetricValues:
     """Return the mode, and the metrics of this node's replica if it has one."""
     is_quorum = bool(plan.generations) or plan.group is not None
-    gauges = _plain(lmres_quorum_starts=plan.starts)
-    gauges["lmres_mode"] = _chosen("quorum" if is_quorum else "restart", MODES)
+    gauges = _unlabeled(lmres_quorum_starts=plan.starts)
+    gauges["lmres_mode"] = _one_hot("quorum" if is_quorum else "restart", MODES)
 
     participation = inputs.lease.participation or Participation()
-    has_stepped = any(isinstance(report, Stepped) and report.generation == plan.generation for report in inputs.facts)
+    has_stepped = any(isinstance(report, Stepped) and report.generation == plan.generation for report in inputs.reports)
     if not has_stepped:
-        gauges |= _plain(lmres_quorum_heals_from=participation.sender)
+        gauges |= _unlabeled(lmres_quorum_heals_from=participation.sender)
 
-    batches, missed_batches = participation.counts(inputs.lease.step or 0)
+    batches, missed_batches = participation.batch_counts_at(inputs.lease.step or 0)
     if batches and participation.replicas > 1:
-        gauges |= _plain(lmres_quorum_untrained_ratio=missed_batches / batches)
+        gauges |= _unlabeled(lmres_quorum_untrained_ratio=missed_batches / batches)
     return gauges
 
 
-def _kept(keeping: VaultSummary, step: int | None) -> Values:
+def _snapshot_gauges(vault: VaultSummary, step: int | None) -> MetricValues:
     """Return the metrics about the training state that a vault keeps. ``step``: the newest completed one."""
-    newest_steps = (keeping.safe_step, keeping.verified_step, keeping.durable_step)
+    newest_steps = (vault.safe_step, vault.verified_step, vault.durable_step)
     kept_steps: dict[tuple[str, ...], float] = {}
     lag_steps: dict[tuple[str, ...], float] = {}
-    for label, kept_step in zip(KEPT, newest_steps, strict=True):
+    for label, kept_step in zip(KEPT_STEP_KINDS, newest_steps, strict=True):
         if kept_step is None:
             continue
         kept_steps[(label,)] = kept_step
@@ -341,16 +351,18 @@ def _kept(keeping: VaultSummary, step: int | None) -> Values:
             lag_steps[(label,)] = max(0, step - kept_step)
 
     return {
-        "lmres_protection_cost_ratio": {(name,): cost for name, cost in keeping.overhead.items() if name in SOURCES},
+        "lmres_protection_cost_ratio": {
+            (name,): cost for name, cost in vault.overhead.items() if name in OVERHEAD_SOURCES
+        },
         "lmres_kept_step": kept_steps,
         "lmres_lag_steps": lag_steps,
-        **_plain(
-            lmres_worst_lag_seconds=keeping.lag_s,
-            lmres_worst_lag_steps=keeping.lag_steps,
-            lmres_safe_after_seconds=keeping.safe_after_s,
-            lmres_state_copies=keeping.copies,
-            lmres_state_copies_wanted=keeping.copies_wanted,
-            lmres_vault_memory_bytes=keeping.memory_bytes,
-            lmres_vault_memory_limit_bytes=keeping.memory_limit_bytes,
+        **_unlabeled(
+            lmres_worst_lag_seconds=vault.lag_s,
+            lmres_worst_lag_steps=vault.lag_steps,
+            lmres_safe_after_seconds=vault.safe_after_s,
+            lmres_state_copies=vault.copies,
+            lmres_state_copies_wanted=vault.copies_wanted,
+            lmres_vault_memory_bytes=vault.memory_bytes,
+            lmres_vault_memory_limit_bytes=vault.memory_limit_bytes,
         ),
     }

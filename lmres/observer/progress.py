@@ -7,12 +7,12 @@ of workers that are still starting, and for some seconds what the vault kept bef
 from dataclasses import replace
 
 from lmres.observer.run import RoleName, RunState
-from lmres.rendezvous.protocol.planner.preemption import last_orders
-from lmres.rendezvous.protocol.records import Recovered, Saved, Stepped, VaultSummary
-from lmres.rendezvous.protocol.view import View
+from lmres.rendezvous.protocol.planner.preemption import final_checkpoint_plan
+from lmres.rendezvous.protocol.records import Recovered, SaveResult, Stepped, VaultSummary
+from lmres.rendezvous.protocol.view import StoreView
 
 
-def current_step(view: View, node_id: str, reported: int | None) -> int | None:
+def current_step(view: StoreView, node_id: str, reported: int | None) -> int | None:
     """Return the step of an active node: until its new workers have made one, the one that they restore."""
     plan = view.newest_plan()
     heartbeat_step = reported or 0
@@ -37,13 +37,13 @@ def current_step(view: View, node_id: str, reported: int | None) -> int | None:
     return max(heartbeat_step, plan.recovery_step) or None
 
 
-def unwritten(view: View) -> list[tuple[str, str]]:
+def final_checkpoint_failures(view: StoreView) -> list[tuple[str, str]]:
     """Return the nodes that have failed to write the last state of a run that is over, each with the reason."""
-    plan = last_orders(view)
+    plan = final_checkpoint_plan(view)
     if plan is None:
         return []
 
-    reports = view.by_node(Saved, plan.generation)
+    reports = view.by_node(SaveResult, plan.generation)
     failures = []
     for node_id in sorted(set(plan.writers.values())):
         problem = ""
@@ -56,10 +56,10 @@ def unwritten(view: View) -> list[tuple[str, str]]:
     return failures
 
 
-def last_step(view: View) -> int | None:
+def final_checkpoint_step(view: StoreView) -> int | None:
     """Return the step that the end of the run leaves in files, None if it leaves no new one."""
-    plan = last_orders(view)
-    if plan is None or unwritten(view):
+    plan = final_checkpoint_plan(view)
+    if plan is None or final_checkpoint_failures(view):
         return None
     if plan.writers:
         return plan.recovery_step
@@ -71,33 +71,33 @@ def last_step(view: View) -> int | None:
     return max((step for step, _origin in set_aside_keys), default=None)
 
 
-def without_steps(kept: VaultSummary) -> VaultSummary:
-    return replace(kept, safe_step=None, verified_step=None, certified_step=None, copies=0)
+def without_steps(vault: VaultSummary) -> VaultSummary:
+    return replace(vault, safe_step=None, verified_step=None, certified_step=None, copies=0)
 
 
-def current_state(
-    view: View, run: RunState, role: RoleName, kept: VaultSummary | None, step: int | None
+def current_vault_summary(
+    view: StoreView, run: RunState, role: RoleName, vault: VaultSummary | None, step: int | None
 ) -> VaultSummary | None:
     """Return what a vault has reported, without steps that no longer hold. ``step``: that of the run."""
     plan = view.newest_plan()
-    if kept is not None and role == "gone":
-        return without_steps(kept)
-    if kept is None or kept.safe_step is None or plan is None or plan.action == "stop":
-        return kept
+    if vault is not None and role == "gone":
+        return without_steps(vault)
+    if vault is None or vault.safe_step is None or plan is None or plan.action == "stop":
+        return vault
 
     is_deciding = run.name == "recovering" and view.formed(plan.generation) is not None
     if is_deciding or role not in ("active", "standby"):  # the vault of such a node no longer follows the run
-        return replace(kept, safe_step=None, verified_step=None, certified_step=None)
+        return replace(vault, safe_step=None, verified_step=None, certified_step=None)
 
     run_step = step or 0
-    is_outdated = kept.safe_step < plan.recovery_step
-    is_rolled_back = run_step < kept.safe_step <= plan.steps_made
+    is_outdated = vault.safe_step < plan.recovery_step
+    is_rolled_back = run_step < vault.safe_step <= plan.steps_made
     is_resuming = plan.from_generation > 0 and run_step <= plan.recovery_step
     if not (is_outdated or is_rolled_back or is_resuming):
-        return kept
+        return vault
 
-    if (kept.verified_step or 0) <= plan.recovery_step:
-        verified_step = kept.verified_step
+    if (vault.verified_step or 0) <= plan.recovery_step:
+        verified_step = vault.verified_step
     else:
         verified_step = None
-    return replace(kept, safe_step=plan.recovery_step or None, verified_step=verified_step, certified_step=None)
+    return replace(vault, safe_step=plan.recovery_step or None, verified_step=verified_step, certified_step=None)

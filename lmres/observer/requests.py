@@ -10,18 +10,18 @@ from typing import Literal
 
 from lmres.errors import ConfigError, ExitCode, LmresError
 from lmres.observer.client import NoSuchRun, Observer
-from lmres.observer.run import Role, all_members, next_decisions, node_role, reason_of, run_policy, run_state
-from lmres.policy.messages import nearest_name, shown
-from lmres.rendezvous.protocol.groups import group_of, group_view, group_views, is_complete
+from lmres.observer.run import Role, all_members, decision_reason, forecast_decisions, node_role, run_policy, run_state
+from lmres.policy.messages import format_value, suggest_name
+from lmres.rendezvous.protocol.groups import all_slots_live, group_of, group_view, group_views
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner.decisions import Commit, Wait
-from lmres.rendezvous.protocol.planner.replicas import was_asked
-from lmres.rendezvous.protocol.planner.vacancies import assign, missing
-from lmres.rendezvous.protocol.records import Finished, Hold, Member, StopRequest
-from lmres.rendezvous.protocol.view import View
-from lmres.system.words import counted, first_few
+from lmres.rendezvous.protocol.planner.replicas import has_leave_request
+from lmres.rendezvous.protocol.planner.vacancies import assign_standbys, find_vacancies
+from lmres.rendezvous.protocol.records import Finished, Member, NodeOverride, StopRequest
+from lmres.rendezvous.protocol.view import StoreView
+from lmres.system.formatting import join_truncated, pluralize
 
-Kind = Literal["drain", "readmit"]
+HoldKind = Literal["drain", "readmit"]
 
 
 class NotEnded(LmresError):
@@ -35,7 +35,7 @@ class HoldResult:
     """What happened to the node. ``replaced_by`` is the standby that will take its slot."""
 
     node_id: str
-    kind: Kind
+    kind: HoldKind
     changed: bool
     role: str
     generation: int
@@ -57,15 +57,15 @@ class StopResult:
     waited_s: float | None = None
 
 
-def hold_node(observer: Observer, node_id: str, kind: Kind, reason: str) -> HoldResult:
+def hold_node(observer: Observer, node_id: str, kind: HoldKind, reason: str) -> HoldResult:
     """Write the Hold record if it changes anything. Raises ConfigError (no such node) or NoSuchRun (run over)."""
 
-    def change(view: View) -> tuple[object, tuple[str, ...]] | None:
-        _member(view, node_id)  # raises ConfigError for an unknown node
+    def change(view: StoreView) -> tuple[object, tuple[str, ...]] | None:
+        _require_member(view, node_id)  # raises ConfigError for an unknown node
         if view.is_over:
-            raise NoSuchRun(f"the run {shown(observer.run.run_id)} is over: {run_state(view).reason}")
+            raise NoSuchRun(f"the run {format_value(observer.run.run_id)} is over: {run_state(view).reason}")
 
-        existing_hold = view.hold(node_id)
+        existing_hold = view.node_override(node_id)
         is_drained = existing_hold is not None and existing_hold.kind == "drain"
         if kind == "drain":
             needs_write = not is_drained
@@ -74,19 +74,19 @@ def hold_node(observer: Observer, node_id: str, kind: Kind, reason: str) -> Hold
         if not needs_write:
             return None
 
-        hold = Hold(node_id=node_id, kind=kind, generation=view.generation, reason=reason)
+        hold = NodeOverride(node_id=node_id, kind=kind, generation=view.generation, reason=reason)
         # Fail if a new plan was committed meanwhile: a readmission must not undo a later quarantine.
-        return hold, (view.keys.of(Finished), view.keys.of(Plan, view.generation + 1))
+        return hold, (view.keys.key(Finished), view.keys.key(Plan, view.generation + 1))
 
     snapshot, changed = observer.update(change)
     view = snapshot.view
-    role = node_role(view, _member(view, node_id))
+    role = node_role(view, _require_member(view, node_id))
 
     replacement = None
     if kind == "readmit":
-        message = _readmitted(view, node_id, role, changed)
+        message = _describe_readmission(view, node_id, role, changed)
     else:
-        replacement, message = _drained(view, node_id, role)
+        replacement, message = _describe_drain(view, node_id, role)
         if not changed:
             message = f"{node_id} is already being drained: {message}"
 
@@ -101,44 +101,48 @@ def hold_node(observer: Observer, node_id: str, kind: Kind, reason: str) -> Hold
     )
 
 
-def _member(view: View, node_id: str) -> Member:
+def _require_member(view: StoreView, node_id: str) -> Member:
     member = view.member(node_id)
     if member is None:
         node_ids = [registered.node_id for registered in all_members(view)]
-        hint = nearest_name(node_id, node_ids)
+        hint = suggest_name(node_id, node_ids)
         if not hint.startswith("valid here"):
-            hint += f" valid here: {first_few(node_ids, 20)}"
-        raise ConfigError(f"no node {shown(node_id)} in this run; {hint}")
+            hint += f" valid here: {join_truncated(node_ids, 20)}"
+        raise ConfigError(f"no node {format_value(node_id)} in this run; {hint}")
     return member
 
 
-def _heirs(view: View) -> dict[int, str]:
+def _forecast_replacements(view: StoreView) -> dict[int, str]:
     """Return the standby that takes each slot next. A broken replica is served first, then one that leaves already."""
     replacements: dict[int, str] = {}
     standbys = {member.node_id for member in view.standbys()}
-    by_urgency = sorted(group_views(view), key=lambda records: (is_complete(records), not was_asked(records)))
+    by_urgency = sorted(
+        group_views(view), key=lambda records: (all_slots_live(records), not has_leave_request(records))
+    )
     for group_records in by_urgency:
         plan = group_records.newest_plan()
         if plan is None:
             continue
 
-        decision = next_decisions(view).get(group_records.group)
+        decision = forecast_decisions(view).get(group_records.group)
         if isinstance(decision, Commit):
             replacements |= {node.slot: node.node_id for node in decision.plan.active if node.node_id in standbys}
-        elif _leaves(view, group_records):
-            vacancies = missing(group_records, plan, [])
-            assignment = assign(group_records, plan, vacancies, (), taken=set(replacements.values()), run=view)
+        elif _is_leaving(view, group_records):
+            vacancies = find_vacancies(group_records, plan, [])
+            assignment = assign_standbys(
+                group_records, plan, vacancies, (), taken=set(replacements.values()), run_view=view
+            )
             replacements |= {plan.first_slot + slot: member.node_id for slot, member in assignment.chosen.items()}
     return replacements
 
 
-def _leaves(view: View, own: View) -> bool:
+def _is_leaving(view: StoreView, group_records: StoreView) -> bool:
     """Return whether the replica with the records ``own`` leaves the training after a step."""
-    decision = next_decisions(view).get(own.group)
-    return was_asked(own) or (isinstance(decision, Wait) and decision.leave is not None)
+    decision = forecast_decisions(view).get(group_records.group)
+    return has_leave_request(group_records) or (isinstance(decision, Wait) and decision.leave_request is not None)
 
 
-def _drained(view: View, node_id: str, role: Role) -> tuple[str | None, str]:
+def _describe_drain(view: StoreView, node_id: str, role: Role) -> tuple[str | None, str]:
     """Return the standby that takes the slot of the drained node, and say what happens."""
     policy = run_policy(view.config)
     if policy is not None and policy.recovery.quarantined == "exit":
@@ -152,9 +156,9 @@ def _drained(view: View, node_id: str, role: Role) -> tuple[str | None, str]:
         return None, f"{node_id} will not be assigned a slot; {outcome}"
 
     group_records = group_view(view, group_of(view, node_id))
-    replacement = _heirs(view).get(role.slot)
-    decision = next_decisions(view).get(group_records.group)
-    is_leaving = _leaves(view, group_records)
+    replacement = _forecast_replacements(view).get(role.slot)
+    decision = forecast_decisions(view).get(group_records.group)
+    is_leaving = _is_leaving(view, group_records)
     timing = "at a step boundary" if is_leaving else "now"
     if replacement is not None:
         return replacement, f"standby {replacement} takes slot {role.slot} of {node_id} {timing}; {outcome}"
@@ -167,11 +171,11 @@ def _drained(view: View, node_id: str, role: Role) -> tuple[str | None, str]:
         vacancy = f"slot {role.slot} is vacated {timing}"
         return None, f"there is no standby: {vacancy}, and the other replicas continue; {outcome}"
 
-    reason = reason_of(decision or next_decisions(view)[None])
+    reason = decision_reason(decision or forecast_decisions(view)[None])
     return None, f"{node_id} keeps slot {role.slot} for now: {reason}; then {outcome}"
 
 
-def _readmitted(view: View, node_id: str, role: Role, changed: bool) -> str:
+def _describe_readmission(view: StoreView, node_id: str, role: Role, changed: bool) -> str:
     role_texts = {
         "active": f"active in slot {role.slot}",
         "joined": "waiting for the run to start",
@@ -183,7 +187,7 @@ def _readmitted(view: View, node_id: str, role: Role, changed: bool) -> str:
 
     if role.name == "active":
         message = f"{node_id} keeps slot {role.slot} and is no longer drained"
-        if was_asked(group_view(view, group_of(view, node_id))):
+        if has_leave_request(group_view(view, group_of(view, node_id))):
             message += "; its replica was already asked to leave the quorum, and will restart"
         return message
     if role.name == "gone":
@@ -191,7 +195,7 @@ def _readmitted(view: View, node_id: str, role: Role, changed: bool) -> str:
     if role.name == "dismissed":
         return f"{node_id} may be used again, but its agent is exiting: {role.reason}"
 
-    for slot, replacement in _heirs(view).items():
+    for slot, replacement in _forecast_replacements(view).items():
         if replacement == node_id:
             return f"{node_id} may be used again, and takes slot {slot}"
     return f"{node_id} is {role_text} again"
@@ -200,10 +204,10 @@ def _readmitted(view: View, node_id: str, role: Role, changed: bool) -> str:
 def stop_run(observer: Observer, reason: str, *, discard: bool = False) -> StopResult:
     """Write a stop request, unless there is one already or the run is over. ``discard``: see ``StopRequest``."""
 
-    def change(view: View) -> tuple[object, tuple[str, ...]] | None:
+    def change(view: StoreView) -> tuple[object, tuple[str, ...]] | None:
         if view.is_over or view.stop_request() is not None:
             return None
-        return StopRequest(reason=reason, discard=discard or None), (view.keys.of(Finished),)
+        return StopRequest(reason=reason, discard=discard or None), (view.keys.key(Finished),)
 
     snapshot, changed = observer.update(change)
     view = snapshot.view
@@ -215,7 +219,7 @@ def stop_run(observer: Observer, reason: str, *, discard: bool = False) -> StopR
     if view.is_over:
         message = f"the run has already {state.name} ({state.reason})"
     elif changed:
-        agents = counted(len(live_nodes), "agent stops its workers and exits", "agents stop their workers and exit")
+        agents = pluralize(len(live_nodes), "agent stops its workers and exits", "agents stop their workers and exit")
         message = f"the run is being stopped: its {agents} with code 1, since the training is not finished"
     else:
         message = f"the run is already being stopped ({stop_reason})"
@@ -245,6 +249,6 @@ def wait_for_end(observer: Observer, timeout_s: float) -> float:
             return waited_s
         if waited_s >= timeout_s:
             raise NotEnded(
-                f"the run did not end within {timeout_s:g} s; agents still running: {first_few(running, 20)}"
+                f"the run did not end within {timeout_s:g} s; agents still running: {join_truncated(running, 20)}"
             )
         time.sleep(min(0.25, timeout_s - waited_s))

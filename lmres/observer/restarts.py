@@ -14,21 +14,22 @@ from typing import TypeVar
 
 from lmres.errors import VaultError
 from lmres.observer.client import NoSuchRun, Observer
-from lmres.observer.run import RunSnapshot, most_steps_lost, recoveries, run_policy, run_state, slowest_s
+from lmres.observer.run import RunSnapshot, max_steps_lost, recovery_reports, run_policy, run_state, slowest_recovery_s
 from lmres.observer.vaults import RunVaults
-from lmres.policy.messages import shown
-from lmres.rendezvous.protocol.levels import RESTORED, lowest
+from lmres.policy.messages import format_value
+from lmres.rendezvous.protocol.levels import RESTORED_LEVELS, least_exact
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.planner.fallback import is_unproved
-from lmres.rendezvous.protocol.planner.numbers import left_out
-from lmres.rendezvous.protocol.planner.restarts import Request, obstacle_to_pause, obstacle_to_rollback, why_declined
+from lmres.rendezvous.protocol.planner.fallback import is_verification_failure
+from lmres.rendezvous.protocol.planner.numerical_faults import describe_skipped
+from lmres.rendezvous.protocol.planner.restarts import Request, pause_blocked_reason, rollback_blocked_reason
+from lmres.rendezvous.protocol.planner.restarts import decline_reason as why_declined
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.records import Recovered, Rehearsal, Rollback
-from lmres.rendezvous.protocol.view import View
-from lmres.system.words import counted
+from lmres.rendezvous.protocol.view import StoreView
+from lmres.system.formatting import pluralize
 
 Result = TypeVar("Result")
-ResultOf = Callable[[View, Request, str, str], Result | None]
+ResultReader = Callable[[StoreView, Request, str, str], Result | None]
 """Returns the result for the records, the request and the run id, or None while it is still to come. The last argument
 says when the wait has ended; with it there is always a result."""
 
@@ -77,27 +78,31 @@ class RollbackResult:
     message: str
 
 
-def _obstacle(view: View, run_id: str, rule: Callable[[View, Plan, Checkpointing], str]) -> str:
+def _refusal_reason(view: StoreView, run_id: str, rule: Callable[[StoreView, Plan, Checkpointing], str]) -> str:
     """Return why the run is not asked at all, or "". Raises NoSuchRun if it is over."""
     if view.is_over:
-        raise NoSuchRun(f"the run {shown(run_id)} is over: {run_state(view).reason}")
+        raise NoSuchRun(f"the run {format_value(run_id)} is over: {run_state(view).reason}")
     plan = view.newest_plan()
     if plan:
-        return rule(view, plan, Checkpointing.of(run_policy(view.config)))
+        return rule(view, plan, Checkpointing.from_policy(run_policy(view.config)))
     return "the run has not started yet"
 
 
-def _ask(observer: Observer, wanted: Request) -> tuple[RunSnapshot, Request]:
+def _submit(observer: Observer, new_request: Request) -> tuple[RunSnapshot, Request]:
     """Write the request with the next free number, unless one is open. Return the one that is there then."""
-    request_type = type(wanted)
+    request_type = type(new_request)
 
-    def change(view: View) -> tuple[Request, tuple[str, ...]] | None:
+    def change(view: StoreView) -> tuple[Request, tuple[str, ...]] | None:
         previous = view.get(request_type)
-        if previous is not None and previous.generation >= wanted.generation and why_declined(view, previous) is None:
+        if (
+            previous is not None
+            and previous.generation >= new_request.generation
+            and why_declined(view, previous) is None
+        ):
             return None
 
         number = previous.number + 1 if previous else 1
-        request = replace(wanted, number=number)
+        request = replace(new_request, number=number)
         while why_declined(view, request) is not None:  # the last request can not be read
             request = replace(request, number=request.number + 1)
         return request, ()
@@ -108,13 +113,13 @@ def _ask(observer: Observer, wanted: Request) -> tuple[RunSnapshot, Request]:
     return snapshot, request
 
 
-def _withdraw(observer: Observer, request: Request, why: str) -> View:
+def _withdraw(observer: Observer, request: Request, reason: str) -> StoreView:
     """Decline a request, unless that is done already or a plan has followed it."""
-    declined = request.declined(why)
-    next_plan_key = observer.keys.of(Plan, request.generation + 1)
+    declined = request.declined(reason)
+    next_plan_key = observer.keys.key(Plan, request.generation + 1)
 
-    def change(view: View) -> tuple[object, tuple[str, ...]] | None:
-        is_answered = view.mod_revision(view.keys.of_record(declined)) or view.mod_revision(next_plan_key)
+    def change(view: StoreView) -> tuple[object, tuple[str, ...]] | None:
+        is_answered = view.mod_revision(view.keys.record_key(declined)) or view.mod_revision(next_plan_key)
         if is_answered:
             return None
         return declined, (next_plan_key,)
@@ -124,7 +129,11 @@ def _withdraw(observer: Observer, request: Request, why: str) -> View:
 
 
 def _await_result(
-    observer: Observer, snapshot: RunSnapshot, request: Request, result_of: ResultOf[Request, Result], timeout_s: float
+    observer: Observer,
+    snapshot: RunSnapshot,
+    request: Request,
+    read_result: ResultReader[Request, Result],
+    timeout_s: float,
 ) -> Result:
     """Follow the run from ``snapshot`` until it shows a result. A request that has not begun in time is withdrawn."""
     keys = observer.keys
@@ -132,7 +141,7 @@ def _await_result(
     deadline_s = time.monotonic() + timeout_s
     view = snapshot.view
     cutoff_text = ""
-    while (result := result_of(view, request, run_id, cutoff_text)) is None:
+    while (result := read_result(view, request, run_id, cutoff_text)) is None:
         if view.is_over:
             cutoff_text = f"before the run ended ({run_state(view).reason})"
         elif time.monotonic() >= deadline_s:
@@ -151,11 +160,13 @@ def _await_result(
     return result
 
 
-def _attempts(view: View, plans: tuple[Plan, ...]) -> Iterator[tuple[int, tuple[Recovered, ...], Recovered]]:
+def _completed_attempts(
+    view: StoreView, plans: tuple[Plan, ...]
+) -> Iterator[tuple[int, tuple[Recovered, ...], Recovered]]:
     """Yield the plans on which all nodes have reported: their number from 1, the reports, and the worst report."""
     for attempt, plan in enumerate(plans, start=1):
-        reports = recoveries(view, plan.generation)
-        worst = lowest(reports)
+        reports = recovery_reports(view, plan.generation)
+        worst = least_exact(reports)
         group_plan = plan.parts[0] if plan.parts else plan
         if worst is not None and len(reports) >= len(group_plan.active):
             yield attempt, reports, worst
@@ -171,57 +182,57 @@ def rehearse(observer: Observer, reason: str, timeout_s: float) -> RehearsalResu
     """
     run_id = observer.run.run_id
     view = observer.read().view
-    if obstacle := _obstacle(view, run_id, obstacle_to_pause):
-        return _no_rehearsal(run_id, obstacle)
-    snapshot, request = _ask(observer, Rehearsal(number=1, generation=view.generation, reason=reason))
+    if obstacle := _refusal_reason(view, run_id, pause_blocked_reason):
+        return _rehearsal_not_started(run_id, obstacle)
+    snapshot, request = _submit(observer, Rehearsal(number=1, generation=view.generation, reason=reason))
     return _await_result(observer, snapshot, request, rehearsal_result, timeout_s)
 
 
-def rehearsal_result(view: View, request: Rehearsal, run_id: str, ended: str = "") -> RehearsalResult | None:
-    """See ``ResultOf``."""
+def rehearsal_result(view: StoreView, request: Rehearsal, run_id: str, cutoff_text: str = "") -> RehearsalResult | None:
+    """See ``ResultReader``."""
     decline_reason = why_declined(view, request)
     plans = view.plans_after(request.generation)
     if decline_reason is not None:
-        return _no_rehearsal(run_id, decline_reason)
+        return _rehearsal_not_started(run_id, decline_reason)
     if not plans:
-        if not ended:
+        if not cutoff_text:
             return None
-        return _no_rehearsal(run_id, f"it did not start {ended}")
+        return _rehearsal_not_started(run_id, f"it did not start {cutoff_text}")
 
     first_plan = plans[0]
     if not first_plan.rehearsal:
-        return _no_rehearsal(run_id, f"another plan was committed first: {first_plan.reason}")
+        return _rehearsal_not_started(run_id, f"another plan was committed first: {first_plan.reason}")
 
     step = first_plan.recovery_step
     group = first_plan.parts[0].group if first_plan.parts else None
     group_plans = tuple(plan for plan in plans if group is None or plan.generations[group] == plan.generation)
-    for attempts, reports, worst in _attempts(view, group_plans):
+    for attempts, reports, worst in _completed_attempts(view, group_plans):
         is_verifying = worst.level == "exact" and group is None and any(report.proved_by is None for report in reports)
         if is_verifying:
             later_plans = group_plans[attempts:]
-            if later_plans and is_unproved(later_plans[0].cause):
+            if later_plans and is_verification_failure(later_plans[0].cause):
                 continue  # the verification failed, so a later attempt decides
             if not later_plans and not view.is_over:
                 continue  # the verification is still running
 
-        total_s = slowest_s(reports)
-        steps_lost = most_steps_lost(reports)
+        total_s = slowest_recovery_s(reports)
+        steps_lost = max_steps_lost(reports)
         workers = "the workers"
         if group is not None:
             workers += f" of replica {group}"
         message = f"{workers} restarted at step {step} and {_describe_resume(worst, total_s, attempts, steps_lost)}"
         return replace(
-            _rehearsed(run_id, group_plans[:attempts], worst.reason, message),
+            _rehearsal_started(run_id, group_plans[:attempts], worst.reason, message),
             level=worst.level or None,
             steps_lost=steps_lost,
             total_s=total_s,
             proved_by=worst.proved_by or "",
         )
 
-    if not ended:
+    if not cutoff_text:
         return None
-    reason = f"not all workers completed a step {ended}"
-    return _rehearsed(run_id, plans, reason, f"the workers restarted at step {step}, but {reason}")
+    reason = f"not all workers completed a step {cutoff_text}"
+    return _rehearsal_started(run_id, plans, reason, f"the workers restarted at step {step}, but {reason}")
 
 
 def _describe_resume(worst: Recovered, total_s: float | None, attempts: int, steps_lost: int | None) -> str:
@@ -235,7 +246,7 @@ def _describe_resume(worst: Recovered, total_s: float | None, attempts: int, ste
     if attempts > 1:
         text += f", at attempt {attempts} (see lmres incidents)"
     if steps_lost:
-        text += f"; {counted(steps_lost, 'step is', 'steps are')} repeated"
+        text += f"; {pluralize(steps_lost, 'step is', 'steps are')} repeated"
     if worst.proved_by:
         text += f"; the resume was verified (strategy: {worst.proved_by})"
     if worst.reason:
@@ -243,7 +254,7 @@ def _describe_resume(worst: Recovered, total_s: float | None, attempts: int, ste
     return text
 
 
-def _rehearsed(run_id: str, plans: tuple[Plan, ...], reason: str, message: str) -> RehearsalResult:
+def _rehearsal_started(run_id: str, plans: tuple[Plan, ...], reason: str, message: str) -> RehearsalResult:
     restart_plans = [plan for plan in plans if plan.action != "stop"]
     return RehearsalResult(
         run_id=run_id,
@@ -256,7 +267,7 @@ def _rehearsed(run_id: str, plans: tuple[Plan, ...], reason: str, message: str) 
     )
 
 
-def _no_rehearsal(run_id: str, reason: str) -> RehearsalResult:
+def _rehearsal_not_started(run_id: str, reason: str) -> RehearsalResult:
     return RehearsalResult(run_id=run_id, reason=reason, message=f"no rehearsal, nothing was restarted: {reason}")
 
 
@@ -270,19 +281,19 @@ def roll_back(observer: Observer, step: int, reason: str, timeout_s: float, skip
     """
     run_id = observer.run.run_id
     view = observer.read().view
-    if obstacle := _obstacle(view, run_id, obstacle_to_rollback):
-        return _no_rollback(run_id, step, obstacle)
+    if obstacle := _refusal_reason(view, run_id, rollback_blocked_reason):
+        return _rollback_not_started(run_id, step, obstacle)
 
     with ExitStack() as stack:
         # A host that can not reach the vaults may still ask: if the step goes before they freeze, the run declines.
         with suppress(VaultError):
-            stack.enter_context(RunVaults.of(observer.run, view).hold(step))
+            stack.enter_context(RunVaults.from_view(observer.run, view).hold(step))
 
         new_request = Rollback(number=1, generation=view.generation, step=step, reason=reason, skip=skip or None)
-        snapshot, request = _ask(observer, new_request)
+        snapshot, request = _submit(observer, new_request)
         if (request.step, request.skip) != (step, new_request.skip):
             conflict = f"a rollback to step {request.step} is already in progress ({request.reason})"
-            return _no_rollback(run_id, step, conflict)
+            return _rollback_not_started(run_id, step, conflict)
 
         try:
             return _await_result(observer, snapshot, request, rollback_result, timeout_s)
@@ -291,44 +302,44 @@ def roll_back(observer: Observer, step: int, reason: str, timeout_s: float, skip
             raise
 
 
-def rollback_result(view: View, request: Rollback, run_id: str, ended: str = "") -> RollbackResult | None:
-    """See ``ResultOf``."""
+def rollback_result(view: StoreView, request: Rollback, run_id: str, cutoff_text: str = "") -> RollbackResult | None:
+    """See ``ResultReader``."""
     decline_reason = why_declined(view, request)
     plans = view.plans_after(request.generation)
     if decline_reason is not None:
-        return _no_rollback(run_id, request.step, decline_reason)
+        return _rollback_not_started(run_id, request.step, decline_reason)
     if not plans:
-        if not ended:
+        if not cutoff_text:
             return None
-        return _no_rollback(run_id, request.step, f"it did not start {ended}", is_training=False)
+        return _rollback_not_started(run_id, request.step, f"it did not start {cutoff_text}", is_training=False)
 
     first_plan = plans[0]
     if not first_plan.rollback:
         reason = f"another plan was committed first ({first_plan.reason}); try again"
-        return _no_rollback(run_id, request.step, reason, is_training=False)
+        return _rollback_not_started(run_id, request.step, reason, is_training=False)
 
-    for attempts, reports, worst in _attempts(view, plans):
+    for attempts, reports, worst in _completed_attempts(view, plans):
         plan = plans[attempts - 1]
         if plan.recovery_step != request.step and plan.recovery_origin < first_plan.origin:
-            return _restarted(run_id, first_plan, f"the run could not resume from that step: {plan.reason}")
-        if worst.level and worst.level not in RESTORED:
+            return _rollback_started(run_id, first_plan, f"the run could not resume from that step: {plan.reason}")
+        if worst.level and worst.level not in RESTORED_LEVELS:
             reason = f"the program resumed at the level {worst.level}: {worst.reason}"
             if worst.level == "own_checkpoint":
                 reason += f"; move the program's checkpoints after step {request.step} away, and try again"
-            return _restarted(run_id, first_plan, reason)
+            return _rollback_started(run_id, first_plan, reason)
 
         result = replace(
-            _restarted(run_id, first_plan, worst.reason),
+            _rollback_started(run_id, first_plan, worst.reason),
             generation=plan.generation,
             rolled_back=True,
             level=worst.level or None,
-            total_s=slowest_s(reports),
+            total_s=slowest_recovery_s(reports),
         )
         return replace(result, message=_describe_rollback(request, result))
 
-    if not ended:
+    if not cutoff_text:
         return None
-    return _restarted(run_id, first_plan, f"not all workers completed a step {ended}")
+    return _rollback_started(run_id, first_plan, f"not all workers completed a step {cutoff_text}")
 
 
 def _describe_rollback(request: Rollback, result: RollbackResult) -> str:
@@ -341,20 +352,20 @@ def _describe_rollback(request: Rollback, result: RollbackResult) -> str:
         text += f": {result.reason}"
     if request.skip:
         skipped_range = (request.step + 1, request.step + request.skip)
-        text += f"; {left_out((skipped_range,))}"
+        text += f"; {describe_skipped((skipped_range,))}"
     if result.set_aside_step:
         text += f"; the state of step {result.set_aside_step} is set aside in files"
     return text
 
 
-def _no_rollback(run_id: str, step: int, reason: str, *, is_training: bool = True) -> RollbackResult:
+def _rollback_not_started(run_id: str, step: int, reason: str, *, is_training: bool = True) -> RollbackResult:
     outcome = "no rollback"
     if is_training:
         outcome += ", training continues"
     return RollbackResult(run_id=run_id, step=step, reason=reason, message=f"{outcome}: {reason}")
 
 
-def _restarted(run_id: str, plan: Plan, reason: str) -> RollbackResult:
+def _rollback_started(run_id: str, plan: Plan, reason: str) -> RollbackResult:
     set_aside_step = None
     if plan.set_aside is not None:
         set_aside_step, _origin = plan.set_aside

@@ -7,18 +7,18 @@ from typing import Literal
 import msgspec
 
 from lmres.policy.schema import Policy, Recovery
-from lmres.rendezvous.protocol.groups import group_views, have_all, training
-from lmres.rendezvous.protocol.plan import some_names
+from lmres.rendezvous.protocol.groups import all_nodes_reported, group_views, training_groups
+from lmres.rendezvous.protocol.plan import format_names
 from lmres.rendezvous.protocol.planner.decide import decide
-from lmres.rendezvous.protocol.planner.decisions import ClockFacts, Commit, Decision, Wait
+from lmres.rendezvous.protocol.planner.decisions import ClockObservations, Commit, Decision, Wait
 from lmres.rendezvous.protocol.planner.preemption import was_stopped
-from lmres.rendezvous.protocol.planner.replicas import Decisions, decide_run, was_asked
+from lmres.rendezvous.protocol.planner.replicas import Decisions, decide_run, has_leave_request
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.records import Done, Epoch, Gone, Lease, Member, Ready, Recovered, RunConfig, Stepped
-from lmres.rendezvous.protocol.view import View
+from lmres.rendezvous.protocol.view import StoreView
 
-State = Literal["forming", "running", "recovering", "waiting_for_standby", "succeeded", "stopped", "failed"]
-OVER = ("succeeded", "stopped", "failed")
+RunStateName = Literal["forming", "running", "recovering", "waiting_for_standby", "succeeded", "stopped", "failed"]
+TERMINAL_STATES = ("succeeded", "stopped", "failed")
 ReplicaState = Literal[
     "starting", "healing", "training", "leaving", "left_out", "recovering", "lost", "empty", "finished", "stopped"
 ]
@@ -40,7 +40,7 @@ class RunSnapshot:
     ``store_host``: the one host that has the records, None if they are in etcd.
     """
 
-    view: View
+    view: StoreView
     leases: Mapping[str, LeaseEntry]
     store_host: str | None = None
 
@@ -55,7 +55,7 @@ class Unreadable:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunState:
-    name: State
+    name: RunStateName
     reason: str
 
 
@@ -81,21 +81,23 @@ def run_policy(config: RunConfig | None) -> Policy | None:
         return None
 
 
-def next_decisions(view: View) -> Decisions:
+def forecast_decisions(view: StoreView) -> Decisions:
     """Return what the agents would decide now. What only their clocks and vaults know is missing here."""
 
     def forecast() -> Decisions:
         policy = run_policy(view.config)
         if policy is None:
-            return {None: decide(view, Recovery(), ClockFacts())}
+            return {None: decide(view, Recovery(), ClockObservations())}
         quorum = policy.quorum if policy.mode == "quorum" else None
         has_detection = policy.detection.enabled
-        return decide_run(view, quorum, policy.recovery, lambda _: ClockFacts(), Checkpointing(), watched=has_detection)
+        return decide_run(
+            view, quorum, policy.recovery, lambda _: ClockObservations(), Checkpointing(), is_monitored=has_detection
+        )
 
-    return view.derived("forecast", forecast)
+    return view.memoize("forecast", forecast)
 
 
-def reason_of(decision: Decision | None) -> str:
+def decision_reason(decision: Decision | None) -> str:
     if isinstance(decision, Commit):
         return f"the agents are deciding: {decision.plan.reason}"
     if isinstance(decision, Wait):
@@ -103,59 +105,59 @@ def reason_of(decision: Decision | None) -> str:
     return ""
 
 
-def replica_state(view: View, own: View) -> ReplicaState:
+def replica_state(view: StoreView, group_records: StoreView) -> ReplicaState:
     """Return what the replica with the records ``own`` is doing."""
-    plan = own.newest_plan()
+    plan = group_records.newest_plan()
     epoch = view.get(Epoch) or Epoch(number=0, members=())
-    group = own.group
-    done = own.by_node(Done, own.generation)
+    group = group_records.group
+    done = group_records.by_node(Done, group_records.generation)
     missing = []
     if plan is not None:
-        missing = [node for node in plan.active if not own.is_live(node.node_id, node.incarnation)]
+        missing = [node for node in plan.active if not group_records.is_live(node.node_id, node.incarnation)]
 
     if plan is not None and plan.action == "stop":
         return "stopped"
-    if have_all(own, Done):
+    if all_nodes_reported(group_records, Done):
         return "finished"
     if any(node.node_id and node.node_id not in done for node in missing):
         return "lost"
     if any(not node.node_id for node in missing):
         return "empty"
-    if own.has_failed() or isinstance(next_decisions(view).get(group), Commit):
+    if group_records.has_failed() or isinstance(forecast_decisions(view).get(group), Commit):
         return "recovering"
-    if was_asked(own):
+    if has_leave_request(group_records):
         return "leaving"
-    if group in training(view) or done or group in epoch.finished:
+    if group in training_groups(view) or done or group in epoch.finished:
         return "training"
-    if have_all(own, Stepped):
+    if all_nodes_reported(group_records, Stepped):
         return "left_out"
-    if own.generation > 1 and group in epoch.slots and training(view):
+    if group_records.generation > 1 and group in epoch.slots and training_groups(view):
         return "healing"
     return "starting"
 
 
-def run_state(view: View) -> RunState:
+def run_state(view: StoreView) -> RunState:
     """Return the state of the run, with the reason."""
     finished = view.finished
     plan = view.newest_plan()
     if finished is not None:
-        return _ended(view, finished.exit_code, finished.reason)
+        return _terminal_state(view, finished.exit_code, finished.reason)
     if plan is not None and plan.action == "stop":
-        return _ended(view, plan.exit_code, plan.reason)
+        return _terminal_state(view, plan.exit_code, plan.reason)
 
-    decision = next_decisions(view)[None]
+    decision = forecast_decisions(view)[None]
     if not isinstance(decision, Commit | Wait):
-        return _ended(view, decision.exit_code, decision.reason)
+        return _terminal_state(view, decision.exit_code, decision.reason)
     if isinstance(decision, Commit):
         return RunState(name="forming" if plan is None else "recovering", reason=decision.plan.reason)
     if plan is None:
         return RunState(name="forming", reason=decision.reason)
 
-    for group_decision in next_decisions(view).values():
+    for group_decision in forecast_decisions(view).values():
         if isinstance(group_decision, Wait) and group_decision.for_standby:
             return RunState(name="waiting_for_standby", reason=group_decision.reason)
     if plan.generations:
-        return _of_replicas(view, decision)
+        return _quorum_run_state(view, decision)
 
     if view.formed(plan.generation) is None:
         ready = view.by_node(Ready, plan.generation)
@@ -167,22 +169,22 @@ def run_state(view: View) -> RunState:
         return RunState(name="recovering" if plan.generation > 1 else "forming", reason=reason)
 
     counts_steps = view.config is not None and view.config.policy is not None
-    is_resuming = counts_steps and plan.generation > 1 and not recoveries(view, plan.generation)
+    is_resuming = counts_steps and plan.generation > 1 and not recovery_reports(view, plan.generation)
     if is_resuming:
         reason = f"generation {plan.generation} has started, but has not finished a step yet"
         return RunState(name="running", reason=reason)
     return RunState(name="running", reason=decision.reason)
 
 
-def _ended(view: View, code: int | None, reason: str) -> RunState:
-    if was_stopped(view, code):
+def _terminal_state(view: StoreView, exit_code: int | None, reason: str) -> RunState:
+    if was_stopped(view, exit_code):
         return RunState(name="stopped", reason=reason)
-    if code == 0:
+    if exit_code == 0:
         return RunState(name="succeeded", reason=reason)
     return RunState(name="failed", reason=reason)
 
 
-def _of_replicas(view: View, wait: Wait) -> RunState:
+def _quorum_run_state(view: StoreView, wait: Wait) -> RunState:
     """Return the state of a run in ``mode: quorum``. It is running as long as enough replicas train."""
     started = []
     replicas_by_state: dict[ReplicaState, list[int | None]] = {}
@@ -196,7 +198,7 @@ def _of_replicas(view: View, wait: Wait) -> RunState:
     reason = wait.reason
     for state, replicas in replicas_by_state.items():
         if state != "training":
-            reason += f"; {state.replace('_', ' ')}: replica {some_names(replicas)}"
+            reason += f"; {state.replace('_', ' ')}: replica {format_names(replicas)}"
 
     if view.generation == 1 and set(replicas_by_state) <= {"starting", "training"}:
         if all(group_records.formed(1) for group_records in started):
@@ -210,31 +212,31 @@ def _of_replicas(view: View, wait: Wait) -> RunState:
     return RunState(name="recovering", reason=reason)
 
 
-def recoveries(view: View, generation: int) -> tuple[Recovered, ...]:
+def recovery_reports(view: StoreView, generation: int) -> tuple[Recovered, ...]:
     """Return the nodes' reports about the recovery that started this generation, sorted by node id."""
     return tuple(report for _, report in sorted(view.by_node(Recovered, generation).items()))
 
 
-def slowest_s(reports: Iterable[Recovered]) -> float | None:
+def slowest_recovery_s(reports: Iterable[Recovered]) -> float | None:
     """Return the time of a recovery. Training continues only when all nodes do."""
     totals_s = (report.phases.get("total_s") for report in reports)
     return max((total_s for total_s in totals_s if total_s is not None), default=None)
 
 
-def most_steps_lost(reports: Iterable[Recovered]) -> int | None:
+def max_steps_lost(reports: Iterable[Recovered]) -> int | None:
     return max((report.steps_lost for report in reports if report.steps_lost is not None), default=None)
 
 
-def has_made_no_step(view: View, generation: int) -> bool:
+def ended_without_step(view: StoreView, generation: int) -> bool:
     """Return whether the next plan came before the workers of this generation made a step.
 
     That is not known for an old generation, whose records are deleted.
     """
     is_over = view.generation > generation
-    return is_over and bool(view.by_node(Ready, generation)) and not recoveries(view, generation)
+    return is_over and bool(view.by_node(Ready, generation)) and not recovery_reports(view, generation)
 
 
-def node_role(view: View, member: Member) -> Role:
+def node_role(view: StoreView, member: Member) -> Role:
     """Return what this node is in the run."""
     plan = view.newest_plan()
     gone = view.get(Gone, member.node_id)
@@ -246,9 +248,9 @@ def node_role(view: View, member: Member) -> Role:
         return Role(name="gone", slot=slot, reason=f"{gone.how}: {gone.reason}")
 
     quarantine_reason = view.quarantine_reason(member.node_id)
-    hold = view.hold(member.node_id)
+    hold = view.node_override(member.node_id)
     is_drained = hold is not None and hold.kind == "drain"
-    health_problem = view.unfit_reason(member.node_id)
+    health_problem = view.unhealthy_reason(member.node_id)
     if slot is not None:
         replacement_reason = None
         if is_drained:
@@ -276,15 +278,15 @@ def node_role(view: View, member: Member) -> Role:
     return Role(name="standby" if plan is not None else "joined", reason=reason)
 
 
-def all_members(view: View) -> tuple[Member, ...]:
+def all_members(view: StoreView) -> tuple[Member, ...]:
     """Return every node that has ever registered, sorted by node id."""
-    return tuple(member for _, member in view.under(Member))
+    return tuple(member for _, member in view.scan(Member))
 
 
-def unreadable(snapshot: RunSnapshot) -> tuple[Unreadable, ...]:
+def unreadable_records(snapshot: RunSnapshot) -> tuple[Unreadable, ...]:
     """Return the records that can not be decoded."""
     view = snapshot.view
-    records = [Unreadable(key=key, problem=problem) for key, problem in sorted(view.problems.items())]
+    records = [Unreadable(key=key, problem=problem) for key, problem in sorted(view.decode_errors.items())]
     for node_id, entry in sorted(snapshot.leases.items()):
         if entry.lease is None:
             records.append(Unreadable(key=view.keys.lease(node_id), problem="not a Lease record"))

@@ -6,35 +6,41 @@ from typing import Literal
 
 import msgspec
 
-from lmres.gemini.protocol.budget import NO_MEMORY_FOR
+from lmres.gemini.protocol.budget import SHORTAGE_MESSAGES
+from lmres.gemini.protocol.interval import blocking_fraction
 from lmres.gemini.protocol.lag import MeasuredLag
-from lmres.gemini.protocol.pace import waiting_share
 from lmres.link.messages import Participation
 from lmres.observer import run
-from lmres.observer.history import LossHistory, StepHistory, history_of, losses_of
+from lmres.observer.history import LossHistory, StepHistory, loss_history, step_history
 from lmres.observer.last_resume import LastResume, last_resume, worst_resume
-from lmres.observer.progress import current_state, current_step, last_step, unwritten, without_steps
-from lmres.observer.run import OVER, ReplicaState, RoleName, RunSnapshot, RunState, State, Unreadable
+from lmres.observer.progress import (
+    current_step,
+    current_vault_summary,
+    final_checkpoint_failures,
+    final_checkpoint_step,
+    without_steps,
+)
+from lmres.observer.run import TERMINAL_STATES, ReplicaState, RoleName, RunSnapshot, RunState, RunStateName, Unreadable
 from lmres.policy.schema import AUTO, Policy
 from lmres.rendezvous.protocol.groups import group_of, group_view, group_views
 from lmres.rendezvous.protocol.levels import LEVELS
-from lmres.rendezvous.protocol.plan import Plan, some_names
+from lmres.rendezvous.protocol.plan import Plan, format_names
 from lmres.rendezvous.protocol.planner import growth
-from lmres.rendezvous.protocol.planner.corruption import why_not_compared
-from lmres.rendezvous.protocol.planner.preemption import slow_write
+from lmres.rendezvous.protocol.planner.corruption import comparison_disabled_reason
+from lmres.rendezvous.protocol.planner.preemption import slow_write_warning
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
-from lmres.rendezvous.protocol.planner.vacancies import differences, missing
+from lmres.rendezvous.protocol.planner.vacancies import find_vacancies, fingerprint_differences
 from lmres.rendezvous.protocol.records import Epoch, Member, Ready, Refused, Unprotected, VaultSummary
-from lmres.rendezvous.protocol.view import View
+from lmres.rendezvous.protocol.view import StoreView
 
 Health = Literal["ok", "warning", "stopped", "failed"]
 
 MAX_LOCAL_WORLD_SIZE = 4096
-MAX_NAMED = 3
+MAX_SIMILAR_WARNINGS = 3
 """Nodes often have the same trouble, so only the first few are named."""
-INTERVALS = 2.5
+LATE_HEARTBEAT_INTERVALS = 2.5
 """A heartbeat is late after this many intervals. After as many the protocol calls a lease silent."""
-_NO_STANDBY = {
+_NO_STANDBY_CONSEQUENCES = {
     "wait": "the run waits for one to join",
     "shrink": "the remaining nodes continue, and keep the training state only if it can be resharded",
     "fail": "the run ends",
@@ -141,7 +147,7 @@ class RunStatus:
     it is highest. Protection costs more than that; the rest can only be measured beside a run without it.
     """
 
-    state: State
+    state: RunStateName
     reason: str
     advice: str
     generation: int
@@ -175,7 +181,7 @@ class RunStatus:
     losses: LossHistory | None = None
 
 
-def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunStatus:
+def build_status(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunStatus:
     """Return the status of the run. ``heartbeats``: by node id, as far as they were watched."""
     view = snapshot.view
     config = view.config
@@ -196,16 +202,18 @@ def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunS
         local_world_size = config.local_world_size
 
     members = run.all_members(view)
-    nodes = [_node(member, snapshot, heartbeats.get(member.node_id), local_world_size or 0) for member in members]
+    nodes = [
+        _node_status(member, snapshot, heartbeats.get(member.node_id), local_world_size or 0) for member in members
+    ]
     step = max((node.step for node in nodes if node.role == "active" and node.step is not None), default=None)
     for index, node in enumerate(nodes):
-        vault = current_state(group_view(view, node.replica), state, node.role, node.state, step)
+        vault = current_vault_summary(group_view(view, node.replica), state, node.role, node.state, step)
         replica_state = None
         if node.replica is not None:
             replica_state = replica_states[node.replica]
         nodes[index] = replace(node, state=vault, replica_state=replica_state)
 
-    is_over = state.name in OVER
+    is_over = state.name in TERMINAL_STATES
     restorable_step = _restorable_step(view, nodes, is_over=is_over)
     if is_over:  # the last heartbeats are older than the last plan, and the memory is given up
         step = step or restorable_step
@@ -218,7 +226,7 @@ def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunS
     if policy is not None and policy.checkpoint.interval_steps == AUTO:
         overhead_budget = policy.checkpoint.overhead_budget
 
-    can_resume = Checkpointing.of(policy).enabled or mode == "quorum" or config is None
+    can_resume = Checkpointing.from_policy(policy).enabled or mode == "quorum" or config is None
     if can_resume:
         resume = worst_resume([last_resume(records) for records in groups])
     else:
@@ -246,21 +254,25 @@ def status_of(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunS
         overhead_budget=overhead_budget,
         nodes=tuple(nodes),
         findings=_findings(groups),
-        refused=view.refused(),
-        not_covered=(*_unprotected(nodes), *_not_covered(policy, nodes), *total_losses(policy, snapshot.store_host)),
-        unreadable=run.unreadable(snapshot),
+        refused=view.refusals(),
+        not_covered=(
+            *_protection_warnings(nodes),
+            *_coverage_gaps(policy, nodes),
+            *total_loss_risks(policy, snapshot.store_host),
+        ),
+        unreadable=run.unreadable_records(snapshot),
         way_back=resume,
-        lag=_lag(nodes),
+        lag=_snapshot_lag(nodes),
         mode=mode,
-        replicas=_replicas(view, replica_states, nodes, participation),
+        replicas=_replica_statuses(view, replica_states, nodes, participation),
         epoch=epoch.number if epoch is not None else None,
         untrained_batches=untrained_batches,
         untrained_share=untrained_share,
         replayed_share=min(replayed_shares, default=None),
-        waiting_share=max((waiting_share(vault.overhead) for vault in vaults if vault.overhead), default=None),
-        history=history_of(snapshot, step),
+        waiting_share=max((blocking_fraction(vault.overhead) for vault in vaults if vault.overhead), default=None),
+        history=step_history(snapshot, step),
         restorable_step=restorable_step,
-        losses=losses_of(snapshot),
+        losses=loss_history(snapshot),
     )
     return _with_health(status, view, policy)
 
@@ -270,12 +282,12 @@ def _display_order(node: NodeStatus) -> tuple[bool, str, int, str]:
     return is_inactive, node.role, node.slot or 0, node.node_id
 
 
-def _restorable_step(view: View, nodes: Sequence[NodeStatus], *, is_over: bool) -> int | None:
+def _restorable_step(view: StoreView, nodes: Sequence[NodeStatus], *, is_over: bool) -> int | None:
     vaults = [node.state for node in nodes if node.state is not None]
     if not is_over:
         return max((vault.safe_step for vault in vaults if vault.safe_step), default=None)
     reported_step = max((vault.durable_step for vault in vaults if vault.durable_step), default=None)
-    return last_step(view) or reported_step
+    return final_checkpoint_step(view) or reported_step
 
 
 def _has_dynamic_world(policy: Policy | None) -> bool:
@@ -305,13 +317,13 @@ def _untrained_batches(participation: Mapping[int | None, Participation], step: 
     """Return the number and the fraction of the batches whose replica was missing, or None for both if unknown."""
     newest = max(participation.values(), key=lambda report: report.step, default=Participation())
     if newest.replicas > 1:
-        batches, missed_batches = newest.counts(step)
+        batches, missed_batches = newest.batch_counts_at(step)
         if batches:
             return missed_batches, missed_batches / batches
     return None, None
 
 
-def _findings(groups: Sequence[View]) -> tuple[Finding, ...]:
+def _findings(groups: Sequence[StoreView]) -> tuple[Finding, ...]:
     unique = {}
     for group_records in groups:
         for evidence in group_records.evidence(group_records.generation):
@@ -326,14 +338,14 @@ def _findings(groups: Sequence[View]) -> tuple[Finding, ...]:
     return tuple(findings)
 
 
-def _with_health(status: RunStatus, view: View, policy: Policy | None) -> RunStatus:
+def _with_health(status: RunStatus, view: StoreView, policy: Policy | None) -> RunStatus:
     # Every view takes its colour and its warnings from here.
     if status.state == "succeeded":
         return replace(status, health="ok")
     if status.state == "failed":
         return replace(status, health="failed")
     if status.state == "stopped":
-        warnings = tuple(_named(unwritten(view)))
+        warnings = tuple(_group_by_problem(final_checkpoint_failures(view)))
         return replace(status, health="warning" if warnings else "stopped", warnings=warnings)
 
     warnings = ()
@@ -344,42 +356,48 @@ def _with_health(status: RunStatus, view: View, policy: Policy | None) -> RunSta
     return replace(status, health="warning", warnings=warnings)
 
 
-def _warnings(status: RunStatus, view: View, policy: Policy | None) -> Iterator[str]:
+def _warnings(status: RunStatus, view: StoreView, policy: Policy | None) -> Iterator[str]:
     """Yield what is missing, the worst first. Files and a store on several hosts are optional, so they are not."""
     nodes = [node for node in status.nodes if node.role in ("active", "standby")]
     active = [node for node in nodes if node.role == "active"]
-    yield from _unprotected(nodes)
+    yield from _protection_warnings(nodes)
 
     if status.state == "running" and policy is not None:
-        is_resuming = status.generation > 1 and not status.replicas and not run.recoveries(view, status.generation)
+        is_resuming = (
+            status.generation > 1 and not status.replicas and not run.recovery_reports(view, status.generation)
+        )
         if is_resuming:
             yield "the restarted workers have not completed a step yet"
-        if Checkpointing.of(policy).enabled:
+        if Checkpointing.from_policy(policy).enabled:
             yield from _redundancy_warnings(active, status.replicas, policy)
 
     write_times = [(node.state.write_s, node.node_id) for node in active if node.state and node.state.write_s]
     if write_times and policy is not None:
         write_s, slowest_node = max(write_times)
-        if warning := slow_write(write_s, policy.recovery.leave_within_s):
+        if warning := slow_write_warning(write_s, policy.recovery.leave_within_s):
             yield f"{slowest_node}: {warning}"
 
     idle_replicas = []
     for replica in status.replicas:
         if replica.state not in ("training", "finished"):
             idle_replicas.append((f"replica {replica.replica}", f"not training ({replica.state.replace('_', ' ')})"))
-    yield from _named(idle_replicas)
+    yield from _group_by_problem(idle_replicas)
 
     plan = status.plan
     if plan is not None:
-        missing_nodes = growth.lacking(view, plan)
+        missing_nodes = growth.missing_node_count(view, plan)
         if missing_nodes:
             yield f"the group has only {len(plan.active)} of {len(plan.active) + missing_nodes} nodes"
-    yield from _not_covered(policy, nodes, only_missing=True)
+    yield from _coverage_gaps(policy, nodes, warnings_only=True)
 
-    late_s = INTERVALS * heartbeat_interval_s(view)
-    yield from _named([(node.node_id, problem) for node in nodes for problem in _troubles(node, late_s)])
-    outliers = ((node.node_id, some_names(node.differences)) for node in nodes if node.differences)
-    yield from _named([(node_id, f"differs from most active nodes ({details})") for node_id, details in outliers])
+    late_s = LATE_HEARTBEAT_INTERVALS * heartbeat_interval_s(view)
+    yield from _group_by_problem(
+        [(node.node_id, problem) for node in nodes for problem in _node_problems(node, late_s)]
+    )
+    outliers = ((node.node_id, format_names(node.differences)) for node in nodes if node.differences)
+    yield from _group_by_problem(
+        [(node_id, f"differs from most active nodes ({details})") for node_id, details in outliers]
+    )
 
     resume = status.way_back
     if resume.unsought:
@@ -387,7 +405,7 @@ def _warnings(status: RunStatus, view: View, policy: Policy | None) -> Iterator[
     if resume.level == "failed" or (resume.level in LEVELS and not LEVELS[resume.level].is_restored):
         yield f"the last resume did not restore the state ({resume.level}): {resume.reason}"
 
-    yield from _named([(refused.node_id, "could not join") for refused in status.refused])
+    yield from _group_by_problem([(refused.node_id, "could not join") for refused in status.refused])
     if status.unreadable:
         yield "some records of the run cannot be read"
 
@@ -400,12 +418,12 @@ def _redundancy_warnings(active: Sequence[NodeStatus], replicas: Sequence[Replic
     for node in active:
         if node.unprotected or node.replica_state not in (None, "training"):
             continue
-        if problem := _lack(node.state, other_replicas, policy):
+        if problem := _redundancy_problem(node.state, other_replicas, policy):
             problems.append((node.node_id, problem))
-    return _named(problems)
+    return _group_by_problem(problems)
 
 
-def heartbeat_interval_s(view: View) -> float:
+def heartbeat_interval_s(view: StoreView) -> float:
     if view.config is not None:
         interval_ms = view.config.heartbeat_interval_ms
     else:
@@ -413,13 +431,13 @@ def heartbeat_interval_s(view: View) -> float:
     return min(60_000, max(0, interval_ms)) / 1000
 
 
-def _lack(kept: VaultSummary | None, others: int, policy: Policy) -> str:
+def _redundancy_problem(vault: VaultSummary | None, other_replicas: int, policy: Policy) -> str:
     """Say if a node's state has too few copies. Each of the ``others``, the replicas that train, has one too."""
-    if kept is None or kept.safe_step is None:
+    if vault is None or vault.safe_step is None:
         return "no step can be restored yet"
 
-    copies = kept.copies + others
-    target_copies = max(kept.copies_wanted + others, policy.checkpoint.replicas)
+    copies = vault.copies + other_replicas
+    target_copies = max(vault.copies_wanted + other_replicas, policy.checkpoint.replicas)
     if copies == 1:
         return "the training state has only one copy in memory, which is lost if its host fails"
     if copies < target_copies:
@@ -427,7 +445,7 @@ def _lack(kept: VaultSummary | None, others: int, policy: Policy) -> str:
     return ""
 
 
-def _troubles(node: NodeStatus, late_s: float) -> Iterator[str]:
+def _node_problems(node: NodeStatus, late_s: float) -> Iterator[str]:
     """Yield what is wrong with an active node or a standby."""
     if node.reason:
         yield node.reason
@@ -438,22 +456,22 @@ def _troubles(node: NodeStatus, late_s: float) -> Iterator[str]:
 
     vault = node.state
     if vault is not None:
-        yield from filter(None, (vault.problem, vault.detour, NO_MEMORY_FOR.get(vault.lacks, "")))
+        yield from filter(None, (vault.problem, vault.detour, SHORTAGE_MESSAGES.get(vault.lacks, "")))
 
 
-def _named(found: Sequence[tuple[str, str]]) -> list[str]:
+def _group_by_problem(problems: Sequence[tuple[str, str]]) -> list[str]:
     """Return lines for pairs of a name and its trouble. Names with the same trouble share a line."""
     names_by_problem: dict[str, list[str]] = {}
-    for name, problem in found:
+    for name, problem in problems:
         names_by_problem.setdefault(problem, []).append(name)
-    lines = [f"{some_names(names)}: {problem}" for problem, names in names_by_problem.items()]
-    omitted = len(lines) - MAX_NAMED
+    lines = [f"{format_names(names)}: {problem}" for problem, names in names_by_problem.items()]
+    omitted = len(lines) - MAX_SIMILAR_WARNINGS
     if omitted > 1:
-        return [*lines[:MAX_NAMED], f"and {omitted} more of this kind"]
+        return [*lines[:MAX_SIMILAR_WARNINGS], f"and {omitted} more of this kind"]
     return lines
 
 
-def _lag(nodes: Sequence[NodeStatus]) -> MeasuredLag | None:
+def _snapshot_lag(nodes: Sequence[NodeStatus]) -> MeasuredLag | None:
     """A vault measures up to its last safe step. If more steps have come since, they count, at the usual pace."""
     vaults = []
     current_lags = []
@@ -479,11 +497,11 @@ def _lag(nodes: Sequence[NodeStatus]) -> MeasuredLag | None:
     )
 
 
-def _replicas(
-    view: View,
+def _replica_statuses(
+    view: StoreView,
     states: Mapping[int, ReplicaState],
     nodes: Sequence[NodeStatus],
-    told: Mapping[int | None, Participation],
+    participation: Mapping[int | None, Participation],
 ) -> tuple[ReplicaStatus, ...]:
     """Return the replicas that were ever started."""
     steps = {node.node_id: node.step or 0 for node in nodes}
@@ -495,11 +513,11 @@ def _replicas(
             continue
 
         reason = ""
-        if state == "recovering" or missing(group_records, plan, []):
-            reason = run.reason_of(run.next_decisions(view).get(group))
+        if state == "recovering" or find_vacancies(group_records, plan, []):
+            reason = run.decision_reason(run.forecast_decisions(view).get(group))
         donor = None
-        if state == "healing" and group in told:
-            donor = told[group].sender
+        if state == "healing" and group in participation:
+            donor = participation[group].sender
 
         node_ids = tuple(plan.active_map().values())
         replicas.append(
@@ -517,7 +535,9 @@ def _replicas(
     return tuple(replicas)
 
 
-def _node(member: Member, snapshot: RunSnapshot, heartbeat: LeaseAge | None, size: int) -> NodeStatus:
+def _node_status(
+    member: Member, snapshot: RunSnapshot, heartbeat: LeaseAge | None, local_world_size: int
+) -> NodeStatus:
     view = snapshot.view
     role = run.node_role(view, member)
     entry = snapshot.leases.get(member.node_id)
@@ -529,7 +549,7 @@ def _node(member: Member, snapshot: RunSnapshot, heartbeat: LeaseAge | None, siz
     ranks: tuple[int, ...] = ()
     if role.slot is not None:
         group = group_of(view, member.node_id)
-        ranks = tuple(range(role.slot * size, (role.slot + 1) * size))
+        ranks = tuple(range(role.slot * local_world_size, (role.slot + 1) * local_world_size))
 
     group_records = group_view(view, group)
     plan = group_records.newest_plan()
@@ -569,12 +589,12 @@ def _node(member: Member, snapshot: RunSnapshot, heartbeat: LeaseAge | None, siz
         restarts_left=ready.restarts_left if ready is not None else None,
         unprotected=unprotected_reason,
         replica=group_records.group,
-        differences=differences(view).get(member.node_id, ()),
+        differences=fingerprint_differences(view).get(member.node_id, ()),
         facts=facts,
     )
 
 
-def _advice(view: View, state: RunState, nodes: Sequence[NodeStatus], policy: Policy | None) -> str:
+def _advice(view: StoreView, state: RunState, nodes: Sequence[NodeStatus], policy: Policy | None) -> str:
     """Return how to bring the node that the run waits for, or whether and when a group that has shrunk grows again."""
     config = view.config
     plan = view.newest_plan()
@@ -599,24 +619,25 @@ def _advice(view: View, state: RunState, nodes: Sequence[NodeStatus], policy: Po
     return f"to add a node, {remedy}; the run ends if none joins within {timeout}"
 
 
-def _growth_advice(view: View, plan: Plan, policy: Policy) -> str:
-    missing_nodes = growth.lacking(view, plan)
+def _growth_advice(view: StoreView, plan: Plan, policy: Policy) -> str:
+    missing_nodes = growth.missing_node_count(view, plan)
     if not missing_nodes:
         return ""
 
     size = f"the group has {len(plan.active)} of {len(plan.active) + missing_nodes} nodes"
-    if obstacle := growth.obstacle(view, plan, policy.recovery, Checkpointing.of(policy)):
+    if obstacle := growth.blocked_reason(view, plan, policy.recovery, Checkpointing.from_policy(policy)):
         return f"{size}, and does not grow: {obstacle}"
-    if growth.requested(view, plan) is not None:
+    if growth.pending_attempt(view, plan) is not None:
         return f"{size}; the workers are pausing at a step boundary, so that nodes can be added"
     return f"{size}; it grows when a healthy standby has waited at least {policy.recovery.grow_after_s:g} s"
 
 
-def _unprotected(nodes: Sequence[NodeStatus]) -> list[str]:
+def _protection_warnings(nodes: Sequence[NodeStatus]) -> list[str]:
     """Return why nodes train without protection."""
     affected = [node for node in nodes if node.unprotected]
     lines = [
-        f"the training state is not protected on {node.node_id}: {node.unprotected}" for node in affected[:MAX_NAMED]
+        f"the training state is not protected on {node.node_id}: {node.unprotected}"
+        for node in affected[:MAX_SIMILAR_WARNINGS]
     ]
     omitted = len(affected) - len(lines)
     if omitted:
@@ -624,10 +645,10 @@ def _unprotected(nodes: Sequence[NodeStatus]) -> list[str]:
     return lines
 
 
-def total_losses(policy: Policy | None, store_host: str | None) -> list[str]:
+def total_loss_risks(policy: Policy | None, store_host: str | None) -> list[str]:
     """Return the failures that would cost the whole run or its state. ``store_host``: None for etcd."""
     lines = []
-    if policy is not None and Checkpointing.of(policy).enabled and policy.checkpoint.durable.directory is None:
+    if policy is not None and Checkpointing.from_policy(policy).enabled and policy.checkpoint.durable.directory is None:
         lines.append(
             "the state is only in memory: it is lost if the job ends or all hosts fail "
             "(checkpoint.durable.directory is not set)"
@@ -639,15 +660,15 @@ def total_losses(policy: Policy | None, store_host: str | None) -> list[str]:
     return lines
 
 
-def _not_covered(policy: Policy | None, nodes: Sequence[NodeStatus], *, only_missing: bool = False) -> list[str]:
+def _coverage_gaps(policy: Policy | None, nodes: Sequence[NodeStatus], *, warnings_only: bool = False) -> list[str]:
     """``only_missing``: without single checks that the policy leaves out, and standbys where all nodes train."""
     lines = []
-    keeps_state = Checkpointing.of(policy).enabled
+    keeps_state = Checkpointing.from_policy(policy).enabled
     is_quorum = policy is not None and policy.mode == "quorum"
     if policy is None or not policy.detection.enabled:
         lines.append("hangs, stragglers, silent corruption and unhealthy hosts are not detected (detection is off)")
-    elif not only_missing:
-        reason = why_not_compared(policy)
+    elif not warnings_only:
+        reason = comparison_disabled_reason(policy)
         if reason:
             lines.append(f"silent corruption is not detected, because {reason}")
 
@@ -660,12 +681,12 @@ def _not_covered(policy: Policy | None, nodes: Sequence[NodeStatus], *, only_mis
         lines.append(f"training state is not kept: {trigger} the program starts from its own checkpoint, or at step 0")
 
     has_healthy_standby = any(node.role == "standby" and not node.reason for node in nodes)
-    is_standby_optional = only_missing and _has_dynamic_world(policy)
+    is_standby_optional = warnings_only and _has_dynamic_world(policy)
     if not has_healthy_standby and not is_standby_optional:
         on_no_standby = policy.recovery.on_no_standby if policy is not None else "wait"
         if is_quorum and on_no_standby != "fail":
             consequence = "its replica is missing until one joins"
         else:
-            consequence = _NO_STANDBY[on_no_standby]
+            consequence = _NO_STANDBY_CONSEQUENCES[on_no_standby]
         lines.append(f"there is no standby: if a node is lost, {consequence}")
     return lines

@@ -8,9 +8,9 @@ from lmres.errors import VaultAway
 from lmres.gemini.client.source import StepHold
 from lmres.gemini.protocol.messages import VaultPeer
 from lmres.observer.client import RunAddress
-from lmres.rendezvous.protocol.groups import group_view, training
-from lmres.rendezvous.protocol.vault_orders import vault_plan_of
-from lmres.rendezvous.protocol.view import View
+from lmres.rendezvous.protocol.groups import group_view, training_groups
+from lmres.rendezvous.protocol.vault_commands import build_vault_plan
+from lmres.rendezvous.protocol.view import StoreView
 from lmres.system.auth import Secret, read_secret
 
 
@@ -28,11 +28,11 @@ class RunVaults:
     local_world_size: int
 
     @staticmethod
-    def of(run: RunAddress, view: View) -> RunVaults:
+    def from_view(run: RunAddress, view: StoreView) -> RunVaults:
         """Raises VaultAway if the run has no workers, ConfigError if the secret can not be read."""
         run_plan = view.newest_plan()
         if run_plan is not None and run_plan.generations:
-            group = min(training(view), default=0)
+            group = min(training_groups(view), default=0)
             name = f"{run.run_id}.{group}"
         else:
             group = None
@@ -46,12 +46,12 @@ class RunVaults:
         return RunVaults(
             name=name,
             secret=read_secret(run.store.secret_file),
-            peers=vault_plan_of(plan, None, group_records).places,
+            peers=build_vault_plan(plan, None, group_records).peer_addresses,
             nodes=tuple(node.node_id for node in plan.active),
             local_world_size=view.config.local_world_size,
         )
 
-    def home_of(self, rank: int) -> tuple[str, ...]:
+    def nodes_of_rank(self, rank: int) -> tuple[str, ...]:
         """Return the node of this rank, if the group has it."""
         slot = rank // self.local_world_size
         return self.nodes[slot:][:1]

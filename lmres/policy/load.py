@@ -9,24 +9,24 @@ from pathlib import Path
 
 from lmres.errors import ConfigError
 from lmres.policy import webhook_url, worker_config
-from lmres.policy.paths import escaped, left_behind, local_path, path_or_url
+from lmres.policy.paths import escape_dollars, existing_files_hint, local_path, path_or_url
 from lmres.policy.schema import Policy, Quorum, parse_policy
 from lmres.policy.strict_yaml import MAX_CHARS
 from lmres.system import storage_url
 
 MAX_BYTES = 4 * MAX_CHARS
-DIRECTORY = "checkpoint.durable.directory"
+DIRECTORY_FIELD = "checkpoint.durable.directory"
 _NO_DIRECTORY = re.compile(r"""^[^#\n]*\bdirectory["']? *:\s*["']?(none)\b""", re.IGNORECASE | re.MULTILINE)
 
 
-def load_policy(path: str | Path | None, note: Callable[[str], None] | None = None) -> Policy:
+def load_policy(path: str | Path | None, on_note: Callable[[str], None] | None = None) -> Policy:
     """Return the policy in this file for a run on this host, or the default one without a path. Raises ConfigError."""
-    policy = read_policy(path, note)
-    webhook_of(policy)  # only checked: its value is a secret, and stays out of the policy
-    return on_this_host(policy, source=f"policy {path}")
+    policy = read_policy(path, on_note)
+    resolve_webhook(policy)  # only checked: its value is a secret, and stays out of the policy
+    return expand_variables(policy, source=f"policy {path}")
 
 
-def read_policy(path: str | Path | None, note: Callable[[str], None] | None = None) -> Policy:
+def read_policy(path: str | Path | None, on_note: Callable[[str], None] | None = None) -> Policy:
     """Return the policy as it is written, with its variables. Raises ConfigError.
 
     ``note`` gets what must be said about the translation of a TOML file.
@@ -41,9 +41,9 @@ def read_policy(path: str | Path | None, note: Callable[[str], None] | None = No
         return policy
 
     policy, notes = worker_config.translate(text, source=str(path))
-    if note is not None:
+    if on_note is not None:
         for message in notes:
-            note(message)
+            on_note(message)
     return policy
 
 
@@ -53,12 +53,12 @@ def _reject_legacy_none_directory(text: str, path: str | Path) -> None:
     if match is None:
         return
     value = match[1]
-    hint = left_behind(value)
+    hint = existing_files_hint(value)
     if hint:
-        raise ConfigError(f"policy {path}: {DIRECTORY}: found {value}; write null for no folder{hint}")
+        raise ConfigError(f"policy {path}: {DIRECTORY_FIELD}: found {value}; write null for no folder{hint}")
 
 
-def on_this_host(policy: Policy, *, source: str) -> Policy:
+def expand_variables(policy: Policy, *, source: str) -> Policy:
     """Return the policy with the values of its variables. Raises ConfigError.
 
     Agents compare the result. So a variable that differs between hosts, such as that of a local disk, is noticed
@@ -67,42 +67,42 @@ def on_this_host(policy: Policy, *, source: str) -> Policy:
     durable = policy.checkpoint.durable
     if durable.directory is None:
         return policy
-    path = path_or_url(durable.directory, what=f"{source}: {DIRECTORY}")
+    path = path_or_url(durable.directory, what=f"{source}: {DIRECTORY_FIELD}")
     if durable.directory.startswith("~") and "$" not in durable.directory:
         return policy
 
-    durable = replace(durable, directory=escaped(path))
+    durable = replace(durable, directory=escape_dollars(path))
     return replace(policy, checkpoint=replace(policy.checkpoint, durable=durable))
 
 
-def read_text(path: str | Path, *, what: str, most_bytes: int = MAX_BYTES, else_encoding: str | None = None) -> str:
+def read_text(path: str | Path, *, what: str, max_bytes: int = MAX_BYTES, fallback_encoding: str | None = None) -> str:
     """Return the text of a file in Unicode, or in ``else_encoding``. ``what`` names it. Raises ConfigError."""
     try:
         with Path(local_path(path, what=what, to_read=True)).open("rb") as file:
             # Limited, because the path may be a device or a checkpoint by mistake.
-            data = file.read(most_bytes + 1)
+            data = file.read(max_bytes + 1)
     except (OSError, ValueError) as error:
         raise ConfigError(f"{what} {path}: cannot be read ({error}); give the path of a readable file") from error
 
-    if len(data) > most_bytes:
+    if len(data) > max_bytes:
         raise ConfigError(
-            f"{what} {path}: found more than {most_bytes} bytes, too large for a {what} file; check the path"
+            f"{what} {path}: found more than {max_bytes} bytes, too large for a {what} file; check the path"
         )
     if data.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0", b"\x1f\x8b")):  # ZIP, OLE, gzip
         raise ConfigError(f"{what} {path}: found an archive or an office document; save it as plain text")
 
-    encoding = _encoding(data)
+    encoding = _detect_encoding(data)
     try:
         text = data.decode(encoding)
     except UnicodeDecodeError as error:
-        if else_encoding is None or encoding != "utf-8" or b"\0" in data or data.startswith(codecs.BOM_UTF16_LE):
+        if fallback_encoding is None or encoding != "utf-8" or b"\0" in data or data.startswith(codecs.BOM_UTF16_LE):
             line = data.count(b"\n", 0, error.start) + 1
             raise ConfigError(f"{what} {path}: line {line} is not UTF-8; save the file as UTF-8") from error
-        text = data.removeprefix(codecs.BOM_UTF8).decode(else_encoding, "backslashreplace")
+        text = data.removeprefix(codecs.BOM_UTF8).decode(fallback_encoding, "backslashreplace")
     return text.lstrip("\ufeff").removesuffix("\x1a")  # the marks of Windows for the beginning and the end
 
 
-def _encoding(data: bytes) -> str:
+def _detect_encoding(data: bytes) -> str:
     """Return the form of Unicode, by the byte order mark or the zeros of a first character in ASCII (YAML 1.2, 5.2)."""
     for encoding in ("utf-32-le", "utf-32-be", "utf-16-le", "utf-16-be"):
         char_bytes = len("a".encode(encoding))
@@ -112,7 +112,7 @@ def _encoding(data: bytes) -> str:
     return "utf-8"
 
 
-def unavailable(policy: Policy) -> str | None:
+def unsupported_reason(policy: Policy) -> str | None:
     """Return why agents of this version refuse a valid policy. None: they do not."""
     if policy.quorum.world == "dynamic" and policy.quorum.algorithm != Quorum().algorithm:
         return (
@@ -125,19 +125,19 @@ def unavailable(policy: Policy) -> str | None:
             " exactly on fewer nodes; allowed: wait, fail"
         )
     directory = policy.checkpoint.durable.directory or ""
-    if storage_url.is_url(directory) and (missing := storage_url.missing_back_end(directory)):
-        return f"{DIRECTORY}: {missing}"
+    if storage_url.is_url(directory) and (missing := storage_url.missing_backend_message(directory)):
+        return f"{DIRECTORY_FIELD}: {missing}"
     return None
 
 
-def webhook_of(policy: Policy) -> str | None:
+def resolve_webhook(policy: Policy) -> str | None:
     """Return the URL of ``observe.webhook``, with the values of its variables. Raises ConfigError."""
     if policy.observe.webhook is None:
         return None
     url = os.path.expandvars(policy.observe.webhook).strip()
     if not webhook_url.is_url(url) or webhook_url.VARIABLE.search(url):
         raise ConfigError(
-            f"observe.webhook: {webhook_url.hidden(policy.observe.webhook)} does not expand to an http or https URL "
+            f"observe.webhook: {webhook_url.redact(policy.observe.webhook)} does not expand to an http or https URL "
             "on this host (the value is not shown, since it may be secret); set the environment variable, "
             "or write %24 for a literal $"
         )

@@ -3,12 +3,12 @@
 import difflib
 from collections.abc import Iterable
 
-from lmres.policy.values import JsonSchema, unit_of
+from lmres.policy.values import JsonSchema, field_unit
 
 MAX_SHOWN_CHARS = 80
 
 
-def shown(value: object) -> str:
+def format_value(value: object) -> str:
     """Return the value as an error message shows it: one printable line of limited length."""
     if value is None:
         return "null"
@@ -23,7 +23,7 @@ def shown(value: object) -> str:
     return f"{text[: MAX_SHOWN_CHARS - 3]}..."
 
 
-def nearest_name(name: str, valid: Iterable[str]) -> str:
+def suggest_name(name: str, valid: Iterable[str]) -> str:
     """Return the end of a message about an unknown name: the nearest valid name, or all valid names."""
     names = sorted(valid)
     # The name is cut because the comparison takes quadratic time.
@@ -33,17 +33,17 @@ def nearest_name(name: str, valid: Iterable[str]) -> str:
     return f"valid here: {', '.join(names)}"
 
 
-def allowed(schema: JsonSchema, name: str = "") -> str:
+def describe_allowed(schema: JsonSchema, name: str = "") -> str:
     """Say in words which values this JSON Schema of a single value or a list allows. ``name``: that of its field."""
     if "anyOf" in schema:
-        return " or ".join(allowed(option, name) for option in schema["anyOf"])
+        return " or ".join(describe_allowed(option, name) for option in schema["anyOf"])
     if "enum" in schema:
         return ", ".join(map(str, schema["enum"]))
     match schema["type"]:
         case "boolean":
             return "true or false"
         case "array":
-            return f"a list of: {allowed(schema['items'])}"
+            return f"a list of: {describe_allowed(schema['items'])}"
         case "string" if "examples" in schema:
             return f"text such as {schema['examples'][0]}"
         case "string":
@@ -63,7 +63,7 @@ def _describe_number_range(schema: JsonSchema, name: str) -> str:
     else:
         upper = f"at most {schema['maximum']:.10g}"
 
-    unit = unit_of(name, schema)
+    unit = field_unit(name, schema)
     if unit is None:
         alternative = ""
     elif unit == "%":

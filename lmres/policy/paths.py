@@ -14,7 +14,7 @@ from pathlib import Path
 from urllib.parse import unquote
 
 from lmres.errors import ConfigError
-from lmres.policy.messages import shown
+from lmres.policy.messages import format_value
 from lmres.system import storage_url
 
 _DOLLAR = re.compile(r"\$(?:\$|(\w+)|\{(\w+)\}|[{(])", re.ASCII)
@@ -31,15 +31,15 @@ def local_path(given: str | os.PathLike[str], *, what: str, to_read: bool = Fals
     text = os.fspath(given)
     if to_read and os.path.lexists(text):
         return text
-    return _read(text, what, allows_url=False)
+    return _expand_path(text, what, allows_url=False)
 
 
 def path_or_url(given: str | os.PathLike[str], *, what: str) -> str:
     """Like ``local_path``, but a URL is returned in its one spelling."""
-    return _read(os.fspath(given), what, allows_url=True)
+    return _expand_path(os.fspath(given), what, allows_url=True)
 
 
-def directory(given: str | os.PathLike[str], *, what: str, to_read: bool = False) -> str:
+def resolve_directory(given: str | os.PathLike[str], *, what: str, to_read: bool = False) -> str:
     """Return a directory for snapshots as any process of this host can use it: an absolute path, or a URL whose back
     end is installed. Raises ConfigError."""
     location = os.fspath(given)
@@ -49,46 +49,46 @@ def directory(given: str | os.PathLike[str], *, what: str, to_read: bool = False
 
     if not storage_url.is_url(location):
         return str(Path(location).absolute())
-    if missing := storage_url.missing_back_end(location):
+    if missing := storage_url.missing_backend_message(location):
         raise ConfigError(f"{what}: found {location}; {missing}")
     return location
 
 
-def _read(text: str, what: str, *, allows_url: bool) -> str:
-    if storage_url.may_be_secret(text):
+def _expand_path(text: str, what: str, *, allows_url: bool) -> str:
+    if storage_url.may_contain_secret(text):
         display_text = "a URL that is not shown, since it may hold a secret"
     else:
-        display_text = shown(text)
+        display_text = format_value(text)
     try:
-        path = os.path.expanduser(_DOLLAR.sub(_variable, text))  # noqa: PTH111 - pathlib would change a URL
+        path = os.path.expanduser(_DOLLAR.sub(_expand_variable, text))  # noqa: PTH111 - pathlib would change a URL
         if path.startswith("~"):
             raise ValueError(f"cannot find the home folder {path.partition('/')[0]} on this host; use an absolute path")
         if file_url := _FILE_URL.fullmatch(path):
             path = unquote(file_url[1])
         elif allows_url:
-            path = storage_url.cleaned(path) or path
+            path = storage_url.normalize_url(path) or path
         elif url := _URL.match(path):
             allowed = "a path on this host, such as the folder where the storage is mounted"
             raise ValueError(f"a URL ({url[1]}://) is not supported; allowed: {allowed}")
     except ValueError as error:
-        raise ConfigError(f"{what}: found {display_text}; {error}{left_behind(text)}") from None
+        raise ConfigError(f"{what}: found {display_text}; {error}{existing_files_hint(text)}") from None
 
     if path != text or storage_url.is_url(path):
-        hint = left_behind(text)
+        hint = existing_files_hint(text)
         if hint:
             raise ConfigError(f"{what}: found {display_text}, which means {path}{hint}")
     return path
 
 
-def escaped(path: str) -> str:
+def escape_dollars(path: str) -> str:
     """Return the text that ``local_path`` reads as this path."""
     return path.replace("$", "$$")
 
 
-def _variable(found: re.Match[str]) -> str:
-    if found[0] == "$$":
+def _expand_variable(match: re.Match[str]) -> str:
+    if match[0] == "$$":
         return "$"
-    name = found[1] or found[2]
+    name = match[1] or match[2]
     if name is None:
         raise ValueError("invalid variable syntax; allowed: variables as $NAME or ${NAME}, and $$ for a literal $")
     if not os.environ.get(name):
@@ -100,13 +100,13 @@ def _variable(found: re.Match[str]) -> str:
     return os.environ[name]
 
 
-def left_behind(text: str) -> str:
+def existing_files_hint(text: str) -> str:
     """Return the end of a message if a folder with files has exactly this name."""
     with contextlib.suppress(OSError, ValueError):
         if any(Path(text).iterdir()):
             folder = Path(text).absolute()
             return (
                 f". The folder {folder} contains files, possibly from an earlier run: move them to the intended "
-                f"folder, or keep using them with the path {escaped(str(folder))}"
+                f"folder, or keep using them with the path {escape_dollars(str(folder))}"
             )
     return ""

@@ -27,9 +27,9 @@ from msgspec import Meta
 
 from lmres.policy import webhook_url
 from lmres.policy.health_checks import DEFAULT_CHECKS, HealthCheckName
-from lmres.policy.messages import shown
+from lmres.policy.messages import format_value
 from lmres.policy.strict_yaml import Section, StrictDumper, dotted_fields, read_section
-from lmres.policy.values import with_spellings
+from lmres.policy.values import with_text_forms
 
 SCHEMA_VERSION: Final = 1
 MIN_HEARTBEATS_PER_TIMEOUT: Final = 3
@@ -171,7 +171,7 @@ class Checkpoint(Section):
     def problems(self) -> Iterator[tuple[str, str]]:
         if self.copy_network is not None and not all(map(_is_network, self.copy_network.split(","))):
             allowed = "a comma-separated list of interface names, name prefixes and subnets, such as ib,10.1.0.0/16"
-            yield "copy_network", f"found {shown(self.copy_network)}; allowed: {allowed}"
+            yield "copy_network", f"found {format_value(self.copy_network)}; allowed: {allowed}"
 
         snapshot_steps = self.interval_steps
         durable_steps = self.durable.interval_steps
@@ -219,7 +219,7 @@ class HealthPolicy(Section):
 
     def problems(self) -> Iterator[tuple[str, str]]:
         if len(set(self.checks)) < len(self.checks):
-            yield "checks", f"found {shown(list(self.checks))}; allowed: each check at most once"
+            yield "checks", f"found {format_value(list(self.checks))}; allowed: each check at most once"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -382,7 +382,7 @@ def policy_to_dict(policy: Policy) -> dict[str, Any]:
     """Convert the policy to plain data, in the order of declaration. The URL of the webhook is hidden."""
     plain: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(policy))
     if policy.observe.webhook is not None:
-        plain["observe"]["webhook"] = webhook_url.hidden(policy.observe.webhook)
+        plain["observe"]["webhook"] = webhook_url.redact(policy.observe.webhook)
     return plain
 
 
@@ -414,7 +414,7 @@ def _describe(section: Section, definitions: dict[str, Any]) -> None:
         metadata = dict(declared.metadata)
         if "default" in field_schema:
             metadata["default"] = field_schema.pop("default")
-        definition["properties"][declared.name] = {**with_spellings(declared.name, field_schema), **metadata}
+        definition["properties"][declared.name] = {**with_text_forms(declared.name, field_schema), **metadata}
         if isinstance(declared.default, Section):
             _describe(declared.default, definitions)
 
@@ -438,8 +438,8 @@ def diff_policies(
 
     lines = []
     for name in sorted(left.keys() | right.keys()):
-        left_text = shown(left[name]) if name in left else "absent"
-        right_text = shown(right[name]) if name in right else "absent"
+        left_text = format_value(left[name]) if name in left else "absent"
+        right_text = format_value(right[name]) if name in right else "absent"
         # Compare the types too: 1, 1.0 and True are equal in Python, but not in a policy.
         if left_text != right_text or left.get(name) != right.get(name):
             lines.append(f"{name}: {left_label} {left_text}, {right_label} {right_text}")

@@ -27,9 +27,9 @@ import msgspec
 import yaml
 
 from lmres.errors import ConfigError
-from lmres.policy.messages import allowed, nearest_name, shown
-from lmres.policy.values import JsonSchema, is_nothing, meant
-from lmres.system.words import counted
+from lmres.policy.messages import describe_allowed, format_value, suggest_name
+from lmres.policy.values import JsonSchema, is_null_text, parse_for_field
+from lmres.system.formatting import pluralize
 
 MAX_CHARS = 256 * 1024
 MAX_EVENTS = 20_000
@@ -37,8 +37,8 @@ MAX_DEPTH = 16
 MAX_REPORTED = 20
 
 _CURLY_QUOTES = tuple("\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb")
-_ODD_SPACE = "[\u00a0\u2002-\u200a\u202f\u3000]"
-_ODD_LAYOUT = re.compile(rf"(?:^[ -]*|[:,] *){_ODD_SPACE}|{_ODD_SPACE} *(?:#|\r?$)", re.MULTILINE)
+_UNICODE_SPACE = "[\u00a0\u2002-\u200a\u202f\u3000]"
+_UNICODE_SPACE_IN_LAYOUT = re.compile(rf"(?:^[ -]*|[:,] *){_UNICODE_SPACE}|{_UNICODE_SPACE} *(?:#|\r?$)", re.MULTILINE)
 """Such a space where it can not be part of a value."""
 _URL = re.compile(r"\b(https?://)\S+", re.IGNORECASE)
 _TAG = "tag:yaml.org,2002:"
@@ -95,7 +95,7 @@ def dotted_fields(section: type[Section]) -> Iterator[tuple[str, type[Section]]]
             yield from ((f"{name}.{inner}", owner) for inner, owner in dotted_fields(field_type))
 
 
-def _hint(name: str, section: type[Section]) -> str:
+def _suggest_field(name: str, section: type[Section]) -> str:
     """Return the nearest valid name. A field that stands too high is named with its sections."""
     valid_paths = [path for path, _ in dotted_fields(section)]
     nested_matches = [f"'{path}'" for path in valid_paths if path.endswith(f".{name}")]
@@ -104,7 +104,7 @@ def _hint(name: str, section: type[Section]) -> str:
 
     if "." not in name:
         valid_paths = [path for path in valid_paths if "." not in path]
-    return nearest_name(name, valid_paths)
+    return suggest_name(name, valid_paths)
 
 
 def _syntax_advice(problem: str) -> str:
@@ -124,49 +124,49 @@ def read_section(text: str, section: type[AnySection], *, source: str, version: 
     ``version`` names the field that must be there. If its value is wrong, nothing else is reported: a file of another
     version has other fields.
     """
-    reader = _Reader()
+    reader = _SectionReader()
     parsed: AnySection | None = None
-    if _ODD_LAYOUT.search(text[:MAX_CHARS]):
-        text = re.sub(_ODD_SPACE, " ", text)
+    if _UNICODE_SPACE_IN_LAYOUT.search(text[:MAX_CHARS]):
+        text = re.sub(_UNICODE_SPACE, " ", text)
 
     try:
         root = reader.compose(text)
-        if root is not None and reader.is_version(root, section, version):
-            parsed = reader.section([root], section, "")
+        if root is not None and reader.check_version(root, section, version):
+            parsed = reader.build_section([root], section, "")
     except yaml.MarkedYAMLError as error:
         problem = str(error.problem or error.context)
-        reader.add(error.problem_mark or error.context_mark, f"not YAML: {problem}{_syntax_advice(problem)}")
+        reader.add_problem(error.problem_mark or error.context_mark, f"not YAML: {problem}{_syntax_advice(problem)}")
     except yaml.reader.ReaderError as error:
         preceding_text = text[: max(error.position, 0)]
         line = len(f"{preceding_text}.".splitlines())  # the dot stands for the invalid character
         reader.problems.append((line, f"not YAML: {error.reason} (character U+{int(error.character):04X})"))
     except (ValueError, OverflowError, IndexError) as error:
         # PyYAML raises these itself, for example for "\UFFFFFFFF".
-        reader.add(None, f"not YAML: {error}")
+        reader.add_problem(None, f"not YAML: {error}")
 
     if parsed is None or reader.problems:
         problems = sorted(reader.problems, key=lambda problem: problem[0])
         lines = [f"line {line}: {text}" for line, text in problems[:MAX_REPORTED]]
         if len(problems) > MAX_REPORTED:
             lines.append(f"and {len(problems) - MAX_REPORTED} more; correct these first")
-        raise ConfigError("\n  ".join([f"{source}: {counted(len(problems), 'problem')}", *lines]))
+        raise ConfigError("\n  ".join([f"{source}: {pluralize(len(problems), 'problem')}", *lines]))
     return parsed
 
 
-class _Place(Protocol):
+class _YamlMark(Protocol):
     """A mark of YAML's parser, of that in Python or in C."""
 
     line: int
 
 
 @dataclass(slots=True)
-class _Reader:
+class _SectionReader:
     """Builds sections from nodes, and collects the problems with their lines. ``marks``: where each field is first."""
 
     problems: list[tuple[int, str]] = field(default_factory=list)
     marks: dict[str, yaml.Mark] = field(default_factory=dict)
 
-    def add(self, mark: _Place | None, text: str) -> None:
+    def add_problem(self, mark: _YamlMark | None, text: str) -> None:
         text = _URL.sub(r"\1...", text)  # the secret URL of the webhook may stand under a mistyped name
         line = 1 if mark is None else mark.line + 1
         self.problems.append((line, text))
@@ -174,7 +174,7 @@ class _Reader:
     def compose(self, text: str) -> yaml.MappingNode | None:
         """Return the root node of the only document, or None after adding a problem."""
         if len(text) > MAX_CHARS:
-            self.add(None, f"found {len(text)} characters; allowed: at most {MAX_CHARS}")
+            self.add_problem(None, f"found {len(text)} characters; allowed: at most {MAX_CHARS}")
             return None
         self._check_events(text)
         if self.problems:
@@ -184,10 +184,10 @@ class _Reader:
         if isinstance(root, yaml.MappingNode):
             return root
         if root is None or root.tag == f"{_TAG}null":
-            self.add(None, "the document is empty; write at least 'schema_version: 1'")
+            self.add_problem(None, "the document is empty; write at least 'schema_version: 1'")
         else:
             allowed_here = "a mapping of fields such as 'schema_version: 1'"
-            self.add(root.start_mark, f"found {_node_shown(root)}; allowed: {allowed_here}")
+            self.add_problem(root.start_mark, f"found {_format_node(root)}; allowed: {allowed_here}")
         return None
 
     def _check_events(self, text: str) -> None:
@@ -200,38 +200,46 @@ class _Reader:
                 depth -= 1
 
             if depth > MAX_DEPTH:
-                self.add(event.start_mark, f"found nesting deeper than {MAX_DEPTH} levels; remove the extra levels")
+                self.add_problem(
+                    event.start_mark, f"found nesting deeper than {MAX_DEPTH} levels; remove the extra levels"
+                )
                 return
             if index > MAX_EVENTS:
-                self.add(
+                self.add_problem(
                     event.start_mark, f"found more than {MAX_EVENTS} items; remove everything that is not a setting"
                 )
                 return
 
             if isinstance(event, yaml.AliasEvent):
-                self._refuse(event, f"the alias *{event.anchor}", "write the value out")
+                self._report_unsupported(event, f"the alias *{event.anchor}", "write the value out")
             elif isinstance(event, (yaml.ScalarEvent, yaml.CollectionStartEvent)):
                 if event.anchor is not None:
-                    self._refuse(event, f"the anchor &{event.anchor}", "remove it")
+                    self._report_unsupported(event, f"the anchor &{event.anchor}", "remove it")
                 if event.tag is not None:
-                    self._refuse(event, f"the tag {shown(event.tag)}", "remove it")
+                    self._report_unsupported(event, f"the tag {format_value(event.tag)}", "remove it")
             if isinstance(event, yaml.ScalarEvent) and event.style is None and event.value.startswith(_CURLY_QUOTES):
-                self.add(event.start_mark, f'found {shown(event.value)} in curly quotes; write straight ones: "')
+                self.add_problem(
+                    event.start_mark, f'found {format_value(event.value)} in curly quotes; write straight ones: "'
+                )
 
-    def _refuse(self, event: yaml.Event, found: str, remedy: str) -> None:
-        self.add(event.start_mark, f"found {found}; allowed: plain values only, {remedy}")
+    def _report_unsupported(self, event: yaml.Event, found: str, remedy: str) -> None:
+        self.add_problem(event.start_mark, f"found {found}; allowed: plain values only, {remedy}")
 
-    def is_version(self, root: yaml.MappingNode, section: type[Section], name: str) -> bool:
+    def check_version(self, root: yaml.MappingNode, section: type[Section], name: str) -> bool:
         """Return whether the document has the right version. If not, this is the only problem."""
         field_type = get_type_hints(section, include_extras=True)[name]
         node = next((value for key, value in root.value if key.value == name), None)
         if node is None:
-            self.add(root.start_mark, f"{name}: missing; add '{name}: {allowed(msgspec.json.schema(field_type))}'")
+            self.add_problem(
+                root.start_mark, f"{name}: missing; add '{name}: {describe_allowed(msgspec.json.schema(field_type))}'"
+            )
         else:
-            self._value(node, field_type, name)
+            self._read_value(node, field_type, name)
         return not self.problems
 
-    def section(self, nodes: Sequence[yaml.MappingNode], section: type[AnySection], prefix: str) -> AnySection | None:
+    def build_section(
+        self, nodes: Sequence[yaml.MappingNode], section: type[AnySection], prefix: str
+    ) -> AnySection | None:
         """Build the section from all mappings that give fields of it, or return None after adding problems."""
         field_types = get_type_hints(section, include_extras=True)
         values: dict[str, object] = {}
@@ -244,24 +252,24 @@ class _Reader:
                 if _is_section(field_types[name]) and isinstance(value, yaml.MappingNode):
                     subsections.setdefault(name, []).append(value)
                 elif name in values:
-                    self._twice(path, self.marks[path], key.start_mark)
+                    self._report_duplicate(path, self.marks[path], key.start_mark)
                 else:
-                    values[name] = self._field(value, field_types[name], path)
+                    values[name] = self._read_field(value, field_types[name], path)
                 self.marks.setdefault(path, key.start_mark)
 
         for name, mappings in subsections.items():
-            values[name] = self.section(mappings, field_types[name], f"{prefix}{name}.")
+            values[name] = self.build_section(mappings, field_types[name], f"{prefix}{name}.")
         for declared in fields(section):
             if declared.default is MISSING and declared.name not in values:
-                expected = allowed(msgspec.json.schema(field_types[declared.name]))
-                self.add(nodes[0].start_mark, f"{prefix}{declared.name}: missing; allowed: {expected}")
+                expected = describe_allowed(msgspec.json.schema(field_types[declared.name]))
+                self.add_problem(nodes[0].start_mark, f"{prefix}{declared.name}: missing; allowed: {expected}")
         if len(self.problems) > num_earlier_problems:
             return None
 
         parsed = section(**{**section.implied(values), **values})
         for name, problem in parsed.problems():
             parent_mark = self.marks.get(f"{prefix}{name.partition('.')[0]}", nodes[0].start_mark)
-            self.add(self.marks.get(f"{prefix}{name}", parent_mark), f"{prefix}{name}: {problem}")
+            self.add_problem(self.marks.get(f"{prefix}{name}", parent_mark), f"{prefix}{name}: {problem}")
         return parsed
 
     def _entries(
@@ -272,88 +280,92 @@ class _Reader:
         seen: dict[str, yaml.Mark] = {}
         for key, value in node.value:
             if not isinstance(key, yaml.ScalarNode):
-                problem = f"found {_node_shown(key)} as a field name; allowed: {', '.join(field_types)}"
-                self.add(key.start_mark, f"{prefix or 'the document'}: {problem}")
+                problem = f"found {_format_node(key)} as a field name; allowed: {', '.join(field_types)}"
+                self.add_problem(key.start_mark, f"{prefix or 'the document'}: {problem}")
                 continue
 
             text: str = key.value
             if text.replace(".", "_").isidentifier() and len(text) <= 64:
                 path = f"{prefix}{text}"
             else:
-                path = f"{prefix}{shown(text)}"
+                path = f"{prefix}{format_value(text)}"
 
             name, _, rest = text.partition(".")
             if text in seen:
-                self._twice(path, seen[text], key.start_mark)
+                self._report_duplicate(path, seen[text], key.start_mark)
             elif text in field_types:
                 yield key, text, value
             elif rest and _is_section(field_types.get(name)):
                 nested_key = yaml.ScalarNode(key.tag, rest, key.start_mark)
                 yield key, name, yaml.MappingNode(node.tag, [(nested_key, value)], key.start_mark)
             else:
-                problem = f"unknown field with value {_node_shown(value)}"
-                self.add(key.start_mark, f"{path}: {problem}; {_hint(text, section)}")
+                problem = f"unknown field with value {_format_node(value)}"
+                self.add_problem(key.start_mark, f"{path}: {problem}; {_suggest_field(text, section)}")
             seen.setdefault(text, key.start_mark)
 
-    def _twice(self, path: str, first: yaml.Mark, second: yaml.Mark) -> None:
-        self.add(second, f"{path}: given twice, first in line {first.line + 1}; remove one")
+    def _report_duplicate(self, path: str, first: yaml.Mark, second: yaml.Mark) -> None:
+        self.add_problem(second, f"{path}: given twice, first in line {first.line + 1}; remove one")
 
-    def _field(self, node: yaml.Node, kind: type, path: str) -> object:
+    def _read_field(self, node: yaml.Node, kind: type, path: str) -> object:
         """Return the value of one field, or None after adding a problem."""
         item_type = next(iter(get_args(kind)), None)
         if _is_section(item_type):  # tuple[item, ...]
             if isinstance(node, yaml.SequenceNode):
                 return tuple(
-                    self._field(item_node, item_type, f"{path}[{position}]")
+                    self._read_field(item_node, item_type, f"{path}[{position}]")
                     for position, item_node in enumerate(node.value, 1)
                 )
             expected = f"a list of mappings of {', '.join(get_type_hints(item_type))}"
         elif not _is_section(kind):
-            return self._value(node, kind, path)
+            return self._read_value(node, kind, path)
         elif isinstance(node, yaml.MappingNode):
-            return self.section([node], kind, f"{path}.")
+            return self.build_section([node], kind, f"{path}.")
         else:
             expected = f"a mapping of {', '.join(get_type_hints(kind))}; remove the line for the defaults"
-        self.add(node.start_mark, f"{path}: found {_node_shown(node)}; allowed: {expected}")
+        self.add_problem(node.start_mark, f"{path}: found {_format_node(node)}; allowed: {expected}")
         return None
 
-    def _value(self, node: yaml.Node, kind: type, path: str) -> object:
-        value_text = _node_shown(node)
+    def _read_value(self, node: yaml.Node, kind: type, path: str) -> object:
+        value_text = _format_node(node)
         schema = msgspec.json.schema(kind)
-        if isinstance(node, yaml.ScalarNode) and is_nothing(node.value) and {"type": "null"} in schema.get("anyOf", ()):
+        if (
+            isinstance(node, yaml.ScalarNode)
+            and is_null_text(node.value)
+            and {"type": "null"} in schema.get("anyOf", ())
+        ):
             return None
         try:
             if not isinstance(node, yaml.MappingNode):
                 value = _Loader("").construct_object(node, deep=True)
-                value_text = shown(value)
+                value_text = format_value(value)
                 try:
                     return msgspec.convert(value, kind)
                 except msgspec.ValidationError:
-                    return msgspec.convert(_meant(node, value, path, schema), kind)
+                    return msgspec.convert(_coerce(node, value, path, schema), kind)
         except (msgspec.ValidationError, yaml.constructor.ConstructorError, ValueError):
             pass  # ValueError: thousands of digits
-        self.add(node.start_mark, f"{path}: found {value_text}; allowed: {allowed(schema, path)}")
+        self.add_problem(node.start_mark, f"{path}: found {value_text}; allowed: {describe_allowed(schema, path)}")
         return None
 
 
-def _meant(node: yaml.Node, value: Any, name: str, schema: JsonSchema) -> object:
+def _coerce(node: yaml.Node, value: Any, name: str, schema: JsonSchema) -> object:
     """Return what the node means for a field with this schema, or else its ``value`` in YAML."""
     if isinstance(node, yaml.SequenceNode) and "items" in schema:
         items = zip(node.value, value, strict=True)
-        return [_meant(item_node, item_value, name, schema["items"]) for item_node, item_value in items]
+        return [_coerce(item_node, item_value, name, schema["items"]) for item_node, item_value in items]
     if isinstance(node, yaml.ScalarNode):
-        parsed = meant(node.value, name, schema)
+        parsed = parse_for_field(node.value, name, schema)
         if parsed is not None:
             return parsed
     return value
 
 
-def _node_shown(node: yaml.Node) -> str:
+def _format_node(node: yaml.Node) -> str:
     if isinstance(node, yaml.MappingNode):
         return "a mapping"
     if isinstance(node, yaml.SequenceNode):
         return "a list"
-    text = shown(node.value)
+    text = format_value(node.value)
     is_plain = isinstance(node, yaml.ScalarNode) and node.style is None
     unquoted = text[1:-1]
     if is_plain and node.value and unquoted == node.value:

@@ -25,8 +25,8 @@ _SECONDS: Final = {
     }.items()
     for name in names.split()
 }
-_SWITCH: Final = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
-_NOTHING: Final = ("none", "")
+_BOOLEANS: Final = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
+_NULL_TEXTS: Final = ("none", "")
 
 _DIGITS = "[0-9]+(?:_[0-9]+)*"
 _AMOUNT = rf"(?:{_DIGITS}(?:\.[0-9]*)?|\.[0-9]+)(?:[eE][-+]?[0-9]{{1,2}})?"
@@ -36,50 +36,50 @@ _TERM = rf"({_AMOUNT})\s*({'|'.join(sorted(_SECONDS, key=len, reverse=True))})\s
 _DURATION = f"(?:{_TERM})+"
 
 
-def _exact(text: str) -> Fraction:
+def _parse_fraction(text: str) -> Fraction:
     return Fraction(text.replace("_", ""))
 
 
-def _is(pattern: str, text: str) -> bool:
+def _matches(pattern: str, text: str) -> bool:
     return len(text) <= MAX_CHARS and re.fullmatch(pattern, text.strip()) is not None
 
 
-def number(text: str, unit: str | None = None) -> float | None:
+def parse_number(text: str, unit: str | None = None) -> float | None:
     """Return the number. With a ``unit`` of time, such as "s" or "minutes", the text may be a duration such as
     ``1h30m``. With "%" it may be a percentage, and the result is a fraction."""
-    if _is(_NUMBER, text):
+    if _matches(_NUMBER, text):
         return float(text)
-    if unit == "%" and _is(_PERCENT, text):
-        return float(_exact(text.partition("%")[0]) / 100)
-    if unit in _SECONDS and _is(_DURATION, text):
-        terms = [(_exact(amount), _SECONDS[name]) for amount, name in re.findall(_TERM, text)]
+    if unit == "%" and _matches(_PERCENT, text):
+        return float(_parse_fraction(text.partition("%")[0]) / 100)
+    if unit in _SECONDS and _matches(_DURATION, text):
+        terms = [(_parse_fraction(amount), _SECONDS[name]) for amount, name in re.findall(_TERM, text)]
         return float(sum(amount * seconds for amount, seconds in terms) / _SECONDS[unit])
     return None
 
 
-def whole_number(text: str, unit: str | None = None) -> int | None:
+def parse_int(text: str, unit: str | None = None) -> int | None:
     """Like ``number``, for a whole one. In many countries ``1.000`` is a thousand, so it is not read."""
-    if _is(_DURATION, text):
-        duration = number(text, unit)
+    if _matches(_DURATION, text):
+        duration = parse_number(text, unit)
         if duration is not None:
             return int(duration) if duration.is_integer() else None
 
-    if not _is(_NUMBER, text) or _is(r"[1-9][0-9]{0,2}\.000", text):
+    if not _matches(_NUMBER, text) or _matches(r"[1-9][0-9]{0,2}\.000", text):
         return None
-    exact = _exact(text)
+    exact = _parse_fraction(text)
     return exact.numerator if exact.denominator == 1 else None
 
 
-def switch(text: str) -> bool | None:
-    return _SWITCH.get(text.strip().lower())
+def parse_bool(text: str) -> bool | None:
+    return _BOOLEANS.get(text.strip().lower())
 
 
-def is_nothing(text: str) -> bool:
+def is_null_text(text: str) -> bool:
     """Return whether the text stands for no value, as Python and templates print that."""
-    return text.strip().lower() in _NOTHING
+    return text.strip().lower() in _NULL_TEXTS
 
 
-def unit_of(name: str, schema: JsonSchema) -> str | None:
+def field_unit(name: str, schema: JsonSchema) -> str | None:
     """Return the unit of a field with this JSON Schema. A unit of time stands last in its name."""
     if schema.get("type") != "number":
         return None
@@ -89,29 +89,29 @@ def unit_of(name: str, schema: JsonSchema) -> str | None:
     return "%" if schema.get("exclusiveMaximum") == 1 else None
 
 
-def meant(text: str, name: str, schema: JsonSchema) -> object:
+def parse_for_field(text: str, name: str, schema: JsonSchema) -> object:
     """Return what the text means for the field with this name and JSON Schema, or None. Limits are not checked."""
     if "anyOf" in schema:
         for option in schema["anyOf"]:
-            value = meant(text, name, option)
+            value = parse_for_field(text, name, option)
             if value is not None:
                 return value
         return None
     if "enum" in schema:
-        return _names(schema).get(text.strip().lower())
+        return _enum_spellings(schema).get(text.strip().lower())
     if re.match(r"\s*[-+]?0[0-9]", text):  # 010 is eight in YAML 1.1
         return None
     match schema["type"]:
         case "boolean":
-            return switch(text)
+            return parse_bool(text)
         case "integer":
-            return whole_number(text)
+            return parse_int(text)
         case "number":
-            return number(text, unit_of(name, schema))
+            return parse_number(text, field_unit(name, schema))
     return None
 
 
-def _names(schema: JsonSchema) -> dict[str, object]:
+def _enum_spellings(schema: JsonSchema) -> dict[str, object]:
     """Return the values of an enum by the words for them."""
     names = {str(value): value for value in schema["enum"]}
     if "warning" in names:
@@ -119,12 +119,12 @@ def _names(schema: JsonSchema) -> dict[str, object]:
     return names
 
 
-def with_spellings(name: str, schema: JsonSchema) -> JsonSchema:
-    """Return the JSON Schema of a field that also accepts the texts that ``meant`` and ``is_nothing`` read."""
+def with_text_forms(name: str, schema: JsonSchema) -> JsonSchema:
+    """Return the JSON Schema of a field that also accepts the texts that ``meant`` and ``is_null_text`` read."""
     choices = []
     for option in schema.get("anyOf", [schema]):
         if "items" in option:
-            choices.append({**option, "items": with_spellings(name, option["items"])})
+            choices.append({**option, "items": with_text_forms(name, option["items"])})
         else:
             choices.append(option)
         if pattern := _pattern(name, option):
@@ -136,13 +136,13 @@ def with_spellings(name: str, schema: JsonSchema) -> JsonSchema:
 
 def _pattern(name: str, schema: JsonSchema) -> str:
     if "enum" in schema:
-        return _any_case(_names(schema))
+        return _any_case(_enum_spellings(schema))
     if schema.get("type") == "boolean":
-        return _any_case(_SWITCH)
+        return _any_case(_BOOLEANS)
     if schema.get("type") == "null":
-        return _any_case(_NOTHING)
+        return _any_case(_NULL_TEXTS)
 
-    unit = unit_of(name, schema)
+    unit = field_unit(name, schema)
     if unit == "%":
         return f"{_NUMBER}|{_PERCENT}"
     if unit:

@@ -23,7 +23,7 @@ def is_url(text: str) -> bool:
     return has_host and parts.scheme in ("http", "https") and re.fullmatch(r"[!-~]+", text) is not None
 
 
-def hidden(text: str) -> str:
+def redact(text: str) -> str:
     """Return what stands for the URL in the store and in output. Different URLs still differ."""
     if is_variable(text) or _HIDDEN.fullmatch(text):
         return text

@@ -10,14 +10,14 @@ from typing import Any, Final, get_type_hints
 import msgspec
 
 from lmres.errors import ConfigError
-from lmres.policy.messages import allowed, nearest_name, shown
+from lmres.policy.messages import describe_allowed, format_value, suggest_name
 from lmres.policy.schema import Policy
 from lmres.policy.strict_yaml import MAX_REPORTED
-from lmres.system.words import counted
+from lmres.system.formatting import pluralize
 
 _FOLDER = "checkpoint.disk_folder"
 _FLUSH = "checkpoint.disk_flush_interval"
-COUNTERPARTS: Final = {
+FIELD_MAPPING: Final = {
     "schema_version": ("schema_version",),
     "interval": ("checkpoint.interval_steps", "detection.corruption.interval_steps"),
     "enable_checkpoint": ("checkpoint.enabled",),
@@ -27,7 +27,7 @@ COUNTERPARTS: Final = {
     "replay.straggler_min_slowdown_ratio": ("detection.straggler.slowdown",),
     "replay.straggler_confirmation_rounds": ("detection.straggler.windows",),
 }
-_WITHOUT: Final = (
+_IGNORED_FIELD_GROUPS: Final = (
     (
         "checkpoint",
         "replication_jump replication_chunk_size skip_replication_if_hsdp",
@@ -57,7 +57,9 @@ _WITHOUT: Final = (
         "the agents find hangs and restart the workers, after detection.hang_timeout_s",
     ),
 )
-INSTEAD: Final = {f"{table}.{name}": how for table, names, how in _WITHOUT for name in names.split()}
+IGNORED_FIELDS: Final = {
+    f"{table}.{name}": how for table, names, how in _IGNORED_FIELD_GROUPS for name in names.split()
+}
 """The fields without a counterpart, and what happens in their place."""
 _TABLES: Final = ("checkpoint", "replay")
 
@@ -85,7 +87,7 @@ def translate(text: str, *, source: str) -> tuple[Policy, list[str]]:
 
     _validate(settings, source)
     notes = _describe_ignored_fields(settings)
-    notes += _settle_files(settings)
+    notes += _normalize_durable_settings(settings)
     return _build_policy(settings), notes
 
 
@@ -94,26 +96,26 @@ def _validate(settings: dict[str, Any], source: str) -> None:
     if "schema_version" not in settings:
         problems.append("schema_version: missing; add 'schema_version = 1' above the first table")
     for name, value in settings.items():
-        if problem := _problem(name, value):
+        if problem := _validate_field(name, value):
             problems.append(problem)
 
     if problems:
-        heading = f"policy {source}: {counted(len(problems), 'problem')}"
+        heading = f"policy {source}: {pluralize(len(problems), 'problem')}"
         raise ConfigError("\n  ".join([heading, *problems[:MAX_REPORTED]]))
 
 
 def _describe_ignored_fields(settings: dict[str, Any]) -> list[str]:
     names_by_reason: dict[str, list[str]] = {}
     for name in settings:
-        if name in INSTEAD:
-            names_by_reason.setdefault(INSTEAD[name], []).append(name)
+        if name in IGNORED_FIELDS:
+            names_by_reason.setdefault(IGNORED_FIELDS[name], []).append(name)
     return [f"no counterpart for {', '.join(names)}: {reason}" for reason, names in names_by_reason.items()]
 
 
 def _build_policy(settings: dict[str, Any]) -> Policy:
     tree: dict[str, Any] = {}
     for name, value in settings.items():
-        for path in COUNTERPARTS.get(name, ()):
+        for path in FIELD_MAPPING.get(name, ()):
             *section_names, field_name = path.split(".")
             section = tree
             for section_name in section_names:
@@ -125,48 +127,48 @@ def _build_policy(settings: dict[str, Any]) -> Policy:
     return msgspec.convert(tree, Policy)
 
 
-def _problem(name: str, value: object) -> str | None:
-    if name in INSTEAD or (name == _FLUSH and type(value) is int and value == 0):
+def _validate_field(name: str, value: object) -> str | None:
+    if name in IGNORED_FIELDS or (name == _FLUSH and type(value) is int and value == 0):
         return None
     if name in _TABLES:
-        return f"{name}: found {shown(value)}; allowed: a table, [{name}]"
+        return f"{name}: found {format_value(value)}; allowed: a table, [{name}]"
     if name == "adapter":  # without it, a part of the program's state might be lost in silence
         return (
-            f"adapter: found {shown(value)}, but LM Resiliency adapters are not compatible with lmres. Remove the "
+            f"adapter: found {format_value(value)}, but LM Resiliency adapters are not compatible with lmres. Remove the "
             "line, since most programs need no adapter, or name an lmres adapter in a YAML policy"
         )
-    if name not in COUNTERPARTS:
-        hint = nearest_name(name, [*COUNTERPARTS, *INSTEAD])
-        return f"{shown(name)}: unknown field with value {shown(value)}; {hint}"
+    if name not in FIELD_MAPPING:
+        hint = suggest_name(name, [*FIELD_MAPPING, *IGNORED_FIELDS])
+        return f"{format_value(name)}: unknown field with value {format_value(value)}; {hint}"
 
     field_type: type = Policy
-    for field_name in COUNTERPARTS[name][-1].split("."):
+    for field_name in FIELD_MAPPING[name][-1].split("."):
         field_type = get_type_hints(field_type, include_extras=True)[field_name]
     try:
         msgspec.convert(value, field_type)
     except msgspec.ValidationError:
         schema = msgspec.json.schema(field_type)
         options = schema.get("anyOf", [schema])
-        expected = allowed(next(option for option in options if option.get("type") != "null"))
+        expected = describe_allowed(next(option for option in options if option.get("type") != "null"))
         if name == _FLUSH:
             expected = f"0, or {expected}"
-        return f"{name}: found {shown(value)}; allowed: {expected}"
+        return f"{name}: found {format_value(value)}; allowed: {expected}"
     return None
 
 
-def _settle_files(given: dict[str, Any]) -> list[str]:
+def _normalize_durable_settings(settings: dict[str, Any]) -> list[str]:
     """Leave in ``given`` what holds for checkpoints in files, and return a note on it.
 
     LM Resiliency writes to a disk of each host, by default to ``./checkpoints``. Here all hosts must share the folder,
     so none is guessed.
     """
-    if given.get(_FLUSH) == 0 or given.get("enable_checkpoint") is False:
-        given.pop(_FLUSH, None)
-        given.pop(_FOLDER, None)
+    if settings.get(_FLUSH) == 0 or settings.get("enable_checkpoint") is False:
+        settings.pop(_FLUSH, None)
+        settings.pop(_FOLDER, None)
         return []
-    if _FOLDER not in given:
-        given.pop(_FLUSH, None)
+    if _FOLDER not in settings:
+        settings.pop(_FLUSH, None)
         return [f"the state is kept in memory only; for files, set {_FOLDER} to a folder that all hosts share"]
-    if _FLUSH in given:  # a file is written from a captured state
-        given[_FLUSH] = max(given[_FLUSH], given.get("interval", 1))
+    if _FLUSH in settings:  # a file is written from a captured state
+        settings[_FLUSH] = max(settings[_FLUSH], settings.get("interval", 1))
     return [f"all hosts must share {_FOLDER}"]

@@ -12,25 +12,25 @@ import psutil
 
 from lmres.errors import ConfigError
 from lmres.policy.load import load_policy
-from lmres.policy.paths import directory, escaped
+from lmres.policy.paths import escape_dollars, resolve_directory
 from lmres.prefix.command import LaunchCommand
 from lmres.prefix.group import GroupSize, choose_endpoint, choose_node_id, choose_size
-from lmres.prefix.reports import Request
+from lmres.prefix.reports import RunRequest
 from lmres.prefix.run_ids import derived_id, explicit_id, has_checkpoints
 from lmres.prefix.scheduler import RANK_VARIABLES, Job
-from lmres.rendezvous.options import BACKEND, DEFAULT_POLICY, KEYS, policy_file
+from lmres.rendezvous.options import BACKEND, DEFAULT_POLICY, RDZV_CONF_KEYS, policy_file
 from lmres.system.auth import make_secret, read_secret
+from lmres.system.formatting import pluralize
 from lmres.system.storage_url import is_url
-from lmres.system.words import counted
 
-RESTARTS = 100
+DEFAULT_RESTARTS = 100
 """Added for each agent, if the command asks for none. They are used only to continue from a saved state."""
 SHARED_FILE_SYSTEMS = frozenset({"nfs", "nfs4", "lustre", "gpfs", "beegfs", "ceph", "wekafs", "panfs"})
 _POLICY_KEYS = ("lm_resiliency_worker_config", "policy")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Rendezvous:
+class RendezvousChoice:
     """The options that ``lmres run`` gives to torchrun, and the checkpoint ``directory`` that follows from them."""
 
     size: GroupSize
@@ -42,7 +42,7 @@ class Rendezvous:
     directory: str | None
 
 
-def applicable(job: Job, command: LaunchCommand) -> Job:
+def effective_job(job: Job, command: LaunchCommand) -> Job:
     """Ignore ``WORLD_SIZE`` and ``RANK`` if the command names its nodes. Scripts use them with several meanings."""
     if job.scheduler == RANK_VARIABLES and command.nodes is not None:
         _, max_nodes = command.nodes
@@ -51,7 +51,7 @@ def applicable(job: Job, command: LaunchCommand) -> Job:
     return job
 
 
-def choose(request: Request, command: LaunchCommand, job: Job) -> Rendezvous:
+def choose_rendezvous(request: RunRequest, command: LaunchCommand, job: Job) -> RendezvousChoice:
     """Return the rendezvous, without its secret and before the ledger is consulted. Raises ConfigError."""
     if command.nodes is None and job.tasks_per_host > 1:
         command = replace(command, nodes=(1, 1))
@@ -60,7 +60,7 @@ def choose(request: Request, command: LaunchCommand, job: Job) -> Rendezvous:
     policy = load_policy(policy_file(_policy_path(conf)))
     checkpoint_dir = conf.get("checkpoints") or policy.checkpoint.durable.directory
     if checkpoint_dir:
-        checkpoint_dir = directory(checkpoint_dir, what="the checkpoint directory")
+        checkpoint_dir = resolve_directory(checkpoint_dir, what="the checkpoint directory")
 
     size = choose_size(command, job, request.standbys, policy)
     endpoint = choose_endpoint(command, job, size.total)
@@ -81,20 +81,20 @@ def choose(request: Request, command: LaunchCommand, job: Job) -> Rendezvous:
     if not node_rank and size.total > 1 and has_task_index and not command.endpoint:
         node_rank = int(job.index)
 
-    return Rendezvous(
+    return RendezvousChoice(
         size=size,
         endpoint=endpoint,
         run_id=run_id or derived_id(command, job, size.total, checkpoint_dir),
         conf=conf | {key: value for key, value in derived_conf.items() if key not in conf},
-        restarts=command.restarts or RESTARTS,
+        restarts=command.restarts or DEFAULT_RESTARTS,
         node_rank=node_rank,
         directory=checkpoint_dir,
     )
 
 
-def _user_conf(request: Request, command: LaunchCommand) -> dict[str, str]:
+def _user_conf(request: RunRequest, command: LaunchCommand) -> dict[str, str]:
     """Return the keys of ``--rdzv-conf`` that the command and the options of ``lmres run`` set."""
-    conf = {key: value for key, value in command.conf.items() if key in KEYS or command.backend == BACKEND}
+    conf = {key: value for key, value in command.conf.items() if key in RDZV_CONF_KEYS or command.backend == BACKEND}
     if request.policy is not None or conf.keys().isdisjoint(_POLICY_KEYS):
         conf.pop("lm_resiliency_worker_config", None)
         conf["policy"] = request.policy or DEFAULT_POLICY
@@ -137,23 +137,23 @@ def _policy_path(conf: Mapping[str, str]) -> str:
     return next(conf[key] for key in _POLICY_KEYS if key in conf)
 
 
-def with_secret(chosen: Rendezvous, job: Job, *, create: bool) -> Rendezvous:
+def with_secret(rendezvous: RendezvousChoice, job: Job, *, create: bool) -> RendezvousChoice:
     """Add a secret, if all hosts can read one file. Without ``create`` the file is only named."""
-    path = _place_of_secret(chosen, job)
+    path = _secret_path(rendezvous, job)
     if path is None:
-        return chosen
+        return rendezvous
     if create and not share_secret(path):
-        return chosen
-    return replace(chosen, conf={**chosen.conf, "secret_file": escaped(str(path))})
+        return rendezvous
+    return replace(rendezvous, conf={**rendezvous.conf, "secret_file": escape_dollars(str(path))})
 
 
-def _place_of_secret(chosen: Rendezvous, job: Job) -> Path | None:
-    if chosen.size.total == 1 or "secret_file" in chosen.conf:
+def _secret_path(rendezvous: RendezvousChoice, job: Job) -> Path | None:
+    if rendezvous.size.total == 1 or "secret_file" in rendezvous.conf:
         return None
 
     name = f".lmres-secret-{os.geteuid()}"
-    if chosen.directory and not is_url(chosen.directory):
-        return Path(chosen.directory, name)
+    if rendezvous.directory and not is_url(rendezvous.directory):
+        return Path(rendezvous.directory, name)
 
     home = Path.home().resolve()
     partitions = psutil.disk_partitions(True)
@@ -181,15 +181,15 @@ def share_secret(path: Path) -> bool:
         return False
 
 
-def described(chosen: Rendezvous, job: Job, workers: int) -> str:
+def describe_choice(rendezvous: RendezvousChoice, job: Job, workers: int) -> str:
     """Return what was chosen, in one line."""
-    size = chosen.size
-    conf = chosen.conf
-    name = f"run {chosen.run_id}"
+    size = rendezvous.size
+    conf = rendezvous.conf
+    name = f"run {rendezvous.run_id}"
     if job.scheduler:
         name += f" of {job.scheduler}"
 
-    hosts = f"{counted(size.training, 'host')} with {counted(workers, 'worker')}"
+    hosts = f"{pluralize(size.training, 'host')} with {pluralize(workers, 'worker')}"
     if size.training > 1:
         hosts += " each"
     standbys = size.total - size.training
@@ -197,25 +197,25 @@ def described(chosen: Rendezvous, job: Job, workers: int) -> str:
         hosts += f" (elastic, at least {size.elastic_min})"
         standbys = int(conf["elastic_standbys"])
 
-    restarts = counted(chosen.restarts, "restart")
+    restarts = pluralize(rendezvous.restarts, "restart")
     if conf["restarts_without_state"] == "0":
         restarts += " from a saved state"
 
     parts = (
         name,
         hosts,
-        counted(standbys, "standby"),
-        f"store {conf.get('store_type', 'tcp')} at {chosen.endpoint}",
+        pluralize(standbys, "standby"),
+        f"store {conf.get('store_type', 'tcp')} at {rendezvous.endpoint}",
         f"policy {_policy_path(conf)}",
-        f"checkpoints in {chosen.directory}" if chosen.directory else "no checkpoint directory",
+        f"checkpoints in {rendezvous.directory}" if rendezvous.directory else "no checkpoint directory",
         restarts,
         f"secret {conf['secret_file']}" if "secret_file" in conf else "no secret",
     )
     line = ", ".join(parts)
 
     if size.total == 1 and job.count > 1:
-        line += f". It trains separately from the {counted(job.count - 1, 'other task')} of this job"
-    if _has_only_other_runs(chosen.directory, chosen.run_id):
+        line += f". It trains separately from the {pluralize(job.count - 1, 'other task')} of this job"
+    if _has_only_other_runs(rendezvous.directory, rendezvous.run_id):
         line += (
             ". It begins at step 0. To continue an earlier run instead, pass its --id (see 'lmres checkpoints list')"
         )

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 
 from torch.distributed.launcher.api import LaunchConfig
 
-from lmres.prefix.reports import Request
-from lmres.rendezvous.torch_agent import node_rank_in
+from lmres.prefix.reports import RunRequest
+from lmres.rendezvous.torch_agent import node_rank_from_args
 
 TORCH_TIMEOUT_S = 900
 TORCH_MASTER_PORT = 29500
@@ -42,7 +42,7 @@ class LaunchCommand:
     program: Sequence[str]
 
     @property
-    def words(self) -> list[str]:
+    def program_args(self) -> list[str]:
         """The worker's command without the interpreter, whose path may differ between hosts."""
         program = list(self.program)
         if program[1:3] == ["-u", "-m"] and len(program) > 3:
@@ -61,7 +61,7 @@ def split_endpoint(endpoint: str) -> tuple[str, int | None]:
 
 
 def read_command(
-    request: Request,
+    request: RunRequest,
     config: LaunchConfig,
     program: Sequence[str],
     args: argparse.Namespace | None,
@@ -88,9 +88,9 @@ def read_command(
         rank = args.node_rank
     elif args is not None:
         has_default_rendezvous = request.is_worker or has_generated_id or (is_static and not endpoint)
-        if has_default_rendezvous and not _names_nodes(args, argv):
+        if has_default_rendezvous and not _specifies_nnodes(args, argv):
             nodes = None
-        rank = node_rank_in(args, argv, os.environ)
+        rank = node_rank_from_args(args, argv, os.environ)
         is_fixed_size = config.min_nodes == config.max_nodes
         if rank is None and is_static and is_fixed_size and not args.rdzv_endpoint and not request.is_worker:
             rank = 0  # with --master-addr, the first host often leaves out --node-rank
@@ -118,7 +118,7 @@ def read_command(
     )
 
 
-def _names_nodes(args: argparse.Namespace, argv: Sequence[str]) -> bool:
+def _specifies_nnodes(args: argparse.Namespace, argv: Sequence[str]) -> bool:
     script_index = len(argv) - len(args.training_script_args) - 1
     options = argv[:script_index]
     has_option = any(word.startswith("--nn") for word in options)

@@ -9,9 +9,9 @@ from lmres.policy.schema import Policy
 from lmres.prefix.command import LaunchCommand, split_endpoint
 from lmres.prefix.scheduler import Job
 from lmres.rendezvous.options import BACKEND, DEFAULT_PORT
-from lmres.store.address import joined
-from lmres.system.addresses import default_node_id, free_port, means_loopback
-from lmres.system.words import counted
+from lmres.store.address import join_host_port
+from lmres.system.addresses import default_node_id, free_port, is_loopback_host
+from lmres.system.formatting import pluralize
 
 ETCD_MEMBERS = 3
 _ANY_ADDRESS = ("0.0.0.0", "::")
@@ -47,7 +47,7 @@ def choose_size(command: LaunchCommand, job: Job, standbys: int, policy: Policy)
 
     if standbys >= hosts:
         raise ConfigError(
-            f"--standbys: found {standbys}, but the job has {counted(hosts, 'host')}, so none would train. Reduce "
+            f"--standbys: found {standbys}, but the job has {pluralize(hosts, 'host')}, so none would train. Reduce "
             "--standbys, or request more hosts from the scheduler or with torchrun's --nnodes"
         )
     if command.backend == BACKEND and not standbys:
@@ -71,7 +71,7 @@ def choose_size(command: LaunchCommand, job: Job, standbys: int, policy: Policy)
 
 def is_this_host(host: str) -> bool:
     """Return whether this name or address means the local host, wherever it is used."""
-    return means_loopback(host) or host in _ANY_ADDRESS
+    return is_loopback_host(host) or host in _ANY_ADDRESS
 
 
 def choose_endpoint(command: LaunchCommand, job: Job, total: int) -> str:
@@ -85,18 +85,18 @@ def choose_endpoint(command: LaunchCommand, job: Job, total: int) -> str:
         if total == 1:
             return f"127.0.0.1:{free_port()}"
         if not job.hosts:
-            raise ConfigError(_no_first_host(job, total))
+            raise ConfigError(_missing_endpoint_message(job, total))
         host = job.hosts[0]
         port = job.port
-        endpoint = joined(host, port)
+        endpoint = join_host_port(host, port)
     elif is_this_host(host) and total > 1 and job.count > 1 and job.hosts:
         host = job.hosts[0]
-        endpoint = joined(host, port or DEFAULT_PORT)
+        endpoint = join_host_port(host, port or DEFAULT_PORT)
     elif host in _ANY_ADDRESS:
-        endpoint = joined("127.0.0.1", port or DEFAULT_PORT)
+        endpoint = join_host_port("127.0.0.1", port or DEFAULT_PORT)
 
     if _can_embed_etcd(command, job, total) and job.has_host(host):
-        return ";".join(joined(member, port or job.port) for member in job.hosts[:ETCD_MEMBERS])
+        return ";".join(join_host_port(member, port or job.port) for member in job.hosts[:ETCD_MEMBERS])
     return endpoint
 
 
@@ -106,7 +106,7 @@ def _can_embed_etcd(command: LaunchCommand, job: Job, total: int) -> bool:
     return ETCD_MEMBERS <= len(job.hosts) <= job.count <= total and shutil.which("etcd") is not None
 
 
-def _no_first_host(job: Job, total: int) -> str:
+def _missing_endpoint_message(job: Job, total: int) -> str:
     advice = "Pass --rdzv-endpoint=HOST:PORT to torchrun, or set PET_RDZV_ENDPOINT, with the same value on every host"
     if job.count > 1:
         advice = (
@@ -127,7 +127,7 @@ def choose_node_id(command: LaunchCommand, job: Job, endpoint: str) -> str:
         suffix = job.index
     elif command.node_rank is not None and command.backend in ("static", BACKEND):
         suffix = str(command.node_rank)
-    elif means_loopback(store_host):
+    elif is_loopback_host(store_host):
         suffix = str(os.getpid())
     else:
         return ""

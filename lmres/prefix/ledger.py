@@ -22,25 +22,25 @@ from pathlib import Path
 import msgspec
 
 from lmres.errors import ConfigError
-from lmres.prefix.trainings import Launch, Outcome, Training, find_training, new_run_id
+from lmres.prefix.trainings import HostLaunch, LedgerEntry, Outcome, find_training, new_run_id
 
-FOLDER = ".lmres-launches"
+LEDGER_DIR = ".lmres-launches"
 VERSION = 1
-LOCK_S = 120.0
+LOCK_TIMEOUT_S = 120.0
 _MUTEX = 0
 _FIRST_ENTRY_LOCK = 1
 
 
 @dataclass(slots=True)
-class _Contents:
+class _LedgerFile:
     version: int = VERSION
-    trainings: list[Training] = field(default_factory=list)
+    trainings: list[LedgerEntry] = field(default_factory=list)
 
 
-def read_trainings(data: bytes, path: Path) -> list[Training]:
+def read_trainings(data: bytes, path: Path) -> list[LedgerEntry]:
     """Return the entries of a ledger. Raises ConfigError."""
     try:
-        contents = msgspec.json.decode(data or b"{}", type=_Contents)
+        contents = msgspec.json.decode(data or b"{}", type=_LedgerFile)
     except msgspec.DecodeError as error:
         raise ConfigError(
             f"{path} is damaged ({error}). Delete the file. To continue an earlier run, pass its --id (see "
@@ -62,18 +62,20 @@ class Ledger:
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
         self._index = 0
         self._launches = 0
-        self._before: Training | None = None
+        self._previous_entry: LedgerEntry | None = None
 
     def close(self) -> None:
         os.close(self._fd)
 
-    def begin(self, launch: Launch, *, is_exclusive: bool) -> str:
+    def begin(self, launch: HostLaunch, *, is_exclusive: bool) -> str:
         """Register a launch, and return the id of its training.
 
         ``is_exclusive``: refuse the launch if another command is running a training with exactly its id.
         """
-        with self._editing() as trainings:
-            running = {entry.run_id for index, entry in enumerate(trainings) if entry.group and self._is_held(index)}
+        with self._transaction() as trainings:
+            running = {
+                entry.run_id for index, entry in enumerate(trainings) if entry.group and self._is_entry_locked(index)
+            }
             if is_exclusive and launch.run_id in running and not launch.has_launched(trainings[0]):
                 raise ConfigError(
                     f"another job is training with the id {launch.run_id!r} in this checkpoint directory. Use a "
@@ -81,16 +83,16 @@ class Ledger:
                 )
 
             training = find_training(launch, trainings, running)
-            self._before = copy.deepcopy(training)
+            self._previous_entry = copy.deepcopy(training)
             if training is None:
-                training = Training(run_id=new_run_id(launch, trainings), digest=launch.digest, task=launch.task)
+                training = LedgerEntry(run_id=new_run_id(launch, trainings), digest=launch.digest, task=launch.task)
                 trainings.append(training)
 
             if training.run_id in running:
-                self._before = None
+                self._previous_entry = None
                 training.per_host += launch.changed_inputs(training)
             else:
-                _start(training, launch)
+                _record_launch(training, launch)
 
             self._index = trainings.index(training)
             self._launches = training.launches
@@ -99,13 +101,13 @@ class Ledger:
 
     def end(self, outcome: Outcome | None) -> None:
         """Record how the launch has ended. None: it was refused, so the entry becomes what it was before."""
-        with self._editing() as trainings:
+        with self._transaction() as trainings:
             if self._index >= len(trainings) or trainings[self._index].launches != self._launches:
                 return  # a faster host has begun the next launch
 
             training = trainings[self._index]
-            if outcome is None and self._before is not None:
-                training = self._before
+            if outcome is None and self._previous_entry is not None:
+                training = self._previous_entry
                 trainings[self._index] = training
             elif outcome in ("stopped", "finished"):
                 training.outcome = outcome
@@ -113,18 +115,20 @@ class Ledger:
 
     def close_trainings(self, run_ids: Collection[str]) -> None:
         """Record that the command which ran these trainings has succeeded."""
-        with self._editing() as trainings:
+        with self._transaction() as trainings:
             for training in trainings:
                 if training.run_id in run_ids and training.outcome == "finished":
                     training.is_closed = True
 
     @contextlib.contextmanager
-    def _editing(self) -> Iterator[list[Training]]:
-        deadline_s = time.monotonic() + LOCK_S
+    def _transaction(self) -> Iterator[list[LedgerEntry]]:
+        deadline_s = time.monotonic() + LOCK_TIMEOUT_S
         backoff_s = 0.01
         while not self._try_lock(_MUTEX):
             if time.monotonic() > deadline_s:
-                raise TimeoutError(f"timed out after {LOCK_S:.0f} s waiting for another process to unlock {self.path}")
+                raise TimeoutError(
+                    f"timed out after {LOCK_TIMEOUT_S:.0f} s waiting for another process to unlock {self.path}"
+                )
             time.sleep(random.uniform(0, backoff_s))
             backoff_s = min(2 * backoff_s, 2.0)
 
@@ -133,7 +137,7 @@ class Ledger:
             trainings = read_trainings(old_data, self.path)
             yield trainings
 
-            new_data = msgspec.json.encode(_Contents(trainings=trainings))
+            new_data = msgspec.json.encode(_LedgerFile(trainings=trainings))
             if new_data != old_data:
                 # A rename would drop the locks. With the padding, the file is valid JSON before the truncation too.
                 os.pwrite(self._fd, new_data.ljust(len(old_data)), 0)
@@ -142,7 +146,7 @@ class Ledger:
         finally:
             fcntl.lockf(self._fd, fcntl.LOCK_UN, 1, _MUTEX)
 
-    def _is_held(self, index: int) -> bool:
+    def _is_entry_locked(self, index: int) -> bool:
         offset = _FIRST_ENTRY_LOCK + index
         if not self._try_lock(offset):
             return True
@@ -159,7 +163,7 @@ class Ledger:
         return True
 
 
-def _start(training: Training, launch: Launch) -> None:
+def _record_launch(training: LedgerEntry, launch: HostLaunch) -> None:
     training.digest = launch.digest
     training.inputs = launch.inputs
     training.launches += 1

@@ -11,18 +11,18 @@ from pathlib import Path
 
 from lmres.errors import ConfigError, ExitCode
 from lmres.gemini.files.layout import run_folder
-from lmres.policy.paths import escaped
-from lmres.prefix.choice import Rendezvous
+from lmres.policy.paths import escape_dollars
+from lmres.prefix.choice import RendezvousChoice
 from lmres.prefix.command import LaunchCommand, split_endpoint
-from lmres.prefix.ledger import FOLDER, Ledger, read_trainings
-from lmres.prefix.reports import Request, report
+from lmres.prefix.ledger import LEDGER_DIR, Ledger, read_trainings
+from lmres.prefix.reports import RunRequest, send_to_supervisor
 from lmres.prefix.run_ids import command_digest, command_inputs, explicit_id
 from lmres.prefix.scheduler import Job
-from lmres.prefix.trainings import Launch, Outcome, find_training, new_run_id
+from lmres.prefix.trainings import HostLaunch, Outcome, find_training, new_run_id
 from lmres.rendezvous.agent.state_dir import default_state_dir
 from lmres.rendezvous.handler import LmresHandler
-from lmres.system.addresses import current_addresses, default_node_id, is_loopback, means_loopback
-from lmres.system.log_output import say
+from lmres.system.addresses import current_addresses, default_node_id, is_loopback, is_loopback_host
+from lmres.system.log_output import write_log_line
 from lmres.system.storage_url import is_url
 
 
@@ -36,25 +36,25 @@ class Registration:
         chosen: The rendezvous, with the id that follows from the command alone.
     """
 
-    def __init__(self, request: Request, command: LaunchCommand, job: Job, chosen: Rendezvous) -> None:
-        self._supervisor = request.socket
-        self._chosen = chosen
-        is_single_node = chosen.size.total == 1
-        self._launch = Launch(
-            run_id=chosen.run_id,
+    def __init__(self, request: RunRequest, command: LaunchCommand, job: Job, rendezvous: RendezvousChoice) -> None:
+        self._supervisor_socket = request.socket
+        self._rendezvous = rendezvous
+        is_single_node = rendezvous.size.total == 1
+        self._launch = HostLaunch(
+            run_id=rendezvous.run_id,
             is_explicit=bool(explicit_id(request, command)),
-            digest=command_digest(command.words),
+            digest=command_digest(command.program_args),
             task=job.index if is_single_node and job.count > 1 else "",
             inputs=command_inputs(command),
-            group=_group_names(request, command, chosen),
+            group=_group_names(request, command, rendezvous),
             command=request.socket,
             attempt=job.attempt,
         )
         self._is_exclusive = self._launch.is_explicit and is_single_node and job.count == 1
 
-    def predicted(self) -> Rendezvous:
+    def predict(self) -> RendezvousChoice:
         """Return the rendezvous that a launch would get if no other one is running. Writes nothing."""
-        path = self._shared_path()
+        path = self._shared_ledger_path()
         trainings = []
         if path is not None:
             with contextlib.suppress(OSError):
@@ -65,21 +65,21 @@ class Registration:
             run_id = training.run_id
         else:
             run_id = new_run_id(self._launch, trainings)
-        return replace(self._chosen, run_id=run_id)
+        return replace(self._rendezvous, run_id=run_id)
 
     @contextlib.contextmanager
-    def running(self) -> Iterator[Rendezvous]:
+    def running(self) -> Iterator[RendezvousChoice]:
         """Yield the final rendezvous; the body runs the agent. Raises ConfigError."""
-        with self._in_ledger() as run_id, _own_state_dir(replace(self._chosen, run_id=run_id)) as rendezvous:
+        with self._ledger_entry() as run_id, _claim_state_dir(replace(self._rendezvous, run_id=run_id)) as rendezvous:
             yield rendezvous
 
     @contextlib.contextmanager
-    def _in_ledger(self) -> Iterator[str]:
+    def _ledger_entry(self) -> Iterator[str]:
         registered = None
-        if self._chosen.directory:
-            registered = self._begin()
+        if self._rendezvous.directory:
+            registered = self._register()
         if registered is None:
-            yield self._chosen.run_id
+            yield self._rendezvous.run_id
             return
 
         ledger, run_id = registered
@@ -87,47 +87,49 @@ class Registration:
         try:
             self._report(ledger, run_id, outcome)
             yield run_id
-            outcome = _good_outcome()
+            outcome = _clean_exit_outcome()
         except SystemExit as system_exit:
             if system_exit.code == ExitCode.BAD_CONFIGURATION:
                 outcome = None
             elif not system_exit.code:  # a standby
-                outcome = _good_outcome()
+                outcome = _clean_exit_outcome()
             raise
         finally:
             try:
                 ledger.end(outcome)
             except (OSError, ConfigError) as error:
-                say(f"lmres: failed to record the outcome of this run in {ledger.path}: {error}")
+                write_log_line(f"lmres: failed to record the outcome of this run in {ledger.path}: {error}")
             ledger.close()
             self._report(ledger, run_id, outcome)
 
     def _report(self, ledger: Ledger, run_id: str, outcome: Outcome | None) -> None:
-        report(self._supervisor, "training", json.dumps([str(ledger.path), run_id, outcome]))
+        send_to_supervisor(self._supervisor_socket, "training", json.dumps([str(ledger.path), run_id, outcome]))
 
-    def _begin(self) -> tuple[Ledger, str] | None:
-        path = self._shared_path()
+    def _register(self) -> tuple[Ledger, str] | None:
+        path = self._shared_ledger_path()
         if path is not None:
             try:
                 path.parent.mkdir(parents=True, exist_ok=True)
-                return self._begin_in(path)
+                return self._register_in(path)
             except OSError as error:
-                say(
+                write_log_line(
                     f"lmres: cannot use the launch history {path} ({error}), so jobs that share this checkpoint "
                     "directory cannot be told apart. Give each job its own --id"
                 )
 
-        in_memory_path = report(self._supervisor, "ledger", self._chosen.run_id)
+        in_memory_path = send_to_supervisor(self._supervisor_socket, "ledger", self._rendezvous.run_id)
         if in_memory_path:
             try:
-                return self._begin_in(Path(in_memory_path))
+                return self._register_in(Path(in_memory_path))
             except OSError as error:  # for example in another process namespace
-                say(f"lmres: cannot read the launch history of this command ({error}); continuing without it")
+                write_log_line(
+                    f"lmres: cannot read the launch history of this command ({error}); continuing without it"
+                )
         return None
 
-    def _begin_in(self, path: Path) -> tuple[Ledger, str]:
-        reply = report(self._supervisor, "earlier", str(path)) or ""
-        launch = replace(self._launch, earlier=reply.splitlines())
+    def _register_in(self, path: Path) -> tuple[Ledger, str]:
+        reply = send_to_supervisor(self._supervisor_socket, "earlier", str(path)) or ""
+        launch = replace(self._launch, earlier_run_ids=reply.splitlines())
         ledger = Ledger(path)
         try:
             run_id = ledger.begin(launch, is_exclusive=self._is_exclusive)
@@ -136,50 +138,50 @@ class Registration:
             ledger.close()
             raise
 
-    def _shared_path(self) -> Path | None:
-        directory = self._chosen.directory
+    def _shared_ledger_path(self) -> Path | None:
+        directory = self._rendezvous.directory
         if not directory or is_url(directory):
             return None
-        return run_folder(Path(directory, FOLDER), self._chosen.run_id).with_suffix(".json")
+        return run_folder(Path(directory, LEDGER_DIR), self._rendezvous.run_id).with_suffix(".json")
 
 
-def _good_outcome() -> Outcome:
+def _clean_exit_outcome() -> Outcome:
     if LmresHandler.has_stopped_itself:
         return "stopped"
     return "finished"
 
 
-def _group_names(request: Request, command: LaunchCommand, chosen: Rendezvous) -> list[str]:
-    """Return ``Launch.group``. A group of hosts is known by its store, whose host has several spellings."""
-    if chosen.size.total == 1:
+def _group_names(request: RunRequest, command: LaunchCommand, rendezvous: RendezvousChoice) -> list[str]:
+    """Return ``HostLaunch.group``. A group of hosts is known by its store, whose host has several spellings."""
+    if rendezvous.size.total == 1:
         return [os.urandom(8).hex()]
 
-    first_endpoint, _, _ = chosen.endpoint.partition(";")
+    first_endpoint, _, _ = rendezvous.endpoint.partition(";")
     host, port = split_endpoint(first_endpoint)
     if explicit_id(request, command):  # --id must also join hosts that reach the store by unrelated addresses
         return [str(port)]
 
     aliases = {host, *current_addresses(host)}
-    if not means_loopback(host):
+    if not is_loopback_host(host):
         aliases = {alias for alias in aliases if not is_loopback(alias)}
     return sorted(f"{alias}:{port}/{command.run_id}" for alias in aliases)
 
 
 @contextlib.contextmanager
-def _own_state_dir(chosen: Rendezvous) -> Iterator[Rendezvous]:
+def _claim_state_dir(rendezvous: RendezvousChoice) -> Iterator[RendezvousChoice]:
     """Keep two launches with one id on this host apart, as they are under plain torchrun."""
-    node_id = chosen.conf.get("node_id") or default_node_id()
-    state_dir = default_state_dir(run_id=chosen.run_id, node_id=node_id)
+    node_id = rendezvous.conf.get("node_id") or default_node_id()
+    state_dir = default_state_dir(run_id=rendezvous.run_id, node_id=node_id)
     digest = hashlib.sha256(bytes(state_dir)).hexdigest()[:32]
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as claim:
         try:
             claim.bind(f"\0lmres-state-{digest}")
         except OSError:
-            if chosen.size.total == 1 and not chosen.directory:
-                chosen = replace(chosen, run_id=f"{chosen.run_id}-{os.getpid()}")
-            elif chosen.size.total > 1:
-                conf = {"state_dir": escaped(f"{state_dir}-{os.getpid()}")}
-                if "node_id" not in chosen.conf:
+            if rendezvous.size.total == 1 and not rendezvous.directory:
+                rendezvous = replace(rendezvous, run_id=f"{rendezvous.run_id}-{os.getpid()}")
+            elif rendezvous.size.total > 1:
+                conf = {"state_dir": escape_dollars(f"{state_dir}-{os.getpid()}")}
+                if "node_id" not in rendezvous.conf:
                     conf["node_id"] = f"{node_id[-100:]}-{os.getpid()}"
-                chosen = replace(chosen, conf={**conf, **chosen.conf})
-        yield chosen
+                rendezvous = replace(rendezvous, conf={**conf, **rendezvous.conf})
+        yield rendezvous

@@ -13,16 +13,16 @@ import socket
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
-from lmres.gemini.wire.unix import peer
+from lmres.gemini.wire.unix import peer_credentials
 from lmres.link.environment import RUN_VARIABLE
 
-MESSAGE_BYTES = 1 << 16
-WAIT_S = 5.0
-_NAME = f"lmres-run-{os.geteuid()}-"
+MAX_MESSAGE_BYTES = 1 << 16
+SOCKET_TIMEOUT_S = 5.0
+_SOCKET_PREFIX = f"lmres-run-{os.geteuid()}-"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Request:
+class RunRequest:
     """The options of ``lmres run``. ``is_worker``: the command is the worker. ``socket``: that of the supervisor."""
 
     policy: str | None = None
@@ -30,19 +30,19 @@ class Request:
     standbys: int = 0
     checkpoints: str | None = None
     is_worker: bool = False
-    socket: str = field(default_factory=lambda: _NAME + os.urandom(12).hex())
+    socket: str = field(default_factory=lambda: _SOCKET_PREFIX + os.urandom(12).hex())
 
     def encode(self) -> str:
         return json.dumps(asdict(self))
 
     @classmethod
-    def inherited(cls) -> Request:
+    def from_env(cls) -> RunRequest:
         return cls(**json.loads(os.environ[RUN_VARIABLE]))
 
 
 @dataclass(frozen=True, slots=True)
 class LocalRun:
-    """A run that ``lmres run`` has started on this host. ``folders``: its ``own_folders``."""
+    """A run that ``lmres run`` has started on this host. ``folders``: its ``context_dirs``."""
 
     endpoint: str
     run_id: str
@@ -50,28 +50,28 @@ class LocalRun:
     folders: list[str]
 
 
-def own_folders() -> list[str]:
+def context_dirs() -> list[str]:
     """Return the runtime, working and temporary folder. They tell which of several runs a command means."""
     return [os.environ.get("XDG_RUNTIME_DIR", ""), os.path.realpath("/proc/self/cwd"), os.environ.get("TMPDIR", "")]
 
 
 def peer_pid(connection: socket.socket) -> int:
     """Return the process at the other end. Raises PermissionError if it is another user's."""
-    pid, uid = peer(connection)
+    pid, uid = peer_credentials(connection)
     if uid != os.geteuid():
         raise PermissionError(f"process {pid} belongs to another user (uid {uid})")
     return pid
 
 
-def report(name: str, kind: str, text: str = "") -> str | None:
+def send_to_supervisor(socket_name: str, kind: str, text: str = "") -> str | None:
     """Send a report to the supervisor with this socket, and return its answer. None: it is not on this host."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
-        connection.settimeout(WAIT_S)
+        connection.settimeout(SOCKET_TIMEOUT_S)
         try:
-            connection.connect(f"\0{name}")
+            connection.connect(f"\0{socket_name}")
             peer_pid(connection)
             connection.send(f"{kind} {text}".encode())
-            return connection.recv(MESSAGE_BYTES).decode()
+            return connection.recv(MAX_MESSAGE_BYTES).decode()
         except OSError:
             return None
 
@@ -84,11 +84,11 @@ def local_runs() -> list[LocalRun]:
     except OSError:
         return []
 
-    supervisors = sorted(set(re.findall(f"@({_NAME}[0-9a-f]+)", sockets)))
-    replies = (report(name, "where") for name in supervisors)
+    supervisors = sorted(set(re.findall(f"@({_SOCKET_PREFIX}[0-9a-f]+)", sockets)))
+    replies = (send_to_supervisor(name, "where") for name in supervisors)
     runs = [LocalRun(**json.loads(reply)) for reply in replies if reply]
 
-    runtime_dir = own_folders()[0]
+    runtime_dir = context_dirs()[0]
     if not runtime_dir:
         return runs
     return [run for run in runs if run.folders[0] in ("", runtime_dir)]

@@ -13,60 +13,66 @@ from torch.distributed.launcher.api import LaunchConfig
 
 from lmres.errors import LmresError
 from lmres.link.environment import COMMAND_ID_VARIABLE, PTH_VARIABLE, RUN_VARIABLE, hide_bootstrap
-from lmres.policy.values import number
+from lmres.policy.values import parse_number
 from lmres.prefix import choice, roll_call
-from lmres.prefix.choice import Rendezvous
+from lmres.prefix.choice import RendezvousChoice
 from lmres.prefix.command import TORCH_MASTER_PORT, TORCH_TIMEOUT_S, LaunchCommand, read_command, split_endpoint
 from lmres.prefix.registration import Registration
-from lmres.prefix.reports import LocalRun, Request, own_folders, report
+from lmres.prefix.reports import LocalRun, RunRequest, context_dirs, send_to_supervisor
 from lmres.prefix.run_ids import command_digest, command_inputs
-from lmres.prefix.scheduler import RANK_VARIABLES, Job, job_in
+from lmres.prefix.scheduler import RANK_VARIABLES, Job, detect_job
 from lmres.rendezvous.options import BACKEND, DEFAULT_PORT, STORE_KEYS
-from lmres.rendezvous.torch_agent import caller_arguments
-from lmres.store.address import joined
-from lmres.system.addresses import is_loopback, means_loopback
+from lmres.rendezvous.torch_agent import find_torchrun_args
+from lmres.store.address import join_host_port
+from lmres.system.addresses import is_loopback, is_loopback_host
 
-_REPLACED = frozenset({"nnodes", "standalone", "master_addr", "master_port", "training_script", "training_script_args"})
-_RESTORED = (RUN_VARIABLE, PTH_VARIABLE, "PYTHONPATH")
+_REPLACED_OPTIONS = frozenset(
+    {"nnodes", "standalone", "master_addr", "master_port", "training_script", "training_script_args"}
+)
+_RESTORED_VARIABLES = (RUN_VARIABLE, PTH_VARIABLE, "PYTHONPATH")
 
 
 @contextlib.contextmanager
-def rewritten(request: Request, config: LaunchConfig, program: Sequence[str]) -> Iterator[None]:
+def rewrite_launch(request: RunRequest, config: LaunchConfig, program: Sequence[str]) -> Iterator[None]:
     """Rewrite ``config``, and report the launch and its end. Exits with 64 if no rendezvous can be chosen."""
-    saved_env = {name: os.environ[name] for name in _RESTORED if name in os.environ}
-    report(request.socket, "launch")
+    saved_env = {name: os.environ[name] for name in _RESTORED_VARIABLES if name in os.environ}
+    send_to_supervisor(request.socket, "launch")
     try:
         with contextlib.ExitStack() as stack:
             try:
                 rendezvous = _prepare(request, config, program, stack)
             except LmresError as error:
-                _tell(f"lmres: {error}")
+                _print_stderr(f"lmres: {error}")
                 raise SystemExit(int(error.exit_code)) from error
 
             _apply(rendezvous, config)
             conf = {key: value for key, value in rendezvous.conf.items() if key in STORE_KEYS}
-            run = LocalRun(rendezvous.endpoint, rendezvous.run_id, conf, own_folders())
-            report(request.socket, "run", json.dumps(asdict(run)))
+            run = LocalRun(rendezvous.endpoint, rendezvous.run_id, conf, context_dirs())
+            send_to_supervisor(request.socket, "run", json.dumps(asdict(run)))
             yield
     except SystemExit as system_exit:
-        report(request.socket, "exit", str(system_exit.code))
+        send_to_supervisor(request.socket, "exit", str(system_exit.code))
         raise
     finally:
         os.environ.update(saved_env)  # for a later launch in this process
 
 
-def _tell(text: str) -> None:
+def _print_stderr(text: str) -> None:
     sys.stderr.write(f"{text}\n")  # one write, because several hosts may share the stream
     sys.stderr.flush()
 
 
-def _prepare(request: Request, config: LaunchConfig, program: Sequence[str], stack: contextlib.ExitStack) -> Rendezvous:
-    command = read_command(request, config, program, caller_arguments(), sys.argv[1:])
-    job = choice.applicable(job_in(os.environ), command)
-    if _needs_roll_call(request, command, job) and not _all_launch_alike(request, command, job, config.nproc_per_node):
+def _prepare(
+    request: RunRequest, config: LaunchConfig, program: Sequence[str], stack: contextlib.ExitStack
+) -> RendezvousChoice:
+    command = read_command(request, config, program, find_torchrun_args(), sys.argv[1:])
+    job = choice.effective_job(detect_job(os.environ), command)
+    if _needs_roll_call(request, command, job) and not _all_hosts_run_same_command(
+        request, command, job, config.nproc_per_node
+    ):
         command = replace(command, nodes=(1, 1))
 
-    rendezvous = _reachable_by_peers(choice.choose(request, command, job), command)
+    rendezvous = _with_reachable_endpoint(choice.choose_rendezvous(request, command, job), command)
     rendezvous = stack.enter_context(Registration(request, command, job, rendezvous).running())
     rendezvous = choice.with_secret(rendezvous, job, create=True)
 
@@ -76,20 +82,20 @@ def _prepare(request: Request, config: LaunchConfig, program: Sequence[str], sta
     else:
         os.environ[COMMAND_ID_VARIABLE] = ""
 
-    _tell(f"lmres run: {choice.described(rendezvous, job, config.nproc_per_node)}")
+    _print_stderr(f"lmres run: {choice.describe_choice(rendezvous, job, config.nproc_per_node)}")
     return rendezvous
 
 
-def _needs_roll_call(request: Request, command: LaunchCommand, job: Job) -> bool:
+def _needs_roll_call(request: RunRequest, command: LaunchCommand, job: Job) -> bool:
     """Return whether only the scheduler suggests a group, for a torchrun that would have trained alone."""
     is_group_requested = request.is_worker or request.standbys > 0 or command.nodes is not None
     return not is_group_requested and job.count > 1 and job.tasks_per_host == 1 and bool(job.hosts)
 
 
-def _all_launch_alike(request: Request, command: LaunchCommand, job: Job, workers: int) -> bool:
-    if report(request.socket, "is-alone") == "yes":
+def _all_hosts_run_same_command(request: RunRequest, command: LaunchCommand, job: Job, workers: int) -> bool:
+    if send_to_supervisor(request.socket, "is-alone") == "yes":
         return False
-    if job.scheduler == RANK_VARIABLES and job.count == workers and means_loopback(job.hosts[0]):
+    if job.scheduler == RANK_VARIABLES and job.count == workers and is_loopback_host(job.hosts[0]):
         return False  # WORLD_SIZE counts the workers of this host
 
     inputs = command_inputs(command)
@@ -100,107 +106,111 @@ def _all_launch_alike(request: Request, command: LaunchCommand, job: Job, worker
         request.checkpoints,
         command.run_id,
         inputs,
-        os.path.realpath(command.words[0]),
+        os.path.realpath(command.program_args[0]),
     ]
 
-    _tell(
+    _print_stderr(
         f"lmres: the command has no --nnodes; checking whether the other hosts of this job ({job.scheduler}) run the "
         "same command"
     )
-    verdict = roll_call.compare_commands(job, command_digest([*command.words, json.dumps(settings)]))
+    verdict = roll_call.compare_commands(job, command_digest([*command.program_args, json.dumps(settings)]))
     if verdict == "same":
         return True
     if verdict == "incomplete" and roll_call.is_listening(job.hosts[0], job.port):
         return True  # the others have joined earlier, and this agent was restarted
 
     if verdict == "incomplete":
-        reason = f"not all hosts started torchrun within {roll_call.ROLL_CALL_S:.0f} s"
+        reason = f"not all hosts started torchrun within {roll_call.ROLL_CALL_TIMEOUT_S:.0f} s"
     else:
         reason = "the hosts have different commands or environment variables"
     advice = f"Pass --nnodes=1 to skip this check, or --nnodes={job.count} to train as one group"
-    _tell(f"lmres: {reason}, so this host trains alone, as it would without lmres. {advice}")
-    report(request.socket, "alone")
+    _print_stderr(f"lmres: {reason}, so this host trains alone, as it would without lmres. {advice}")
+    send_to_supervisor(request.socket, "alone")
     return False
 
 
-def _reachable_by_peers(chosen: Rendezvous, command: LaunchCommand) -> Rendezvous:
+def _with_reachable_endpoint(rendezvous: RendezvousChoice, command: LaunchCommand) -> RendezvousChoice:
     """Replace a loopback endpoint on the store's host by the address through which the other hosts connect."""
-    host, port = split_endpoint(chosen.endpoint)
+    host, port = split_endpoint(rendezvous.endpoint)
     may_host = command.is_master or command.backend == "c10d"
-    is_tcp = chosen.conf.get("store_type", "tcp") == "tcp"
-    if not (may_host and is_tcp and means_loopback(host)) or command.nodes is None:
-        return chosen
+    is_tcp = rendezvous.conf.get("store_type", "tcp") == "tcp"
+    if not (may_host and is_tcp and is_loopback_host(host)) or command.nodes is None:
+        return rendezvous
     min_nodes, _ = command.nodes
     if min_nodes == 1:
-        return chosen
+        return rendezvous
 
     port = port or DEFAULT_PORT
-    timeout_s = number(chosen.conf.get("join_timeout", ""), "s") or TORCH_TIMEOUT_S
-    _tell(f"lmres: waiting up to {timeout_s:.0f} s for another of the {min_nodes} nodes to connect to port {port}")
+    timeout_s = parse_number(rendezvous.conf.get("join_timeout", ""), "s") or TORCH_TIMEOUT_S
+    _print_stderr(
+        f"lmres: waiting up to {timeout_s:.0f} s for another of the {min_nodes} nodes to connect to port {port}"
+    )
     address = roll_call.address_seen_by_peers(port, timeout_s)
     if address is None or is_loopback(address):
-        return chosen
-    return replace(chosen, endpoint=joined(address, port))
+        return rendezvous
+    return replace(rendezvous, endpoint=join_host_port(address, port))
 
 
-def _apply(chosen: Rendezvous, config: LaunchConfig) -> None:
-    config.min_nodes = chosen.size.training
-    config.max_nodes = chosen.size.total
+def _apply(rendezvous: RendezvousChoice, config: LaunchConfig) -> None:
+    config.min_nodes = rendezvous.size.training
+    config.max_nodes = rendezvous.size.total
     config.rdzv_backend = BACKEND
-    config.rdzv_endpoint = chosen.endpoint
-    config.run_id = chosen.run_id
-    config.rdzv_configs = {"timeout": TORCH_TIMEOUT_S, **chosen.conf}
-    config.max_restarts = chosen.restarts
+    config.rdzv_endpoint = rendezvous.endpoint
+    config.run_id = rendezvous.run_id
+    config.rdzv_configs = {"timeout": TORCH_TIMEOUT_S, **rendezvous.conf}
+    config.max_restarts = rendezvous.restarts
 
     os.environ.pop(RUN_VARIABLE, None)
     hide_bootstrap(os.environ)
-    if chosen.node_rank is not None:
-        os.environ["PET_NODE_RANK"] = str(chosen.node_rank)  # the agent cannot tell a 0 from torchrun's default
-        args = caller_arguments()
+    if rendezvous.node_rank is not None:
+        os.environ["PET_NODE_RANK"] = str(rendezvous.node_rank)  # the agent cannot tell a 0 from torchrun's default
+        args = find_torchrun_args()
         if args is not None:
-            args.node_rank = chosen.node_rank
+            args.node_rank = rendezvous.node_rank
 
 
-def dry_run(request: Request, words: Sequence[str]) -> tuple[str, str]:
+def dry_run(request: RunRequest, argv: Sequence[str]) -> tuple[str, str]:
     """Return the line of choices for torchrun with these words, and the command that does the same by itself."""
     from torch.distributed import run
 
     parser = run.get_args_parser()
-    args = parser.parse_args(words)
+    args = parser.parse_args(argv)
     # as torchrun does before its launch
     effective_args = vars(args) | {"master_port": args.master_port or TORCH_MASTER_PORT}
     if args.standalone:
         effective_args |= {"rdzv_backend": "c10d", "rdzv_endpoint": "localhost:0", "rdzv_id": "none"}
     config, entrypoint, arguments = run.config_from_args(argparse.Namespace(**effective_args))
 
-    command = read_command(request, config, [str(entrypoint), *arguments], args, words)
-    job = choice.applicable(job_in(os.environ), command)
-    rendezvous = choice.choose(request, command, job)
-    rendezvous = Registration(request, command, job, rendezvous).predicted()
+    command = read_command(request, config, [str(entrypoint), *arguments], args, argv)
+    job = choice.effective_job(detect_job(os.environ), command)
+    rendezvous = choice.choose_rendezvous(request, command, job)
+    rendezvous = Registration(request, command, job, rendezvous).predict()
     rendezvous = choice.with_secret(rendezvous, job, create=False)
 
-    summary = choice.described(rendezvous, job, config.nproc_per_node)
+    summary = choice.describe_choice(rendezvous, job, config.nproc_per_node)
     if _needs_roll_call(request, command, job):
         summary += ". If the hosts' commands differ, each host trains alone instead"
 
-    flags = _flags(rendezvous, args, parser)
+    flags = _torchrun_flags(rendezvous, args, parser)
     if request.is_worker:
         flags.append("--")  # or torchrun may take an argument of the program for an abbreviation
     return summary, shlex.join(["torchrun", *flags, args.training_script, *args.training_script_args])
 
 
-def _flags(chosen: Rendezvous, args: argparse.Namespace, parser: argparse.ArgumentParser) -> list[str]:
+def _torchrun_flags(
+    rendezvous: RendezvousChoice, args: argparse.Namespace, parser: argparse.ArgumentParser
+) -> list[str]:
     non_default = {name: value for name, value in vars(args).items() if value != parser.get_default(name)}
     options = {
-        "nnodes": f"{chosen.size.training}:{chosen.size.total}",
+        "nnodes": f"{rendezvous.size.training}:{rendezvous.size.total}",
         "nproc_per_node": args.nproc_per_node,
-        **{name: value for name, value in non_default.items() if name not in _REPLACED},
-        "node_rank": chosen.node_rank,
-        "max_restarts": chosen.restarts,
+        **{name: value for name, value in non_default.items() if name not in _REPLACED_OPTIONS},
+        "node_rank": rendezvous.node_rank,
+        "max_restarts": rendezvous.restarts,
         "rdzv_backend": BACKEND,
-        "rdzv_endpoint": chosen.endpoint,
-        "rdzv_id": chosen.run_id,
-        "rdzv_conf": ",".join(f"{key}={value}" for key, value in chosen.conf.items()),
+        "rdzv_endpoint": rendezvous.endpoint,
+        "rdzv_id": rendezvous.run_id,
+        "rdzv_conf": ",".join(f"{key}={value}" for key, value in rendezvous.conf.items()),
     }
 
     flags = []

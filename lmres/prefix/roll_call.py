@@ -14,12 +14,12 @@ from typing import Literal
 from lmres.errors import StoreLost
 from lmres.prefix.scheduler import Job
 from lmres.store.tcp.server import bind_endpoint
-from lmres.system.addresses import current_addresses, means_loopback, parse_address
+from lmres.system.addresses import current_addresses, is_loopback_host, parse_address
 
-ROLL_CALL_S = 60.0
+ROLL_CALL_TIMEOUT_S = 60.0
 PORTS = range(10_000, 18_000)
-_RETRY_S = 0.25
-_MESSAGE_S = 2.0
+_RETRY_INTERVAL_S = 0.25
+_MESSAGE_TIMEOUT_S = 2.0
 _MESSAGE_BYTES = 512
 
 Verdict = Literal["same", "different", "incomplete"]
@@ -27,13 +27,13 @@ Verdict = Literal["same", "different", "incomplete"]
 
 def compare_commands(job: Job, digest: str) -> Verdict:
     """Return whether all hosts of the job are launching a command with this digest. The first host decides for all."""
-    deadline_s = time.monotonic() + ROLL_CALL_S
+    deadline_s = time.monotonic() + ROLL_CALL_TIMEOUT_S
     port = PORTS[job.port % len(PORTS)]
     if job.index != "0":
-        return _ask(job, port, digest, deadline_s)
+        return _poll_first_host(job, port, digest, deadline_s)
 
     first_host = job.hosts[0]
-    listener = bind_endpoint(current_addresses(first_host), port, is_public=not means_loopback(first_host))
+    listener = bind_endpoint(current_addresses(first_host), port, is_public=not is_loopback_host(first_host))
     if listener is None:
         return "incomplete"
 
@@ -41,7 +41,7 @@ def compare_commands(job: Job, digest: str) -> Verdict:
     # After the first difference this host starts its training, while the thread still answers slower hosts.
     threading.Thread(target=_serve, args=(listener, job, digest, deadline_s, verdicts), daemon=True).start()
     try:
-        return verdicts.get(timeout=ROLL_CALL_S + 4 * _MESSAGE_S)
+        return verdicts.get(timeout=ROLL_CALL_TIMEOUT_S + 4 * _MESSAGE_TIMEOUT_S)
     except queue.Empty:
         return "incomplete"
 
@@ -54,10 +54,10 @@ def _serve(
     notified_hosts: set[str] = set()
     verdict: Verdict | None = None
     with listener:
-        listener.settimeout(_RETRY_S)
-        while len(notified_hosts) < job.count - 1 and time.monotonic() < deadline_s + 2 * _MESSAGE_S:
+        listener.settimeout(_RETRY_INTERVAL_S)
+        while len(notified_hosts) < job.count - 1 and time.monotonic() < deadline_s + 2 * _MESSAGE_TIMEOUT_S:
             with contextlib.suppress(OSError), listener.accept()[0] as connection:
-                connection.settimeout(_MESSAGE_S)
+                connection.settimeout(_MESSAGE_TIMEOUT_S)
                 fields = connection.recv(_MESSAGE_BYTES).decode(errors="replace").split(" ", 2)
                 if fields[2:] != [job.name]:
                     continue
@@ -79,10 +79,13 @@ def _serve(
     verdicts.put(verdict or "incomplete")
 
 
-def _ask(job: Job, port: int, digest: str, deadline_s: float) -> Verdict:
-    extended_deadline_s = deadline_s + ROLL_CALL_S + 2 * _MESSAGE_S
+def _poll_first_host(job: Job, port: int, digest: str, deadline_s: float) -> Verdict:
+    extended_deadline_s = deadline_s + ROLL_CALL_TIMEOUT_S + 2 * _MESSAGE_TIMEOUT_S
     while time.monotonic() < deadline_s:
-        with contextlib.suppress(OSError), socket.create_connection((job.hosts[0], port), _MESSAGE_S) as connection:
+        with (
+            contextlib.suppress(OSError),
+            socket.create_connection((job.hosts[0], port), _MESSAGE_TIMEOUT_S) as connection,
+        ):
             connection.sendall(f"{job.index} {digest} {job.name}".encode())
             match connection.recv(_MESSAGE_BYTES):
                 case b"same":
@@ -93,13 +96,13 @@ def _ask(job: Job, port: int, digest: str, deadline_s: float) -> Verdict:
                     break
                 case b"wait":
                     deadline_s = extended_deadline_s  # the first host counts on this one now
-        time.sleep(_RETRY_S)
+        time.sleep(_RETRY_INTERVAL_S)
     return "incomplete"
 
 
 def is_listening(host: str, port: int) -> bool:
     try:
-        socket.create_connection((host, port), _MESSAGE_S).close()
+        socket.create_connection((host, port), _MESSAGE_TIMEOUT_S).close()
     except OSError:
         return False
     return True

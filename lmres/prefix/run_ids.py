@@ -9,10 +9,10 @@ from pathlib import Path
 
 from lmres.errors import ConfigError
 from lmres.gemini.files.layout import run_folder
-from lmres.gemini.files.storage import storage_of
-from lmres.link.named_variables import CONFIG_SUFFIXES, named_variables, value_digests
+from lmres.gemini.files.storage import open_storage
+from lmres.link.referenced_env import CONFIG_SUFFIXES, referenced_env_variables, value_digests
 from lmres.prefix.command import LaunchCommand
-from lmres.prefix.reports import Request
+from lmres.prefix.reports import RunRequest
 from lmres.prefix.scheduler import Job
 from lmres.rendezvous.options import BACKEND
 
@@ -20,7 +20,7 @@ _RANDOM_ID = re.compile(r"[0-9]+|[0-9a-f]{8}([0-9a-f]{24}|(-[0-9a-f]{4}){3}-[0-9
 """A number such as ``$RANDOM``, or a UUID or its first part, which launchers such as axolotl generate for each job."""
 
 
-def explicit_id(request: Request, command: LaunchCommand) -> str:
+def explicit_id(request: RunRequest, command: LaunchCommand) -> str:
     """Return the id with which the user has named one training, or an empty string.
 
     Under another backend, ``--rdzv-id`` only names a rendezvous, and scripts often have a constant there.
@@ -30,7 +30,7 @@ def explicit_id(request: Request, command: LaunchCommand) -> str:
     return command.run_id if command.backend == BACKEND else ""
 
 
-def derived_id(command: LaunchCommand, job: Job, total: int, directory: str | None) -> str:
+def derived_id(command: LaunchCommand, job: Job, max_nodes: int, directory: str | None) -> str:
     """Return the id of a launch that has no explicit one.
 
     Args:
@@ -39,7 +39,7 @@ def derived_id(command: LaunchCommand, job: Job, total: int, directory: str | No
         total: The largest number of nodes.
         directory: The checkpoint directory, if there is one.
     """
-    args = command.words
+    args = command.program_args
     name = command.run_id
     min_nodes = command.nodes[0] if command.nodes else 1
     spans_jobs = 0 < job.allocated < min_nodes and job.tasks_per_host == 1
@@ -57,22 +57,22 @@ def derived_id(command: LaunchCommand, job: Job, total: int, directory: str | No
 
     if not name:
         name = Path(args[0]).name.removesuffix(".py")
-        if total == 1:
+        if max_nodes == 1:
             args = [*args, str(Path.cwd())]
             if not directory:
                 name += f"-{os.getpid()}"
 
-    if total == 1 and job.count > 1:  # each task has a run of its own
+    if max_nodes == 1 and job.count > 1:  # each task has a run of its own
         name += f"-{job.index}"
     if directory:
         return f"{name}-{command_digest(args)}"
     return name
 
 
-def command_digest(words: Sequence[str]) -> str:
+def command_digest(args: Sequence[str]) -> str:
     """Return a digest of these words, and of the YAML and TOML files that they name. It is part of stored ids."""
-    digest = hashlib.sha256(os.fsencode("\0".join(words)))
-    for arg in words:
+    digest = hashlib.sha256(os.fsencode("\0".join(args)))
+    for arg in args:
         path = Path(_option_value(arg))
         with contextlib.suppress(OSError):  # the word names no file
             if arg.endswith((".yaml", ".yml", ".toml")) and path.is_file():
@@ -85,13 +85,13 @@ def command_inputs(command: LaunchCommand) -> dict[str, str]:
 
     This is all that is known of a training's inputs before its setup runs.
     """
-    args = command.words
+    args = command.program_args
     files = [_option_value(arg) for arg in args if arg.endswith((".py", ".sh", *CONFIG_SUFFIXES))]
     if "-m" in command.program[1:3]:
         module_parts = args[0].split(".")
         folders = [".", *os.environ.get("PYTHONPATH", "").split(os.pathsep)]
         files += [f"{Path(folder, *module_parts)}.py" for folder in folders]
-    return value_digests(named_variables(files, os.environ) | {"PWD": str(Path.cwd())})
+    return value_digests(referenced_env_variables(files, os.environ) | {"PWD": str(Path.cwd())})
 
 
 def _option_value(argument: str) -> str:
@@ -105,6 +105,6 @@ def has_checkpoints(directory: str, run_id: str) -> bool:
     for name in (run_id, f"{run_id}.0"):
         folder = run_folder(directory, name)
         with contextlib.suppress(OSError, ConfigError):  # the agent reports a directory that cannot be read
-            if storage_of(folder).list(folder):
+            if open_storage(folder).list(folder):
                 return True
     return False

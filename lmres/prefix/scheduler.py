@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from lmres.errors import ConfigError
-from lmres.policy.messages import shown
+from lmres.policy.messages import format_value
 from lmres.rendezvous.options import DEFAULT_PORT
 
 MAX_HOSTS = 100_000
@@ -60,20 +60,26 @@ class Job:
         return any(short_name == known_host.partition(".")[0] for known_host in self.hosts)
 
 
-def job_in(env: Mapping[str, str]) -> Job:
+def detect_job(env: Mapping[str, str]) -> Job:
     """Return the job of a process with these variables. Raises ConfigError."""
-    for detect in (_skypilot, _slurm, _kubeflow, _sagemaker, _vertex):  # SkyPilot may run on Slurm
+    for detect in (
+        _detect_skypilot,
+        _detect_slurm,
+        _detect_kubeflow,
+        _detect_sagemaker,
+        _detect_vertex,
+    ):  # SkyPilot may run on Slurm
         job = detect(env)
         if job is not None:
-            return _mpi(env, job) or job
+            return _detect_mpi(env, job) or job
 
-    job = _mpi(env, Job())
+    job = _detect_mpi(env, Job())
     if job is None:
-        job = _rank_variables(env)
+        job = _detect_rank_variables(env)
     return job or Job()
 
 
-def _number(env: Mapping[str, str], *names: str) -> int | None:
+def _read_int(env: Mapping[str, str], *names: str) -> int | None:
     """Return the value of the first of these variables that holds a number."""
     for name in names:
         value = env.get(name, "").strip()
@@ -82,7 +88,7 @@ def _number(env: Mapping[str, str], *names: str) -> int | None:
     return None
 
 
-def _skypilot(env: Mapping[str, str]) -> Job | None:
+def _detect_skypilot(env: Mapping[str, str]) -> Job | None:
     hosts = tuple(env.get("SKYPILOT_NODE_IPS", "").split())
     if not hosts:
         return None
@@ -90,26 +96,26 @@ def _skypilot(env: Mapping[str, str]) -> Job | None:
     return Job(scheduler="SkyPilot", name=name, count=len(hosts), hosts=hosts, index=env.get("SKYPILOT_NODE_RANK", ""))
 
 
-def _slurm(env: Mapping[str, str]) -> Job | None:
+def _detect_slurm(env: Mapping[str, str]) -> Job | None:
     job_id = env.get("SLURM_JOB_ID", "")
     if not job_id.isdecimal():
         return None
 
     allocation = env.get("SLURM_JOB_NODELIST") or env.get("SLURM_NODELIST")
-    restarts = _number(env, "SLURM_RESTART_COUNT")
+    restarts = _read_int(env, "SLURM_RESTART_COUNT")
     job = Job(
         scheduler="Slurm",
         name=job_id,
         port=SLURM_PORTS[int(job_id) % len(SLURM_PORTS)],
-        allocated=len(expand(allocation)) if allocation else 0,
+        allocated=len(expand_hostlist(allocation)) if allocation else 0,
         attempt=f"{job_id}.{restarts}" if restarts else "",
     )
-    if not _is_task_of_srun(env):
+    if not _is_srun_task(env):
         return job
 
     node_list = env.get("SLURM_STEP_NODELIST") or allocation
-    hosts = expand(node_list) if node_list else ()
-    step = _number(env, "SLURM_STEP_ID") or 0
+    hosts = expand_hostlist(node_list) if node_list else ()
+    step = _read_int(env, "SLURM_STEP_ID") or 0
     port = SLURM_PORTS[(int(job_id) + STEP_STRIDE * step) % len(SLURM_PORTS)]
     job = replace(job, hosts=hosts, port=port)
 
@@ -117,7 +123,7 @@ def _slurm(env: Mapping[str, str]) -> Job | None:
     if tasks_per_host == 1:
         index = env.get("SLURM_NODEID") or env.get("SLURM_PROCID", "")
         return replace(job, count=len(hosts) or 1, index=index, node=env.get("SLURMD_NODENAME", ""))
-    count = _number(env, "SLURM_STEP_NUM_TASKS", "SLURM_NTASKS") or tasks_per_host * max(1, len(hosts))
+    count = _read_int(env, "SLURM_STEP_NUM_TASKS", "SLURM_NTASKS") or tasks_per_host * max(1, len(hosts))
     return replace(job, count=count, tasks_per_host=tasks_per_host, index=env.get("SLURM_PROCID", ""))
 
 
@@ -125,11 +131,11 @@ def _slurm_tasks_per_host(env: Mapping[str, str]) -> int:
     for name in ("SLURM_STEP_TASKS_PER_NODE", "SLURM_TASKS_PER_NODE", "SLURM_NTASKS_PER_NODE"):
         if counts := re.findall(r"(?:^|,)(\d{1,9})", env.get(name, "")):  # such as 8(x2),4
             return max(map(int, counts))
-    local_rank = _number(env, "SLURM_LOCALID") or 0
+    local_rank = _read_int(env, "SLURM_LOCALID") or 0
     return local_rank + 1
 
 
-def _kubeflow(env: Mapping[str, str]) -> Job | None:
+def _detect_kubeflow(env: Mapping[str, str]) -> Job | None:
     master = env.get("PET_MASTER_ADDR", "")
     _, _, max_nodes = env.get("PET_NNODES", "").rpartition(":")
     pod = re.fullmatch(r"([\w.-]+)-0(\.[\w.-]+)?", master)
@@ -143,7 +149,7 @@ def _kubeflow(env: Mapping[str, str]) -> Job | None:
     return Job(scheduler="Kubeflow", name=master, count=int(max_nodes), hosts=hosts, index=env.get("PET_NODE_RANK", ""))
 
 
-def _sagemaker(env: Mapping[str, str]) -> Job | None:
+def _detect_sagemaker(env: Mapping[str, str]) -> Job | None:
     if not env.get("SM_HOSTS"):
         return None
 
@@ -155,14 +161,14 @@ def _sagemaker(env: Mapping[str, str]) -> Job | None:
     except (ValueError, TypeError) as error:
         expected = "a JSON list of hosts that includes SM_CURRENT_HOST"
         raise ConfigError(
-            f"SM_HOSTS: found {shown(env['SM_HOSTS'])}; expected {expected}. Correct or unset it"
+            f"SM_HOSTS: found {format_value(env['SM_HOSTS'])}; expected {expected}. Correct or unset it"
         ) from error
 
-    port = _number(env, "SM_MASTER_PORT") or SAGEMAKER_PORT
+    port = _read_int(env, "SM_MASTER_PORT") or SAGEMAKER_PORT
     return Job(scheduler="SageMaker", count=len(hosts) or 1, hosts=hosts, port=port, index=str(index))
 
 
-def _vertex(env: Mapping[str, str]) -> Job | None:
+def _detect_vertex(env: Mapping[str, str]) -> Job | None:
     """The first two worker pools train. The others are parameter servers and evaluators."""
     if not env.get("CLUSTER_SPEC"):
         return None
@@ -184,14 +190,14 @@ def _vertex(env: Mapping[str, str]) -> Job | None:
         return Job(scheduler="Vertex AI", count=len(tasks), hosts=(host,), port=int(port), index=str(index))
     except (ValueError, TypeError, LookupError, AttributeError) as error:
         expected = "JSON with the keys cluster and task, as Vertex AI sets it. Correct or unset it"
-        raise ConfigError(f"CLUSTER_SPEC: found {shown(env['CLUSTER_SPEC'])}; expected {expected}") from error
+        raise ConfigError(f"CLUSTER_SPEC: found {format_value(env['CLUSTER_SPEC'])}; expected {expected}") from error
 
 
-def _mpi(env: Mapping[str, str], outer: Job) -> Job | None:
+def _detect_mpi(env: Mapping[str, str], outer: Job) -> Job | None:
     """Return the tasks of Open MPI, MPICH or PALS. They may run inside the job ``outer``, and on only a part of it."""
-    tasks_per_host = _number(env, "OMPI_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRANKS", "PALS_LOCAL_SIZE")
-    count = _number(env, "OMPI_COMM_WORLD_SIZE", "PMI_SIZE", "MV2_COMM_WORLD_SIZE")
-    index = _number(
+    tasks_per_host = _read_int(env, "OMPI_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRANKS", "PALS_LOCAL_SIZE")
+    count = _read_int(env, "OMPI_COMM_WORLD_SIZE", "PMI_SIZE", "MV2_COMM_WORLD_SIZE")
+    index = _read_int(
         env, "OMPI_COMM_WORLD_RANK", "PMI_RANK", "MV2_COMM_WORLD_RANK", "PALS_RANKID", "PMIX_RANK", "PMI_ID"
     )
 
@@ -203,37 +209,37 @@ def _mpi(env: Mapping[str, str], outer: Job) -> Job | None:
     rank = index or 0
     job = replace(outer, scheduler="MPI", tasks_per_host=tasks_per_host or 1, index=str(rank), hosts=(), node="")
     if count is None:  # the size is not known, so without a first host this leads to a refusal with advice
-        return replace(job, count=max(job.tasks_per_host, rank + 1, _hosts_of_pbs(env)))
+        return replace(job, count=max(job.tasks_per_host, rank + 1, _pbs_host_count(env)))
 
     job = replace(job, count=count)
     if outer.scheduler == "Slurm" and outer.allocated == count:  # the variables of the step describe MPI's daemons
-        hosts = expand(env.get("SLURM_JOB_NODELIST") or env["SLURM_NODELIST"])
+        hosts = expand_hostlist(env.get("SLURM_JOB_NODELIST") or env["SLURM_NODELIST"])
         job = replace(job, hosts=hosts, port=SLURM_PORTS[int(outer.name) % len(SLURM_PORTS)])
     elif outer.scheduler != "Slurm" and outer.count == count:
         job = replace(job, hosts=outer.hosts)
     return _with_master(job, env)
 
 
-def _hosts_of_pbs(env: Mapping[str, str]) -> int:
+def _pbs_host_count(env: Mapping[str, str]) -> int:
     try:
         return len(set(Path(env["PBS_NODEFILE"]).read_bytes().split()))
     except (KeyError, OSError):
         return 0
 
 
-def _rank_variables(env: Mapping[str, str]) -> Job | None:
+def _detect_rank_variables(env: Mapping[str, str]) -> Job | None:
     """Azure ML, Volcano and the older Kubeflow operator start each task with these variables."""
-    count = _number(env, "WORLD_SIZE")
-    index = _number(env, "RANK", "NODE_RANK")
+    count = _read_int(env, "WORLD_SIZE")
+    index = _read_int(env, "RANK", "NODE_RANK")
     if count is None or count <= 1 or index is None:
         return None
 
-    tasks_per_host = _number(env, "LOCAL_WORLD_SIZE")
+    tasks_per_host = _read_int(env, "LOCAL_WORLD_SIZE")
     if not tasks_per_host:
-        local_rank = _number(env, "LOCAL_RANK") or 0
+        local_rank = _read_int(env, "LOCAL_RANK") or 0
         tasks_per_host = local_rank + 1
 
-    host_count = _number(env, "AZUREML_NODE_COUNT", "NNODES")
+    host_count = _read_int(env, "AZUREML_NODE_COUNT", "NNODES")
     if host_count and "LOCAL_RANK" in env:
         tasks_per_host = max(tasks_per_host, count // host_count)
     elif host_count:  # a script has computed WORLD_SIZE from it
@@ -249,28 +255,30 @@ def _with_master(job: Job, env: Mapping[str, str]) -> Job:
         host, _, _ = env.get("AZ_BATCH_MASTER_NODE", "").partition(":")
     if not host:
         return job
-    return replace(job, hosts=(host,), port=_number(env, "MASTER_PORT") or DEFAULT_PORT)
+    return replace(job, hosts=(host,), port=_read_int(env, "MASTER_PORT") or DEFAULT_PORT)
 
 
-def _is_task_of_srun(env: Mapping[str, str]) -> bool:
+def _is_srun_task(env: Mapping[str, str]) -> bool:
     """A batch script and an interactive shell have most of a task's variables, but run only once."""
     has_rank = "SLURM_PROCID" in env or "SLURM_NODEID" in env
     is_task = "SLURM_STEP_NODELIST" in env or (has_rank and env.get("ENVIRONMENT") != "BATCH")
     return is_task and not ("SLURM_PTY_PORT" in env and os.isatty(0))  # the tasks of its sruns inherit the variable
 
 
-def expand(listed: str) -> tuple[str, ...]:
+def expand_hostlist(hostlist: str) -> tuple[str, ...]:
     """Return the hosts in one of Slurm's lists, such as ``gpu[08-10,12],big``. Raises ConfigError."""
-    if not re.fullmatch(rf"{_HOSTS}(?:,{_HOSTS})*", listed):
-        raise ConfigError(f"Slurm's list of nodes: found {shown(listed)}; expected a host list such as gpu[08-10,12]")
+    if not re.fullmatch(rf"{_HOSTS}(?:,{_HOSTS})*", hostlist):
+        raise ConfigError(
+            f"Slurm's list of nodes: found {format_value(hostlist)}; expected a host list such as gpu[08-10,12]"
+        )
 
     hosts: list[str] = []
-    for pattern in re.finditer(_HOSTS, listed):
+    for pattern in re.finditer(_HOSTS, hostlist):
         alternatives = []
         for index, part in enumerate(re.split(_RANGES, pattern.group())):
             is_in_brackets = index % 2 == 1
             if is_in_brackets:
-                alternatives.append(_numbers(part))
+                alternatives.append(_expand_ranges(part))
             else:
                 alternatives.append([part])
 
@@ -279,7 +287,7 @@ def expand(listed: str) -> tuple[str, ...]:
     return tuple(hosts)
 
 
-def _numbers(ranges: str) -> list[str]:
+def _expand_ranges(ranges: str) -> list[str]:
     padded_numbers = []
     for part in ranges.split(","):
         first, _, last = part.partition("-")
@@ -288,9 +296,9 @@ def _numbers(ranges: str) -> list[str]:
     return padded_numbers
 
 
-def check_one_task(env: Mapping[str, str]) -> None:
+def check_one_task_per_host(env: Mapping[str, str]) -> None:
     """Raise ConfigError if a launcher has started a worker's command more than once on a host."""
-    job = job_in(env)
+    job = detect_job(env)
     if job.tasks_per_host == 1:
         return
 

@@ -17,35 +17,37 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from lmres.errors import ConfigError
-from lmres.link.environment import ONPATH, PTH_VARIABLE, RUN_VARIABLE, bootstrap_env
+from lmres.link.environment import BOOTSTRAP_DIR, PTH_VARIABLE, RUN_VARIABLE, bootstrap_env
 from lmres.prefix.hook import advice_for
 from lmres.prefix.ledger import Ledger
-from lmres.prefix.reports import MESSAGE_BYTES, WAIT_S, Request, peer_pid
-from lmres.rendezvous.workers.proctree import Process, read_process, still_alive
+from lmres.prefix.reports import MAX_MESSAGE_BYTES, SOCKET_TIMEOUT_S, RunRequest, peer_pid
+from lmres.rendezvous.workers.proctree import ProcessInfo, read_process, still_alive
 from lmres.rendezvous.workers.threads import read_status
 from lmres.system.container import STORE_VARIABLE, store_ends_with_agent
 from lmres.system.linux import JOB_SIGNALS, PR_SET_PDEATHSIG, memfd_create
-from lmres.system.log_output import say
+from lmres.system.log_output import write_log_line
 
-LAUNCH_S = 60.0
+WARN_AFTER_S = 60.0
 """After so long without a launch the user is told. A script may still be preparing its data."""
 POLL_S = 0.1
 _SIGNALS = {*JOB_SIGNALS, signal.SIGCHLD}
-_ELSEWHERE = "If torchrun runs in a container, over ssh or in another Python, put 'lmres run --' before it there"
+_REMOTE_LAUNCH_ADVICE = (
+    "If torchrun runs in a container, over ssh or in another Python, put 'lmres run --' before it there"
+)
 
 
 class Supervisor:
     """The main thread waits for signals, and another one answers the reports."""
 
-    def __init__(self, request: Request) -> None:
+    def __init__(self, request: RunRequest) -> None:
         self._request = request
         self._outcomes: dict[str, dict[str, str | None]] = {}  # of the command's trainings, by ledger and run id
         self._memory_ledgers: dict[str, int] = {}  # file descriptors, by run id
         self._trains_alone = False
-        self._agents: list[Process] = []
-        self._runs: dict[Process, str] = {}
-        self._agents_code: int | None = None
-        self._said: set[str] = set()
+        self._agents: list[ProcessInfo] = []
+        self._runs: dict[ProcessInfo, str] = {}
+        self._agent_exit_code: int | None = None
+        self._shown_warnings: set[str] = set()
 
     def run(self, command: Sequence[str]) -> int:
         """Return the exit code of the command, 128 + N if the signal N has ended it. Raises ConfigError."""
@@ -57,23 +59,23 @@ class Supervisor:
             threading.Thread(target=self._serve, args=(listener.dup(),), daemon=True).start()
 
         name_parts = Path(command[0]).name.split("-")
-        advice = f"If the command does not use torchrun, {advice_for(name_parts)}. {_ELSEWHERE}"
-        warn_at = time.monotonic() + LAUNCH_S
+        advice = f"If the command does not use torchrun, {advice_for(name_parts)}. {_REMOTE_LAUNCH_ADVICE}"
+        warn_at = time.monotonic() + WARN_AFTER_S
         while child.poll() is None or any(map(still_alive, self._agents)):
             received = signal.sigtimedwait(_SIGNALS, POLL_S)
             if received is not None:
                 self._forward_signal(child, received)
-            if time.monotonic() > warn_at and not self._agents and not self._said:
-                self._warn(f"after {LAUNCH_S:.0f} s torchrun has started no workers on this host. {advice}")
+            if time.monotonic() > warn_at and not self._agents and not self._shown_warnings:
+                self._warn_once(f"after {WARN_AFTER_S:.0f} s torchrun has started no workers on this host. {advice}")
 
         code = child.returncode
-        if not self._agents and not self._said and code >= 0:
-            self._warn(f"torchrun started no workers on this host, so nothing was protected here. {advice}")
+        if not self._agents and not self._shown_warnings and code >= 0:
+            self._warn_once(f"torchrun started no workers on this host, so nothing was protected here. {advice}")
         if code == 0:
             self._close_trainings()
 
-        if self._agents_code is not None and (code < 0 or code == 1):
-            return self._agents_code
+        if self._agent_exit_code is not None and (code < 0 or code == 1):
+            return self._agent_exit_code
         if code < 0:
             return 128 - code
         return code
@@ -83,18 +85,18 @@ class Supervisor:
         is_from_kernel = received.si_code > 0
         if received.si_signo == signal.SIGCHLD or is_from_kernel:
             return
-        for pid in self._receivers(child, received.si_signo):
+        for pid in self._signal_targets(child, received.si_signo):
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, received.si_signo)
 
-    def _receivers(self, child: subprocess.Popen[bytes], number: int) -> set[int]:
+    def _signal_targets(self, child: subprocess.Popen[bytes], signum: int) -> set[int]:
         """Return the processes that get a signal. A wrapper that traps SIGUSR1 or SIGUSR2 decides what it means."""
         agents = {agent.pid for agent in self._agents if still_alive(agent)}
         if child.returncode is not None:
             return agents
-        if number in (signal.SIGUSR1, signal.SIGUSR2):
+        if signum in (signal.SIGUSR1, signal.SIGUSR2):
             caught_mask = int(read_status(child.pid, child.pid).get("SigCgt", "0"), 16)
-            if caught_mask & (1 << (number - 1)):
+            if caught_mask & (1 << (signum - 1)):
                 return {child.pid}
         return agents | {child.pid}
 
@@ -111,10 +113,10 @@ class Supervisor:
             except FileNotFoundError:
                 continue  # the command has removed its checkpoints
             except (OSError, ConfigError) as error:
-                self._warn(f"the command succeeded, but recording that in {path} failed: {error}")
+                self._warn_once(f"the command succeeded, but recording that in {path} failed: {error}")
 
     def _start(self, command: Sequence[str], mask: set[int | signal.Signals]) -> subprocess.Popen[bytes]:
-        env = bootstrap_env({**os.environ, RUN_VARIABLE: self._request.encode(), PTH_VARIABLE: ONPATH})
+        env = bootstrap_env({**os.environ, RUN_VARIABLE: self._request.encode(), PTH_VARIABLE: BOOTSTRAP_DIR})
         if store_ends_with_agent():  # the agent cannot see through this process
             env[STORE_VARIABLE] = "1"
         prctl = ctypes.CDLL(None).prctl
@@ -129,25 +131,25 @@ class Supervisor:
             advice = "specify a program, such as torchrun, python or bash, followed by its arguments"
             raise ConfigError(f"the command {command[0]!r} cannot be started: {error.strerror}; {advice}") from error
 
-    def _warn(self, text: str) -> None:
-        if text not in self._said:
-            self._said.add(text)
-            say(f"lmres: {text}")
+    def _warn_once(self, text: str) -> None:
+        if text not in self._shown_warnings:
+            self._shown_warnings.add(text)
+            write_log_line(f"lmres: {text}")
 
     def _serve(self, listener: socket.socket) -> None:
         while True:
             connection, _ = listener.accept()
             with connection, contextlib.suppress(OSError):  # of another user, or of a process that has ended
-                connection.settimeout(WAIT_S)
+                connection.settimeout(SOCKET_TIMEOUT_S)
                 sender = read_process(peer_pid(connection))
-                kind, _, text = connection.recv(MESSAGE_BYTES).decode(errors="replace").partition(" ")
-                connection.send(self._answer(kind, text, sender).encode())
+                kind, _, text = connection.recv(MAX_MESSAGE_BYTES).decode(errors="replace").partition(" ")
+                connection.send(self._handle_message(kind, text, sender).encode())
 
-    def _answer(self, kind: str, text: str, sender: Process | None) -> str:
+    def _handle_message(self, kind: str, text: str, sender: ProcessInfo | None) -> str:
         match kind:
             case "launch" if sender is not None:
                 self._agents = [*self._agents, sender]
-                self._agents_code = None
+                self._agent_exit_code = None
             case "training":
                 path, run_id, outcome = json.loads(text)
                 outcomes = self._outcomes.setdefault(path, {})
@@ -167,9 +169,9 @@ class Supervisor:
             case "run" if sender is not None:
                 self._runs[sender] = text
             case "exit" if text.isdecimal() and int(text) != 0:
-                self._agents_code = int(text)
+                self._agent_exit_code = int(text)
             case "bypass":
-                self._warn(text)
+                self._warn_once(text)
             case "where":
                 for agent, run in reversed(self._runs.items()):
                     if still_alive(agent):

@@ -11,14 +11,14 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
-from lmres.link.named_variables import changed_names
+from lmres.link.referenced_env import changed_names
 
 Outcome = Literal["unfinished", "stopped", "finished"]
 """``stopped``: the program has exited with 0 before its last step, for example at a time limit."""
 
 
 @dataclass(slots=True, kw_only=True)
-class Training:
+class LedgerEntry:
     """One entry of a ledger.
 
     Attributes:
@@ -28,9 +28,9 @@ class Training:
         inputs: The ``command_inputs`` that are equal on all its hosts.
         per_host: The names of the other inputs.
         launches: How often it has been launched.
-        group: The ``Launch.group`` that is running it. Empty if none is.
-        command: The ``Launch.command`` that has launched it last.
-        attempt: The ``Launch.attempt`` of that launch.
+        group: The ``HostLaunch.group`` that is running it. Empty if none is.
+        command: The ``HostLaunch.command`` that has launched it last.
+        attempt: The ``HostLaunch.attempt`` of that launch.
         outcome: How that launch has ended.
         is_closed: That whole command has succeeded.
     """
@@ -49,8 +49,8 @@ class Training:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Launch:
-    """One host's launch. ``digest``, ``task`` and ``inputs`` are as in ``Training``.
+class HostLaunch:
+    """One host's launch. ``digest``, ``task`` and ``inputs`` are as in ``LedgerEntry``.
 
     Attributes:
         run_id: The id that the user has given (``is_explicit``), or that was derived from the command.
@@ -68,22 +68,22 @@ class Launch:
     group: list[str]
     command: str
     attempt: str
-    earlier: Collection[str] = ()
+    earlier_run_ids: Collection[str] = ()
 
-    def has_launched(self, training: Training) -> bool:
-        return training.command == self.command or training.run_id in self.earlier
+    def has_launched(self, training: LedgerEntry) -> bool:
+        return training.command == self.command or training.run_id in self.earlier_run_ids
 
-    def changed_inputs(self, training: Training) -> list[str]:
+    def changed_inputs(self, training: LedgerEntry) -> list[str]:
         return [name for name in changed_names(training.inputs, self.inputs) if name not in training.per_host]
 
 
-def find_training(launch: Launch, trainings: Sequence[Training], running: Collection[str]) -> Training | None:
+def find_training(launch: HostLaunch, trainings: Sequence[LedgerEntry], running: Collection[str]) -> LedgerEntry | None:
     """Return the training that a launch continues, or None for a new one. ``running``: the ids with a live agent."""
     for training in trainings:
         if training.run_id in running and set(training.group) & set(launch.group):
             return training
 
-    def dissimilarity(entry: Training) -> tuple[bool, int]:
+    def dissimilarity(entry: LedgerEntry) -> tuple[bool, int]:
         has_other_command = entry.digest != launch.digest
         return has_other_command, len(launch.changed_inputs(entry))
 
@@ -91,7 +91,7 @@ def find_training(launch: Launch, trainings: Sequence[Training], running: Collec
     return min(candidates, key=dissimilarity, default=None)
 
 
-def _may_continue(launch: Launch, training: Training) -> bool:
+def _may_continue(launch: HostLaunch, training: LedgerEntry) -> bool:
     if training.task != launch.task:
         return False
 
@@ -108,7 +108,7 @@ def _may_continue(launch: Launch, training: Training) -> bool:
     return was_requeued or not training.is_closed
 
 
-def new_run_id(launch: Launch, trainings: Sequence[Training]) -> str:
+def new_run_id(launch: HostLaunch, trainings: Sequence[LedgerEntry]) -> str:
     """Return an id that none of these trainings has."""
     stem = launch.run_id
     if launch.is_explicit and trainings and trainings[0].digest != launch.digest:

@@ -43,7 +43,7 @@ __all__ = [
     "process_group",
 ]
 
-_MODULES = {
+_MODULE_BY_CLASS = {
     "DiLoCo": "local_sgd",
     "DistributedDataParallel": "ddp",
     "DistributedSampler": "data",
@@ -58,5 +58,5 @@ def __getattr__(name: str) -> Any:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     if name.islower():
         return import_module(f"{__name__}.{name}")
-    submodule = _MODULES.get(name, "process_group")
+    submodule = _MODULE_BY_CLASS.get(name, "process_group")
     return getattr(import_module(f"{__name__}.{submodule}"), name)

@@ -35,26 +35,26 @@ class SamplePool:
         return self.first + i - len(self.returned)
 
 
-def assigned(pool: SamplePool, slot: int, count: int) -> int | None:
+def next_sample(pool: SamplePool, slot: int, num_drawn: int) -> int | None:
     """Return the next sample of a replica that has taken ``count`` in this step, None if there is none for it."""
     if slot not in pool.members:
         return None
-    index = pool.members.index(slot) + count * len(pool.members)
+    index = pool.members.index(slot) + num_drawn * len(pool.members)
     if index >= len(pool):
         return None
     return pool[index]
 
 
-def after_step(pool: SamplePool, tally: Mapping[int, int]) -> SamplePool:
+def remove_used_samples(pool: SamplePool, samples_by_slot: Mapping[int, int]) -> SamplePool:
     """Return the pool after a step. ``tally``: the number of samples that each slot has used, 0 for one that took part
     without any."""
     stride = len(pool.members)
     used: set[int] = set()
     for offset, slot in enumerate(pool.members):
-        num_samples = tally.get(slot, 0)
+        num_samples = samples_by_slot.get(slot, 0)
         used.update(range(offset, offset + num_samples * stride, stride))
 
     end = max(used, default=-1) + 1
     returned = tuple(pool[i] for i in range(max(end, len(pool.returned))) if i not in used)
     first = pool.first + max(0, end - len(pool.returned))
-    return replace(pool, first=first, returned=returned, members=tuple(sorted(tally)))
+    return replace(pool, first=first, returned=returned, members=tuple(sorted(samples_by_slot)))

@@ -12,8 +12,8 @@ from torch.utils.data import BatchSampler, Dataset, distributed
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from lmres.errors import ConfigError, ProgramError
-from lmres.quorum.assignment import SamplePool, after_step, assigned
-from lmres.quorum.collectives.device import restorer
+from lmres.quorum.assignment import SamplePool, next_sample, remove_used_samples
+from lmres.quorum.collectives.device import make_restore_fn
 from lmres.quorum.collectives.reductions import Reduction
 from lmres.quorum.collectives.works import LaterWork
 from lmres.quorum.manager import Manager
@@ -90,7 +90,7 @@ class DistributedSampler(distributed.DistributedSampler[int]):  # type: ignore[m
             generator = torch.Generator().manual_seed(self.seed + self.epoch)
             order = torch.randperm(len(order), generator=generator, device="cpu").tolist()
         self._passes += 1
-        return _Pass(self._assigner, order, (self.epoch, self._passes))
+        return _AssignedSampleIterator(self._assigner, order, (self.epoch, self._passes))
 
 
 class SampleAssigner:
@@ -104,34 +104,34 @@ class SampleAssigner:
         if manager.replicas.ranks.size > 1:
             raise ConfigError("DistributedSampler(manager=...) supports only replicas of one process")
         self._manager = manager
-        self._pass = (-1, 0)
+        self._pass_id = (-1, 0)
         self._pool = SamplePool(size=size)
         self._step = -1
-        self._drawn = 0
+        self._num_drawn = 0
         self.is_idle = False
         self._tally = torch.zeros(MAX_SLOTS, dtype=torch.int64, device="cpu")
-        self._counted: LaterWork | None = None
-        manager.register_state_dict_fn("sampler", self._load, self._state)
+        self._tally_work: LaterWork | None = None
+        manager.register_state_dict_fn("sampler", self._load_state, self._get_state)
         manager.assign_with(self)
 
-    def _load(self, state: tuple[tuple[int, int], dict[str, Any]]) -> None:
+    def _load_state(self, state: tuple[tuple[int, int], dict[str, Any]]) -> None:
         pass_id, pool_fields = state
         self._pool = SamplePool(**pool_fields)
-        self._pass = pass_id
+        self._pass_id = pass_id
 
-    def _state(self) -> object:
-        self._settle()
-        return self._pass, asdict(self._pool)
+    def _get_state(self) -> object:
+        self._apply_tally()
+        return self._pass_id, asdict(self._pool)
 
     def reset(self) -> None:
         """Forget what was fetched and not used: a new pass begins."""
-        self._settle()
-        self._drawn = 0
+        self._apply_tally()
+        self._num_drawn = 0
 
     def skip(self) -> None:
         """Let the samples of this step count as not used."""
-        self._counted = None
-        self._drawn = 0
+        self._tally_work = None
+        self._num_drawn = 0
 
     def draw(self, number: tuple[int, int], batch_size: int | None) -> int | None:
         """Return the place of the next sample in the order of this pass, None if the batch or the pass is over.
@@ -139,9 +139,9 @@ class SampleAssigner:
         ``number``: that of the pass. It grows, and is the same on all replicas. Raises RuntimeError if a second batch
         is fetched before the gradients of the first are averaged.
         """
-        self._settle()
+        self._apply_tally()
         manager = self._manager
-        if not self._drawn:
+        if not self._num_drawn:
             if manager.current_step() != self._step or manager.errored() is not None:
                 manager.start_quorum()  # new replicas join before the samples of a step are assigned
                 self._step = manager.current_step()
@@ -150,13 +150,13 @@ class SampleAssigner:
                         f"DistributedSampler(manager=...) supports slots below {MAX_SLOTS}; "
                         "use a replica_id that ends in a smaller number"
                     )
-            if number > self._pass:
-                self._pass = number
+            if number > self._pass_id:
+                self._pass_id = number
                 self._pool = replace(self._pool, first=0, returned=())
 
-        if number < self._pass or not len(self._pool):  # a new replica also runs through passes that are over
+        if number < self._pass_id or not len(self._pool):  # a new replica also runs through passes that are over
             return None
-        if self._drawn == batch_size:
+        if self._num_drawn == batch_size:
             raise ProgramError(
                 "a batch was fetched before the gradients of the last one were averaged. With DistributedSampler("
                 "manager=...), each batch needs its own backward, in a lmres.quorum.DistributedDataParallel"
@@ -169,14 +169,14 @@ class SampleAssigner:
             manager.allreduce(present, reduce_op=dist.ReduceOp.SUM).wait()
             self._pool = replace(self._pool, members=tuple(present.nonzero().flatten().tolist()))
 
-        if not self._drawn:
-            self.is_idle = assigned(self._pool, slot, 0) is None
+        if not self._num_drawn:
+            self.is_idle = next_sample(self._pool, slot, 0) is None
         if self.is_idle:
-            position = 0 if self._drawn < _IDLE_SAMPLES else None
+            position = 0 if self._num_drawn < _IDLE_SAMPLES else None
         else:
-            position = assigned(self._pool, slot, self._drawn)
+            position = next_sample(self._pool, slot, self._num_drawn)
         if position is not None:
-            self._drawn += 1
+            self._num_drawn += 1
         return position
 
     def count(self) -> Reduction:
@@ -187,9 +187,9 @@ class SampleAssigner:
         if self.is_idle:
             self._tally[slot] = _TALLY_IDLE
         else:
-            self._tally[slot] = _TALLY_OFFSET + self._drawn
-        self._counted = LaterWork()
-        return Reduction(tensor=self._tally, restore=restorer(self._tally), answer=self._counted)
+            self._tally[slot] = _TALLY_OFFSET + self._num_drawn
+        self._tally_work = LaterWork()
+        return Reduction(tensor=self._tally, restore=make_restore_fn(self._tally), result_work=self._tally_work)
 
     def contributors(self) -> int:
         """Return how many gradients are in the sum that has just been computed."""
@@ -197,46 +197,46 @@ class SampleAssigner:
 
     def check_counted(self) -> None:
         """Raise RuntimeError if a step ends whose samples are not in a tally."""
-        self._settle()
-        if self._drawn:
+        self._apply_tally()
+        if self._num_drawn:
             raise ProgramError(
                 "cannot determine which samples this step used: DistributedSampler(manager=...) needs a model in"
                 " lmres.quorum.DistributedDataParallel without a communication hook, and without sparse, complex or"
                 " strided parameters"
             )
 
-    def _settle(self) -> None:
+    def _apply_tally(self) -> None:
         """Take what the last step has used out of the pool."""
-        if self._counted is not None and self._counted.is_completed():
-            self._counted = None
+        if self._tally_work is not None and self._tally_work.is_completed():
+            self._tally_work = None
             entries = enumerate(self._tally.tolist())
             samples_by_slot = {slot: max(0, entry - _TALLY_OFFSET) for slot, entry in entries if entry}
-            self._pool = after_step(self._pool, samples_by_slot)
-            self._drawn = 0
+            self._pool = remove_used_samples(self._pool, samples_by_slot)
+            self._num_drawn = 0
 
 
-class _Pass:
+class _AssignedSampleIterator:
     """The samples of one pass. Unlike other iterators it continues after ``StopIteration``, which also ends a batch
     that is smaller than the others."""
 
-    def __init__(self, assigner: SampleAssigner, order: list[int], number: tuple[int, int]) -> None:
+    def __init__(self, assigner: SampleAssigner, order: list[int], pass_id: tuple[int, int]) -> None:
         self._assigner = assigner
         self._order = order
-        self._number = number
-        self._batch_size = _batch_size()
+        self._pass_id = pass_id
+        self._batch_size = _find_batch_size()
         assigner.reset()
 
     def __iter__(self) -> Iterator[int]:
         return self
 
     def __next__(self) -> int:
-        position = self._assigner.draw(self._number, self._batch_size)
+        position = self._assigner.draw(self._pass_id, self._batch_size)
         if position is None:
             raise StopIteration
         return self._order[position]
 
 
-def _batch_size() -> int | None:
+def _find_batch_size() -> int | None:
     """Return the batch size of the loader that asks for samples, None if there is no loader. A sampler does not know
     its loader, so this looks at the callers.
 

@@ -15,7 +15,7 @@ from lmres.quorum.collectives.gradients import GradientGroup, make_refillable
 from lmres.quorum.manager import Manager
 
 
-class _Gradients(GradientGroup):
+class _ManagedGradientGroup(GradientGroup):
     """The gradients of a model that is wrapped for this manager. They count only if this replica has got samples."""
 
     def __init__(self, manager: Manager) -> None:
@@ -27,7 +27,7 @@ class _Gradients(GradientGroup):
             return super().allreduce(tensors, opts)
         self._manager.wait_quorum()
         assigner = self._manager.assigner
-        if assigner is None or not self._elements or self.ddp._comm_hooks:
+        if assigner is None or not self._total_elements or self.ddp._comm_hooks:
             return super().allreduce(tensors, opts)
 
         is_first_bucket = not self._reductions
@@ -38,17 +38,17 @@ class _Gradients(GradientGroup):
             self._reductions.start(assigner.count())
         return work
 
-    def _missing(self, living: int) -> float:
+    def _gradient_scale(self, num_replicas: int) -> float:
         assigner = self._manager.assigner
         if assigner is not None:
             return 1.0 / assigner.contributors()
-        return super()._missing(living)
+        return super()._gradient_scale(num_replicas)
 
-    def _fill(self, flat: torch.Tensor, index: int) -> None:
+    def _refill_bucket(self, flat: torch.Tensor, index: int) -> None:
         if self._manager.assigner is not None and self._manager.assigner.is_idle:
             flat.zero_()
         else:
-            super()._fill(flat, index)
+            super()._refill_bucket(flat, index)
 
 
 class DistributedDataParallel(parallel.DistributedDataParallel):  # type: ignore[misc]
@@ -61,12 +61,12 @@ class DistributedDataParallel(parallel.DistributedDataParallel):  # type: ignore
     """
 
     def __init__(self, manager: Manager, module: torch.nn.Module, **settings: object) -> None:
-        group = _Gradients(manager)
+        group = _ManagedGradientGroup(manager)
         # A new replica could not follow if the buckets were ordered anew after the first step.
         settings["find_unused_parameters"] = True
         make_refillable(module, settings)
         super().__init__(module, process_group=group, **settings)
-        group.serve(self)
+        group.bind_module(self)
 
     def will_sync_module_buffers(self) -> bool:
         """Return False. torch asks before and after each forward. ``broadcast_buffers`` is going to be removed."""

@@ -17,11 +17,11 @@ from lmres.errors import ConfigError, StoreLost
 from lmres.policy.schema import Policy
 from lmres.quorum.collectives import gloo
 from lmres.quorum.collectives.device import DeviceGroup
-from lmres.quorum.collectives.replicas import Replicas
-from lmres.quorum.collectives.states import ReplicaRules
+from lmres.quorum.collectives.replicas import QuorumSession
+from lmres.quorum.collectives.states import QuorumConfig
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.epoch import ANY_SLOT
-from lmres.quorum.lighthouse.client import ADDRESS, CONF, host_and_port, settings_of
+from lmres.quorum.lighthouse.client import CONF_ENV, LOCAL_ADDR_ENV, parse_host_port, read_lighthouse_settings
 from lmres.quorum.lighthouse.quorums import LighthouseSettings
 from lmres.quorum.membership.heartbeat import Heartbeat
 from lmres.quorum.membership.heartbeat_main import INTERVAL_S
@@ -29,19 +29,19 @@ from lmres.quorum.membership.membership import Membership
 from lmres.rendezvous.agent.connect import StoreConnection, connect
 from lmres.rendezvous.agent.state_dir import default_state_dir, prepare_state_dir
 from lmres.rendezvous.options import parse_options, split_conf
-from lmres.rendezvous.protocol.records import Epoch, EpochMember, Keys
-from lmres.store.address import StoreAddress, joined
+from lmres.rendezvous.protocol.records import Epoch, EpochMember, RunKeys
+from lmres.store.address import StoreAddress, join_host_port
 from lmres.store.api import Store
 from lmres.system.auth import read_secret
-from lmres.system.listen import ANY, Ports
+from lmres.system.listen import ANY_PORT, PortRange
 
 log = logging.getLogger("lmres")
 
-ENDPOINT = "LMRES_QUORUM_ENDPOINT"
-LIGHTHOUSE = "TORCHFT_LIGHTHOUSE"
-RUN = "LMRES_QUORUM_RUN"
+ENDPOINT_ENV = "LMRES_QUORUM_ENDPOINT"
+LIGHTHOUSE_ENV = "TORCHFT_LIGHTHOUSE"
+RUN_ID_ENV = "LMRES_QUORUM_RUN"
 _TIMEOUT_S = 60.0
-_LEAST_SILENCE_S = 4 * INTERVAL_S
+_MIN_HEARTBEAT_TIMEOUT_S = 4 * INTERVAL_S
 
 
 class NoLighthouse(StoreLost, TimeoutError):
@@ -60,7 +60,7 @@ class ReplicaSettings(msgspec.Struct, frozen=True):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RankPlace:
+class RankPlacement:
     """Where a process is.
 
     Attributes:
@@ -72,21 +72,21 @@ class RankPlace:
 
     slot: int
     rank: int
-    ranks: int
+    num_ranks: int
     local_store: dist.Store | None
 
 
-def place_of(
-    replica_id: str | None, rank: int | None, ranks: int | None, store_addr: str | None, store_port: int | None
-) -> RankPlace:
+def resolve_placement(
+    replica_id: str | None, rank: int | None, world_size: int | None, store_addr: str | None, store_port: int | None
+) -> RankPlacement:
     """Return where this process is. torchrun's variables say what is not given."""
     if rank is None:
         rank = int(os.environ.get("RANK", "0"))
-    if ranks is None:
-        ranks = int(os.environ.get("WORLD_SIZE", "1"))
+    if world_size is None:
+        world_size = int(os.environ.get("WORLD_SIZE", "1"))
 
     local_store = None
-    if ranks > 1:
+    if world_size > 1:
         host = store_addr or os.environ["MASTER_ADDR"]
         port = store_port or int(os.environ["MASTER_PORT"])
         attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")  # torchrun keeps this store for all attempts
@@ -97,24 +97,24 @@ def place_of(
 
     trailing_digits = re.search(r"\d+$", replica_id or "")
     slot = int(trailing_digits.group()) if trailing_digits else ANY_SLOT
-    return RankPlace(slot=slot, rank=rank, ranks=ranks, local_store=local_store)
+    return RankPlacement(slot=slot, rank=rank, num_ranks=world_size, local_store=local_store)
 
 
 def join_replicas(
-    place: RankPlace,
+    placement: RankPlacement,
     store: Store,
-    keys: Keys,
+    keys: RunKeys,
     address: str,
-    rules: ReplicaRules,
+    rules: QuorumConfig,
     *,
     timeout_s: float,
     takes_over: bool = False,
-    deletes: bool = False,
-    ports: Ports = ANY,
+    delete_run_keys: bool = False,
+    ports: PortRange = ANY_PORT,
     secret_file: str | None = None,
-    lost_after_s: float = math.inf,
-) -> Replicas:
-    """Return this process's place among the replicas. It is no member until ``Replicas.enter``.
+    store_timeout_s: float = math.inf,
+) -> QuorumSession:
+    """Return this process's place among the replicas. It is no member until ``QuorumSession.join``.
 
     ``address`` is this host's for the other replicas, and the heartbeat listens on one of ``ports`` there. States are
     signed with the secret in ``secret_file``. ``Membership`` explains the other arguments.
@@ -127,36 +127,36 @@ def join_replicas(
     heartbeat = Heartbeat(address, ports)
     local_group = None
     heartbeat_addresses: tuple[str, ...] = (heartbeat.address,)
-    local_store = place.local_store
+    local_store = placement.local_store
     if local_store is not None:  # the ranks exchange their incarnation and their heartbeats
         local_store.set_timeout(timedelta(seconds=_TIMEOUT_S))
-        local_store.set(f"pulse/{place.rank}", heartbeat.address)
-        if place.rank == 0:
+        local_store.set(f"pulse/{placement.rank}", heartbeat.address)
+        if placement.rank == 0:
             local_store.set("life", incarnation)
         incarnation = local_store.get("life").decode()
-        heartbeat_addresses = tuple(local_store.get(f"pulse/{rank}").decode() for rank in range(place.ranks))
-        local_group = DeviceGroup(dist.PrefixStore("local", local_store), place.rank, place.ranks)
-        local_group.outlast_stops()
+        heartbeat_addresses = tuple(local_store.get(f"pulse/{rank}").decode() for rank in range(placement.num_ranks))
+        local_group = DeviceGroup(dist.PrefixStore("local", local_store), placement.rank, placement.num_ranks)
+        local_group.tolerate_stopped_peers()
 
-    member = EpochMember(slot=place.slot, life=incarnation, pulses=heartbeat_addresses)
+    member = EpochMember(slot=placement.slot, life=incarnation, pulses=heartbeat_addresses)
     groups_prefix = f"{keys.quorum}groups/"
     membership = Membership(
         store.clone(),
-        keys.of(Epoch),
+        keys.key(Epoch),
         member,
-        rank=place.rank,
+        rank=placement.rank,
         timeout_s=timeout_s,
         takes_over=takes_over,
-        deletes=keys.base if deletes else "",
-        groups=groups_prefix,
-        lost_after_s=lost_after_s,
+        cleanup_prefix=keys.base if delete_run_keys else "",
+        groups_prefix=groups_prefix,
+        store_timeout_s=store_timeout_s,
     )
 
     def open_store(prefix: str) -> RunStore:
         return RunStore(store.clone(), groups_prefix + prefix)
 
-    return Replicas(
-        membership, open_store, rules, local=local_group, secret=read_secret(secret_file), heartbeat=heartbeat
+    return QuorumSession(
+        membership, open_store, rules, local_group=local_group, secret=read_secret(secret_file), heartbeat=heartbeat
     )
 
 
@@ -164,7 +164,7 @@ def join_replicas(
 class ReplicaConnection:
     """What a ``Manager`` is connected to. ``lighthouse``: its settings, None if the store is no lighthouse."""
 
-    replicas: Replicas
+    replicas: QuorumSession
     store: StoreConnection
     lighthouse: LighthouseSettings | None = None
 
@@ -176,12 +176,12 @@ class ReplicaConnection:
 
 
 def connect_replica(
-    place: RankPlace,
-    rules: ReplicaRules,
+    placement: RankPlacement,
+    rules: QuorumConfig,
     *,
     timeout_s: float,
     lighthouse: str | None = None,
-    connect_s: float | None = None,
+    connect_timeout_s: float | None = None,
     address: str | None = None,
 ) -> ReplicaConnection:
     """Connect to the store at ``LMRES_QUORUM_ENDPOINT``, which agents set, or else to the lighthouse.
@@ -197,25 +197,25 @@ def connect_replica(
         ConfigError: No store is named, or the address is not that of a lighthouse.
         StoreLost: The store does not answer.
     """
-    run_id = os.environ.get(RUN, "quorum")
-    endpoint = os.environ.get(ENDPOINT, "")
-    if connect_s is None:
-        connect_s = _TIMEOUT_S
-    config = {"timeout": connect_s, **split_conf(os.environ.get(CONF, ""))}
+    run_id = os.environ.get(RUN_ID_ENV, "quorum")
+    endpoint = os.environ.get(ENDPOINT_ENV, "")
+    if connect_timeout_s is None:
+        connect_timeout_s = _TIMEOUT_S
+    config = {"timeout": connect_timeout_s, **split_conf(os.environ.get(CONF_ENV, ""))}
     if endpoint:
         lighthouse = ""
     elif not lighthouse:
-        lighthouse = os.environ.get(LIGHTHOUSE, "")
+        lighthouse = os.environ.get(LIGHTHOUSE_ENV, "")
     if lighthouse:
-        endpoint = joined(*host_and_port(lighthouse, f"{LIGHTHOUSE} or lighthouse_addr"))
+        endpoint = join_host_port(*parse_host_port(lighthouse, f"{LIGHTHOUSE_ENV} or lighthouse_addr"))
         config["is_host"] = "false"
     if not endpoint:
         raise ConfigError(
-            f"neither {LIGHTHOUSE} nor {ENDPOINT} is set. Start lmres lighthouse and set {LIGHTHOUSE} to its address,"
-            f" or set {ENDPOINT} to the same host:port on all replicas; the first replica on that host starts the store"
+            f"neither {LIGHTHOUSE_ENV} nor {ENDPOINT_ENV} is set. Start lmres lighthouse and set {LIGHTHOUSE_ENV} to its address,"
+            f" or set {ENDPOINT_ENV} to the same host:port on all replicas; the first replica on that host starts the store"
         )
 
-    address = os.environ.get(ADDRESS, address)
+    address = os.environ.get(LOCAL_ADDR_ENV, address)
     options = parse_options(
         endpoint=endpoint, run_id=run_id, min_nodes=1, max_nodes=2, local_addr=address, config=config
     )
@@ -234,33 +234,34 @@ def connect_replica(
 
     settings = None
     if lighthouse:
-        settings = settings_of(connection.store, lighthouse)
-        timeout_s = max(_LEAST_SILENCE_S, min(timeout_s, settings.heartbeat_timeout_ms / 1000))
-        rules = replace(rules, least=max(rules.least, settings.min_replicas))
+        settings = read_lighthouse_settings(connection.store, lighthouse)
+        timeout_s = max(_MIN_HEARTBEAT_TIMEOUT_S, min(timeout_s, settings.heartbeat_timeout_ms / 1000))
+        rules = replace(rules, min_replicas=max(rules.min_replicas, settings.min_replicas))
 
     replicas = join_replicas(
-        place,
+        placement,
         connection.store,
-        Keys(run=options.run_key),
+        RunKeys(run=options.run_key),
         connection.address,
         rules,
         timeout_s=timeout_s,
-        deletes=options.store.type == "etcd" and options.is_host is not False,  # agents pass False, and delete them
+        delete_run_keys=options.store.type == "etcd"
+        and options.is_host is not False,  # agents pass False, and delete them
         ports=options.ports,
         secret_file=options.store.secret_file,
-        lost_after_s=options.read_timeout_s,
+        store_timeout_s=options.read_timeout_s,
     )
     return ReplicaConnection(replicas=replicas, store=connection, lighthouse=settings)
 
 
-def leave(replicas: Replicas, *, has_failed: bool = False) -> None:
+def leave_quorum(replicas: QuorumSession, *, has_failed: bool = False) -> None:
     """End this process's part in the training. A program that ends with an error has not finished."""
     error = sys.exc_info()[1]
     is_clean_exit = isinstance(error, SystemExit) and not error.code  # on its way through a ``finally``
     is_raising = error is not None and not is_clean_exit
     has_uncaught_error = hasattr(sys, "last_type")
     has_error = has_failed or is_raising or has_uncaught_error
-    has_finished = not has_error and not replicas.is_new  # a new replica came too late
+    has_finished = not has_error and not replicas.is_joining  # a new replica came too late
     session = agent_link.current()
     if has_finished and session is not None and session.signals is not None:
         has_finished = not session.signals.is_interrupted

@@ -6,18 +6,18 @@ import msgspec
 
 from lmres.errors import ConfigError
 from lmres.link.environment import REPLICA_VARIABLE
-from lmres.policy.paths import escaped
+from lmres.policy.paths import escape_dollars
 from lmres.policy.schema import Policy, Quorum
-from lmres.quorum.endpoint import ENDPOINT, RUN, ReplicaSettings
-from lmres.quorum.lighthouse.client import ADDRESS, CONF
+from lmres.quorum.endpoint import ENDPOINT_ENV, RUN_ID_ENV, ReplicaSettings
+from lmres.quorum.lighthouse.client import CONF_ENV, LOCAL_ADDR_ENV
 from lmres.rendezvous.options import PATH_KEYS, AgentOptions
-from lmres.system.listen import ANY
+from lmres.system.listen import ANY_PORT
 
-_ATTACH = "lmres.quorum.transparent.worker:attach"
+_ATTACH_FUNCTION = "lmres.quorum.transparent.worker:attach"
 """Only named: the agent must not depend on the insides of torch that a worker needs."""
 
 
-def check_nodes(options: AgentOptions, quorum: Quorum) -> None:
+def check_node_count(options: AgentOptions, quorum: Quorum) -> None:
     """Raise ConfigError if the policy needs other numbers of nodes than those of the run."""
     min_nodes = options.min_nodes
     replica_nodes = quorum.replica_nodes
@@ -42,28 +42,28 @@ def replica_env(options: AgentOptions, policy: Policy, address: str, group: int)
     step_zero_env = {"LMRES_RESUME_STEP": "0", "LM_RESILIENCY_TORCHRUN_CHECKPOINT_STEP": "0"}  # the loop begins anew
     if quorum.world == "dynamic":
         return step_zero_env | {
-            ENDPOINT: options.endpoint,
-            CONF: conf_of_replicas(options),
-            ADDRESS: address,
-            RUN: options.run_id,
+            ENDPOINT_ENV: options.endpoint,
+            CONF_ENV: replica_rdzv_conf(options),
+            LOCAL_ADDR_ENV: address,
+            RUN_ID_ENV: options.run_id,
             "REPLICA_GROUP_ID": str(group),
             "NUM_REPLICA_GROUPS": str(options.max_nodes // quorum.replica_nodes),
         }
 
     policy = replace(policy, observe=replace(policy.observe, webhook=None))  # it may be secret
     settings = ReplicaSettings(options.run_key, options.store, address, options.ports, policy)
-    env = {REPLICA_VARIABLE: f"{_ATTACH} {msgspec.json.encode(settings).decode()}"}
+    env = {REPLICA_VARIABLE: f"{_ATTACH_FUNCTION} {msgspec.json.encode(settings).decode()}"}
     if policy.workers.resume != "env":  # only with "env" the program may know the stored step
         env.update(step_zero_env)
     return env
 
 
-def conf_of_replicas(options: AgentOptions) -> str:
+def replica_rdzv_conf(options: AgentOptions) -> str:
     """Return the ``--rdzv-conf`` for the workers of a program that uses ``lmres.quorum``."""
-    conf = {**options.store.conf, "is_host": "false", "read_timeout": str(options.read_timeout_s)}
-    if options.ports != ANY:
+    conf = {**options.store.rdzv_conf, "is_host": "false", "read_timeout": str(options.read_timeout_s)}
+    if options.ports != ANY_PORT:
         conf["ports"] = "{}-{}".format(*options.ports)
     for key, value in conf.items():
         if key in PATH_KEYS:
-            conf[key] = escaped(value)
+            conf[key] = escape_dollars(value)
     return ",".join(f"{key}={value}" for key, value in conf.items())

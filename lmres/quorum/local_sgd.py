@@ -13,21 +13,21 @@ from torch import nn
 from torch._utils import _flatten_dense_tensors, _take_tensors
 
 from lmres.adapters.runtime import agent_link
-from lmres.quorum.collectives.device import on_host_like
-from lmres.quorum.collectives.reductions import local_part, sharded_like
+from lmres.quorum.collectives.device import host_buffer_like
+from lmres.quorum.collectives.reductions import local_shard, sharded_like
 from lmres.quorum.collectives.works import LaterWork
 from lmres.quorum.manager import Manager
 
 _DEFAULT_BUCKET_MB = 1024
-_Self = TypeVar("_Self", bound="_AfterStep")
+_Self = TypeVar("_Self", bound="_StepHookContext")
 
 
 def extract_local_tensor(tensor: torch.Tensor) -> torch.Tensor:
     """Return a copy without gradient, of the local shard if the tensor is a DTensor."""
-    return local_part(tensor).clone()
+    return local_shard(tensor).clone()
 
 
-class _AfterStep:
+class _StepHookContext:
     """Counts the steps of an optimizer within a ``with`` block, and calls ``_after_step`` after each."""
 
     def __init__(self, manager: Manager, optimizer: torch.optim.Optimizer) -> None:
@@ -36,13 +36,13 @@ class _AfterStep:
         self._local_step = 0
 
     def __enter__(self: _Self) -> _Self:
-        self._hook = self._optimizer.register_step_post_hook(self._stepped)
+        self._hook = self._optimizer.register_step_post_hook(self._step_post_hook)
         return self
 
     def __exit__(self, *error: object) -> None:
         self._hook.remove()
 
-    def _stepped(self, *_: object) -> None:
+    def _step_post_hook(self, *_: object) -> None:
         if (worker := agent_link.current()) is not None:  # the agent counts the manager's steps, which are rare here
             worker.mark_progress()
         self._local_step += 1
@@ -52,7 +52,7 @@ class _AfterStep:
         raise NotImplementedError
 
 
-class LocalSGD(_AfterStep):
+class LocalSGD(_StepHookContext):
     """Average the parameters of all replicas after every ``sync_every`` steps, within a ``with`` block.
 
     Args:
@@ -87,7 +87,7 @@ class LocalSGD(_AfterStep):
 
         if self._manager.should_commit():
             for parameter, mean in zip(parameters, means, strict=True):
-                local_part(parameter).copy_(mean)
+                local_shard(parameter).copy_(mean)
         self._local_step = 0
 
 
@@ -97,25 +97,26 @@ class _Fragment:
     replicas: those after the last average."""
 
     model: nn.Module
-    outer: torch.optim.Optimizer
+    outer_optimizer: torch.optim.Optimizer
     original_parameters: dict[str, torch.Tensor]
 
-    def state(self) -> object:
-        return {"original_parameters": self.original_parameters, "outer_optimizer": self.outer.state_dict()}
+    def state_dict(self) -> object:
+        return {"original_parameters": self.original_parameters, "outer_optimizer": self.outer_optimizer.state_dict()}
 
-    def load(self, state: dict[str, Any]) -> None:
+    def load_state_dict(self, state: dict[str, Any]) -> None:
         for name, parameter in state["original_parameters"].items():
             self.original_parameters[name].copy_(parameter)
-        self.outer.load_state_dict(state["outer_optimizer"])
+        self.outer_optimizer.load_state_dict(state["outer_optimizer"])
 
-    def pairs(self) -> list[tuple[torch.Tensor, torch.Tensor]]:
+    def local_and_global_params(self) -> list[tuple[torch.Tensor, torch.Tensor]]:
         """Return each local parameter with the global one. An optimizer may give the first new memory."""
         return [
-            (local_part(parameter), self.original_parameters[name]) for name, parameter in self.model.named_parameters()
+            (local_shard(parameter), self.original_parameters[name])
+            for name, parameter in self.model.named_parameters()
         ]
 
 
-class DiLoCo(_AfterStep):
+class DiLoCo(_StepHookContext):
     """Average how far the replicas have moved in ``sync_every`` steps, and step along it with ``outer_optimizer``.
 
     With several fragments they take turns, so that each is averaged once in ``sync_every`` steps (streaming DiLoCo).
@@ -176,56 +177,57 @@ class DiLoCo(_AfterStep):
             raise ValueError(f"fragment_update_alpha must be from 0 to 1, found {fragment_update_alpha}")
 
         super().__init__(manager, inner_optimizer)
-        self._every = sync_every // num_fragments
-        self._delay = fragment_sync_delay
+        self._steps_per_fragment = sync_every // num_fragments
+        self._sync_delay = fragment_sync_delay
         self._bucket_bytes = 0
         if use_bucketization:
             self._bucket_bytes = (bucket_cap_mb or _DEFAULT_BUCKET_MB) * 2**20
-        self._alpha = fragment_update_alpha
-        self._quantizes = should_quantize
-        self._gradients: list[torch.Tensor] = []
+        self._update_alpha = fragment_update_alpha
+        self._should_quantize = should_quantize
+        self._pseudo_gradients: list[torch.Tensor] = []
         self._buckets: list[tuple[list[torch.Tensor], torch.Tensor, LaterWork]] = []
         self._fragments: list[_Fragment] = []
 
         device = torch.device(backup_device or "cpu")
         if pin_memory and device.type == "cpu":
-            allocate_like = on_host_like
+            allocate_like = host_buffer_like
         else:
             allocate_like = partial(torch.empty_like, device=device)
         for i, (model, optimizer) in enumerate(zip(model_fragments, outer_optimizers, strict=True)):
             global_params = {}
             for name, parameter in model.named_parameters():
-                shard = local_part(parameter)
+                shard = local_shard(parameter)
                 global_params[name] = allocate_like(shard).copy_(shard)
             fragment = _Fragment(model, optimizer, global_params)
             self._fragments.append(fragment)
-            manager.register_state_dict_fn(f"fragment {i}", fragment.load, fragment.state)
+            manager.register_state_dict_fn(f"fragment {i}", fragment.load_state_dict, fragment.state_dict)
 
     def _after_step(self) -> None:
-        if self._local_step == self._every - self._delay:
+        if self._local_step == self._steps_per_fragment - self._sync_delay:
             self._manager.start_quorum()
-            self._start_average(self._current())
-        if self._local_step == self._every:
-            self._outer_step(self._current())
+            self._start_allreduce(self._current_fragment())
+        if self._local_step == self._steps_per_fragment:
+            self._outer_step(self._current_fragment())
             self._local_step = 0
 
-    def _current(self) -> _Fragment:
+    def _current_fragment(self) -> _Fragment:
         """Return the fragment whose turn it is. All replicas count the same steps."""
         return self._fragments[self._manager.current_step() % len(self._fragments)]
 
-    def _start_average(self, fragment: _Fragment) -> None:
+    def _start_allreduce(self, fragment: _Fragment) -> None:
         """Start to average how far the replicas have moved since the last average."""
-        self._gradients = [
-            global_param.to(local_param.device) - local_param for local_param, global_param in fragment.pairs()
+        self._pseudo_gradients = [
+            global_param.to(local_param.device) - local_param
+            for local_param, global_param in fragment.local_and_global_params()
         ]
-        for bucket in _take_tensors(self._gradients, self._bucket_bytes):
+        for bucket in _take_tensors(self._pseudo_gradients, self._bucket_bytes):
             flat = _flatten_dense_tensors(bucket)
-            work = self._manager.allreduce(flat, should_quantize=self._quantizes)
+            work = self._manager.allreduce(flat, should_quantize=self._should_quantize)
             self._buckets.append((bucket, flat, work))
 
     def _outer_step(self, fragment: _Fragment) -> None:
         """Step from the global parameters along the mean, and mix in the local ones."""
-        fragment.outer.zero_grad()  # it may also have other fragments, whose gradients differ between the replicas
+        fragment.outer_optimizer.zero_grad()  # it may also have other fragments, whose gradients differ between the replicas
         while self._buckets:
             bucket, flat, work = self._buckets.pop(0)
             work.wait()
@@ -233,18 +235,18 @@ class DiLoCo(_AfterStep):
             for gradient, mean in zip(bucket, flat.split(sizes), strict=True):
                 gradient.copy_(mean.view_as(gradient))
         for parameter in fragment.model.parameters():
-            parameter.grad = sharded_like(parameter, self._gradients.pop(0))
+            parameter.grad = sharded_like(parameter, self._pseudo_gradients.pop(0))
 
         local_backups = []
-        if self._alpha:
-            local_backups = [local_param.clone() for local_param, _ in fragment.pairs()]
-        for local_param, global_param in fragment.pairs():
+        if self._update_alpha:
+            local_backups = [local_param.clone() for local_param, _ in fragment.local_and_global_params()]
+        for local_param, global_param in fragment.local_and_global_params():
             local_param.copy_(global_param)
 
         if self._manager.should_commit():
-            fragment.outer.step()
-            for local_param, global_param in fragment.pairs():
+            fragment.outer_optimizer.step()
+            for local_param, global_param in fragment.local_and_global_params():
                 global_param.copy_(local_param)
-            for (local_param, _), backup in zip(fragment.pairs(), local_backups, strict=False):
-                local_param.lerp_(backup, self._alpha)
-        fragment.outer.zero_grad()
+            for (local_param, _), backup in zip(fragment.local_and_global_params(), local_backups, strict=False):
+                local_param.lerp_(backup, self._update_alpha)
+        fragment.outer_optimizer.zero_grad()

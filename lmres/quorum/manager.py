@@ -24,18 +24,18 @@ from lmres.adapters.replica.manager_snapshots import ManagerSnapshots, leave_sta
 from lmres.adapters.runtime import agent_link
 from lmres.adapters.runtime.device_waits import is_in_backward
 from lmres.errors import ConfigError, ProgramError
-from lmres.policy.messages import shown
-from lmres.policy.values import number
+from lmres.policy.messages import format_value
+from lmres.policy.values import parse_number
 from lmres.quorum.checkpointing import CheckpointTransport, PGTransport
-from lmres.quorum.collectives.device import restorer
-from lmres.quorum.collectives.gloo import reducing
-from lmres.quorum.collectives.nccl import NcclUse
-from lmres.quorum.collectives.reductions import Reduction, Reductions
-from lmres.quorum.collectives.states import Entering, ReplicaRules
+from lmres.quorum.collectives.device import make_restore_fn
+from lmres.quorum.collectives.gloo import allreduce_options
+from lmres.quorum.collectives.nccl import NcclAvailability
+from lmres.quorum.collectives.reductions import Reduction, ReductionBatch
+from lmres.quorum.collectives.states import JoiningQuorum, QuorumConfig
 from lmres.quorum.collectives.works import LaterWork
-from lmres.quorum.endpoint import connect_replica, leave, place_of
+from lmres.quorum.endpoint import connect_replica, leave_quorum, resolve_placement
 from lmres.quorum.epoch import HeldState
-from lmres.quorum.manager_state import GivenTransport, ManagerState
+from lmres.quorum.manager_state import CheckpointTransportAdapter, ManagerState
 from lmres.quorum.process_group import TIMEOUT, ProcessGroup, ProcessGroupGloo, ProcessGroupNCCL, unwrapped
 from lmres.system.time_limit import TimeLimit
 
@@ -43,7 +43,7 @@ log = logging.getLogger("lmres")
 
 JOIN_S = 1.0
 """How long a step waits for a replica that has begun to join, unless a lighthouse allows more."""
-_OVERDUE_TURN_S = 0.5
+_OVERDUE_POLL_S = 0.5
 _NO_DIGEST = -1 << 40
 """Of a rank that has averaged nothing. Less than any other one, with any sign."""
 _T = TypeVar("_T")
@@ -154,44 +154,44 @@ class Manager:
         self._pg = pg
         self._transport = checkpoint_transport
         self._use_async_quorum = use_async_quorum
-        self._timeout_s = _seconds("TORCHFT_TIMEOUT_SEC", timeout) or 5.0
-        self._quorum_s = _seconds("TORCHFT_QUORUM_TIMEOUT_SEC", quorum_timeout)
-        self._initial = HeldState.INITIAL if init_sync else HeldState.ALIKE
+        self._timeout_s = _resolve_timeout_s("TORCHFT_TIMEOUT_SEC", timeout) or 5.0
+        self._quorum_timeout_s = _resolve_timeout_s("TORCHFT_QUORUM_TIMEOUT_SEC", quorum_timeout)
+        self._initial_held_state = HeldState.INITIAL if init_sync else HeldState.IDENTICAL
         self._max_retries = max_retries
-        self._skipped = 0
+        self._commit_failures = 0
 
         if pg is None:
             uses_nccl = torch.cuda.is_available()
         else:
             uses_nccl = isinstance(unwrapped(pg), ProcessGroupNCCL)
-        rules = ReplicaRules(least=max(1, min_replica_size), nccl=NcclUse() if uses_nccl else None)
+        rules = QuorumConfig(min_replicas=max(1, min_replica_size), nccl=NcclAvailability() if uses_nccl else None)
         if worker is None:  # an agent would restart a replica that is removed
-            rules = replace(rules, may_return=True, state_s=self._timeout_s)
+            rules = replace(rules, can_rejoin=True, state_dict_timeout_s=self._timeout_s)
         self._connection = connect_replica(
-            place_of(replica_id, rank, world_size, store_addr, store_port),
+            resolve_placement(replica_id, rank, world_size, store_addr, store_port),
             rules,
             timeout_s=self._timeout_s,
             lighthouse=lighthouse_addr,
-            connect_s=_seconds("TORCHFT_CONNECT_TIMEOUT_SEC", connect_timeout),
+            connect_timeout_s=_resolve_timeout_s("TORCHFT_CONNECT_TIMEOUT_SEC", connect_timeout),
             address=hostname,
         )
         self.replicas = self._connection.replicas
         lighthouse = self._connection.lighthouse
-        self._join_s = JOIN_S
+        self._join_timeout_s = JOIN_S
         if lighthouse is not None:
-            self._join_s = max(JOIN_S, lighthouse.join_timeout_ms / 1000)
+            self._join_timeout_s = max(JOIN_S, lighthouse.join_timeout_ms / 1000)
 
-        self._state = ManagerState(self._give_way, self._carrier())
+        self._state = ManagerState(self._on_step_skipped, self._wrap_transport())
         if load_state_dict is not None and state_dict is not None:
             self.register_state_dict_fn("default", load_state_dict, state_dict)
-        self.replicas.serve(self._state)
-        self.reductions = Reductions(self.replicas, self.replicas.new_group())
+        self.replicas.set_program(self._state)
+        self.reductions = ReductionBatch(self.replicas, self.replicas.new_tracker())
         self._phase = _Phase.NEW
         self._snapshots: ManagerSnapshots | None = None
         self._error: Exception | None = None
-        self._timed_out: TimeoutError | None = None
+        self._quorum_timeout_error: TimeoutError | None = None
         """Of the last ``start_quorum``."""
-        self._deciding = threading.Lock()
+        self._step_lock = threading.Lock()
         """Held while the ranks begin or end a step, in which all must see the same errors."""
         self.assigner: Assigner | None = None
         """Assigns the samples, if the program's sampler knows this manager."""
@@ -205,7 +205,7 @@ class Manager:
             group_timeout = TIMEOUT
             if group is not None and group.timeout:
                 group_timeout = group.timeout
-            limit_s = group_timeout.total_seconds() + self._join_s
+            limit_s = group_timeout.total_seconds() + self._join_timeout_s
             self.replicas.threads.start(lambda: self._skip_when_overdue(limit_s), "lmres-overdue")
         elif group is not None and group.timeout is not TIMEOUT:  # the program has chosen it
             log.warning(
@@ -213,7 +213,7 @@ class Manager:
                 "hangs are only detected if the program runs under lmres agents"
             )
 
-    def _carrier(self) -> GivenTransport | None:
+    def _wrap_transport(self) -> CheckpointTransportAdapter | None:
         transport = self._transport
         if transport is None:
             return None
@@ -228,9 +228,9 @@ class Manager:
                 return None
         else:
             pg = unwrapped(self._pg)
-        return GivenTransport(transport, pg, self.replicas.hand_over, self._timeout_s)
+        return CheckpointTransportAdapter(transport, pg, self.replicas.state_transfer, self._timeout_s)
 
-    def _give_way(self, error: Exception) -> None:
+    def _on_step_skipped(self, error: Exception) -> None:
         log.warning("%s; this replica skips the current step and loads the newest state before the next one", error)
         self._error = error
 
@@ -247,22 +247,22 @@ class Manager:
         """
         replicas = self.replicas
         connector = self.replicas.connector
-        units = self.reductions.units
-        limit = TimeLimit(limit_s, _OVERDUE_TURN_S)
-        finished = units.finished
-        while not replicas.threads.leaving.wait(_OVERDUE_TURN_S):
-            if units.finished != finished or replicas.is_new or len(replicas.slots) < 2:
-                finished = units.finished
+        units = self.reductions.tracker
+        limit = TimeLimit(limit_s, _OVERDUE_POLL_S)
+        finished = units.num_finished
+        while not replicas.threads.stopping.wait(_OVERDUE_POLL_S):
+            if units.num_finished != finished or replicas.is_joining or len(replicas.slots) < 2:
+                finished = units.num_finished
                 limit.restart()
-            elif limit.is_over():
-                with replicas.presence.replaced() as is_away:
-                    is_waiting = not is_away and (units.begun > finished or replicas.training_step() is None)
-                store = connector.open_store(f"{connector.seen}/{replicas.rank}/")
+            elif limit.is_expired():
+                with replicas.gate.try_exclusive() as is_away:
+                    is_waiting = not is_away and (units.num_started > finished or replicas.training_step() is None)
+                store = connector.open_store(f"{connector.last_committed}/{replicas.rank}/")
                 key = f"overdue/{finished + 1}"
                 with contextlib.suppress(RuntimeError), contextlib.closing(store):  # a lost store is reported elsewhere
                     if is_waiting:
                         store.set(key, "")
-                    if is_away and store.check([key]) and units.finished == finished:
+                    if is_away and store.check([key]) and units.num_finished == finished:
                         error = TimeoutError(f"the other replicas waited {limit_s:g} s for this replica")
                         log.warning("%s; they continue without it, and it loads their state at its next step", error)
                         self.report_error(error)
@@ -296,9 +296,9 @@ class Manager:
         Raises:
             ValueError: The key is in use.
         """
-        if key in self._state.parts:
+        if key in self._state.state_dict_fns:
             raise ValueError(f"a state dict function is already registered under the key {key!r}")
-        self._state.parts[key] = load_state_dict, state_dict
+        self._state.state_dict_fns[key] = load_state_dict, state_dict
 
     def set_state_dict_fns(self, load_state_dict: Callable[[Any], None], state_dict: Callable[[], object]) -> None:
         """Call ``register_state_dict_fn`` with a fixed key. It is for programs that create the manager before the
@@ -324,13 +324,13 @@ class Manager:
         """
         self._state.set_counters(state_dict)
 
-    def _load(self, received: object) -> None:
+    def _load_received_state(self, received: object) -> None:
         """Load the state of another replica. If that takes too long, this replica skips the step like a late one."""
-        self._deciding.release()
+        self._step_lock.release()
         try:
             self._state.load(received)
         finally:
-            self._deciding.acquire()
+            self._step_lock.acquire()
 
     # -- a step --------------------------------------------------------------------------------------------------------
 
@@ -360,20 +360,20 @@ class Manager:
         if self._phase is _Phase.SHUT_DOWN:
             raise ProgramError("this Manager has been shut down; create a new one to rejoin the quorum")
 
-        timeout_s = self._quorum_s if timeout is None else timeout.total_seconds()
+        timeout_s = self._quorum_timeout_s if timeout is None else timeout.total_seconds()
         self._state.optimizer = getattr(self.first, "optim", None)
-        with self._deciding:
-            if not self._has_joined or self._timed_out is not None:
+        with self._step_lock:
+            if not self._has_joined or self._quorum_timeout_error is not None:
                 has_failed = True
             else:
-                (any_rank_failed,) = self._share_error()
+                (any_rank_failed,) = self._sync_error()
                 has_failed = bool(any_rank_failed)
             if has_failed:
                 self._error = None
-                self._timed_out = None
+                self._quorum_timeout_error = None
 
             self.replicas.contributors.begin_step()
-            waiting_for = f"a quorum, which needs {self.replicas.rules.least} replicas"
+            waiting_for = f"a quorum, which needs {self.replicas.config.min_replicas} replicas"
             try:
                 with self.replicas.connector.deadline.within(timeout_s, waiting_for):
                     if self._has_joined:
@@ -381,52 +381,54 @@ class Manager:
                     else:
                         self._join()
             except TimeoutError as error:
-                self._timed_out = error
+                self._quorum_timeout_error = error
                 raise
 
     def _begin_step(self, *, has_failed: bool) -> None:
         replicas = self.replicas
         state = self._state
-        if has_failed and replicas.is_new:
-            received = replicas.come_back(state.step)
+        if has_failed and replicas.is_joining:
+            received = replicas.rejoin(state.step)
             if received is not None:
-                self._load(received)
+                self._load_received_state(received)
             elif replicas.connector.is_last:
                 log.warning("the other replicas finished training; continuing alone from step %d", state.step)
             if self._snapshots is not None:
-                self._snapshots.counter.reached(state.step)
-            replicas.wait_for_enough(state.step)
+                self._snapshots.counter.advance_to(state.step)
+            replicas.wait_for_min_replicas(state.step)
         else:
             if self._snapshots is not None:
-                self._snapshots.at_boundary(state.step)
-            replicas.connector.await_entry(self._join_s)
-            replicas.at_boundary(state.step)
-        replicas.give_within_step()
+                self._snapshots.on_boundary(state.step)
+            replicas.connector.wait_for_agreement(self._join_timeout_s)
+            replicas.on_step_boundary(state.step)
+        replicas.allow_mid_step_donation()
 
     def _join(self) -> None:
         """Take part with the state of those that train. If none does, with the newest that a member has."""
         replicas = self.replicas
         state = self._state
         if self._phase is _Phase.JOINING:
-            received = replicas.come_back(state.step)
+            received = replicas.rejoin(state.step)
         else:
-            held_state = self._initial
+            held_state = self._initial_held_state
             worker = agent_link.current()
-            if worker is not None and worker.managed is not None and state.parts:
-                self._snapshots = ManagerSnapshots(worker, state.save, replicas.ranks.max_of)
+            if worker is not None and worker.manager_handoff is not None and state.state_dict_fns:
+                self._snapshots = ManagerSnapshots(worker, state.save, replicas.ranks.allreduce_max)
                 if self._snapshots.load(state.step, state.load):
-                    held_state = HeldState.ALIKE  # with STORED it would train on alone after the others have finished
+                    held_state = (
+                        HeldState.IDENTICAL
+                    )  # with STORED it would train on alone after the others have finished
             self._phase = _Phase.JOINING
             has_lighthouse = self._connection.lighthouse is not None
-            received = replicas.enter(Entering(holds=held_state), state.step, may_begin_anew=has_lighthouse)
+            received = replicas.join(JoiningQuorum(held_state=held_state), state.step, allow_fresh_start=has_lighthouse)
 
         self._phase = _Phase.JOINED
         if received is not None:
-            self._load(received)
+            self._load_received_state(received)
         elif len(replicas.slots) == 1:  # the others may have finished the training while this one was away
             log.warning("no other replica is training; starting from this replica's own state at step %d", state.step)
         if self._snapshots is not None:
-            self._snapshots.begin(state.step, is_late=replicas.is_late)
+            self._snapshots.begin(state.step, was_healed=replicas.was_healed)
 
     def wait_quorum(self) -> None:
         """Check that a step has begun. It returns at once, because ``start_quorum`` has waited for the replicas.
@@ -435,8 +437,8 @@ class Manager:
             TimeoutError: The last ``start_quorum`` has raised it.
             RuntimeError: ``start_quorum`` was not called yet, or this manager was shut down.
         """
-        if self._timed_out is not None:
-            raise self._timed_out
+        if self._quorum_timeout_error is not None:
+            raise self._quorum_timeout_error
         if not self._has_joined:
             raise ProgramError(
                 "no step has begun: call zero_grad() of lmres.quorum.Optimizer, or Manager.start_quorum()"
@@ -478,11 +480,11 @@ class Manager:
         return self.reductions.start(
             Reduction(
                 tensor=tensor,
-                options=reducing(dist.ReduceOp.SUM if is_mean else reduce_op),
-                restore=(lambda: None) if should_quantize else restorer(tensor),
+                options=allreduce_options(dist.ReduceOp.SUM if is_mean else reduce_op),
+                restore=(lambda: None) if should_quantize else make_restore_fn(tensor),
                 is_quantized=should_quantize and tensor.numel() > 0,
                 scale=lambda num_replicas: 1.0 / num_replicas if is_mean else 1.0,
-                answer=LaterWork([tensor], self.reductions.finish),
+                result_work=LaterWork([tensor], self.reductions.finish),
                 value=tensor,
             )
         )
@@ -517,20 +519,20 @@ class Manager:
             raise
 
         if is_complete:
-            self._skipped = 0
+            self._commit_failures = 0
         else:
-            self._skipped += 1
-        if self._max_retries is not None and self._skipped > self._max_retries:
+            self._commit_failures += 1
+        if self._max_retries is not None and self._commit_failures > self._max_retries:
             raise ProgramError(
-                f"should_commit failed {self._skipped} times in a row, more than max_retries={self._max_retries}"
+                f"should_commit failed {self._commit_failures} times in a row, more than max_retries={self._max_retries}"
             ) from self._error
         if not is_complete:
             return False
 
-        self.replicas.stop_giving()
+        self.replicas.disallow_donation()
         self._state.count_step(self.num_participants())
         if self._snapshots is not None:
-            self._snapshots.counter.reached(self._state.step)
+            self._snapshots.counter.advance_to(self._state.step)
         return True
 
     def is_complete(self) -> bool:
@@ -547,7 +549,7 @@ class Manager:
             RuntimeError: No step has begun.
         """
         self.wait_quorum()
-        with self._deciding:
+        with self._step_lock:
             if self._error is None and self._pg is not None:
                 self._error = self._pg.errored()
             if self._error is not None:
@@ -560,18 +562,18 @@ class Manager:
                 signed_digests = (digest, -digest)
             else:
                 signed_digests = (_NO_DIGEST, _NO_DIGEST)
-            any_rank_failed, max_digest, max_negated_digest = self._share_error(*signed_digests)
+            any_rank_failed, max_digest, max_negated_digest = self._sync_error(*signed_digests)
         min_digest = -max_negated_digest
         return not any_rank_failed and max_digest <= min_digest
 
-    def _share_error(self, *values: int) -> list[int]:
+    def _sync_error(self, *values: int) -> list[int]:
         """Skip the step if a rank of this replica has an error. Return whether one has, and the maximum of each value
         over the ranks."""
         has_error = self._error is not None
         if has_error:
             self._skip_step()
 
-        maxima = self.replicas.ranks.max_of(has_error, *values, meets=not has_error)
+        maxima = self.replicas.ranks.allreduce_max(has_error, *values, allow_reconfigure=not has_error)
         any_rank_failed = maxima[0]
         if any_rank_failed:
             if not self._error:
@@ -589,16 +591,16 @@ class Manager:
             e: What ``errored`` returns until then.
         """
         self._error = e
-        if self._deciding.acquire(blocking=False):  # else, or within a collective, it leaves at the end of the step
+        if self._step_lock.acquire(blocking=False):  # else, or within a collective, it leaves at the end of the step
             try:
-                with self.replicas.presence.replaced() as is_outside:
-                    if is_outside and self._error is e and self._has_joined and self._timed_out is None:
+                with self.replicas.gate.try_exclusive() as is_outside:
+                    if is_outside and self._error is e and self._has_joined and self._quorum_timeout_error is None:
                         self.replicas.skip_step()
             finally:
-                self._deciding.release()
+                self._step_lock.release()
 
     def _skip_step(self) -> None:
-        with self.replicas.presence:
+        with self.replicas.gate:
             self.replicas.skip_step()
         self.reductions.finish()  # alone: they must not be a part of the next step
         if self.assigner is not None:
@@ -652,7 +654,7 @@ class Manager:
 
     def batches_committed(self) -> int:
         """Return the number of batches that the run has trained: one for each replica in each committed step."""
-        return self._state.batches
+        return self._state.batches_committed
 
     def num_participants(self) -> int:
         """Return the number of replicas in the last reduction, or of those that have begun the step if it has had none.
@@ -689,12 +691,12 @@ class Manager:
         if previous_phase is _Phase.SHUT_DOWN:
             return
         if self._snapshots is not None:
-            self._snapshots.counter.count()
+            self._snapshots.counter.use_optimizer_count()
         if previous_phase is _Phase.NEW:
             self.replicas.membership.close()
             self.replicas.stop()
         else:
-            leave(self.replicas, has_failed=(self._error or self._timed_out) is not None)
+            leave_quorum(self.replicas, has_failed=(self._error or self._quorum_timeout_error) is not None)
         self._connection.close()
         if self._transport is not None:
             self._transport.shutdown(wait=wait)
@@ -717,13 +719,13 @@ def _warn_of_unused_arguments(**arguments: object) -> None:
         log.warning("Manager does not use %s: replicas monitor each other directly, without a manager server", names)
 
 
-def _seconds(variable: str, given: timedelta | None) -> float | None:
+def _resolve_timeout_s(env_name: str, default: timedelta | None) -> float | None:
     """Return a timeout. As in torchft, the variable comes first. Raises ConfigError."""
-    if text := os.environ.get(variable, "").strip():
-        seconds = number(text, "s")
+    if text := os.environ.get(env_name, "").strip():
+        seconds = parse_number(text, "s")
         if seconds is None or seconds <= 0:
-            raise ConfigError(f"{variable}: found {shown(text)}; allowed: seconds, more than 0")
+            raise ConfigError(f"{env_name}: found {format_value(text)}; allowed: seconds, more than 0")
         return seconds
-    if given is None:
+    if default is None:
         return None
-    return given.total_seconds()
+    return default.total_seconds()

@@ -13,13 +13,13 @@ from lmres.errors import ConfigError
 from lmres.quorum.checkpointing import CheckpointTransport
 from lmres.quorum.collectives import transport
 from lmres.quorum.collectives.gloo import GroupBroken
-from lmres.quorum.collectives.hand_over import Carrier, HandOver, ReplicatedProgram
 from lmres.quorum.collectives.reconfigure import ConnectedEpoch
+from lmres.quorum.collectives.state_transfer import ReplicatedProgram, StateTransfer, StateTransport
 from lmres.quorum.process_group import ProcessGroupGloo
 
 log = logging.getLogger("lmres")
 
-SLOW_BYTES_PER_S = 1e7
+MIN_TRANSFER_BYTES_PER_S = 1e7
 
 
 class ManagerState(ReplicatedProgram):
@@ -32,33 +32,33 @@ class ManagerState(ReplicatedProgram):
         optimizer: Begins each step, and so makes the same steps on all replicas.
     """
 
-    def __init__(self, on_skipped: Callable[[Exception], None], carrier: Carrier | None) -> None:
+    def __init__(self, on_skipped: Callable[[Exception], None], carrier: StateTransport | None) -> None:
         self.step = 0
-        self.batches = 0
-        self.parts: dict[str, tuple[Callable[[Any], None], Callable[[], object]]] = {}
+        self.batches_committed = 0
+        self.state_dict_fns: dict[str, tuple[Callable[[Any], None], Callable[[], object]]] = {}
         self.optimizer: torch.optim.Optimizer | None = None
         self._on_skipped = on_skipped
-        self.carrier = carrier
+        self.custom_transport = carrier
 
-    def state(self, *, is_far: bool) -> object:
+    def get_state(self, *, variables_only: bool) -> object:
         return self.save()
 
-    def has_skipped(self, error: Exception) -> None:
+    def on_step_skipped(self, error: Exception) -> None:
         self._on_skipped(error)
 
     def count_step(self, batches: int) -> None:
         self.step += 1
-        self.batches += batches
+        self.batches_committed += batches
 
     def counters(self) -> dict[str, int]:
-        return {"step": self.step, "batches_committed": self.batches}
+        return {"step": self.step, "batches_committed": self.batches_committed}
 
     def set_counters(self, counters: dict[str, int]) -> None:
         self.step = counters["step"]
-        self.batches = counters["batches_committed"]
+        self.batches_committed = counters["batches_committed"]
 
     def save(self) -> tuple[object, ...]:
-        parts = {key: save() for key, (_, save) in self.parts.items()}
+        parts = {key: save() for key, (_, save) in self.state_dict_fns.items()}
         learning_rates = []
         for group in self._param_groups():
             rate = group.get("lr")
@@ -72,18 +72,18 @@ class ManagerState(ReplicatedProgram):
                 "another replica has a checkpoint_transport, but this one has none; use the same on all replicas"
             )
         counters, parts, *learning_rates = state
-        if missing := self.parts.keys() - parts.keys():
+        if missing := self.state_dict_fns.keys() - parts.keys():
             raise ConfigError(
                 f"the state to restore has only {sorted(parts)}, not {sorted(missing)}; "
                 "call register_state_dict_fn with the same keys on all replicas"
             )
-        if not self.parts:
+        if not self.state_dict_fns:
             raise ConfigError(
                 "cannot load the state of another replica; pass load_state_dict and state_dict to Manager"
             )
 
         self.set_counters(counters)
-        for key, (load, _) in self.parts.items():
+        for key, (load, _) in self.state_dict_fns.items():
             load(parts[key])
         for group, rate in zip(self._param_groups(), learning_rates, strict=False):
             if rate is not None:
@@ -96,8 +96,8 @@ class ManagerState(ReplicatedProgram):
         return [group for optimizer in optimizers for group in optimizer.param_groups]
 
 
-class GivenTransport:
-    """The ``Carrier`` that calls the program's ``checkpoint_transport``.
+class CheckpointTransportAdapter:
+    """The ``StateTransport`` that calls the program's ``checkpoint_transport``.
 
     The sender announces where to fetch the state, and the receiver confirms it. The transport gets torchft's arguments:
     ranks are places among the members, and the state has the keys ``user`` and ``torchft``.
@@ -108,70 +108,74 @@ class GivenTransport:
     """
 
     def __init__(
-        self, given: CheckpointTransport[Any], pg: ProcessGroupGloo | None, hand_over: HandOver, timeout_s: float
+        self,
+        checkpoint_transport: CheckpointTransport[Any],
+        pg: ProcessGroupGloo | None,
+        state_transfer: StateTransfer,
+        timeout_s: float,
     ) -> None:
-        self._given = given
+        self._checkpoint_transport = checkpoint_transport
         self._pg = pg
-        self._hand_over = hand_over
+        self._state_transfer = state_transfer
         self._timeout_s = timeout_s
-        self._failed: set[str] = set()
+        self._failed_receivers: set[str] = set()
         """The incarnations of the receivers whose last transfer has failed."""
 
-    def send(self, now: ConnectedEpoch, receiver: int, state: Any) -> None:
+    def send(self, connected: ConnectedEpoch, receiver: int, state: Any) -> None:
         """Raises GroupBroken, and another error if that has happened before with this receiver."""
         counters, parts, *learning_rates = state
-        secret = self._hand_over.secret
+        secret = self._state_transfer.secret
         num_bytes = sum(leaf.nbytes for leaf in tree_leaves(parts) if isinstance(leaf, torch.Tensor))
         step = counters["step"]
-        timeout_s = self._timeout_s + num_bytes / SLOW_BYTES_PER_S
-        incarnation = now.epoch.members[receiver].life
+        timeout_s = self._timeout_s + num_bytes / MIN_TRANSFER_BYTES_PER_S
+        incarnation = connected.epoch.members[receiver].life
 
         try:
-            with self._calling(now, timeout_s), contextlib.ExitStack() as cleanup:
+            with self._guard_transfer(connected, timeout_s), contextlib.ExitStack() as cleanup:
                 offer = {
-                    "metadata": self._given.metadata(),
+                    "metadata": self._checkpoint_transport.metadata(),
                     "step": step,
                     "limit_s": timeout_s,
                     "rates": learning_rates,
                 }
-                transport.send(now.control, receiver, offer, secret)
-                cleanup.callback(self._given.disallow_checkpoint)
+                transport.send(connected.control, receiver, offer, secret)
+                cleanup.callback(self._checkpoint_transport.disallow_checkpoint)
                 state_dict = {"user": parts, "torchft": counters}
-                self._given.send_checkpoint(
+                self._checkpoint_transport.send_checkpoint(
                     dst_ranks=[receiver], step=step, state_dict=state_dict, timeout=timedelta(seconds=timeout_s)
                 )
-                transport.receive(now.control, receiver, secret, within_s=timeout_s)
+                transport.receive(connected.control, receiver, secret, timeout_s=timeout_s)
         except GroupBroken as error:
-            if incarnation in self._failed:  # the others would never get to their step
-                self._failed.remove(incarnation)
+            if incarnation in self._failed_receivers:  # the others would never get to their step
+                self._failed_receivers.remove(incarnation)
                 raise RuntimeError(
                     f"checkpoint_transport failed twice to send the state to the same replica: {error}"
                 ) from error
-            self._failed.add(incarnation)
+            self._failed_receivers.add(incarnation)
             raise
-        self._failed.discard(incarnation)
+        self._failed_receivers.discard(incarnation)
 
-    def fetch(self, now: ConnectedEpoch, sender: int, offer: object) -> object:
+    def fetch(self, connected: ConnectedEpoch, donor: int, offer: object) -> object:
         """Return the state. Raises GroupBroken."""
         if not isinstance(offer, dict):  # the sender has no transport, so this is the state
             return offer
         timeout = timedelta(seconds=offer["limit_s"])
-        with self._calling(now, offer["limit_s"]):
-            state_dict = self._given.recv_checkpoint(
-                src_rank=sender, metadata=offer["metadata"], step=offer["step"], timeout=timeout
+        with self._guard_transfer(connected, offer["limit_s"]):
+            state_dict = self._checkpoint_transport.recv_checkpoint(
+                src_rank=donor, metadata=offer["metadata"], step=offer["step"], timeout=timeout
             )
-        transport.send(now.control, sender, None, self._hand_over.secret)
+        transport.send(connected.control, donor, None, self._state_transfer.secret)
         return state_dict["torchft"], state_dict["user"], *offer["rates"]
 
     @contextlib.contextmanager
-    def _calling(self, now: ConnectedEpoch, limit_s: float) -> Iterator[None]:
+    def _guard_transfer(self, epoch: ConnectedEpoch, timeout_s: float) -> Iterator[None]:
         """A transport raises its own errors, also if the other replica has died. The members then meet again."""
-        borrowed_group = contextlib.nullcontext() if self._pg is None else self._pg.lent(now.control)
+        borrowed_group = contextlib.nullcontext() if self._pg is None else self._pg.lent(epoch.control)
         try:
-            with self._hand_over.or_leaving(now, "checkpoint_transport", limit_s), borrowed_group:
+            with self._state_transfer.leave_on_timeout(epoch, "checkpoint_transport", timeout_s), borrowed_group:
                 yield
         except Exception as error:
             # The record must not keep the frames of the error alive.
             log.warning("checkpoint_transport failed to transfer the state between replicas: %s", repr(error))
-            now.control.cut()
+            epoch.control.abort()
             raise GroupBroken(repr(error)) from error

@@ -26,18 +26,18 @@ from typing_extensions import deprecated
 
 from lmres.errors import ProgramError
 from lmres.quorum.collectives.device import DeviceGroup
-from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken, reducing
-from lmres.quorum.collectives.nccl import NcclGroup, NcclUse
-from lmres.quorum.collectives.program_group import Tensors, refuse_other_collectives
-from lmres.quorum.collectives.works import FutureWork, done
-from lmres.quorum.lighthouse.client import host_and_port
-from lmres.store.address import joined
+from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken, allreduce_options
+from lmres.quorum.collectives.nccl import NcclAvailability, NcclGroup
+from lmres.quorum.collectives.program_group import Tensors, reject_unsupported_collectives
+from lmres.quorum.collectives.works import FutureWork, completed_work
+from lmres.quorum.lighthouse.client import parse_host_port
+from lmres.store.address import join_host_port
 from lmres.system.time_limit import TimeLimit
 
 TIMEOUT = timedelta(seconds=60)
 _Calls = list[tuple[Any, ...]]
 """The arguments of a collective, for each time that it is called."""
-_END_S = 10.0
+_THREAD_JOIN_TIMEOUT_S = 10.0
 
 
 @dataclass
@@ -58,7 +58,7 @@ class ReconfigureOptions:
 def create_store_client(store_addr: str, timeout: timedelta) -> dist.Store:
     """Connect to ``host:port/prefix`` of a ``torch.distributed.TCPStore``."""
     address, _, prefix = store_addr.partition("/")
-    host, port = host_and_port(address, "store_addr", default_port=None)
+    host, port = parse_host_port(address, "store_addr", default_port=None)
     return dist.PrefixStore(prefix, dist.TCPStore(host, port, is_master=False, wait_for_workers=False, timeout=timeout))
 
 
@@ -104,7 +104,9 @@ class ProcessGroup(dist.ProcessGroup):  # type: ignore[misc]
         """Return the text that names this member in ``reconfigure``. The first call starts a store on this host."""
         if not self._handle:
             self._store = dist.TCPStore(socket.gethostname(), 0, is_master=True, wait_for_workers=False)
-            self._handle = json.dumps({"id": uuid.uuid4().hex, "store": joined(self._store.host, self._store.port)})
+            self._handle = json.dumps(
+                {"id": uuid.uuid4().hex, "store": join_host_port(self._store.host, self._store.port)}
+            )
         return self._handle
 
     def reconfigure(self, opts: ReconfigureOptions) -> Work:
@@ -119,7 +121,7 @@ class ProcessGroup(dist.ProcessGroup):  # type: ignore[misc]
         first_member = json.loads(handles[0])
         store_addr = f"{first_member['store']}/{opts.uuid}"
         reconfigure_with_store(self, store_addr, handles.index(self._handle), len(handles), opts.timeout)
-        return done(None, [])
+        return completed_work(None, [])
 
     def run(self, collective: str, calls: _Calls, result: object) -> Work:
         """Start a method of torch's ``Backend`` once for each of ``calls``, which are its arguments."""
@@ -138,10 +140,10 @@ class ProcessGroup(dist.ProcessGroup):  # type: ignore[misc]
     def allreduce(self, tensors: Tensors, opts: object = None) -> Work:
         if isinstance(tensors, torch.Tensor):  # torch's own method accepts both
             tensors = [tensors]
-        return self.run("allreduce", [(tensors, reducing(opts))], tensors)
+        return self.run("allreduce", [(tensors, allreduce_options(opts))], tensors)
 
     def allreduce_coalesced(self, tensors: Tensors, opts: object = None) -> Work:
-        return self.run("allreduce", [([tensor], reducing(opts)) for tensor in tensors], tensors)
+        return self.run("allreduce", [([tensor], allreduce_options(opts)) for tensor in tensors], tensors)
 
     def allgather(self, outputs: list[Tensors], inputs: Tensors, opts: object = None) -> Work:
         return self.run("allgather", [(outputs, inputs)], outputs[0])
@@ -161,7 +163,7 @@ class ProcessGroup(dist.ProcessGroup):  # type: ignore[misc]
 
     def reduce_scatter_tensor_coalesced(self, outputs: Tensors, inputs: Tensors, opts: object = None) -> Work:
         options = dist.ReduceScatterOptions()
-        options.reduceOp = reducing(opts).reduceOp
+        options.reduceOp = allreduce_options(opts).reduceOp
         pairs = zip(outputs, inputs, strict=True)
         calls: _Calls = [(output.view(-1), full_input.reshape(-1), options) for output, full_input in pairs]
         return self.run("_reduce_scatter_base", calls, outputs)
@@ -229,7 +231,7 @@ class ProcessGroup(dist.ProcessGroup):  # type: ignore[misc]
         return f"{type(self).__name__}()"
 
 
-refuse_other_collectives(ProcessGroup, "the process groups of lmres.quorum do not support {!r}")
+reject_unsupported_collectives(ProcessGroup, "the process groups of lmres.quorum do not support {!r}")
 
 
 class BackgroundCollectives:
@@ -239,9 +241,9 @@ class BackgroundCollectives:
     def __init__(self, group: GlooGroup) -> None:
         self.group = group
         self.error: Exception | None = None
-        self._calls: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
-        self._open: set[torch.futures.Future[object]] = set()
-        self._thread = threading.Thread(target=self._work, name="lmres-collectives", daemon=True)
+        self._queue: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+        self._pending_futures: set[torch.futures.Future[object]] = set()
+        self._thread = threading.Thread(target=self._run_queue, name="lmres-collectives", daemon=True)
         self._thread.start()
 
     def start(self, collective: str, calls: Sequence[tuple[object, ...]], result: object, limit_s: float) -> FutureWork:
@@ -265,51 +267,51 @@ class BackgroundCollectives:
                 try:
                     self.group.wait(launch() if works is None else works, limit)
                 except GroupBroken:
-                    if limit.is_over():
-                        self._time_out(limit_s)
+                    if limit.is_expired():
+                        self._abort_on_timeout(limit_s)
                     self.abort("Connection closed by peer")
                     failure = RuntimeError(f"{collective}: {self.error}")
                 except Exception as error:  # gloo refuses the arguments
                     failure = RuntimeError(f"{collective}: {error}")
-                self._open.discard(future)
+                self._pending_futures.discard(future)
                 if failure is None:
                     future.set_result(result)
                 else:
                     future.set_exception(failure)
 
-        self._open.add(future)
+        self._pending_futures.add(future)
         if collective in ("send", "recv"):
             works = None
             with contextlib.suppress(GroupBroken, RuntimeError):  # ``run`` tries it again, and reports that
                 works = launch()
             threading.Thread(target=run, args=(works,), name="lmres-transfer", daemon=True).start()
         else:
-            self._calls.put(run)
+            self._queue.put(run)
             is_nccl = bool(gpus) and collective == "allreduce" and isinstance(self.group, NcclGroup)
             must_wait = is_nccl and threading.current_thread() is not self._thread  # a callback of a future may call
             if must_wait and not TimeLimit(limit_s).wait(is_launched.wait):  # before the caller's next use of NCCL
-                self._time_out(limit_s)
-        return FutureWork(future, self._time_out)
+                self._abort_on_timeout(limit_s)
+        return FutureWork(future, self._abort_on_timeout)
 
     def abort(self, why: str) -> None:
         """End all collectives of all members with an error. The first reason stays."""
         if self.error is None:
             self.error = RuntimeError(f"the process group was aborted: {why}")
-        self.group.cut()
+        self.group.abort()
 
-    def _time_out(self, limit_s: float) -> None:
+    def _abort_on_timeout(self, limit_s: float) -> None:
         self.abort(f"a collective timed out after {limit_s:g} s")
 
     def stop(self) -> None:
         """End the thread, and the group too if a collective still runs."""
-        if self._open:
+        if self._pending_futures:
             self.abort("it was closed during a collective")
-        self._calls.put(None)
+        self._queue.put(None)
         if threading.current_thread() is not self._thread:  # a callback of a future may close it
-            self._thread.join(_END_S)
+            self._thread.join(_THREAD_JOIN_TIMEOUT_S)
 
-    def _work(self) -> None:
-        while (run := self._calls.get()) is not None:
+    def _run_queue(self) -> None:
+        while (run := self._queue.get()) is not None:
             run()
             del run  # it holds tensors
 
@@ -319,8 +321,8 @@ class _RankAndSize(NamedTuple):
     size: int
 
 
-class _Patient(DeviceGroup):
-    ends_with_member = False
+class _StandaloneGlooGroup(DeviceGroup):
+    abort_on_peer_loss = False
 
 
 class ProcessGroupGloo(ProcessGroup):
@@ -333,7 +335,7 @@ class ProcessGroupGloo(ProcessGroup):
             timeout = timedelta(seconds=timeout)
         self.timeout = timeout
         self._background: BackgroundCollectives | None = None
-        self._place = _RankAndSize(rank=0, size=1)
+        self._rank_and_size = _RankAndSize(rank=0, size=1)
 
     def configure(
         self, store_addr: str, replica_id: str, rank: int, world_size: int, *place: object, **more: Any
@@ -350,11 +352,11 @@ class ProcessGroupGloo(ProcessGroup):
             ) from error
 
         self._background = BackgroundCollectives(group)
-        self._place = _RankAndSize(rank, world_size)
+        self._rank_and_size = _RankAndSize(rank, world_size)
         atexit.register(self.shutdown)  # Python's exit aborts a process in which a thread returns from gloo
 
-    def _connect(self, store: dist.Store, rank: int, size: int, connect_s: float) -> GlooGroup:
-        return _Patient(store, rank, size, connect_s)
+    def _connect(self, store: dist.Store, rank: int, size: int, timeout_s: float) -> GlooGroup:
+        return _StandaloneGlooGroup(store, rank, size, timeout_s)
 
     def run(self, collective: str, calls: _Calls, result: object) -> Work:
         if self._background is None:
@@ -365,15 +367,15 @@ class ProcessGroupGloo(ProcessGroup):
     def lent(self, group: GlooGroup) -> Iterator[None]:
         """Have the members of ``group`` within the block."""
         previous_background = self._background
-        previous_rank_and_size = self._place
+        previous_rank_and_size = self._rank_and_size
         background = BackgroundCollectives(group)
         self._background = background
-        self._place = _RankAndSize(group.rank, group.size)
+        self._rank_and_size = _RankAndSize(group.rank, group.size)
         try:
             yield
         finally:
             self._background = previous_background
-            self._place = previous_rank_and_size
+            self._rank_and_size = previous_rank_and_size
             background.stop()
 
     def set_timeout(self, timeout: timedelta) -> None:
@@ -393,13 +395,13 @@ class ProcessGroupGloo(ProcessGroup):
         if background is not None:
             atexit.unregister(self.shutdown)
             background.stop()
-            background.group.let_go()  # the other members may still finish what this one has finished
+            background.group.close_gracefully()  # the other members may still finish what this one has finished
 
     def getRank(self) -> int:
-        return self._place.rank
+        return self._rank_and_size.rank
 
     def getSize(self) -> int:
-        return self._place.size
+        return self._rank_and_size.size
 
     rank = getRank
     size = getSize
@@ -408,8 +410,8 @@ class ProcessGroupGloo(ProcessGroup):
 class ProcessGroupNCCL(ProcessGroupGloo):
     """Reduces the tensors of GPUs with NCCL (``collectives/nccl.py``). All else goes over gloo."""
 
-    def _connect(self, store: dist.Store, rank: int, size: int, connect_s: float) -> GlooGroup:
-        return NcclGroup(store, rank, size, connect_s, use=NcclUse())
+    def _connect(self, store: dist.Store, rank: int, size: int, timeout_s: float) -> GlooGroup:
+        return NcclGroup(store, rank, size, timeout_s, availability=NcclAvailability())
 
 
 ProcessGroupBabyGloo = ProcessGroupGloo
@@ -442,7 +444,7 @@ class ProcessGroupDummy(ProcessGroup):
             elif collective in ("_reduce_scatter_base", "alltoall_base"):
                 output, source = arguments[:2]
                 output.copy_(source)
-        return done(result, tree_leaves(result))
+        return completed_work(result, tree_leaves(result))
 
 
 class ProcessGroupWrapper(ProcessGroup):
@@ -525,7 +527,7 @@ class ErrorSwallowingProcessGroupWrapper(ProcessGroupWrapper):
                 return FutureWork(work.get_future().then(swallow_error))
             except RuntimeError as error:
                 self.report_error(error)
-        return done(result, tree_leaves(result))
+        return completed_work(result, tree_leaves(result))
 
 
 def unwrapped(pg: ProcessGroup | None) -> ProcessGroupGloo | None:
@@ -552,7 +554,7 @@ def own_timeout(pg: ProcessGroup | None) -> timedelta | None:
     return group.timeout
 
 
-class _Unavailable:
+class _UnsupportedProcessGroup:
     """Can be imported, so that a program can choose its group by the device."""
 
     def __init__(self, timeout: timedelta = TIMEOUT) -> None:
@@ -561,11 +563,11 @@ class _Unavailable:
         )
 
 
-class ProcessGroupXCCL(_Unavailable):
+class ProcessGroupXCCL(_UnsupportedProcessGroup):
     """Not available in this version: raises RuntimeError."""
 
 
-class ProcessGroupBabyXCCL(_Unavailable):
+class ProcessGroupBabyXCCL(_UnsupportedProcessGroup):
     """Not available in this version: raises RuntimeError."""
 
 
@@ -595,6 +597,6 @@ class ManagedProcessGroup(ProcessGroup):
         return self._manager.num_participants()
 
 
-refuse_other_collectives(
+reject_unsupported_collectives(
     ManagedProcessGroup, "ManagedProcessGroup supports all_reduce only, but the program called {!r}"
 )

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from lmres.rendezvous.phases import PHASE_ENDS
 from lmres.rendezvous.protocol.levels import LEVELS
-from lmres.scout.failures import CLASSES
+from lmres.scout.failures import FAILURE_CLASSES
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,7 +19,7 @@ class EventDescription:
     fields: Mapping[str, str]
 
 
-def _one_of(*names: str) -> str:
+def _format_choices(*names: str) -> str:
     return ", ".join(f"`{name}`" for name in names)
 
 
@@ -32,9 +32,9 @@ COMMON_FIELDS = {
     "replica": "quorum mode only: the replica that the fault or plan concerns, otherwise this agent's replica, if any",
     "run_token": "quorum mode only: a token that distinguishes jobs with the same run id",
 }
-_AGENT = {"address": "", "reason": ""}
-_REASON = {"reason": ""}
-_PROTECTION = {
+_AGENT_FIELDS = {"address": "", "reason": ""}
+_REASON_FIELDS = {"reason": ""}
+_PROTECTION_FIELDS = {
     "adapter": "the reporting component: `python`, `pytorch`, a framework or `manager` in a worker; `vault`, `agent`,"
     " `scout`, `corruption`, `health` or `all`",
     "parts": "the affected features, such as `checkpoint`, `hang`, `straggler`, `corruption` or a health check",
@@ -42,8 +42,8 @@ _PROTECTION = {
     "rank": "if applicable",
     "step": "if applicable",
 }
-_FAULT = {
-    "failure_class": _one_of(*CLASSES),
+_FAULT_FIELDS = {
+    "failure_class": _format_choices(*FAILURE_CLASSES),
     "suspects": "a list of objects with `node_id` and `rank`; empty if the fault is not localized",
     "verdict": "`attributed`, or `inconclusive` if the failure is known but the rank at fault is not",
     "evidence": "a list of objects, each with its `reporter`. Most have `weight`, `host`, `pid`, `exit_status`, `step`,"
@@ -53,7 +53,7 @@ _FAULT = {
     "trouble": "only for `bad_numbers`: `nonfinite`, `spike` or `shift`",
     "reaction": "only for `bad_numbers`: `recover` if a recovery follows, `report` if training continues",
 }
-_PLAN = {
+_PLAN_FIELDS = {
     "plan_id": "the id of the plan",
     "from_generation": "the generation that the plan ends",
     "to_generation": "the generation that the plan starts",
@@ -83,9 +83,9 @@ _PLAN = {
     " number of `starts`, and `from_generation`, its previous plan. If there is only one entry, the event also has"
     " these fields itself",
 }
-_RECOVERY = {
+_RECOVERY_FIELDS = {
     "cause": "a one-line, human-readable summary",
-    "level": f"{_one_of(*LEVELS)}; empty if no step was observed, in which case the event is written immediately"
+    "level": f"{_format_choices(*LEVELS)}; empty if no step was observed, in which case the event is written immediately"
     " without a policy, and after 120 s with one",
     "exact": "whether the resume was exact",
     "reason": "why the resume was not exact",
@@ -97,12 +97,12 @@ _RECOVERY = {
     "healed_from": "quorum mode: the replica that provided the training state",
 }
 
-OF_AGENTS = {
-    "agent_joined": EventDescription("the agent registered in the store", _AGENT),
+AGENT_EVENTS = {
+    "agent_joined": EventDescription("the agent registered in the store", _AGENT_FIELDS),
     "agent_parked": EventDescription(
-        "the agent is now waiting without a slot: as a standby, drained or quarantined", _AGENT
+        "the agent is now waiting without a slot: as a standby, drained or quarantined", _AGENT_FIELDS
     ),
-    "agent_left": EventDescription("the agent is exiting", _AGENT),
+    "agent_left": EventDescription("the agent is exiting", _AGENT_FIELDS),
     "agent_refused": EventDescription(
         "another agent could not join", {"refused": "its node id", "host": "", "reason": ""}
     ),
@@ -135,18 +135,19 @@ OF_AGENTS = {
         },
     ),
 }
-OF_RECOVERIES = {
+RECOVERY_EVENTS = {
     "fault_detected": EventDescription(
         "the agent learned of a fault on any node. With more than 32 agents, only the first eight report all faults;"
         " the others report the cause of each plan",
-        _FAULT,
+        _FAULT_FIELDS,
     ),
     "last_output": EventDescription(
         "rank 0 exited or was stopped, and its output is redirected to files",
         {"rank": "", "lines": "the last lines of output"},
     ),
     "plan_committed": EventDescription(
-        "the agent read a new plan. An agent that joins late also reports earlier plans, but not their faults", _PLAN
+        "the agent read a new plan. An agent that joins late also reports earlier plans, but not their faults",
+        _PLAN_FIELDS,
     ),
     "checkpoint_restored": EventDescription(
         "a worker restored its training state",
@@ -158,7 +159,7 @@ OF_RECOVERIES = {
     "recovery_completed": EventDescription(
         "all workers of this node completed a step after a recovery. Not written for an attempt that fails, or that"
         " only runs the code after the training loop",
-        _RECOVERY,
+        _RECOVERY_FIELDS,
     ),
     "resume_degraded": EventDescription(
         "the resume level is below `exact`; also written by a new job that resumes from a checkpoint",
@@ -166,24 +167,24 @@ OF_RECOVERIES = {
         | dict.fromkeys(("to", "step", "reason", "steps_lost"), ""),
     ),
     "growth_declined": EventDescription(
-        "an attempt to add nodes to a shrunken worker group was declined; training continues", _REASON
+        "an attempt to add nodes to a shrunken worker group was declined; training continues", _REASON_FIELDS
     ),
-    "rehearsal_declined": EventDescription("a rehearsal was declined; no worker was restarted", _REASON),
-    "rollback_declined": EventDescription("`lmres rollback` was declined; no worker was restarted", _REASON),
+    "rehearsal_declined": EventDescription("a rehearsal was declined; no worker was restarted", _REASON_FIELDS),
+    "rollback_declined": EventDescription("`lmres rollback` was declined; no worker was restarted", _REASON_FIELDS),
 }
-_KEPT = {"step": "", "origin": ""}
-OF_STATE = {
+_SNAPSHOT_KEY_FIELDS = {"step": "", "origin": ""}
+STATE_EVENTS = {
     "checkpoint_captured": EventDescription(
         "a worker captured a snapshot; if snapshots are frequent, only some are reported",
         {"rank": "", "step": "", "bytes": "", "blocking_ms": "", "trust": "always `unverified`"},
     ),
     "checkpoint_verified": EventDescription(
         "a step passed the cross-rank check for silent data corruption",
-        _KEPT | {"checks": "`state`, `replay`, or both"},
+        _SNAPSHOT_KEY_FIELDS | {"checks": "`state`, `replay`, or both"},
     ),
     "checkpoint_saved": EventDescription(
         "the vault saved a snapshot because its node is being preempted or the run is ending",
-        _KEPT | {"problem": "empty on success"},
+        _SNAPSHOT_KEY_FIELDS | {"problem": "empty on success"},
     ),
     "own_checkpoint_torn": EventDescription(
         "an incomplete checkpoint written by the program was moved away, so the program does not load it",
@@ -192,10 +193,12 @@ OF_STATE = {
     "checkpoint_set_aside": EventDescription(
         "a snapshot was written to files because the run abandoned it, the store was lost, or a run without a durable"
         " directory ended",
-        _KEPT | dict.fromkeys(("ranks", "directory", "folder", "problem"), ""),
+        _SNAPSHOT_KEY_FIELDS | dict.fromkeys(("ranks", "directory", "folder", "problem"), ""),
     ),
-    "protection_armed": EventDescription("snapshots or a detector became active, or active again", _PROTECTION),
-    "protection_off": EventDescription("snapshots or a detector are unavailable, or stopped working", _PROTECTION),
+    "protection_armed": EventDescription("snapshots or a detector became active, or active again", _PROTECTION_FIELDS),
+    "protection_off": EventDescription(
+        "snapshots or a detector are unavailable, or stopped working", _PROTECTION_FIELDS
+    ),
     "health_warning": EventDescription(
         "a health check found a problem that does not make the host unhealthy", {"check": "", "detail": ""}
     ),
@@ -208,4 +211,4 @@ OF_STATE = {
         },
     ),
 }
-EVENTS = OF_AGENTS | OF_RECOVERIES | OF_STATE
+EVENTS = AGENT_EVENTS | RECOVERY_EVENTS | STATE_EVENTS

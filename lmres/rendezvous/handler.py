@@ -24,12 +24,12 @@ from lmres.policy.schema import Policy
 from lmres.rendezvous import torch_agent
 from lmres.rendezvous.agent.context import Extensions
 from lmres.rendezvous.agent.node import AgentNode
-from lmres.rendezvous.agent.reporting.coverage import warn_if_off
-from lmres.rendezvous.agent.reporting.log_output import report_dropped, when_dropped
+from lmres.rendezvous.agent.reporting.log_output import report_dropped, set_drop_handler
+from lmres.rendezvous.agent.reporting.protection import warn_if_snapshots_disabled
 from lmres.rendezvous.options import BACKEND, AgentOptions
-from lmres.rendezvous.protocol.rounds import End
-from lmres.system.container import leave_code
-from lmres.system.own_failure import as_own
+from lmres.rendezvous.protocol.control_cycle import AgentExit
+from lmres.system.container import leave_exit_code
+from lmres.system.internal_errors import as_internal_error
 
 log = logging.getLogger("lmres")
 
@@ -38,7 +38,7 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
     """The rendezvous handler of one agent. Only torch's main thread uses it."""
 
     has_stopped_itself: ClassVar[bool] = False
-    """``AgentNode.has_stopped_itself`` of the last handler that was shut down. torch does not return its handler."""
+    """``AgentNode.has_stopped_early`` of the last handler that was shut down. torch does not return its handler."""
     _is_started = False
     _leave_code = int(ExitCode.TRAINING_FAILED)
     """In place of exit code 1, if another agent can continue the run."""
@@ -49,7 +49,7 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
         self._extensions = extensions
         self._agent: ElasticAgent | None = None
         self._node = AgentNode(options, policy, extensions)
-        when_dropped(self._lines_dropped)
+        set_drop_handler(self._on_lines_dropped)
         torch_agent.install_signal_handlers(self._node.leave_on_signal)
 
     def get_backend(self) -> str:
@@ -70,14 +70,14 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
         """Do nothing: a run ends by its records in the store."""
 
     def next_rendezvous(self) -> RendezvousInfo:
-        with self._ending_on_errors():
-            self._leave_code = leave_code()
+        with self._exit_on_error():
+            self._leave_code = leave_exit_code()
             if not self._is_started:
                 self._start()
-            torch_agent.keep_logs(self._agent, self._node.generation)
+            torch_agent.preserve_worker_logs(self._agent, self._node.generation)
             group = self._node.next_group(torch_agent.restarts_left(self._agent))
-        if isinstance(group, End):
-            self._end(group)
+        if isinstance(group, AgentExit):
+            self._exit(group)
 
         # All nodes run the same number of workers (checked when they join), so ranks follow from the slot.
         os.environ["TORCH_ELASTIC_WORKER_IDENTICAL"] = "1"
@@ -86,36 +86,36 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
     def num_nodes_waiting(self) -> int:
         if not self._is_started:
             return 0
-        with self._ending_on_errors():
+        with self._exit_on_error():
             torch_agent.install_signal_handlers(self._node.leave_on_signal)
-            verdict = self._node.verdict()
-        if isinstance(verdict, End):
-            self._end(verdict)
+            verdict = self._node.next_action()
+        if isinstance(verdict, AgentExit):
+            self._exit(verdict)
         return 1 if verdict else 0
 
     def shutdown(self) -> bool:
         report_dropped()
-        LmresHandler.has_stopped_itself = self._node.has_stopped_itself
+        LmresHandler.has_stopped_itself = self._node.has_stopped_early
         self._node.close(torch_agent.group_state(self._agent))
         if self._extensions.notifier is not None:
             self._extensions.notifier.close()
         return True
 
     @contextmanager
-    def _ending_on_errors(self) -> Iterator[None]:
+    def _exit_on_error(self) -> Iterator[None]:
         """End this agent with the code of an error. The training has not failed, so the code must not say so."""
         try:
             yield
         except SignalException:  # torch ends this agent
             raise
         except Exception as error:
-            lmres_error = as_own(error)
+            lmres_error = as_internal_error(error)
             if isinstance(lmres_error, InternalError):
                 log.exception("internal lmres error in this agent; please report it with this traceback")
-            self._leave_with(int(lmres_error.exit_code), str(lmres_error))
+            self._exit_with_code(int(lmres_error.exit_code), str(lmres_error))
 
     def _start(self) -> None:
-        self._agent = torch_agent.calling_agent()
+        self._agent = torch_agent.find_calling_agent()
         self._is_started = True
 
         if torch_agent.restarts_left(self._agent) == 0:
@@ -123,7 +123,7 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
                 "--max-restarts is 0, so this agent exits the first time one of its workers crashes; "
                 "increase --max-restarts to allow restarts"
             )
-        warn_if_off(self._policy)
+        warn_if_snapshots_disabled(self._policy)
 
         if self._policy is not None:
             # Sets of texts then have the same order at every start, so the program's set-up makes the same data.
@@ -131,30 +131,32 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
             os.environ.setdefault("PYTHONHASHSEED", str(hash_seed))
 
         try:
-            self._node.start(torch_agent.worker_spec(self._agent))
+            self._node.start(torch_agent.read_worker_spec(self._agent))
         except SignalException as error:  # it still waits for the store, so torch has nothing to stop
-            self._leave_with(self._leave_code, f"{error.sigval.name} received")
+            self._exit_with_code(self._leave_code, f"{error.sigval.name} received")
 
-    def _lines_dropped(self, stream: str, lines: int) -> None:
+    def _on_lines_dropped(self, stream: str, lines: int) -> None:
         self._node.events.emit("output_dropped", self._node.generation, stream=stream, lines=lines)
 
-    def _end(self, end: End) -> NoReturn:
-        can_continue = not end.run_over or end.by_signal  # another agent can, in this job or in the next
+    def _exit(self, agent_exit: AgentExit) -> NoReturn:
+        can_continue = not agent_exit.run_over or agent_exit.by_signal  # another agent can, in this job or in the next
         has_custom_code = self._leave_code != ExitCode.TRAINING_FAILED
-        if end.exit_code == ExitCode.TRAINING_FAILED and has_custom_code and can_continue:
-            self._leave_with(self._leave_code, end.reason)
+        if agent_exit.exit_code == ExitCode.TRAINING_FAILED and has_custom_code and can_continue:
+            self._exit_with_code(self._leave_code, agent_exit.reason)
 
-        if end.cause is not None and end.exit_code in (ExitCode.TRAINING_FAILED, ExitCode.NO_PROGRESS):
-            error = torch_agent.child_failed(torch_agent.program_name(self._agent), end.cause, self._node.state_dir)
-            log.error("%s", end.reason)
-            if end.exit_code == ExitCode.TRAINING_FAILED:
+        if agent_exit.cause is not None and agent_exit.exit_code in (ExitCode.TRAINING_FAILED, ExitCode.NO_PROGRESS):
+            error = torch_agent.make_child_failed_error(
+                torch_agent.program_name(self._agent), agent_exit.cause, self._node.state_dir
+            )
+            log.error("%s", agent_exit.reason)
+            if agent_exit.exit_code == ExitCode.TRAINING_FAILED:
                 raise error
             print(error.format_msg(), file=sys.stderr, flush=True)
-            raise SystemExit(end.exit_code)
+            raise SystemExit(agent_exit.exit_code)
 
-        self._leave_with(end.exit_code, end.reason)
+        self._exit_with_code(agent_exit.exit_code, agent_exit.reason)
 
-    def _leave_with(self, code: int, reason: str) -> NoReturn:
+    def _exit_with_code(self, code: int, reason: str) -> NoReturn:
         level = logging.INFO if code == 0 else logging.ERROR
         log.log(level, "this agent ends with exit code %d: %s", code, reason)
         raise SystemExit(code)

@@ -23,16 +23,16 @@ from typing import Final, TypeVar
 from urllib.parse import quote
 
 from lmres.errors import ConfigError
-from lmres.policy.messages import nearest_name, shown
-from lmres.policy.paths import escaped, local_path, path_or_url
+from lmres.policy.messages import format_value, suggest_name
+from lmres.policy.paths import escape_dollars, local_path, path_or_url
 from lmres.policy.schema import MIN_HEARTBEATS_PER_TIMEOUT, HeartbeatPolicy, Policy
-from lmres.policy.values import number, switch
+from lmres.policy.values import parse_bool, parse_number
 from lmres.store.address import DEFAULT_PREFIX, EtcdAccess, StoreAddress
 
 BACKEND = "lm_resiliency"
 DEFAULT_POLICY = "default"
 STORE_TYPES: Final = ("tcp", "etcd", "file")
-FILE_PORTS: Final = range(10_000, 29_000)
+FILE_STORE_PORTS: Final = range(10_000, 29_000)
 """For ``store_type=file``: below torch's ports, and below those that Linux gives to connections."""
 
 DEFAULT_PORT: Final = 29400
@@ -47,8 +47,8 @@ MAX_RUN_ID_CHARS: Final = 256
 MAX_RUN_KEY_CHARS: Final = 128
 MAX_TEXT_CHARS: Final = 4096
 MAX_TIMEOUT_S: Final = 1e8
-MAX_REPORTED: Final = 20
-MAX_KEEP_S: Final = 1e6
+MAX_REPORTED_PROBLEMS: Final = 20
+MAX_RETENTION_TIMEOUT_S: Final = 1e6
 MAX_PREFIX_CHARS: Final = 256
 MAX_ENDPOINTS: Final = 9
 """More members would only make each write slower."""
@@ -59,7 +59,7 @@ PATH_KEYS: Final = frozenset({*_ETCD_FILES, "secret_file"})
 """The keys about the store that are paths."""
 STORE_KEYS: Final = ETCD_KEYS | {"store_type", "secret_file"}
 POLL_KEY: Final = "lm_resiliency_poll_interval_ms"
-KEYS: Final = {
+RDZV_CONF_KEYS: Final = {
     "lm_resiliency_worker_config": "path of the policy file, or `default` for all defaults",
     "policy": "the same as `lm_resiliency_worker_config`",
     "checkpoints": "overrides the policy's `checkpoint.durable.directory`",
@@ -101,7 +101,7 @@ KEYS: Final = {
     POLL_KEY: "ignored; the agent logs that it has no effect",
 }
 """The keys of ``--rdzv-conf``. ``lmres explain`` and the manual show this table and the next two."""
-VARIABLES: Final = {
+ENV_VARIABLES: Final = {
     "LMRES_ATTACH": "under a wrapper script: `1` if this process trains, `0` if not; does not apply to child processes",
     "LMRES_ALONE": "`1`: do not set `RANK` and related variables for a run's only worker, as with `lmres run --alone`",
     "LMRES_LEAVE_CODE": "exit code (1 to 255) to use instead of 1 when an agent exits but another agent can continue"
@@ -115,7 +115,7 @@ VARIABLES: Final = {
     "LMRES_QUORUM_LOCAL_ADDR": "the equivalent of `--local-addr` for `lmres.quorum` without agents",
     "LM_RESILIENCY_MACHINE_ID_PATH": "the file from which the default `node_id` is derived",
 }
-WORKER_VARIABLES: Final = {
+WORKER_ENV_VARIABLES: Final = {
     "LMRES_RUN_ID": "the id of the run",
     "LMRES_NODE_ID": "the id of this node",
     "LMRES_SLOT": "this node's slot in the run",
@@ -131,7 +131,7 @@ _HOST_NAME = re.compile(r"[A-Za-z0-9_](?:[A-Za-z0-9_.-]{0,252})")
 _PORT = re.compile(r"[0-9]{1,5}")
 MIN_PORTS = 4
 """An agent listens on one, its vault on two, and the store of rank 0 on one."""
-_SHORT_SWITCH = {"1": True, "t": True, "y": True, "0": False, "f": False, "n": False}
+_SHORT_BOOLEANS = {"1": True, "t": True, "y": True, "0": False, "f": False, "n": False}
 
 
 Parsed = TypeVar("Parsed")
@@ -174,11 +174,11 @@ class AgentOptions:
     launch_group: str | None = None
     same_command: bool = False
 
-    def applied_to(self, policy: Policy | None) -> Policy:
+    def effective_policy(self, policy: Policy | None) -> Policy:
         """Return the policy, or the default one, with the settings that these options override."""
         policy = policy or Policy()
         if self.checkpoints is not None:
-            durable = replace(policy.checkpoint.durable, directory=escaped(self.checkpoints))
+            durable = replace(policy.checkpoint.durable, directory=escape_dollars(self.checkpoints))
             policy = replace(policy, checkpoint=replace(policy.checkpoint, durable=durable))
 
         can_resize = self.elastic_min_nodes is not None and policy.workers.resume != "exact"
@@ -210,7 +210,7 @@ def parse_options(
     reader = _OptionReader(config=config)
     reader.check_unknown_keys()
     if not 1 <= min_nodes <= max_nodes:
-        reader.add("--nnodes", f"{min_nodes}:{max_nodes}", "MIN:MAX with 1 <= MIN <= MAX")
+        reader.reject("--nnodes", f"{min_nodes}:{max_nodes}", "MIN:MAX with 1 <= MIN <= MAX")
     read_timeout_s = reader.seconds("read_timeout", 60.0)
     store = reader.store(endpoint, run_id, max_nodes, read_timeout_s)
 
@@ -248,13 +248,13 @@ def parse_options(
         timeout_s=reader.seconds("timeout", 600.0),
         read_timeout_s=read_timeout_s,
         join_timeout_s=reader.join_timeout_s(),
-        heartbeat_timeout_s=reader.milliseconds_as_s("lm_resiliency_heartbeat_timeout_ms", least_ms=30),
+        heartbeat_timeout_s=reader.milliseconds_as_s("lm_resiliency_heartbeat_timeout_ms", min_ms=30),
     )
 
-    if local_addr and not is_host(local_addr):
-        reader.add("--local-addr", local_addr, "a host name or IP address of this host")
-    if options.node_id is not None and not is_node_id(options.node_id):
-        reader.add("node_id", options.node_id, "1 to 128 characters of A-Z a-z 0-9 . _ -, and not . or ..")
+    if local_addr and not is_valid_host(local_addr):
+        reader.reject("--local-addr", local_addr, "a host name or IP address of this host")
+    if options.node_id is not None and not is_valid_node_id(options.node_id):
+        reader.reject("node_id", options.node_id, "1 to 128 characters of A-Z a-z 0-9 . _ -, and not . or ..")
     reader.milliseconds_as_s(POLL_KEY)
     reader.raise_problems()
     return options
@@ -282,7 +282,7 @@ def parse_store(endpoint: str, run_id: str, config: Mapping[str, object]) -> Sto
     return store
 
 
-def is_node_id(text: str) -> bool:
+def is_valid_node_id(text: str) -> bool:
     """Return whether the text can be a node id, which is used unchanged in store keys, file names and log lines."""
     return _NODE_ID.fullmatch(text) is not None and text not in {".", ".."}
 
@@ -293,7 +293,9 @@ def encode_run_id(run_id: str) -> str:
     Different run ids give different keys. No key contains ``/`` or is ``.`` or ``..``. Raises ConfigError.
     """
     if not 0 < len(run_id) <= MAX_RUN_ID_CHARS or not run_id.isprintable():
-        raise ConfigError(f"--rdzv-id: found {shown(run_id)}; allowed: 1 to {MAX_RUN_ID_CHARS} printable characters")
+        raise ConfigError(
+            f"--rdzv-id: found {format_value(run_id)}; allowed: 1 to {MAX_RUN_ID_CHARS} printable characters"
+        )
     # quote() keeps "~". Here it marks a shortened key, so that no run id can equal the shortened key of another.
     key = quote(run_id, safe="").replace("~", "%7E")
     if key.startswith("."):
@@ -304,23 +306,25 @@ def encode_run_id(run_id: str) -> str:
     return key
 
 
-def endpoint_of_file(endpoint: str) -> str:
+def file_store_endpoint(endpoint: str) -> str:
     """Return ``HOST:PORT`` for the endpoint of ``store_type=file``. The same file gives the same port, and nothing is
     written to it. Raises ConfigError."""
     if re.fullmatch(r"[^/]+:[0-9]+", endpoint.strip()):
         return endpoint
     if not 0 < len(endpoint) <= MAX_TEXT_CHARS or not endpoint.isprintable():
-        raise ConfigError(f"--rdzv-endpoint: found {shown(endpoint)}; allowed with store_type=file: the path of a file")
+        raise ConfigError(
+            f"--rdzv-endpoint: found {format_value(endpoint)}; allowed with store_type=file: the path of a file"
+        )
 
     try:
         path = Path(local_path(endpoint, what="--rdzv-endpoint")).resolve()
     except (OSError, RuntimeError, ValueError) as error:
         raise ConfigError(
-            f"--rdzv-endpoint: found {shown(endpoint)}, a path that cannot be resolved: {error}"
+            f"--rdzv-endpoint: found {format_value(endpoint)}, a path that cannot be resolved: {error}"
         ) from error
 
     digest = hashlib.sha256(bytes(path)).digest()
-    port = FILE_PORTS[int.from_bytes(digest, "big") % len(FILE_PORTS)]
+    port = FILE_STORE_PORTS[int.from_bytes(digest, "big") % len(FILE_STORE_PORTS)]
     return f"127.0.0.1:{port}"
 
 
@@ -330,19 +334,21 @@ def parse_endpoints(endpoint: str, store_type: str, max_nodes: int = 1) -> tuple
     if store_type != "etcd":
         if len(texts) > 1:
             raise ConfigError(
-                f"--rdzv-endpoint: found {shown(endpoint)}; several endpoints need --rdzv-conf=store_type=etcd"
+                f"--rdzv-endpoint: found {format_value(endpoint)}; several endpoints need --rdzv-conf=store_type=etcd"
             )
         return (parse_endpoint(endpoint, max_nodes),)
 
     endpoints = tuple(parse_endpoint(text, max_nodes, default_port=ETCD_PORT) for text in texts)
     has_duplicates = len(set(endpoints)) < len(endpoints)
     if has_duplicates or len(endpoints) > MAX_ENDPOINTS:
-        raise ConfigError(f"--rdzv-endpoint: found {shown(endpoint)}; allowed: 1 to {MAX_ENDPOINTS} distinct endpoints")
+        raise ConfigError(
+            f"--rdzv-endpoint: found {format_value(endpoint)}; allowed: 1 to {MAX_ENDPOINTS} distinct endpoints"
+        )
     return endpoints
 
 
 def parse_endpoint(endpoint: str, max_nodes: int = 1, default_port: int = DEFAULT_PORT) -> tuple[str, int]:
-    """Return host and port of ``HOST``, ``HOST:PORT``, ``[V6]`` or ``[V6]:PORT``. Raises ConfigError.
+    """Return host and port of ``HOST_OOM``, ``HOST:PORT``, ``[V6]`` or ``[V6]:PORT``. Raises ConfigError.
 
     An empty endpoint means this host. It is allowed only for a run with one node.
     """
@@ -353,7 +359,7 @@ def parse_endpoint(endpoint: str, max_nodes: int = 1, default_port: int = DEFAUL
             return "localhost", default_port
         raise ConfigError(f"--rdzv-endpoint: missing; {allowed}, the same on every host")
 
-    prefix = f"--rdzv-endpoint: found {shown(endpoint)}"
+    prefix = f"--rdzv-endpoint: found {format_value(endpoint)}"
     host, colon, port = text.partition(":")
     if text.startswith("["):
         host, bracket, rest = text[1:].partition("]")
@@ -362,13 +368,13 @@ def parse_endpoint(endpoint: str, max_nodes: int = 1, default_port: int = DEFAUL
         if not bracket or colon not in ("", ":"):
             raise ConfigError(f"{prefix}; allowed: [ADDRESS]:PORT with one pair of brackets")
         if not isinstance(_address_or_none(host), ipaddress.IPv6Address):
-            raise ConfigError(f"{prefix}, where {shown(host)} is not an IPv6 address; allowed: [ADDRESS]:PORT")
+            raise ConfigError(f"{prefix}, where {format_value(host)} is not an IPv6 address; allowed: [ADDRESS]:PORT")
     elif ":" in port and "/" not in text:
         # "::1:29400" is itself a valid address, so a guess where the port starts could give the wrong host.
         raise ConfigError(f"{prefix}; allowed: an IPv6 address in brackets, such as [::1]:{DEFAULT_PORT}")
 
-    if not is_host(host):
-        raise ConfigError(f"{prefix}, where {shown(host)} is not a host name or IP address; {allowed}")
+    if not is_valid_host(host):
+        raise ConfigError(f"{prefix}, where {format_value(host)} is not a host name or IP address; {allowed}")
     if _address_or_none(host) in (ipaddress.IPv4Address(0), ipaddress.IPv6Address(0)):
         raise ConfigError(f"{prefix}, which no other host can connect to; {allowed} of the host that runs the store")
     if host.lower().rstrip(".").endswith((".ip6.arpa", ".in-addr.arpa")):
@@ -377,11 +383,11 @@ def parse_endpoint(endpoint: str, max_nodes: int = 1, default_port: int = DEFAUL
     if not colon:
         return host, default_port
     if not _is_port(port):
-        raise ConfigError(f"{prefix}, where the port is {shown(port)}; allowed: a port from 1 to 65535")
+        raise ConfigError(f"{prefix}, where the port is {format_value(port)}; allowed: a port from 1 to 65535")
     return host, int(port)
 
 
-def is_host(host: str) -> bool:
+def is_valid_host(host: str) -> bool:
     """Return whether the text has the form of a host name or a numeric address."""
     if _address_or_none(host) is not None:
         return True
@@ -411,10 +417,10 @@ class _OptionReader:
     problems: list[str] = field(default_factory=list)
     file_endpoint: str | None = None
 
-    def add(self, key: str, value: object, allowed: str) -> None:
-        self.problems.append(f"{key}: found {shown(value)}; allowed: {allowed}")
+    def reject(self, key: str, value: object, allowed: str) -> None:
+        self.problems.append(f"{key}: found {format_value(value)}; allowed: {allowed}")
 
-    def attempt(self, parse: Callable[[], Parsed]) -> Parsed | None:
+    def try_parse(self, parse: Callable[[], Parsed]) -> Parsed | None:
         try:
             return parse()
         except ConfigError as error:
@@ -426,27 +432,29 @@ class _OptionReader:
             return
 
         lines = ["invalid launch options for the lm_resiliency backend:"]
-        lines += [f"  {problem}" for problem in self.problems[:MAX_REPORTED]]
-        omitted = len(self.problems) - MAX_REPORTED
+        lines += [f"  {problem}" for problem in self.problems[:MAX_REPORTED_PROBLEMS]]
+        omitted = len(self.problems) - MAX_REPORTED_PROBLEMS
         if omitted > 0:
             lines.append(f"  and {omitted} more; correct these first")
         raise ConfigError("\n".join(lines))
 
     def check_unknown_keys(self) -> None:
-        for key in sorted(self.config.keys() - KEYS.keys(), key=str):
+        for key in sorted(self.config.keys() - RDZV_CONF_KEYS.keys(), key=str):
             if isinstance(key, str) and key.isprintable() and len(key) <= 64:
                 name = key
             else:
-                name = shown(key)
-            hint = nearest_name(str(key), KEYS)
-            self.problems.append(f"{name}: unknown key with value {shown(self.config[key])} in --rdzv-conf; {hint}")
+                name = format_value(key)
+            hint = suggest_name(str(key), RDZV_CONF_KEYS)
+            self.problems.append(
+                f"{name}: unknown key with value {format_value(self.config[key])} in --rdzv-conf; {hint}"
+            )
 
     def policy_path(self) -> str | None:
         path = self.path("lm_resiliency_worker_config", to_read=True)
         alias_path = self.path("policy", to_read=True)
         if path is not None and alias_path is not None and path != alias_path:
             self.problems.append(
-                f"lm_resiliency_worker_config: found {shown(path)}, but its alias policy is {shown(alias_path)}; "
+                f"lm_resiliency_worker_config: found {format_value(path)}, but its alias policy is {format_value(alias_path)}; "
                 "set only one of the two"
             )
         return path or alias_path
@@ -454,27 +462,29 @@ class _OptionReader:
     def checkpoint_location(self, text: str | None) -> str | None:
         if text is None:
             return None
-        return self.attempt(lambda: path_or_url(text, what="checkpoints"))
+        return self.try_parse(lambda: path_or_url(text, what="checkpoints"))
 
     def store(self, endpoint: str, run_id: str, max_nodes: int, read_timeout_s: float = 60.0) -> StoreAddress:
         """Return where the store is. After a problem, the result is incomplete."""
         store_type = (self.text("store_type") or "tcp").lower()
         if store_type not in STORE_TYPES:
-            self.problems.append(f"store_type: found {shown(store_type)}; {nearest_name(store_type, STORE_TYPES)}")
+            self.problems.append(
+                f"store_type: found {format_value(store_type)}; {suggest_name(store_type, STORE_TYPES)}"
+            )
         if store_type == "file":
             store_type = "tcp"
-            endpoint = self.attempt(lambda: endpoint_of_file(endpoint)) or "localhost"
+            endpoint = self.try_parse(lambda: file_store_endpoint(endpoint)) or "localhost"
             self.file_endpoint = endpoint
         if store_type == "tcp":
             for key in sorted(self.config.keys() & ETCD_KEYS):
-                self.problems.append(f"{key}: found {shown(self.config[key])}; it needs store_type=etcd")
+                self.problems.append(f"{key}: found {format_value(self.config[key])}; it needs store_type=etcd")
 
         secret_file = self.path("secret_file", to_read=True)
         if secret_file is not None and not secret_file.startswith("/"):  # other processes have other folders
-            self.add("secret_file", secret_file, "an absolute path")
+            self.reject("secret_file", secret_file, "an absolute path")
 
-        endpoints = self.attempt(lambda: parse_endpoints(endpoint, store_type, max_nodes))
-        run_key = self.attempt(lambda: encode_run_id(run_id))
+        endpoints = self.try_parse(lambda: parse_endpoints(endpoint, store_type, max_nodes))
+        run_key = self.try_parse(lambda: encode_run_id(run_id))
         return StoreAddress(
             type="etcd" if store_type == "etcd" else "tcp",
             endpoints=endpoints or (("", 0),),
@@ -490,17 +500,17 @@ class _OptionReader:
 
         first, _, last = value.partition("-")
         if not _is_port(first) or not _is_port(last) or int(first) > int(last):
-            self.add("ports", value, "a port range, such as 29400-29420")
+            self.reject("ports", value, "a port range, such as 29400-29420")
             return 0, 0
         if int(last) - int(first) + 1 < MIN_PORTS:
-            self.add("ports", value, f"a range of at least {MIN_PORTS} ports, since each agent needs that many")
+            self.reject("ports", value, f"a range of at least {MIN_PORTS} ports, since each agent needs that many")
         return int(first), int(last)
 
     def etcd_access(self, read_timeout_s: float) -> EtcdAccess:
         prefix = self.text("etcd_prefix") or DEFAULT_PREFIX
         if not prefix.startswith("/") or prefix.endswith("/") or len(prefix) > MAX_PREFIX_CHARS:
             allowed = f"a path that starts with / and does not end with /, at most {MAX_PREFIX_CHARS} characters"
-            self.add("etcd_prefix", prefix, allowed)
+            self.reject("etcd_prefix", prefix, allowed)
 
         values = {key: self.path(key, to_read=True) for key in _ETCD_FILES}
         values["etcd_user"] = self.text("etcd_user")
@@ -516,7 +526,7 @@ class _OptionReader:
             user=values["etcd_user"],
             password_file=values["etcd_password_file"],
             # Longer than an agent lives without its store, so that a long outage does not delete the keys.
-            keep_s=round(2 * min(read_timeout_s, MAX_KEEP_S)) + 60,
+            keep_s=round(2 * min(read_timeout_s, MAX_RETENTION_TIMEOUT_S)) + 60,
         )
 
     def text(self, key: str) -> str | None:
@@ -524,7 +534,7 @@ class _OptionReader:
         if value is None:
             return None
         if not isinstance(value, str) or not 0 < len(value) <= MAX_TEXT_CHARS or not value.isprintable():
-            self.add(key, value, f"one line of printable text, 1 to {MAX_TEXT_CHARS} characters")
+            self.reject(key, value, f"one line of printable text, 1 to {MAX_TEXT_CHARS} characters")
             return None
         return value
 
@@ -532,7 +542,7 @@ class _OptionReader:
         value = self.text(key)
         if value is None:
             return None
-        return self.attempt(lambda: local_path(value, what=key, to_read=to_read)) or value
+        return self.try_parse(lambda: local_path(value, what=key, to_read=to_read)) or value
 
     def flag(self, key: str) -> bool | None:
         value = self.config.get(key)
@@ -543,19 +553,19 @@ class _OptionReader:
             word = str(value).strip().lower()
         else:
             word = ""
-        parsed = _SHORT_SWITCH.get(word, switch(word))
+        parsed = _SHORT_BOOLEANS.get(word, parse_bool(word))
         if parsed is None:
-            self.add(key, value, "true or false")
+            self.reject(key, value, "true or false")
         return parsed
 
-    def integer(self, key: str, least: int, most: int) -> int | None:
+    def integer(self, key: str, minimum: int, maximum: int) -> int | None:
         value = self.config.get(key)
         if value is None:
             return None
         text = str(value).strip()
-        if re.fullmatch(r"[0-9]{1,19}", text) and least <= int(text) <= most:
+        if re.fullmatch(r"[0-9]{1,19}", text) and minimum <= int(text) <= maximum:
             return int(text)
-        self.add(key, value, f"a whole number from {least} to {most}")
+        self.reject(key, value, f"a whole number from {minimum} to {maximum}")
         return None
 
     def seconds(self, key: str, default: float) -> float:
@@ -563,23 +573,23 @@ class _OptionReader:
         seconds = None
         # torch's default is a number; a user's value arrives as text.
         if isinstance(value, str):
-            seconds = number(value, "s")
+            seconds = parse_number(value, "s")
         elif isinstance(value, (int, float)) and not isinstance(value, bool) and value <= MAX_TIMEOUT_S:
             seconds = float(value)
 
         if seconds is None or not 0 < seconds <= MAX_TIMEOUT_S:
-            self.add(key, value, f"seconds or a duration such as 5m, more than 0, at most {MAX_TIMEOUT_S:.10g} s")
+            self.reject(key, value, f"seconds or a duration such as 5m, more than 0, at most {MAX_TIMEOUT_S:.10g} s")
             return default
         return seconds
 
-    def milliseconds_as_s(self, key: str, least_ms: int = 1) -> float | None:
+    def milliseconds_as_s(self, key: str, min_ms: int = 1) -> float | None:
         value = self.config.get(key)
         if value is None:
             return None
-        milliseconds = number(str(value), "ms")
-        if milliseconds is None or not least_ms <= milliseconds <= 1000 * MAX_TIMEOUT_S:
-            self.add(
-                key, value, f"milliseconds or a duration such as 10s, from {least_ms} ms to {MAX_TIMEOUT_S:.10g} s"
+        milliseconds = parse_number(str(value), "ms")
+        if milliseconds is None or not min_ms <= milliseconds <= 1000 * MAX_TIMEOUT_S:
+            self.reject(
+                key, value, f"milliseconds or a duration such as 10s, from {min_ms} ms to {MAX_TIMEOUT_S:.10g} s"
             )
             return None
         return milliseconds / 1000
@@ -590,6 +600,6 @@ class _OptionReader:
         timeout_s = self.seconds("join_timeout", alias_s or 600.0)
         if alias_s is not None and alias_s != timeout_s:
             self.problems.append(
-                f"{key}: found {shown(self.config[key])}, but join_timeout is {timeout_s:g} s; set only one of the two"
+                f"{key}: found {format_value(self.config[key])}, but join_timeout is {timeout_s:g} s; set only one of the two"
             )
         return timeout_s

@@ -23,7 +23,7 @@ PHASE_ENDS = {
     "total_s": "the first optimizer step, counted from the failure",
 }
 PHASES = tuple(PHASE_ENDS)
-PART_PLACES = {
+START_PART_DESCRIPTIONS = {
     "imports": "Python startup and imports",
     "process_group": "`init_process_group` or `new_group`",
     "model": "torch's code that builds, initializes and shards modules and optimizers",
@@ -34,7 +34,7 @@ PART_PLACES = {
     "computing": "a forward pass, a backward pass or an optimizer step",
     "other": "anything else, such as the program's own code",
 }
-START_PARTS = {
+START_PART_ADVICE = {
     "imports": "warm workers (workers.warm) shorten this; if a start was cold, the agent's log says why",
     "process_group": "create fewer process groups, and check that host names resolve quickly",
     "model": "build the model on the meta device, and skip its random initialization if LMRES_RESUME_STEP is not 0",
@@ -54,11 +54,11 @@ START_PARTS = {
     "other": "this is the program's own setup code; profile it, for example with py-spy",
 }
 """Each with what would shorten it."""
-_WITH_WAITING = ("process_group", "computing", "other")
+_SYNCHRONIZING_PARTS = ("process_group", "computing", "other")
 """In these parts a rank also waits for slower ones."""
 
 
-def combined(reports: Iterable[Mapping[str, float]]) -> dict[str, float]:
+def merge_start_parts(reports: Iterable[Mapping[str, float]]) -> dict[str, float]:
     """Return the parts of several workers or nodes as one: the longest time of each, but the shortest where ranks wait
     for each other. Empty if none has reported."""
     nonempty_reports = [report for report in reports if report]
@@ -66,9 +66,9 @@ def combined(reports: Iterable[Mapping[str, float]]) -> dict[str, float]:
         return {}
 
     seconds_by_part = {}
-    for part in START_PARTS:
+    for part in START_PART_ADVICE:
         durations = [report.get(part, 0.0) for report in nonempty_reports]
-        if part in _WITH_WAITING:
+        if part in _SYNCHRONIZING_PARTS:
             seconds_by_part[part] = round(min(durations), 3)
         else:
             seconds_by_part[part] = round(max(durations), 3)
@@ -76,18 +76,18 @@ def combined(reports: Iterable[Mapping[str, float]]) -> dict[str, float]:
 
 
 @dataclass(slots=True)
-class Marks:
+class RecoveryTimestamps:
     """Times of one recovery, in ms of this host's monotonic clock; None until they happen."""
 
     generation: int
     cause: str
     detect_ms: int | None
-    noticed_ms: int
+    detected_ms: int
     planned_ms: int
     stopped_ms: int | None = None
     formed_ms: int | None = None
     started_ms: int | None = None
-    set_up_ms: int | None = None
+    setup_done_ms: int | None = None
     restored_ms: int | None = None
     first_step_ms: int | None = None
     start_parts: dict[int, dict[str, float]] = field(default_factory=dict)
@@ -98,45 +98,45 @@ class Marks:
     """If there were earlier attempts, when the failure happened that stopped the training."""
 
     @property
-    def stopped_since_ms(self) -> int:
+    def downtime_start_ms(self) -> int:
         """When training stopped: at this attempt's failure, or at an earlier one that no step has followed."""
         if self.first_failure_ms is not None:
             return self.first_failure_ms
-        return self.noticed_ms - (self.detect_ms or 0)
+        return self.detected_ms - (self.detect_ms or 0)
 
     @property
-    def earlier_s(self) -> float:
+    def earlier_attempts_s(self) -> float:
         """The seconds that earlier attempts have taken before ``total_s`` begins."""
-        failure_ms = self.noticed_ms - (self.detect_ms or 0)
-        return (failure_ms - self.stopped_since_ms) / 1000
+        failure_ms = self.detected_ms - (self.detect_ms or 0)
+        return (failure_ms - self.downtime_start_ms) / 1000
 
-    def note_parts(self, rank: int, parts: Mapping[str, float], began_ms: int) -> None:
+    def record_start_parts(self, rank: int, parts: Mapping[str, float], began_ms: int) -> None:
         """Keep a worker's report. Until ``began_ms`` it has started Python and imported torch."""
-        startup_ms = _span(self.formed_ms, began_ms) or 0
+        startup_ms = _duration_ms(self.formed_ms, began_ms) or 0
         imports_s = parts.get("imports", 0.0) + max(0, startup_ms) / 1000
         self.start_parts[rank] = {**parts, "imports": imports_s}
 
-    def phases(self) -> dict[str, float | None]:
+    def phase_durations(self) -> dict[str, float | None]:
         """Return the seconds of each phase, in the order of ``PHASES``."""
         stopped_ms = self.stopped_ms if self.stopped_ms is not None else self.planned_ms
         setup_done_ms = self.started_ms
         if setup_done_ms:
-            setup_done_ms = max(setup_done_ms, self.set_up_ms or 0)
+            setup_done_ms = max(setup_done_ms, self.setup_done_ms or 0)
         resumed_ms = self.restored_ms if self.restored_ms is not None else setup_done_ms
         end_ms = self.first_step_ms if self.first_step_ms is not None else self.started_ms
 
-        total_ms = _span(self.noticed_ms, end_ms)
+        total_ms = _duration_ms(self.detected_ms, end_ms)
         if total_ms is not None:
             total_ms += self.detect_ms or 0
 
         spans_ms = (
             self.detect_ms,
-            _span(self.noticed_ms, self.planned_ms),
-            _span(self.planned_ms, stopped_ms),
-            _span(stopped_ms, self.formed_ms),
-            _span(self.formed_ms, setup_done_ms),
-            _span(setup_done_ms, self.restored_ms),
-            _span(resumed_ms, self.first_step_ms),
+            _duration_ms(self.detected_ms, self.planned_ms),
+            _duration_ms(self.planned_ms, stopped_ms),
+            _duration_ms(stopped_ms, self.formed_ms),
+            _duration_ms(self.formed_ms, setup_done_ms),
+            _duration_ms(setup_done_ms, self.restored_ms),
+            _duration_ms(resumed_ms, self.first_step_ms),
             total_ms,
         )
         return {name: _to_seconds(span_ms) for name, span_ms in zip(PHASES, spans_ms, strict=True)}
@@ -148,7 +148,7 @@ def _to_seconds(span_ms: int | None) -> float | None:
     return max(0, span_ms) / 1000
 
 
-def _span(start: int | None, end: int | None) -> int | None:
+def _duration_ms(start: int | None, end: int | None) -> int | None:
     if start is None or end is None:
         return None
     return end - start

@@ -27,14 +27,14 @@ def create_handler(parameters: RendezvousParameters) -> RendezvousHandler:
     """Create a rendezvous handler from torch's ``RendezvousParameters``. Exits with code 64 if the configuration is
     wrong or torch does not fit, and with 75 if lmres itself fails."""
     from lmres.errors import ConfigError
-    from lmres.system.own_failure import as_own
+    from lmres.system.internal_errors import as_internal_error
 
     try:
         from lmres.assembly import make_handler
 
         return make_handler(parameters)
     except Exception as error:
-        lmres_error = as_own(error)
+        lmres_error = as_internal_error(error)
         if not isinstance(lmres_error, ConfigError):
             traceback.print_exc()
         print(f"lmres: {lmres_error}", file=sys.stderr, flush=True)

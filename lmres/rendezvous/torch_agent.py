@@ -37,26 +37,26 @@ from torch.distributed.elastic.utils.store import _NUM_MEMBERS
 from lmres.errors import ConfigError
 from lmres.link.environment import bootstrap_env
 from lmres.rendezvous.protocol.plan import Cause
-from lmres.rendezvous.protocol.planner.preemption import WARNINGS
-from lmres.rendezvous.workers.process import handled_by_torch
-from lmres.rendezvous.workers.warm_fit import Launch
+from lmres.rendezvous.protocol.planner.preemption import WARNING_SIGNALS
+from lmres.rendezvous.workers.fork_safety import WorkerLaunch
+from lmres.rendezvous.workers.process import torch_handled_signals
 from lmres.system.linux import JOB_SIGNALS
 
-_TORCHS_HANDLER = "_terminate_process_handler"
-_ask: Callable[[str], bool] | None = None
+_TORCH_HANDLER_NAME = "_terminate_process_handler"
+_signal_callback: Callable[[str], bool] | None = None
 """``on_signal`` of the newest agent."""
-_ignored: set[int] = set()
+_ignored_signals: set[int] = set()
 """Signals that were ignored when torchrun started, for example by ``nohup``. torch alone would end on them."""
 log = logging.getLogger("lmres")
 T = TypeVar("T")
 
-INDEX_VARIABLES = ("SLURM_NODEID", "JOB_COMPLETION_INDEX", "SKYPILOT_NODE_RANK")
+HOST_INDEX_VARIABLES = ("SLURM_NODEID", "JOB_COMPLETION_INDEX", "SKYPILOT_NODE_RANK")
 """Set by Slurm's ``srun``, by Kubernetes in the pods of an indexed Job, and by SkyPilot."""
-TIMEOUT_VARIABLE = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"
-_TORCHS_TIMEOUT_S = 30
+SHUTDOWN_TIMEOUT_VARIABLE = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"
+_TORCH_DEFAULT_TIMEOUT_S = 30
 
 
-def calling_agent() -> ElasticAgent | None:
+def find_calling_agent() -> ElasticAgent | None:
     """Return the ElasticAgent that has called the handler, or None."""
     callers = (frame.f_locals.get("self") for frame, _ in traceback.walk_stack(sys._getframe()))
     return next((caller for caller in callers if isinstance(caller, ElasticAgent)), None)
@@ -69,20 +69,20 @@ class WorkerSpec:
     local_world_size: int
     role: str
     event_handler: str
-    launch: Launch | None
+    launch: WorkerLaunch | None
     """That of the first worker, so that an agent without workers can have a fork server. None for a function, or if
     it is not known. A wrong one does no harm: the first worker is then cold, and later fork servers follow it."""
 
 
-def worker_spec(agent: ElasticAgent | None) -> WorkerSpec:
-    spec = _spec(agent)
+def read_worker_spec(agent: ElasticAgent | None) -> WorkerSpec:
+    spec = _torch_worker_spec(agent)
     launch = None
     program = getattr(spec, "entrypoint", None)
     if isinstance(program, str) and getattr(spec, "numa_options", None) is None:
         with contextlib.suppress(AttributeError, TypeError, ValueError, LookupError):
             args = macros.substitute([str(arg) for arg in getattr(spec, "args", ())], "0")
             env = bootstrap_env({"TORCH_NCCL_ASYNC_ERROR_HANDLING": "1", **os.environ})
-            launch = Launch(args=(program, *args), env=env)
+            launch = WorkerLaunch(args=(program, *args), env=env)
 
     return WorkerSpec(
         local_world_size=int(getattr(spec, "local_world_size", 1)),
@@ -93,11 +93,11 @@ def worker_spec(agent: ElasticAgent | None) -> WorkerSpec:
 
 
 def program_name(agent: ElasticAgent | None) -> str:
-    get_name = getattr(_spec(agent), "get_entrypoint_name", lambda: "training")
+    get_name = getattr(_torch_worker_spec(agent), "get_entrypoint_name", lambda: "training")
     return str(get_name())
 
 
-def _spec(agent: ElasticAgent | None) -> object:
+def _torch_worker_spec(agent: ElasticAgent | None) -> object:
     worker_group = getattr(agent, "_worker_group", None)
     return getattr(worker_group, "spec", None)
 
@@ -108,7 +108,7 @@ def restarts_left(agent: ElasticAgent | None) -> int | None:
     return remaining if isinstance(remaining, int) else None
 
 
-def keep_logs(agent: ElasticAgent | None, generation: int) -> None:
+def preserve_worker_logs(agent: ElasticAgent | None, generation: int) -> None:
     """Rename the folder with the logs of the last workers. torch would empty it, unless this agent spent a restart.
 
     ``generation``: that of the last workers.
@@ -135,7 +135,7 @@ def group_state(agent: ElasticAgent | None) -> str:
     return "other"
 
 
-def passed_barrier_store(world_size: int) -> dist.Store:
+def completed_barrier_store(world_size: int) -> dist.Store:
     """Return a store in which torch's exit barrier is already complete, so that this agent does not wait.
 
     When torch sees its workers succeed, the end of the run is committed, so there is no agent left to wait for.
@@ -145,9 +145,9 @@ def passed_barrier_store(world_size: int) -> dist.Store:
     return store
 
 
-def child_failed(name: str, cause: Cause, folder: Path) -> ChildFailedError:
+def make_child_failed_error(name: str, cause: Cause, directory: Path) -> ChildFailedError:
     """Return torch's own error for failed workers, with the first cause of the whole run as its root cause."""
-    error_file = folder / "first_cause.json"
+    error_file = directory / "first_cause.json"
     if cause.exception is not None:
         last_lines = cause.exception.last_lines
     else:
@@ -174,21 +174,21 @@ def install_signal_handlers(on_signal: Callable[[str], bool]) -> None:
     If ``on_signal`` returns True, torch does not see the signal: the agent saves its work and ends by itself. torch
     installs its own handler each time it starts workers, so that handler is wrapped as well.
     """
-    global _ask
+    global _signal_callback
     if threading.current_thread() is not threading.main_thread():
         return
-    _ask = on_signal
+    _signal_callback = on_signal
 
-    torch_handler = getattr(multiprocessing, _TORCHS_HANDLER, None)
+    torch_handler = getattr(multiprocessing, _TORCH_HANDLER_NAME, None)
     if torch_handler is not None and not getattr(torch_handler, "lmres", False):
-        setattr(multiprocessing, _TORCHS_HANDLER, _asking_first(torch_handler))
+        setattr(multiprocessing, _TORCH_HANDLER_NAME, _wrap_signal_handler(torch_handler))
 
     for signum in _handled_signals():
         handler = signal.getsignal(signum)
         if handler is signal.SIG_IGN:
-            _ignored.add(signum)
+            _ignored_signals.add(signum)
         elif not getattr(handler, "lmres", False):
-            signal.signal(signum, _asking_first(handler))
+            signal.signal(signum, _wrap_signal_handler(handler))
 
     for signum in JOB_SIGNALS:  # the others are for the program; a child would inherit SIG_IGN
         if signal.getsignal(signum) is signal.SIG_DFL:
@@ -204,14 +204,14 @@ def ignore_signals() -> None:
 
 @cache  # called at each of torch's polls
 def _handled_signals() -> frozenset[signal.Signals]:
-    return handled_by_torch() | {signal.Signals[name] for name in WARNINGS} | {signal.SIGXCPU}
+    return torch_handled_signals() | {signal.Signals[name] for name in WARNING_SIGNALS} | {signal.SIGXCPU}
 
 
-def _asking_first(previous: object) -> Callable[[int, FrameType | None], None]:
+def _wrap_signal_handler(previous: object) -> Callable[[int, FrameType | None], None]:
     def handle(signum: int, frame: FrameType | None) -> None:
-        if signum in _ignored:
+        if signum in _ignored_signals:
             return
-        if _ask is not None and _ask(signal.Signals(signum).name):
+        if _signal_callback is not None and _signal_callback(signal.Signals(signum).name):
             return
         if callable(previous) and previous is not signal.default_int_handler:
             previous(signum, frame)
@@ -222,7 +222,7 @@ def _asking_first(previous: object) -> Callable[[int, FrameType | None], None]:
     return handle
 
 
-def _local_of_caller(function: str, name: str, kind: type[T]) -> T | None:
+def _find_caller_local(function: str, name: str, kind: type[T]) -> T | None:
     """Return the local variable of this name and type in the nearest such caller; None if there is none."""
     for frame, _ in traceback.walk_stack(sys._getframe()):
         if frame.f_code.co_name == function:
@@ -232,57 +232,59 @@ def _local_of_caller(function: str, name: str, kind: type[T]) -> T | None:
     return None
 
 
-def caller_arguments() -> argparse.Namespace | None:
+def find_torchrun_args() -> argparse.Namespace | None:
     """Return torchrun's parsed arguments, None if the launch has not come through its ``run``."""
-    return _local_of_caller("run", "args", argparse.Namespace)
+    return _find_caller_local("run", "args", argparse.Namespace)
 
 
-def given_shutdown_timeout_s() -> float | None:
+def explicit_shutdown_timeout_s() -> float | None:
     """Return the seconds from SIGTERM to SIGKILL that the user has given: the option, else the variable, else None.
 
     Raises ConfigError if the variable is no number of seconds.
     """
     # Older versions of torch have no such option. Newer ones put their own default into the ``LaunchConfig``.
-    launch_config = _local_of_caller("launch_agent", "config", object)
+    launch_config = _find_caller_local("launch_agent", "config", object)
     from_config = getattr(launch_config, "shutdown_timeout", None)
-    if from_config == _TORCHS_TIMEOUT_S:
+    if from_config == _TORCH_DEFAULT_TIMEOUT_S:
         from_config = None
-    from_arguments = getattr(caller_arguments(), "shutdown_timeout", None)
+    from_arguments = getattr(find_torchrun_args(), "shutdown_timeout", None)
     for value in (from_config, from_arguments):
         if value is not None and value >= 0:
             return float(value)
 
-    text = os.environ.get(TIMEOUT_VARIABLE)
+    text = os.environ.get(SHUTDOWN_TIMEOUT_VARIABLE)
     if text is None:
         return None
     if not text.strip().isdecimal():
-        raise ConfigError(f"{TIMEOUT_VARIABLE}: found {text!r}, expected a whole number of seconds, such as 30")
+        raise ConfigError(
+            f"{SHUTDOWN_TIMEOUT_VARIABLE}: found {text!r}, expected a whole number of seconds, such as 30"
+        )
     return float(text)
 
 
-def given_node_rank() -> int | None:
+def explicit_node_rank() -> int | None:
     """Return torchrun's ``--node-rank``, None if the user gave none. ``planner/ordering.py`` uses it."""
-    args = caller_arguments()
+    args = find_torchrun_args()
     if args is None:
         return None
-    return node_rank_in(args, sys.argv[1:], os.environ)
+    return node_rank_from_args(args, sys.argv[1:], os.environ)
 
 
-def node_rank_in(args: argparse.Namespace, words: Sequence[str], environ: Mapping[str, str]) -> int | None:
+def node_rank_from_args(args: argparse.Namespace, argv: Sequence[str], environ: Mapping[str, str]) -> int | None:
     """Return the node rank of these parsed arguments. Only the command's ``words`` tell a 0 from torchrun's default."""
     rank = getattr(args, "node_rank", None)
     if rank is None:
         return None
     if rank != 0 or "PET_NODE_RANK" in environ:
-        return _number("--node-rank", str(rank))
+        return _parse_index("--node-rank", str(rank))
 
     script = getattr(args, "training_script", None)
     script_args = getattr(args, "training_script_args", None) or ()
     program = [script, *script_args]
-    if list(words[-len(program) :]) != program:
+    if list(argv[-len(program) :]) != program:
         return 0  # a launcher has called torchrun with other words; if all nodes have this 0, it does not count
 
-    torchrun_args = words[: -len(program)]
+    torchrun_args = argv[: -len(program)]
     if any(arg.startswith(("--node-", "--node_")) for arg in torchrun_args):
         return 0
     return None
@@ -290,13 +292,13 @@ def node_rank_in(args: argparse.Namespace, words: Sequence[str], environ: Mappin
 
 def host_index(environ: Mapping[str, str] = os.environ) -> int | None:
     """Return the scheduler's index of this host in the job, None if there is none."""
-    for name in INDEX_VARIABLES:
+    for name in HOST_INDEX_VARIABLES:
         if environ.get(name):
-            return _number(name, environ[name])
+            return _parse_index(name, environ[name])
     return None
 
 
-def _number(name: str, text: str) -> int | None:
+def _parse_index(name: str, text: str) -> int | None:
     if re.fullmatch(r"[0-9]{1,9}", text):
         return int(text)
     log.warning("%s: found %.40r, expected a non-negative integer; ignoring it when ordering the nodes", name, text)

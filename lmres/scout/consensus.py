@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Opinion:
+class MajorityVote:
     """The ranks that are wrong and those that are right; both empty without a majority."""
 
     wrong: tuple[int, ...]
@@ -20,20 +20,20 @@ class Opinion:
         return bool(self.wrong)
 
 
-def judge(groups: Sequence[Sequence[int]]) -> Opinion:
+def majority_vote(groups: Sequence[Sequence[int]]) -> MajorityVote:
     """Judge ``groups``, which hold the ranks that agree with each other. There are at least two groups."""
     by_size = [tuple(sorted(group)) for group in groups if group]
     by_size.sort(key=lambda group: (-len(group), group))
     total = sum(map(len, by_size))
     if total < 3 or 2 * len(by_size[0]) <= total:
-        return Opinion(wrong=(), right=())
+        return MajorityVote(wrong=(), right=())
 
     majority, *minorities = by_size
     outvoted = sorted(rank for group in minorities for rank in group)
-    return Opinion(wrong=tuple(outvoted), right=majority)
+    return MajorityVote(wrong=tuple(outvoted), right=majority)
 
 
-def ranks(numbers: Sequence[int]) -> str:
+def format_ranks(numbers: Sequence[int]) -> str:
     """Format ranks as words: "rank 1", "ranks 0 and 2"."""
     labels = [str(rank) for rank in numbers]
     if len(labels) == 1:

@@ -19,11 +19,11 @@ from typing import Literal
 
 ErrorSource = Literal["hardware", "program", "memory", "peer", "unclear"]
 
-_API = r"(?:(?:CUDA|HIP)(?: driver| runtime)? (?:error|failure)|Triton Error \[\w+\])\W+(?:\d+\W+)?"
+_API_ERROR_PREFIX = r"(?:(?:CUDA|HIP)(?: driver| runtime)? (?:error|failure)|Triton Error \[\w+\])\W+(?:\d+\W+)?"
 """Comes before words that are too common to count by themselves."""
 _STATUS = r"(?:CU|HIP)(?:BLAS|DNN|SPARSE|SOLVER)_STATUS_"
 
-_ROWS: tuple[tuple[ErrorSource, tuple[str, ...]], ...] = (
+_PATTERNS: tuple[tuple[ErrorSource, tuple[str, ...]], ...] = (
     (
         "hardware",
         (
@@ -37,10 +37,13 @@ _ROWS: tuple[tuple[ErrorSource, tuple[str, ...]], ...] = (
         (
             r"device-side assert triggered",  # torch's advice below every CUDA error speaks of "device-side assertions"
             r"cudaErrorAssert|CUDA_ERROR_ASSERT",
-            _API + r"(?:invalid (?:argument|configuration argument|device function|resource handle)|too many )",
-            _API + r"(?:no kernel image|device kernel image|a PTX JIT|the provided PTX|named symbol not found)",
-            _API + r"(?:part or all of the requested memory range|pointer does not correspond to a registered)",
-            _API + r"[^\n]*\b(?:un)?captur(?:e|ed|ing)\b",  # the rules of CUDA graphs
+            _API_ERROR_PREFIX
+            + r"(?:invalid (?:argument|configuration argument|device function|resource handle)|too many )",
+            _API_ERROR_PREFIX
+            + r"(?:no kernel image|device kernel image|a PTX JIT|the provided PTX|named symbol not found)",
+            _API_ERROR_PREFIX
+            + r"(?:part or all of the requested memory range|pointer does not correspond to a registered)",
+            _API_ERROR_PREFIX + r"[^\n]*\b(?:un)?captur(?:e|ed|ing)\b",  # the rules of CUDA graphs
             _STATUS + r"(?:INVALID_VALUE|BAD_PARAM|NOT_SUPPORTED|ARCH_MISMATCH|(?:SUBLIBRARY_)?VERSION_MISMATCH)",
             r"ncclInvalid(?:Usage|Argument)|CUDA NVRTC error",
         ),
@@ -49,7 +52,7 @@ _ROWS: tuple[tuple[ErrorSource, tuple[str, ...]], ...] = (
         "memory",
         (
             r"(?:CUDA|HIP) out of memory|cudaErrorMemoryAllocation|CUDA_ERROR_OUT_OF_MEMORY",
-            _API + r"out of memory",
+            _API_ERROR_PREFIX + r"out of memory",
             _STATUS + r"\w*ALLOC(?:ATION)?_FAILED",
             r"Failed to CUDA (?:host )?c?alloc",
         ),
@@ -73,7 +76,7 @@ _ROWS: tuple[tuple[ErrorSource, tuple[str, ...]], ...] = (
     (
         "unclear",
         (
-            _API,
+            _API_ERROR_PREFIX,
             _STATUS,
             r"cuDNN (?:Frontend )?error|cuFFT error|ncclUnhandledCudaError",
             r"CUDA unknown error|CUDA driver initialization failed|Unexpected error from cudaGetDeviceCount",
@@ -81,9 +84,9 @@ _ROWS: tuple[tuple[ErrorSource, tuple[str, ...]], ...] = (
         ),
     ),
 )
-_TABLE = tuple((source, re.compile("|".join(patterns), re.IGNORECASE)) for source, patterns in _ROWS)
+_COMPILED_PATTERNS = tuple((source, re.compile("|".join(patterns), re.IGNORECASE)) for source, patterns in _PATTERNS)
 
 
-def source_of(message: str) -> ErrorSource | None:
+def classify_device_error(message: str) -> ErrorSource | None:
     """Return where the error with this message comes from; None if it is no error of a device or of NCCL."""
-    return next((source for source, pattern in _TABLE if pattern.search(message)), None)
+    return next((source for source, pattern in _COMPILED_PATTERNS if pattern.search(message)), None)

@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from lmres.scout.device_errors import ErrorSource, source_of
+from lmres.scout.device_errors import ErrorSource, classify_device_error
 from lmres.scout.failures import FailureClass
 
 Weight = Literal["primary", "ambiguous", "secondary"]
@@ -34,14 +34,14 @@ _CONNECTION = re.compile(
     r"|ProcessGroup\w* .*(abort|shutdown)",
     re.IGNORECASE,
 )
-_OF_TORCH = re.compile(r"\b(Dist\w*|Runtime)Error\(")
+_QUOTED_TORCH_ERROR = re.compile(r"\b(Dist\w*|Runtime)Error\(")
 """An error that a resume has met in a collective, as its own message quotes it."""
-OWN_CONNECTION_TYPES = frozenset(
+PYTHON_CONNECTION_TYPES = frozenset(
     {"ConnectionError", "ConnectionResetError", "ConnectionAbortedError", "ConnectionRefusedError", "BrokenPipeError"}
 )
 """Python's errors, which come from the program's own sockets and pipes. They may lead to another rank, or anywhere."""
-_CONNECTION_TYPES = OWN_CONNECTION_TYPES | {"lmres.quorum.collectives.gloo.GroupBroken"}
-_LOADER = re.compile(
+_CONNECTION_TYPES = PYTHON_CONNECTION_TYPES | {"lmres.quorum.collectives.gloo.GroupBroken"}
+_LOADER_KILLED = re.compile(
     r"DataLoader worker \(pid(?:\(s\))? (\d+)[\d, ]*\) (?:is killed by signal: Killed|exited unexpectedly)"
 )
 STATE_TYPES = frozenset({"lmres.errors.VaultError", "lmres.errors.StateError"})
@@ -57,31 +57,31 @@ _BY_SOURCE: dict[ErrorSource, tuple[FailureClass, Weight]] = {
 }
 _UNCAUGHT = re.compile(r"what\(\): +|(?=Process group watchdog thread terminated)|(?=Watchdog caught collective)")
 """Where the message begins in what the C++ runtime, or NCCL's watchdog, prints before an abort."""
-OWN_MEMORY = " (lmres held "
+LMRES_MEMORY_MARKER = " (lmres held "
 """Begins the last part of the detail of a kill for memory. Its numbers differ between equal failures."""
 ABORT_TYPE = "C++ exception"
 DESYNC_TYPE = "CollectiveDesync"
 """A worker has found that its collectives differ from those of other replicas. With ``NO_MAJORITY`` theirs may be the
 wrong ones."""
 NO_MAJORITY = "there is no majority"
-_NUMBERS = "|".join(
+_OUTAGE_ERRNOS = "|".join(
     str(getattr(errno, f"E{name}"))
     for name in (
         *("IO", "STALE", "REMOTEIO", "SHUTDOWN", "NOTCONN", "NOSPC", "DQUOT", "TIMEDOUT"),
         *("HOSTDOWN", "HOSTUNREACH", "NETDOWN", "NETUNREACH", "CONNREFUSED", "CONNRESET", "CONNABORTED"),
     )
 )
-_TYPES = (
+_OUTAGE_TYPES = (
     r"\w*Connect(ion|or)?(Refused|Reset|Aborted|Closed|Timeout)?Error|(Read|Connect|Server)Timeout(Error)?|gaierror"
     r"|RemoteDisconnected|ServerDisconnectedError|IncompleteRead(Error)?|ChunkedEncodingError|SSLEOFError"
     r"|(Remote)?ProtocolError|ClientPayloadError|ServiceUnavailable(Error)?"
 )
-_STATUS = r"(408|429|50[0234])"
+_OUTAGE_HTTP_STATUS = r"(408|429|50[0234])"
 _OUTAGE = re.compile(
-    rf"\b({_TYPES})[:(]|\[Errno ({_NUMBERS}|-3)\]|(TimeoutError|timeout|URLError): .*timed out"
-    rf"|(?i:\b(http|status|server error)\w*\b[^\d\n]{{0,16}}){_STATUS}\b|\b{_STATUS} (Server|Client) Error"
+    rf"\b({_OUTAGE_TYPES})[:(]|\[Errno ({_OUTAGE_ERRNOS}|-3)\]|(TimeoutError|timeout|URLError): .*timed out"
+    rf"|(?i:\b(http|status|server error)\w*\b[^\d\n]{{0,16}}){_OUTAGE_HTTP_STATUS}\b|\b{_OUTAGE_HTTP_STATUS} (Server|Client) Error"
     r"|Service Unavailable|Bad Gateway|Gateway Time-?out|Too Many Requests|StatusCode\.UNAVAILABLE"
-    rf"|An error occurred \(({_STATUS}|SlowDown|ServiceUnavailable|InternalError|RequestTimeout)\)"
+    rf"|An error occurred \(({_OUTAGE_HTTP_STATUS}|SlowDown|ServiceUnavailable|InternalError|RequestTimeout)\)"
 )
 
 
@@ -92,7 +92,7 @@ class FaultFinding:
     failure_class: FailureClass
     weight: Weight
     detail: str
-    blames: bool = True
+    blames_reporter: bool = True
 
 
 def _exception_summary(type_name: str, message: str) -> str:
@@ -109,7 +109,7 @@ def _exception_summary(type_name: str, message: str) -> str:
 def classify_exception(*, type_name: str, message: str, out_of_memory: str = "") -> FaultFinding:
     """Classify an exception by its qualified name (without ``builtins.``) and its ``str()``.
 
-    ``out_of_memory``: how the kernel ended the data loader's worker that the message names (``killed_loader``)."""
+    ``out_of_memory``: how the kernel ended the data loader's worker that the message names (``killed_loader_pid``)."""
     detail = _exception_summary(type_name, message)
     class_name = type_name.rsplit(".", 1)[-1]
 
@@ -126,14 +126,14 @@ def classify_exception(*, type_name: str, message: str, out_of_memory: str = "")
         weight: Weight = "secondary" if message.endswith(NO_MAJORITY) else "primary"
         return FaultFinding(failure_class="collective_desync", weight=weight, detail=detail)
     if type_name in STATE_TYPES:
-        return FaultFinding(failure_class="unknown", weight="primary", detail=detail, blames=False)
+        return FaultFinding(failure_class="unknown", weight="primary", detail=detail, blames_reporter=False)
     if type_name == "lmres.errors.InternalError":
         return FaultFinding(failure_class="unknown", weight="primary", detail=detail)
-    if (source := source_of(message)) is not None:
+    if (source := classify_device_error(message)) is not None:
         failure_class, weight = _BY_SOURCE[source]
         return FaultFinding(failure_class=failure_class, weight=weight, detail=detail)
 
-    is_wrapped = type_name == "lmres.errors.ResumeError" and _OF_TORCH.search(message) is not None
+    is_wrapped = type_name == "lmres.errors.ResumeError" and _QUOTED_TORCH_ERROR.search(message) is not None
     may_be_distributed = is_wrapped or class_name in {"DistBackendError", "DistError", "RuntimeError"}
     if may_be_distributed and _CONNECTION.search(message):
         return FaultFinding(failure_class="unknown", weight="secondary", detail=detail)
@@ -170,14 +170,14 @@ def abort_message(output: str) -> str:
     """
     for part in reversed(_UNCAUGHT.split(output)[1:]):
         message = part.partition("Exception raised from")[0].strip()
-        if source_of(message) is not None:
+        if classify_device_error(message) is not None:
             return message
     return ""
 
 
-def killed_loader(message: str) -> int | None:
+def killed_loader_pid(message: str) -> int | None:
     """Return the pid of the killed data loader worker that torch's exception message names, or None."""
-    match = _LOADER.search(message)
+    match = _LOADER_KILLED.search(message)
     return int(match[1]) if match is not None else None
 
 

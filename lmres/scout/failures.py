@@ -24,52 +24,52 @@ FailureClass = Literal[
     "store_lost",
     "unknown",
 ]
-CLASSES: tuple[FailureClass, ...] = get_args(FailureClass)
+FAILURE_CLASSES: tuple[FailureClass, ...] = get_args(FailureClass)
 if TYPE_CHECKING:
-    Recorded = FailureClass | Literal["none"]
+    RecordedFailureClass = FailureClass | Literal["none"]
 else:
-    Recorded = str  # a record that a newer release has written may name another class
+    RecordedFailureClass = str  # a record that a newer release has written may name another class
 
 
 @dataclass(frozen=True, slots=True)
-class Traits:
+class FailureTraits:
     """How a class of failures is treated."""
 
-    fault_of: Literal["program", "unclear", "node", "outside"]
+    origin: Literal["program", "unclear", "node", "outside"]
     """``unclear``: it counts as a strike against the node. With ``node`` and ``outside``, a resume that it interrupts
     has not failed. Each ``node`` gets a message of its own."""
-    workers: Literal["ended", "stuck", "running"]
+    worker_state: Literal["ended", "stuck", "running"]
     """``stuck``: they are killed at once, since others wait for them. ``running``: the policy may only report it.
     A failure that is ``stuck`` or voids the state repeats if it strikes the same rank."""
-    sized_as: Literal["node_lost", "node_unhealthy", "process_crash", "hang", ""]
+    simulated_as: Literal["node_lost", "node_unhealthy", "process_crash", "hang", ""]
     """The fault that ``lmres simulate`` plays for it; empty if it is none."""
     has_evidence: bool = True
     """A witness reports it. Otherwise it is reported with its plan."""
-    voids_state: bool = False
+    invalidates_state: bool = False
     """The steps since the last verified state cannot be trusted."""
-    builds_up: bool = False
+    accumulates: bool = False
     """It may come from what a process gathers in its steps: it never comes from outside, and it repeats by the age of
     the process, not by the step."""
 
 
-_ROWS: dict[FailureClass, Traits] = {
-    "process_crash": Traits("unclear", "ended", sized_as="process_crash"),
-    "user_exception": Traits("program", "ended", sized_as="process_crash"),
-    "out_of_memory": Traits("unclear", "ended", sized_as="process_crash", builds_up=True),
-    "hang": Traits("unclear", "stuck", sized_as="hang"),
-    "collective_desync": Traits("program", "stuck", sized_as="hang"),
-    "straggler": Traits("node", "running", sized_as="node_unhealthy"),
-    "silent_corruption": Traits("node", "running", sized_as="node_unhealthy", voids_state=True),
-    "bad_numbers": Traits("unclear", "running", sized_as="process_crash"),
-    "node_lost": Traits("outside", "ended", sized_as="node_lost", has_evidence=False),
-    "node_unhealthy": Traits("node", "ended", sized_as="node_unhealthy", has_evidence=False),
-    "drain": Traits("outside", "ended", sized_as="", has_evidence=False),
-    "store_lost": Traits("outside", "ended", sized_as="process_crash"),
-    "unknown": Traits("program", "ended", sized_as="process_crash"),
+_TRAITS: dict[FailureClass, FailureTraits] = {
+    "process_crash": FailureTraits("unclear", "ended", simulated_as="process_crash"),
+    "user_exception": FailureTraits("program", "ended", simulated_as="process_crash"),
+    "out_of_memory": FailureTraits("unclear", "ended", simulated_as="process_crash", accumulates=True),
+    "hang": FailureTraits("unclear", "stuck", simulated_as="hang"),
+    "collective_desync": FailureTraits("program", "stuck", simulated_as="hang"),
+    "straggler": FailureTraits("node", "running", simulated_as="node_unhealthy"),
+    "silent_corruption": FailureTraits("node", "running", simulated_as="node_unhealthy", invalidates_state=True),
+    "bad_numbers": FailureTraits("unclear", "running", simulated_as="process_crash"),
+    "node_lost": FailureTraits("outside", "ended", simulated_as="node_lost", has_evidence=False),
+    "node_unhealthy": FailureTraits("node", "ended", simulated_as="node_unhealthy", has_evidence=False),
+    "drain": FailureTraits("outside", "ended", simulated_as="", has_evidence=False),
+    "store_lost": FailureTraits("outside", "ended", simulated_as="process_crash"),
+    "unknown": FailureTraits("program", "ended", simulated_as="process_crash"),
 }
-_TABLE: dict[str, Traits] = {kind: _ROWS[kind] for kind in CLASSES}
+_TRAITS_BY_NAME: dict[str, FailureTraits] = {kind: _TRAITS[kind] for kind in FAILURE_CLASSES}
 
 
-def traits_of(kind: str) -> Traits:
+def failure_traits(kind: str) -> FailureTraits:
     """Return the row of a class. Records may name one of a newer release, or ``none``; these count as ``unknown``."""
-    return _TABLE.get(kind, _TABLE["unknown"])
+    return _TRAITS_BY_NAME.get(kind, _TRAITS_BY_NAME["unknown"])

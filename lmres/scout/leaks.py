@@ -8,10 +8,10 @@ from collections import deque
 from collections.abc import Hashable, Mapping
 from dataclasses import dataclass
 
-LEAST_BYTES = 128 << 20
-LEAST_SHARE = 0.1
+MIN_GROWTH_BYTES = 128 << 20
+MIN_GROWTH_FRACTION = 0.1
 """Of the memory at the beginning."""
-LEAST_IN_HALF = 0.2
+MIN_GROWTH_PER_HALF = 0.2
 """Of the growth, in each half of the steps."""
 _MAX_SAMPLES = 64
 _LATE_SAMPLES = 3  # the killed process is missing from those that were taken after its end
@@ -28,12 +28,12 @@ class MemoryHistory:
 
     def __init__(self) -> None:
         self._samples: dict[Hashable, list[_Sample]] = {}
-        self._seen: deque[frozenset[Hashable]] = deque(maxlen=_LATE_SAMPLES)
+        self._recent_processes: deque[frozenset[Hashable]] = deque(maxlen=_LATE_SAMPLES)
 
     def add(self, step: int, sizes: Mapping[Hashable, int]) -> None:
         """Note the bytes of each living process after this step."""
-        self._seen.append(frozenset(sizes))
-        recent_processes = frozenset().union(*self._seen)
+        self._recent_processes.append(frozenset(sizes))
+        recent_processes = frozenset().union(*self._recent_processes)
         self._samples = {process: self._samples.get(process, []) for process in recent_processes}
 
         for process, size in sizes.items():
@@ -46,21 +46,25 @@ class MemoryHistory:
             if len(samples) > _MAX_SAMPLES:
                 del samples[1:-1:2]
 
-    def growth(self) -> str:
+    def describe_growth(self) -> str:
         """Return how the memory has grown, in words; empty if it has not grown steadily."""
-        growing = [samples for samples in self._samples.values() if _is_steady(samples)]
+        growing = [samples for samples in self._samples.values() if _grows_steadily(samples)]
         before = sum(samples[0].size for samples in growing)
         after = sum(samples[-1].size for samples in growing)
-        if after - before < LEAST_BYTES:
+        if after - before < MIN_GROWTH_BYTES:
             return ""
         steps = max(samples[-1].step - samples[0].step for samples in growing)
         return f"grew from {before / 1e9:.1f} to {after / 1e9:.1f} GB in {steps} steps"
 
 
-def _is_steady(samples: list[_Sample]) -> bool:
+def _grows_steadily(samples: list[_Sample]) -> bool:
     first = samples[0]
     last = samples[-1]
     middle = min(samples, key=lambda sample: abs(2 * sample.step - first.step - last.step))
     growth = last.size - first.size
     slower_half_growth = min(middle.size - first.size, last.size - middle.size)
-    return last.step > first.step and growth > LEAST_SHARE * first.size and slower_half_growth >= LEAST_IN_HALF * growth
+    return (
+        last.step > first.step
+        and growth > MIN_GROWTH_FRACTION * first.size
+        and slower_half_growth >= MIN_GROWTH_PER_HALF * growth
+    )

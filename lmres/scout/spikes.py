@@ -7,7 +7,7 @@ is back. If the loss stays high instead, the shape of the episode says why:
 - Any later *turn* shows a cause that has gone on or has ended: the loss rises further, or suddenly falls faster. That
   is a ``spike``, and its cause has lasted until the last turn. So is any episode with a wild update.
 - But a loss that jumps again and again has no level, as in reinforcement learning. So turns count only if it has been
-  quiet for longer than they took, and has risen at most twice. Or if it has grown ``HUGE`` times.
+  quiet for longer than they took, and has risen at most twice. Or if it has grown ``HUGE_LOSS_RATIO`` times.
 
 A learning rate that has fallen and rises again, as in a warm restart, explains a higher loss: the level is unknown.
 
@@ -19,28 +19,28 @@ from itertools import pairwise
 from statistics import median
 from typing import Literal, NamedTuple
 
-HISTORY = 64
+HISTORY_STEPS = 64
 """Number of steps from which the noise is estimated."""
-RECENT = 16
+RECENT_STEPS = 16
 """Number of recent steps from which the level is estimated."""
-PATIENCE = 32
+CONFIRM_STEPS = 32
 """Number of steps for which the loss must stay high after its last turn."""
-LONGEST = 256
+MAX_EPISODE_STEPS = 256
 """Number of steps after which any episode becomes the new level."""
-LEAD = 8
+LEAD_STEPS = 8
 """An episode may have begun this many steps before it is noticed."""
-MARGIN = 2
+MARGIN_STEPS = 2
 """The cause of an episode may precede it by this many steps."""
-NEWS = {"spike": (1000, 2), "shift": (10_000, 10)}
+REPORT_THRESHOLDS = {"spike": (1000, 2), "shift": (10_000, 10)}
 """After a message, another needs so many steps, or so many times the loss."""
-WILD = 5
-HIGH = 1.6
-HUGE = 30
-NEAR = 0.2
+OUTLIER_FACTOR = 5
+HIGH_LOSS_RATIO = 1.6
+HUGE_LOSS_RATIO = 30
+RECOVERY_FRACTION = 0.2
 """Of the distance that begins an episode. A median of many steps tells a much smaller one from noise."""
 
 
-class HighLoss(NamedTuple):
+class LossAnomaly(NamedTuple):
     """The loss has gone from ``level`` to ``loss`` since ``step``. ``until``: the last step of its cause."""
 
     kind: Literal["spike", "shift"]
@@ -51,7 +51,7 @@ class HighLoss(NamedTuple):
 
 
 @dataclass(kw_only=True)
-class SpikeJudge:
+class SpikeDetector:
     """Gets the numbers of each step. Its fields are plain values, so that a snapshot can hold them.
 
     ``far``: the distance from the ``level`` that begins an episode; 0 while it is not known. ``top_level``,
@@ -71,79 +71,79 @@ class SpikeJudge:
     quiet: int = 0
     told: tuple[int, float] = (0, 0.0)
 
-    def add(self, step: int, loss: float, update: float, rate: float) -> HighLoss | None:
+    def add(self, step: int, loss: float, update: float, rate: float) -> LossAnomaly | None:
         """Judge a step by its finite loss, the size of its update and its learning rate."""
-        if self.rate < min(rate, self.top_rate) and rate < WILD * self.top_rate:
+        if self.rate < min(rate, self.top_rate) and rate < OUTLIER_FACTOR * self.top_rate:
             self.calm = []
             self.episode = []
             self.far = 0.0
         self.rate = rate
 
-        is_outlier_update = self.top_update > 0 and update > WILD * self.top_update
+        is_outlier_update = self.top_update > 0 and update > OUTLIER_FACTOR * self.top_update
         if not self.episode:
-            starts_episode = self.far != 0 and (is_outlier_update or self._is_far(loss))
+            starts_episode = self.far != 0 and (is_outlier_update or self._is_outlier(loss))
             if not starts_episode:
                 self.quiet += 1
-                self._learn(step, [loss], update)
+                self._update_baseline(step, [loss], update)
                 return None
             self._start_episode()
 
         self.episode.append(loss)
         self.is_wild |= is_outlier_update
-        if self._is_back():
+        if self._has_recovered():
             self._end_episode(update, has_recovered=True)
             return None
 
-        anomaly = self._high_loss(step)
+        anomaly = self._classify_episode(step)
         is_spike = anomaly is not None and anomaly.kind == "spike"
-        if is_spike or len(self.episode) >= LONGEST:
+        if is_spike or len(self.episode) >= MAX_EPISODE_STEPS:
             self._end_episode(update, has_recovered=False)
         return anomaly
 
-    def blown_up(self, step: int) -> HighLoss | None:
+    def spike_before_nan(self, step: int) -> LossAnomaly | None:
         """Return the spike that has led to NaN in this step, if there is one."""
         losses = self.episode
         if len(losses) < 2 or losses[-1] <= self.level + self.far:
             return None
-        return HighLoss("spike", step - len(losses), step, self.level, losses[-1])
+        return LossAnomaly("spike", step - len(losses), step, self.level, losses[-1])
 
-    def is_news(self, found: HighLoss) -> bool:
+    def should_report(self, anomaly: LossAnomaly) -> bool:
         """Return whether to tell people: not if they have lately heard of a loss that was nearly as high."""
-        steps, factor = NEWS[found.kind]
+        steps, factor = REPORT_THRESHOLDS[anomaly.kind]
         reported_step, reported_loss = self.told
-        if found.step < reported_step + steps and found.loss < factor * reported_loss:
+        if anomaly.step < reported_step + steps and anomaly.loss < factor * reported_loss:
             return False
-        self.told = (found.step, found.loss)
+        self.told = (anomaly.step, anomaly.loss)
         return True
 
     def _start_episode(self) -> None:
         self.is_wild = False
-        while len(self.episode) < LEAD and self.calm[-1] > self.level + self.far / 2:
+        while len(self.episode) < LEAD_STEPS and self.calm[-1] > self.level + self.far / 2:
             self.episode.insert(0, self.calm.pop())
 
     def _end_episode(self, update: float, *, has_recovered: bool) -> None:
-        num_outliers = sum(1 for loss in self.episode if self._is_far(loss))
-        if num_outliers >= LEAD // 2:
-            self.quiet = max(-2 * LONGEST, min(0, self.quiet) - 2 * len(self.episode))
+        num_outliers = sum(1 for loss in self.episode if self._is_outlier(loss))
+        if num_outliers >= LEAD_STEPS // 2:
+            self.quiet = max(-2 * MAX_EPISODE_STEPS, min(0, self.quiet) - 2 * len(self.episode))
 
         second_half = self.episode[len(self.episode) // 2 :]
         self.episode = []
         if not has_recovered:
             self.calm = []
-        self._learn(0, second_half[-HISTORY:], update)
+        self._update_baseline(0, second_half[-HISTORY_STEPS:], update)
 
-    def _learn(self, step: int, losses: list[float], update: float) -> None:
-        history = (self.calm + losses)[-HISTORY:]
+    def _update_baseline(self, step: int, losses: list[float], update: float) -> None:
+        history = (self.calm + losses)[-HISTORY_STEPS:]
         self.calm = history
         self.top_update = max(self.top_update, update)
         self.top_rate = max(self.top_rate, self.rate)
-        if len(history) < RECENT:
+        if len(history) < RECENT_STEPS:
             self.far = 0.0
-        elif step % LEAD == 0 or not self.far:
-            self.level = min(median(history), median(history[-RECENT:]))
+        elif step % LEAD_STEPS == 0 or not self.far:
+            self.level = min(median(history), median(history[-RECENT_STEPS:]))
             self.top_level = max(self.top_level, self.level)
-            noise = _noise(history)
-            recent_jump = median(history[-LEAD:]) - median(history[-2 * LEAD : -LEAD])
+            noise = _estimate_noise(history)
+            recent_jump = median(history[-LEAD_STEPS:]) - median(history[-2 * LEAD_STEPS : -LEAD_STEPS])
             if recent_jump > max(2.5 * noise, self.level / 10):
                 self.quiet = min(0, self.quiet)
             # A loss that is not positive has no scale. One that has nearly vanished keeps that of its beginning.
@@ -152,50 +152,50 @@ class SpikeJudge:
             else:
                 self.far = 0.0
 
-    def _is_far(self, loss: float) -> bool:
+    def _is_outlier(self, loss: float) -> bool:
         return not min(self.level / 2, self.level - self.far) <= loss <= self.level + self.far
 
-    def _is_back(self) -> bool:
-        window = min(PATIENCE, max(3, len(self.episode) // 2))
+    def _has_recovered(self) -> bool:
+        window = min(CONFIRM_STEPS, max(3, len(self.episode) // 2))
         recent = self.episode[-window:]
-        is_near = self.level / 2 <= median(recent) <= self.level + self.far * NEAR
-        return len(self.episode) > len(recent) and is_near and not any(map(self._is_far, recent[-3:]))
+        is_near = self.level / 2 <= median(recent) <= self.level + self.far * RECOVERY_FRACTION
+        return len(self.episode) > len(recent) and is_near and not any(map(self._is_outlier, recent[-3:]))
 
-    def _high_loss(self, step: int) -> HighLoss | None:
+    def _classify_episode(self, step: int) -> LossAnomaly | None:
         losses = self.episode
-        if len(losses) < PATIENCE or len(losses) % LEAD:
+        if len(losses) < CONFIRM_STEPS or len(losses) % LEAD_STEPS:
             return None
 
-        earlier_excess = median(losses[-PATIENCE:-RECENT]) - self.level
-        excess = median(losses[-RECENT:]) - self.level
-        if excess <= max(self.far * NEAR, 0.6 * earlier_excess):  # the loss is recovering
+        earlier_excess = median(losses[-CONFIRM_STEPS:-RECENT_STEPS]) - self.level
+        excess = median(losses[-RECENT_STEPS:]) - self.level
+        if excess <= max(self.far * RECOVERY_FRACTION, 0.6 * earlier_excess):  # the loss is recovering
             return None
 
-        last_turn, num_rises = _turns(losses, self.far / 2)
+        last_turn, num_rises = _find_turning_points(losses, self.far / 2)
         first_step = step - len(losses) + 1
         ratios = [abs(loss - self.level) / self.level + 1 for loss in losses]
-        is_high = max(median(ratios[i : i + 5]) for i in range(len(ratios) - 4)) > HIGH
-        is_rare = num_rises <= 1 and self.quiet > 1.25 * max(PATIENCE, last_turn)
-        has_spike_shape = last_turn > 0 and ((is_high and is_rare) or max(ratios) > HUGE)
+        is_high = max(median(ratios[i : i + 5]) for i in range(len(ratios) - 4)) > HIGH_LOSS_RATIO
+        is_rare = num_rises <= 1 and self.quiet > 1.25 * max(CONFIRM_STEPS, last_turn)
+        has_spike_shape = last_turn > 0 and ((is_high and is_rare) or max(ratios) > HUGE_LOSS_RATIO)
 
         if self.is_wild or has_spike_shape:
-            if len(losses) < min(last_turn + PATIENCE, LONGEST):
+            if len(losses) < min(last_turn + CONFIRM_STEPS, MAX_EPISODE_STEPS):
                 return None
-            return HighLoss("spike", first_step, first_step + last_turn, self.level, self.level + excess)
-        if len(losses) >= 2 * PATIENCE and excess > self.far / 2:
-            return HighLoss("shift", first_step, first_step, self.level, self.level + excess)
+            return LossAnomaly("spike", first_step, first_step + last_turn, self.level, self.level + excess)
+        if len(losses) >= 2 * CONFIRM_STEPS and excess > self.far / 2:
+            return LossAnomaly("shift", first_step, first_step, self.level, self.level + excess)
         return None
 
 
-def _noise(losses: list[float]) -> float:
+def _estimate_noise(losses: list[float]) -> float:
     """Return about the standard deviation, whatever the trend is."""
     return median(abs(after - before) for before, after in pairwise(losses))
 
 
-def _turns(losses: list[float], least: float) -> tuple[int, int]:
+def _find_turning_points(losses: list[float], min_change: float) -> tuple[int, int]:
     """Return the last place at which the loss rises, or falls much faster than before, by ``least``; 0 for none. And
     return how often it has begun to rise."""
-    least = max(least, 4 * _noise(losses))
+    min_change = max(min_change, 4 * _estimate_noise(losses))
     relative_noise = median(abs(after / before - 1) if before else 0 for before, after in pairwise(losses))
     min_fraction = max(0.1, 4 * relative_noise)
     smoothed = [median(losses[i : i + 3]) for i in range(len(losses) - 2)]
@@ -206,13 +206,13 @@ def _turns(losses: list[float], least: float) -> tuple[int, int]:
         before = smoothed[max(0, i - 3)]
         change = smoothed[i] - before
         earlier_fall = max(0.0, smoothed[max(0, i - 6)] - before)
-        threshold = max(least, abs(before) * min(min_fraction, 0.5))
+        threshold = max(min_change, abs(before) * min(min_fraction, 0.5))
         falls_faster = i >= 6 and min(losses[i - 3 : i]) - max(losses[i : i + 3]) - 1.5 * earlier_fall > threshold
         is_drop = losses[i - 1] > 4 * max(losses[i : i + 3]) > 0
-        if i >= LEAD and median(losses[i : i + LEAD]) - median(losses[i - LEAD : i]) > threshold / 2:
+        if i >= LEAD_STEPS and median(losses[i : i + LEAD_STEPS]) - median(losses[i - LEAD_STEPS : i]) > threshold / 2:
             rises.append(i)
         if change > threshold or falls_faster or is_drop:
             last_turn = i
 
-    num_rises = sum(1 for before, after in pairwise([LEAD, *rises]) if after - before > LEAD)
+    num_rises = sum(1 for before, after in pairwise([LEAD_STEPS, *rises]) if after - before > LEAD_STEPS)
     return last_turn, num_rises

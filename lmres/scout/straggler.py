@@ -27,10 +27,10 @@ compare like with like:
 9. Hosts that never wait for their GPU can stay apart at equal speed. So no host is slow while steps take about as long
    as when no rank was late.
 
-A node is slow too if its link is (``slow_links``), while the ranks wait for each other for 5 ms and a fifth of their
+A node is slow too if its link is (``find_slow_links``), while the ranks wait for each other for 5 ms and a fifth of their
 work. Rule 3 holds for it. That finding is never certain, because the collectives may take another network.
 
-``RankPace`` counts from the start of the workers; if a counter goes back, a new window begins.
+``RankTiming`` counts from the start of the workers; if a counter goes back, a new window begins.
 """
 
 from __future__ import annotations
@@ -40,15 +40,15 @@ from dataclasses import dataclass, field, replace
 from statistics import median, median_low
 from typing import Literal, NamedTuple, TypeAlias
 
-from lmres.scout.hangs.report import WORK_PHASES, RankPace
-from lmres.system.words import counted
+from lmres.scout.hangs.report import WORK_PHASES, RankTiming
+from lmres.system.formatting import pluralize
 
 WINDOW_STEPS = 10
 WINDOW_MS = 1_000
-LEAST_US = 5_000
-LEAST_SHARE = 0.2
-AGAIN_MS = 60_000
-PEERS = 32
+MIN_DELAY_US = 5_000
+MIN_DELAY_FRACTION = 0.2
+REPORT_COOLDOWN_MS = 60_000
+MAX_PEERS = 32
 """A late rank with a GPU is compared with each of at most this many others."""
 
 SlowCause = Literal["compute", "input", "device", "host", "link"]
@@ -59,14 +59,14 @@ _ACTIVITY: dict[SlowCause, str] = {
     "host": "computing on its host",
 }
 _LOADER = WORK_PHASES.index("loader")
-LEAST_LINK_US = 2_000
+MIN_LINK_DELAY_US = 2_000
 
-Measured: TypeAlias = Mapping[str, Mapping[str, int]]
+RoundTripTimes: TypeAlias = Mapping[str, Mapping[str, int]]
 """By node id, the round trips that the node has measured to others, in microseconds."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class FoundStraggler:
+class StragglerVerdict:
     """A slow rank, or a slow node if ``rank`` is None. Times are per step in the last window; ``usual_us``: others.
     For a link they are round trips. ``is_certain``: the evidence is enough to replace the node."""
 
@@ -78,12 +78,12 @@ class FoundStraggler:
     detail: str
     is_certain: bool = False
 
-    def numbered(self, rank: int) -> FoundStraggler:
+    def with_rank(self, rank: int) -> StragglerVerdict:
         """Return this finding for a rank that its program knows by another number."""
         return replace(self, rank=rank, detail=self.detail.replace(f"rank {self.rank} ", f"rank {rank} ", 1))
 
 
-class _Times(NamedTuple):
+class _StepTimes(NamedTuple):
     """Microseconds per step in one window. Without a GPU, the times by phase are empty."""
 
     work: float
@@ -93,18 +93,18 @@ class _Times(NamedTuple):
     kernels: float = 0.0
     stream: Sequence[float] = ()
     host: Sequence[float] = ()
-    held: Sequence[float] = ()
+    blocked: Sequence[float] = ()
 
 
 @dataclass(slots=True)
-class _Track:
+class _SlowStreak:
     """The measurements of one rank over the current series of slow windows."""
 
     streak: int = 0
     excess_us: dict[SlowCause, float] = field(default_factory=dict)
     work_us: float = 0.0
     usual_us: float = 0.0
-    equals: int = 0
+    num_peers: int = 0
     """The other ranks of its stage."""
     reported_ms: int | None = None
     recovered: bool = True
@@ -114,64 +114,64 @@ class _Track:
         return max(self.excess_us, key=self.excess_us.__getitem__, default="compute")
 
     def may_report(self, now_ms: int) -> bool:
-        return self.reported_ms is None or (self.recovered and now_ms - self.reported_ms >= AGAIN_MS)
+        return self.reported_ms is None or (self.recovered and now_ms - self.reported_ms >= REPORT_COOLDOWN_MS)
 
-    def end_series(self) -> None:
+    def reset(self) -> None:
         self.streak = 0
         self.excess_us = {}
         self.recovered = True
 
 
 @dataclass(slots=True)
-class StragglerJudge:
+class StragglerDetector:
     """Judge the ranks of one worker start. ``ranks``: their number; nothing is judged before all have reported."""
 
     ranks: int
     slowdown: float
     windows: int
-    _begin: dict[int, RankPace] = field(default_factory=dict)
-    _last: dict[int, RankPace] = field(default_factory=dict)
-    _begin_ms: int = 0
-    _level_step_us: float = 0.0
+    _window_start: dict[int, RankTiming] = field(default_factory=dict)
+    _last: dict[int, RankTiming] = field(default_factory=dict)
+    _window_start_ms: int = 0
+    _balanced_step_us: float = 0.0
     """How long a step took in the last window in which no rank was late."""
-    _tracks: dict[int, _Track] = field(default_factory=dict)
-    _links: dict[str, _Track] = field(default_factory=dict)
+    _rank_streaks: dict[int, _SlowStreak] = field(default_factory=dict)
+    _link_streaks: dict[str, _SlowStreak] = field(default_factory=dict)
     _skips_window: bool = False
 
     def regroup(self, ranks: int, *, kept: Collection[int]) -> None:
         """Go on with so many ranks, after a window that does not count. ``kept``: those that were not restarted."""
         self.ranks = ranks
-        self._begin = {}
+        self._window_start = {}
         self._skips_window = True
-        self._tracks = {rank: track for rank, track in self._tracks.items() if rank in kept}
+        self._rank_streaks = {rank: track for rank, track in self._rank_streaks.items() if rank in kept}
 
-    def see(
-        self, paces: Mapping[str, Iterable[RankPace]], now_ms: int, round_trips_us: Measured | None = None
-    ) -> tuple[FoundStraggler, ...]:
+    def observe(
+        self, timings: Mapping[str, Iterable[RankTiming]], now_ms: int, round_trips_us: RoundTripTimes | None = None
+    ) -> tuple[StragglerVerdict, ...]:
         """Add the newest pace of each rank, by node. Return new verdicts, ordered by rank."""
-        node_by_rank = {pace.rank: node_id for node_id, node_paces in paces.items() for pace in node_paces}
-        latest = {pace.rank: pace for node_paces in paces.values() for pace in node_paces}
+        node_by_rank = {pace.rank: node_id for node_id, node_paces in timings.items() for pace in node_paces}
+        latest = {pace.rank: pace for node_paces in timings.values() for pace in node_paces}
         times = self._close_window(latest, now_ms)
         if times is None:
             return ()
 
         step_us = median(timing.work + timing.waiting for timing in times.values())
-        stages = equals({rank: pace.partners for rank, pace in latest.items()})
+        stages = pipeline_stages({rank: pace.partners for rank, pace in latest.items()})
         is_balanced = True
         for stage in stages:
-            if not self._judge_stage({rank: times[rank] for rank in stage}, step_us):
+            if not self._compare_stage({rank: times[rank] for rank in stage}, step_us):
                 is_balanced = False
         if is_balanced:
-            self._level_step_us = step_us
+            self._balanced_step_us = step_us
 
         median_wait_us = median(timing.waiting for timing in times.values())
         median_work_us = median(timing.work for timing in times.values())
         links = {}
-        if round_trips_us and median_wait_us >= _least(median_work_us):
-            links = slow_links(round_trips_us, self.slowdown)
-        return (*self._judge_links(links, paces, now_ms), *self._verdicts(node_by_rank, now_ms))
+        if round_trips_us and median_wait_us >= _min_delay_us(median_work_us):
+            links = find_slow_links(round_trips_us, self.slowdown)
+        return (*self._report_slow_links(links, timings, now_ms), *self._report_slow_ranks(node_by_rank, now_ms))
 
-    def _close_window(self, latest: dict[int, RankPace], now_ms: int) -> dict[int, _Times] | None:
+    def _close_window(self, latest: dict[int, RankTiming], now_ms: int) -> dict[int, _StepTimes] | None:
         """Return each rank's times per step if these samples complete a window that counts, else None."""
         if len(latest) < max(2, self.ranks):
             return None
@@ -181,47 +181,49 @@ class StragglerJudge:
 
         previous = self._last
         self._last = latest
-        has_same_ranks = latest.keys() == self._begin.keys()
-        if not has_same_ranks or not all(_goes_on(previous[rank], pace) for rank, pace in latest.items()):
-            self._begin = latest
-            self._begin_ms = now_ms
+        has_same_ranks = latest.keys() == self._window_start.keys()
+        if not has_same_ranks or not all(_is_continuation(previous[rank], pace) for rank, pace in latest.items()):
+            self._window_start = latest
+            self._window_start_ms = now_ms
             return None
 
-        has_enough_steps = all(pace.steps - self._begin[rank].steps >= WINDOW_STEPS for rank, pace in latest.items())
-        if not has_enough_steps or now_ms - self._begin_ms < WINDOW_MS:
+        has_enough_steps = all(
+            pace.steps - self._window_start[rank].steps >= WINDOW_STEPS for rank, pace in latest.items()
+        )
+        if not has_enough_steps or now_ms - self._window_start_ms < WINDOW_MS:
             return None
 
-        times = {rank: _per_step(self._begin[rank], pace) for rank, pace in latest.items()}
-        self._begin = latest
-        self._begin_ms = now_ms
+        times = {rank: _per_step(self._window_start[rank], pace) for rank, pace in latest.items()}
+        self._window_start = latest
+        self._window_start_ms = now_ms
         if self._skips_window:
             self._skips_window = False
             return None
         return times
 
-    def _judge_stage(self, times: Mapping[int, _Times], step_us: float) -> bool:
+    def _compare_stage(self, times: Mapping[int, _StepTimes], step_us: float) -> bool:
         """Compare equals. Return whether none of them was late."""
         if len(times) == 1:
             for rank in times:
-                self._tracks.setdefault(rank, _Track()).end_series()
+                self._rank_streaks.setdefault(rank, _SlowStreak()).reset()
             return True
 
         peer_work_us = _medians_of_others({rank: timing.work for rank, timing in times.items()})
         peer_busy_us = _medians_of_others({rank: timing.busy for rank, timing in times.items()})
         peer_data_us = _medians_of_others({rank: timing.data for rank, timing in times.items()})
-        stride = 1 + len(times) // PEERS
+        stride = 1 + len(times) // MAX_PEERS
         sampled_ranks = sorted(times)[::stride]
 
         is_balanced = True
         for rank, timing in sorted(times.items()):
             usual_us = peer_work_us[rank]
-            track = self._tracks.setdefault(rank, _Track())
+            track = self._rank_streaks.setdefault(rank, _SlowStreak())
             track.work_us = timing.work
             track.usual_us = usual_us
-            track.equals = len(times) - 1
+            track.num_peers = len(times) - 1
 
             excess: dict[SlowCause, float] = {}
-            if timing.work - usual_us >= _least(usual_us):
+            if timing.work - usual_us >= _min_delay_us(usual_us):
                 is_balanced = False
                 if timing.stream:
                     peers = [times[peer] for peer in sampled_ranks if peer != rank]
@@ -230,20 +232,22 @@ class StragglerJudge:
                     excess = {"compute": timing.busy - peer_busy_us[rank], "input": timing.data - peer_data_us[rank]}
 
             if not excess:
-                track.end_series()
+                track.reset()
                 continue
             track.streak += 1
             for cause, spent_us in excess.items():
                 track.excess_us[cause] = track.excess_us.get(cause, 0.0) + spent_us
         return is_balanced
 
-    def _judge_links(self, links: Mapping[str, SlowLink], nodes: Iterable[str], now_ms: int) -> list[FoundStraggler]:
+    def _report_slow_links(
+        self, links: Mapping[str, SlowLink], nodes: Iterable[str], now_ms: int
+    ) -> list[StragglerVerdict]:
         """Update each node's series of windows with a slow link. Return new verdicts."""
-        self._links = {node_id: self._links.get(node_id) or _Track() for node_id in sorted(nodes)}
+        self._link_streaks = {node_id: self._link_streaks.get(node_id) or _SlowStreak() for node_id in sorted(nodes)}
         verdicts = []
-        for node_id, track in self._links.items():
+        for node_id, track in self._link_streaks.items():
             if node_id not in links:
-                track.end_series()
+                track.reset()
                 continue
             track.streak += 1
             if track.streak >= self.windows and track.may_report(now_ms):
@@ -252,83 +256,85 @@ class StragglerJudge:
                 trips_us, usual_us = links[node_id]
                 trips = ", ".join(f"{us / 1000:.1f} ms with {other}" for other, us in sorted(trips_us.items()))
                 detail = (
-                    f"the link of node {node_id} is slow, in {counted(track.streak, 'window')} in a row: a round trip "
+                    f"the link of node {node_id} is slow, in {pluralize(track.streak, 'window')} in a row: a round trip "
                     f"takes {trips}, compared with {usual_us / 1000:.2f} ms between other nodes"
                 )
                 fastest_us = min(trips_us.values())
                 verdicts.append(
-                    FoundStraggler(node_id=node_id, cause="link", work_us=fastest_us, usual_us=usual_us, detail=detail)
+                    StragglerVerdict(
+                        node_id=node_id, cause="link", work_us=fastest_us, usual_us=usual_us, detail=detail
+                    )
                 )
         return verdicts
 
     def _excess_on_device(
-        self, mine: _Times, peers: Sequence[_Times], usual_us: float, step_us: float
+        self, timing: _StepTimes, peers: Sequence[_StepTimes], usual_us: float, step_us: float
     ) -> dict[SlowCause, float]:
         """Return the extra time of a late rank with a GPU, by cause; nothing if it is not slow."""
         peer_kernels_us = median(peer.kernels for peer in peers)
-        extra_kernels_us = max(0.0, mine.kernels - peer_kernels_us)
+        extra_kernels_us = max(0.0, timing.kernels - peer_kernels_us)
 
         # By phase: the extra work of the host, and how much of it delays the GPU.
         extra_host_us = []
         host_delays_us = []
         for phase in range(len(WORK_PHASES)):
-            extra_us = median(_extra_on_host(mine, peer, phase) for peer in peers)
-            extra_stream_us = max(0.0, median(mine.stream[phase] - peer.stream[phase] for peer in peers))
+            extra_us = median(_extra_on_host(timing, peer, phase) for peer in peers)
+            extra_stream_us = max(0.0, median(timing.stream[phase] - peer.stream[phase] for peer in peers))
             extra_host_us.append(extra_us)
             host_delays_us.append(min(extra_us, extra_stream_us))
         host_delay_us = sum(host_delays_us)
 
-        delay_us = min(mine.work - usual_us, extra_kernels_us + host_delay_us)
-        if delay_us < _least(usual_us):
+        delay_us = min(timing.work - usual_us, extra_kernels_us + host_delay_us)
+        if delay_us < _min_delay_us(usual_us):
             return {}
-        has_slow_kernels = mine.kernels >= self.slowdown * peer_kernels_us
-        if has_slow_kernels and extra_kernels_us >= max(LEAST_US, LEAST_SHARE * delay_us):
+        has_slow_kernels = timing.kernels >= self.slowdown * peer_kernels_us
+        if has_slow_kernels and extra_kernels_us >= max(MIN_DELAY_US, MIN_DELAY_FRACTION * delay_us):
             return {"device": delay_us}
 
         # A slow host also works while its GPU finishes the last step, which looks as if it were held.
         hidden_work_us = []
         for phase, phase_delay_us in enumerate(host_delays_us):
-            extra_blocked_us = max(0.0, median(mine.held[phase] - peer.held[phase] for peer in peers))
+            extra_blocked_us = max(0.0, median(timing.blocked[phase] - peer.blocked[phase] for peer in peers))
             hidden_work_us.append(min(phase_delay_us, extra_blocked_us))
-        host_work_us = sum(mine.host) + sum(hidden_work_us)
-        peer_host_work_us = sum(mine.host) - sum(extra_host_us)
-        if host_work_us < self.slowdown * peer_host_work_us or host_delay_us < _least(usual_us):
+        host_work_us = sum(timing.host) + sum(hidden_work_us)
+        peer_host_work_us = sum(timing.host) - sum(extra_host_us)
+        if host_work_us < self.slowdown * peer_host_work_us or host_delay_us < _min_delay_us(usual_us):
             return {}
 
-        is_step_time_normal = self._level_step_us / 2 < step_us < self._level_step_us + delay_us / 3
+        is_step_time_normal = self._balanced_step_us / 2 < step_us < self._balanced_step_us + delay_us / 3
         if is_step_time_normal:
             return {}
         return {"host": host_delay_us - host_delays_us[_LOADER], "input": host_delays_us[_LOADER]}
 
-    def _verdicts(self, nodes: Mapping[int, str], now_ms: int) -> tuple[FoundStraggler, ...]:
-        slow_ranks = [rank for rank, track in sorted(self._tracks.items()) if track.streak >= self.windows]
-        due_ranks = [rank for rank in slow_ranks if self._tracks[rank].may_report(now_ms)]
+    def _report_slow_ranks(self, nodes: Mapping[int, str], now_ms: int) -> tuple[StragglerVerdict, ...]:
+        slow_ranks = [rank for rank, track in sorted(self._rank_streaks.items()) if track.streak >= self.windows]
+        due_ranks = [rank for rank in slow_ranks if self._rank_streaks[rank].may_report(now_ms)]
 
-        verdicts: list[FoundStraggler] = []
+        verdicts: list[StragglerVerdict] = []
         for node_id in sorted({nodes[rank] for rank in due_ranks}):
             node_ranks = [rank for rank, node in nodes.items() if node == node_id]
-            if any(0 < self._tracks[rank].streak < self.windows for rank in node_ranks):
+            if any(0 < self._rank_streaks[rank].streak < self.windows for rank in node_ranks):
                 continue
 
-            causes = {self._tracks[rank].cause for rank in node_ranks}
+            causes = {self._rank_streaks[rank].cause for rank in node_ranks}
             is_whole_node = len(node_ranks) > 1 and all(rank in slow_ranks for rank in node_ranks) and len(causes) == 1
             if is_whole_node:
                 reported_ranks = node_ranks
-                verdicts.append(self._slow(node_id, None, node_ranks))
+                verdicts.append(self._make_verdict(node_id, None, node_ranks))
             else:
                 reported_ranks = [rank for rank in due_ranks if nodes[rank] == node_id]
-                verdicts += [self._slow(node_id, rank, [rank]) for rank in reported_ranks]
+                verdicts += [self._make_verdict(node_id, rank, [rank]) for rank in reported_ranks]
 
             for rank in reported_ranks:
-                track = self._tracks[rank]
+                track = self._rank_streaks[rank]
                 track.reported_ms = now_ms
                 track.recovered = False
 
         verdicts.sort(key=lambda verdict: (-1 if verdict.rank is None else verdict.rank, verdict.node_id))
         return tuple(verdicts)
 
-    def _slow(self, node_id: str, rank: int | None, ranks: list[int]) -> FoundStraggler:
-        tracks = [self._tracks[slow_rank] for slow_rank in ranks]
+    def _make_verdict(self, node_id: str, rank: int | None, ranks: list[int]) -> StragglerVerdict:
+        tracks = [self._rank_streaks[slow_rank] for slow_rank in ranks]
         work = median(track.work_us for track in tracks)
         usual = median(track.usual_us for track in tracks)
         cause = tracks[0].cause
@@ -338,35 +344,35 @@ class StragglerJudge:
         else:
             subject = f"each of the {len(ranks)} ranks of node {node_id}"
         ratio = f", {work / usual:.1f} times as long" if usual > 0 else ""
-        if tracks[0].equals == len(self._last) - 1:
+        if tracks[0].num_peers == len(self._last) - 1:
             others = "the others"
         else:
             others = "the others of the same stage"
         detail = (
             f"{subject} works {work / 1000:.1f} ms per step, {others} {usual / 1000:.1f} ms{ratio}, "
-            f"in {counted(min(track.streak for track in tracks), 'window')} in a row; "
+            f"in {pluralize(min(track.streak for track in tracks), 'window')} in a row; "
             f"the extra time is spent on {_ACTIVITY[cause]}"
         )
-        return FoundStraggler(
+        return StragglerVerdict(
             node_id=node_id,
             rank=rank,
             cause=cause,
             work_us=round(work),
             usual_us=round(usual),
             detail=detail,
-            is_certain=all(track.equals > 1 for track in tracks),
+            is_certain=all(track.num_peers > 1 for track in tracks),
         )
 
 
-def _extra_on_host(mine: _Times, peer: _Times, phase: int) -> float:
+def _extra_on_host(timing: _StepTimes, peer: _StepTimes, phase: int) -> float:
     """Return how much longer a host works in a phase than another. If that one seems to be held by its GPU, it may have
     worked instead. So this time is believed only as far as it is held longer than the first."""
-    extra = mine.host[phase] - peer.host[phase]
-    return max(0.0, extra - peer.held[phase], min(extra, peer.held[phase] - mine.held[phase]))
+    extra = timing.host[phase] - peer.host[phase]
+    return max(0.0, extra - peer.blocked[phase], min(extra, peer.blocked[phase] - timing.blocked[phase]))
 
 
-def _least(usual_us: float) -> float:
-    return max(LEAST_US, LEAST_SHARE * usual_us)
+def _min_delay_us(usual_us: float) -> float:
+    return max(MIN_DELAY_US, MIN_DELAY_FRACTION * usual_us)
 
 
 def _medians_of_others(values: Mapping[int, float]) -> dict[int, float]:
@@ -380,35 +386,35 @@ def _medians_of_others(values: Mapping[int, float]) -> dict[int, float]:
     return medians
 
 
-def _goes_on(before: RankPace, now: RankPace) -> bool:
-    has_risen = now.steps >= before.steps and now.busy_us >= before.busy_us and now.input_us >= before.input_us
-    return has_risen and (before.device is None) == (now.device is None)
+def _is_continuation(before: RankTiming, after: RankTiming) -> bool:
+    has_risen = after.steps >= before.steps and after.busy_us >= before.busy_us and after.input_us >= before.input_us
+    return has_risen and (before.device is None) == (after.device is None)
 
 
-def _per_step(before: RankPace, now: RankPace) -> _Times:
-    steps = now.steps - before.steps
-    busy = (now.busy_us - before.busy_us) / steps
-    data = (now.input_us - before.input_us) / steps
-    waiting = (now.waiting_us - before.waiting_us) / steps
-    if before.device is None or now.device is None:
-        return _Times(work=busy + data, busy=busy, data=data, waiting=waiting)
+def _per_step(before: RankTiming, after: RankTiming) -> _StepTimes:
+    steps = after.steps - before.steps
+    busy = (after.busy_us - before.busy_us) / steps
+    data = (after.input_us - before.input_us) / steps
+    waiting = (after.waiting_us - before.waiting_us) / steps
+    if before.device is None or after.device is None:
+        return _StepTimes(work=busy + data, busy=busy, data=data, waiting=waiting)
 
     def by_phase(start_us: Sequence[int], end_us: Sequence[int]) -> list[float]:
         return [(end - start) / steps for start, end in zip(start_us, end_us, strict=True)]
 
-    return _Times(
+    return _StepTimes(
         work=busy + data,
         busy=busy,
         data=data,
         waiting=waiting,
-        kernels=(now.device.kernels_us - before.device.kernels_us) / steps,
-        stream=by_phase(before.device.stream_us, now.device.stream_us),
-        host=by_phase(before.device.host_us, now.device.host_us),
-        held=by_phase(before.device.held_us, now.device.held_us),
+        kernels=(after.device.kernels_us - before.device.kernels_us) / steps,
+        stream=by_phase(before.device.stream_us, after.device.stream_us),
+        host=by_phase(before.device.host_us, after.device.host_us),
+        blocked=by_phase(before.device.held_us, after.device.held_us),
     )
 
 
-def equals(partners: Mapping[int, Sequence[int]]) -> list[list[int]]:
+def pipeline_stages(partners: Mapping[int, Sequence[int]]) -> list[list[int]]:
     """Divide the ranks into stages. ``partners``: by rank, the distances to its neighbours in a pipeline.
 
     Ranks that are connected form a pipeline, in the order of their numbers. Without pipelines, all are one stage.
@@ -442,7 +448,7 @@ class SlowLink(NamedTuple):
     usual_us: int
 
 
-def slow_links(measured_us: Measured, slowdown: float) -> dict[str, SlowLink]:
+def find_slow_links(measured_us: RoundTripTimes, slowdown: float) -> dict[str, SlowLink]:
     """Return the hosts with a slow link, by node id.
 
     In a ring or a tree all ranks wait equally long for the slowest link, so their times cannot name it. Pairs of hosts
@@ -464,7 +470,7 @@ def slow_links(measured_us: Measured, slowdown: float) -> dict[str, SlowLink]:
         return {}
 
     def is_slow(node: str, usual_us: int) -> bool:
-        return min(pairs[node].values()) >= max(slowdown * usual_us, usual_us + LEAST_LINK_US)
+        return min(pairs[node].values()) >= max(slowdown * usual_us, usual_us + MIN_LINK_DELAY_US)
 
     fastest_us = median_low(min(others.values()) for others in pairs.values())
     suspects = {node for node, others in pairs.items() if len(others) > 1 and is_slow(node, fastest_us)}

@@ -8,7 +8,7 @@ import msgspec
 DEFAULT_PREFIX = "/lmres"
 
 
-def joined(host: str, port: int) -> str:
+def join_host_port(host: str, port: int) -> str:
     """Return ``host:port`` as a URL has it."""
     if ":" in host:
         return f"[{host}]:{port}"
@@ -46,7 +46,7 @@ class StoreAddress(msgspec.Struct, frozen=True, kw_only=True):
     secret_file: str | None = None
 
     @property
-    def conf(self) -> dict[str, str]:
+    def rdzv_conf(self) -> dict[str, str]:
         """Return the keys of ``--rdzv-conf`` that lead here."""
         etcd = self.etcd
         options = {

@@ -29,10 +29,10 @@ MAX_KEY_BYTES = 1024
 MAX_VALUE_BYTES = 1 << 20
 MAX_TXN_OPS = 128
 """etcd's default ``--max-txn-ops``."""
-_AREA = re.compile(rf"{ROOT}/[^/]+/[^/]+/")
-MARKERS = "written"
+_AREA_PATTERN = re.compile(rf"{ROOT}/[^/]+/[^/]+/")
+MARKER_AREA = "written"
 """The area in which etcd's client notes the last write to each other area. No read returns its keys."""
-_NOT_FOLLOWED = ("/lease/", "/posted/", "/quorum/", f"/{MARKERS}/")
+_UNWATCHED_AREAS = ("/lease/", "/posted/", "/quorum/", f"/{MARKER_AREA}/")
 """These are read by key or as a whole."""
 MAX_TXN_BYTES = 16 << 20
 """Keys and values of all operations of a transaction."""
@@ -118,19 +118,19 @@ class TxnResult(_Record, frozen=True, kw_only=True):
 
 def area_of(key: str) -> str:
     """Return the area of a key, or that of all keys with a prefix. Empty if there is none."""
-    match = _AREA.match(key)
+    match = _AREA_PATTERN.match(key)
     return match[0] if match else ""
 
 
-def is_followed(prefix: str) -> bool:
+def is_watched_area(prefix: str) -> bool:
     """Return whether this prefix is an area whose changes agents ask for."""
-    return _AREA.fullmatch(prefix) is not None and not prefix.endswith(_NOT_FOLLOWED)
+    return _AREA_PATTERN.fullmatch(prefix) is not None and not prefix.endswith(_UNWATCHED_AREAS)
 
 
-def followed_areas(ops: Iterable[Op]) -> list[str]:
+def watched_areas_written(ops: Iterable[Op]) -> list[str]:
     """Return the followed areas in which these operations put a key."""
     written_areas = {area_of(op.key) for op in ops if isinstance(op, Put)}
-    return sorted(filter(is_followed, written_areas))
+    return sorted(filter(is_watched_area, written_areas))
 
 
 class Store(Protocol):
@@ -192,9 +192,9 @@ def check_txn(txn: Txn) -> None:
                 f"the transaction has {count} entries in {name}, at most {MAX_TXN_OPS} are allowed: split it"
             )
 
-    size = _branch_bytes(txn.success) + _branch_bytes(txn.failure)
+    size = _checked_branch_size(txn.success) + _checked_branch_size(txn.failure)
     for compare in txn.compares:
-        size += _key_bytes(compare.key)
+        size += _checked_key_size(compare.key)
         _check_revision(compare.mod_revision, f"compare of {compare.key!r}")
     if size > MAX_TXN_BYTES:
         raise TxnRejected(f"the transaction has {size} bytes, at most {MAX_TXN_BYTES} are allowed: split it")
@@ -205,7 +205,7 @@ def check_wait(prefixes: tuple[str, ...]) -> None:
     if not 1 <= len(prefixes) <= MAX_WAIT_PREFIXES:
         raise TxnRejected(f"cannot wait for {len(prefixes)} key prefixes, 1 to {MAX_WAIT_PREFIXES} are allowed")
     for prefix in prefixes:
-        _text_bytes("prefix", prefix, MAX_KEY_BYTES)
+        _checked_text_size("prefix", prefix, MAX_KEY_BYTES)
 
 
 def entry_bytes(key: str, value: str) -> int:
@@ -217,10 +217,10 @@ def _op_count(ops: tuple[Op, ...]) -> int:
     """Count the operations, with the marker that etcd's client adds for each area."""
     if 2 * len(ops) <= MAX_TXN_OPS:  # within the limit even if every operation adds a marker
         return len(ops)
-    return len(ops) + len(followed_areas(ops))
+    return len(ops) + len(watched_areas_written(ops))
 
 
-def _branch_bytes(ops: tuple[Op, ...]) -> int:
+def _checked_branch_size(ops: tuple[Op, ...]) -> int:
     size = 0
     put_keys: set[str] = set()
     for op in ops:
@@ -229,14 +229,14 @@ def _branch_bytes(ops: tuple[Op, ...]) -> int:
                 if op.key in put_keys:
                     raise TxnRejected(f"key {op.key!r} is put twice in one transaction, only one write is allowed")
                 put_keys.add(op.key)
-                size += _key_bytes(op.key)
-                size += _text_bytes(f"value of key {op.key!r}", op.value, MAX_VALUE_BYTES)
+                size += _checked_key_size(op.key)
+                size += _checked_text_size(f"value of key {op.key!r}", op.value, MAX_VALUE_BYTES)
             case Get() | Delete():
-                size += _key_bytes(op.key)
+                size += _checked_key_size(op.key)
             case DeletePrefix():
-                size += _text_bytes("prefix", op.prefix, MAX_KEY_BYTES)
+                size += _checked_text_size("prefix", op.prefix, MAX_KEY_BYTES)
             case Range():
-                size += _text_bytes("prefix", op.prefix, MAX_KEY_BYTES)
+                size += _checked_text_size("prefix", op.prefix, MAX_KEY_BYTES)
                 _check_revision(op.min_mod_revision, f"range of {op.prefix!r}")
 
     for op in ops:
@@ -252,22 +252,22 @@ def _branch_bytes(ops: tuple[Op, ...]) -> int:
     return size
 
 
-def _check_revision(revision: int, where: str) -> None:
+def _check_revision(revision: int, context: str) -> None:
     if not 0 <= revision < 1 << 63:
-        raise TxnRejected(f"{where} has revision {revision}, expected a number from 0 to 2**63 - 1")
+        raise TxnRejected(f"{context} has revision {revision}, expected a number from 0 to 2**63 - 1")
 
 
-def _key_bytes(key: str) -> int:
+def _checked_key_size(key: str) -> int:
     if not key:
         raise TxnRejected("the store key is empty, expected at least one byte")
-    return _text_bytes("key", key, MAX_KEY_BYTES)
+    return _checked_text_size("key", key, MAX_KEY_BYTES)
 
 
-def _text_bytes(name: str, text: str, most: int) -> int:
+def _checked_text_size(name: str, text: str, max_bytes: int) -> int:
     try:
         size = len(text.encode())
     except UnicodeEncodeError as error:
         raise TxnRejected(f"{name} {text[:80]!r} is not UTF-8 text: {error.reason}") from error
-    if size > most:
-        raise TxnRejected(f"{name} {text[:80]!r}… has {size} bytes, at most {most} are allowed")
+    if size > max_bytes:
+        raise TxnRejected(f"{name} {text[:80]!r}… has {size} bytes, at most {max_bytes} are allowed")
     return size

@@ -16,7 +16,7 @@ from lmres.system.auth import Secret
 log = logging.getLogger("lmres")
 
 DIGEST_CHARS = 64
-FOREIGN = "a record that was not written with the secret of this run (secret_file)"
+UNTRUSTED_VALUE = "a record that was not written with the secret of this run (secret_file)"
 
 
 class Signer:
@@ -24,37 +24,37 @@ class Signer:
 
     def __init__(self, secret: Secret) -> None:
         self._secret = secret
-        self._has_reported = False
+        self._has_warned = False
 
     def sign(self, txn: Txn) -> Txn:
-        success = tuple(map(self._signed, txn.success))
-        failure = tuple(map(self._signed, txn.failure))
+        success = tuple(map(self._sign_op, txn.success))
+        failure = tuple(map(self._sign_op, txn.failure))
         return replace(txn, success=success, failure=failure)
 
-    def check(self, result: TxnResult) -> TxnResult:
-        """Return the result without the digests. A record of others has the value ``FOREIGN``."""
-        reads = tuple(tuple(map(self._checked, entries)) for entries in result.reads)
+    def verify(self, result: TxnResult) -> TxnResult:
+        """Return the result without the digests. A record of others has the value ``UNTRUSTED_VALUE``."""
+        reads = tuple(tuple(map(self._verify_entry, entries)) for entries in result.reads)
         return replace(result, reads=reads)
 
     def _digest(self, key: str, value: str) -> str:
         return self._secret.digest(b"record", key.encode(), value.encode()).hex()
 
-    def _signed(self, op: Op) -> Op:
+    def _sign_op(self, op: Op) -> Op:
         if isinstance(op, Put):
             return replace(op, value=self._digest(op.key, op.value) + op.value)
         return op
 
-    def _checked(self, entry: StoreEntry) -> StoreEntry:
+    def _verify_entry(self, entry: StoreEntry) -> StoreEntry:
         digest = entry.value[:DIGEST_CHARS]
         value = entry.value[DIGEST_CHARS:]
         expected_digest = self._digest(entry.key, value)
         if hmac.compare_digest(digest.encode(), expected_digest.encode()):
             return replace(entry, value=value)
 
-        if not self._has_reported:  # there may be any number
-            self._has_reported = True
-            log.warning("store key %s holds %s; ignoring it and any other such record", entry.key, FOREIGN)
-        return replace(entry, value=FOREIGN)
+        if not self._has_warned:  # there may be any number
+            self._has_warned = True
+            log.warning("store key %s holds %s; ignoring it and any other such record", entry.key, UNTRUSTED_VALUE)
+        return replace(entry, value=UNTRUSTED_VALUE)
 
 
 def is_signed(value: str) -> bool:

@@ -35,13 +35,13 @@ IpAddress: TypeAlias = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 RETRY_FIRST_S: Final = 0.1
 RETRY_MAX_S: Final = 2.0
-SAY_AFTER_TRIES: Final = 4
+WARN_AFTER_ATTEMPTS: Final = 4
 """Number of tries without a log line, because the host of the store may start a moment later."""
 MAX_NODE_ID_CHARS: Final = 128
 
 MACHINE_ID_VARIABLE: Final = "LM_RESILIENCY_MACHINE_ID_PATH"
 
-_MACHINE_IDS: Final = (Path("/etc/machine-id"), Path("/var/lib/dbus/machine-id"))
+_MACHINE_ID_PATHS: Final = (Path("/etc/machine-id"), Path("/var/lib/dbus/machine-id"))
 
 
 def default_node_id() -> str:
@@ -61,7 +61,7 @@ def default_node_id() -> str:
                 "identifies this machine. Correct the path, or unset the variable"
             )
     else:
-        machine_id = next(filter(None, map(_first_line, _MACHINE_IDS)), "")
+        machine_id = next(filter(None, map(_first_line, _MACHINE_ID_PATHS)), "")
 
     digest = hashlib.sha256(f"{host}\0{machine_id}".encode(errors="replace")).hexdigest()[:8]
     short_name, _, _ = host.partition(".")
@@ -70,7 +70,7 @@ def default_node_id() -> str:
 
 
 @functools.cache
-def boot_name() -> str:
+def pid_namespace_id() -> str:
     """Return a name for this boot and process namespace, or "" if the system has none. A pid is meaningful only within
     one of them."""
     boot_id = _first_line(Path("/proc/sys/kernel/random/boot_id"))
@@ -86,13 +86,13 @@ def local_addresses() -> frozenset[str]:
     """Return the numeric addresses of this host's interfaces, without ``%scope``."""
     families = {socket.AF_INET, socket.AF_INET6}
     entries = (entry for entries in psutil.net_if_addrs().values() for entry in entries)
-    return frozenset(_plain(entry.address) for entry in entries if entry.family in families)
+    return frozenset(_strip_scope(entry.address) for entry in entries if entry.family in families)
 
 
 def parse_address(text: str) -> IpAddress | None:
     """Return the numeric address, or None for a name. The scope is removed, and an IPv4-mapped address becomes IPv4."""
     try:
-        address = ipaddress.ip_address(_plain(text.strip("[]")))
+        address = ipaddress.ip_address(_strip_scope(text.strip("[]")))
     except ValueError:
         return None
 
@@ -104,7 +104,7 @@ def parse_address(text: str) -> IpAddress | None:
 def system_lookup(name: str) -> tuple[str, ...]:
     """Return the addresses that the system's resolver finds, in its order of preference."""
     infos = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
-    addresses = [_plain(str(sockaddr[0])) for *_, sockaddr in infos]
+    addresses = [_strip_scope(str(sockaddr[0])) for *_, sockaddr in infos]
     return tuple(dict.fromkeys(addresses))
 
 
@@ -118,7 +118,7 @@ def resolve(host: str, *, timeout_s: float) -> tuple[str, ...]:
         return (host.strip("[]"),)
 
     def log_once(state: tenacity.RetryCallState) -> None:
-        if state.attempt_number == SAY_AFTER_TRIES:
+        if state.attempt_number == WARN_AFTER_ATTEMPTS:
             log.warning(
                 "the host name %r does not resolve; retrying for up to %.0f s. Check its spelling", host, timeout_s
             )
@@ -155,7 +155,7 @@ def is_loopback(text: str) -> bool:
     return address is not None and address.is_loopback
 
 
-def means_loopback(host: str) -> bool:
+def is_loopback_host(host: str) -> bool:
     """Return whether this name or address leads to loopback on every host."""
     return is_loopback(host) or host.lower().rstrip(".") in {"localhost", "localhost.localdomain", "ip6-localhost"}
 
@@ -184,12 +184,12 @@ def gloo_interface(address: str) -> str | None:
         return None
 
     for interface, entries in psutil.net_if_addrs().items():
-        if any(_plain(entry.address) in target_addresses for entry in entries):
+        if any(_strip_scope(entry.address) in target_addresses for entry in entries):
             return interface
     return None
 
 
-def route_address(family: socket.AddressFamily) -> str | None:
+def default_route_address(family: socket.AddressFamily) -> str | None:
     """Return the source address of the default route, or None. Sends nothing: connecting a UDP socket only picks a
     route."""
     # Addresses reserved for documentation (RFC 5737, RFC 3849): routed like any other, used by no host.
@@ -197,19 +197,19 @@ def route_address(family: socket.AddressFamily) -> str | None:
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.connect((target, 9))
-            return _plain(str(probe.getsockname()[0]))
+            return _strip_scope(str(probe.getsockname()[0]))
     except OSError:
         return None
 
 
-def free_port(wanted: int = 0) -> int:
+def free_port(requested_port: int = 0) -> int:
     """Return a port of the loopback address that is free for a server with SO_REUSEADDR. Raises OSError if the
     ``wanted`` one is not.
 
     The server may need seconds to start. A closed connection keeps the port for a minute (TIME_WAIT), so the kernel
     does not choose it for another socket meanwhile.
     """
-    with socket.create_server(("127.0.0.1", wanted)) as server, socket.create_connection(server.getsockname()):
+    with socket.create_server(("127.0.0.1", requested_port)) as server, socket.create_connection(server.getsockname()):
         accepted, _ = server.accept()
         accepted.close()  # the end that closes first keeps its port
         _, port = server.getsockname()
@@ -223,7 +223,7 @@ def advertised_address(*, local_addr: str | None, endpoint_host: str, connected_
     ConfigError if ``local_addr`` can not be used.
     """
     if local_addr is not None:
-        user_address = _chosen(local_addr)
+        user_address = _validate_local_addr(local_addr)
         if user_address is not None:
             return user_address
 
@@ -231,7 +231,7 @@ def advertised_address(*, local_addr: str | None, endpoint_host: str, connected_
     endpoint = parse_address(endpoint_host)
     if endpoint is not None and endpoint.is_loopback:
         return str(endpoint)
-    if means_loopback(endpoint_host):
+    if is_loopback_host(endpoint_host):
         if connected is not None and connected.is_loopback:
             return str(connected)
         return "127.0.0.1"
@@ -247,14 +247,14 @@ def advertised_address(*, local_addr: str | None, endpoint_host: str, connected_
     host_addresses = [parse_address(text) for text in local_addresses() if not is_loopback(text)]
     candidates = [address for address in host_addresses if address is not None and address.version == connected.version]
     family = socket.AF_INET if connected.version == 4 else socket.AF_INET6
-    routed = parse_address(route_address(family) or "")
+    routed = parse_address(default_route_address(family) or "")
     if routed in candidates:
         return str(routed)
     # A host that has only loopback has no peers on other hosts.
     return str(min(candidates, key=lambda address: (address.is_link_local, int(address)), default=connected))
 
 
-def _chosen(local_addr: str) -> str | None:
+def _validate_local_addr(local_addr: str) -> str | None:
     """Return None for a name that leads to loopback only here: this host would listen where peers do not call."""
     address = parse_address(local_addr)
     if address is not None:
@@ -274,7 +274,7 @@ def _chosen(local_addr: str) -> str | None:
     if not addresses:
         raise ConfigError(f"--local-addr: found {local_addr!r}, which has no address; give a numeric address")
 
-    if means_loopback(local_addr) or not is_loopback(addresses[0]):
+    if is_loopback_host(local_addr) or not is_loopback(addresses[0]):
         return local_addr
     return None
 
@@ -284,7 +284,7 @@ def is_reverse_name(name: str) -> bool:
     return name.lower().rstrip(".").endswith((".ip6.arpa", ".in-addr.arpa"))
 
 
-def _plain(address: str) -> str:
+def _strip_scope(address: str) -> str:
     return address.split("%", 1)[0]
 
 

@@ -9,10 +9,12 @@ from pathlib import Path
 
 from lmres.errors import ConfigError
 
-LEAST_BYTES = 16
-MOST_BYTES = 4096
-NO_SECRET = "every process that reaches the ports of the run can join it, stop it, and read or replace its state"
-MAKE_SECRET = "run lmres secret FILE, copy the file to every host, and add secret_file=FILE to --rdzv-conf"
+MIN_SECRET_BYTES = 16
+MAX_SECRET_BYTES = 4096
+NO_SECRET_WARNING = (
+    "every process that reaches the ports of the run can join it, stop it, and read or replace its state"
+)
+MAKE_SECRET_ADVICE = "run lmres secret FILE, copy the file to every host, and add secret_file=FILE to --rdzv-conf"
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +42,7 @@ def read_secret(path: str | None) -> Secret | None:
                 allowed_bits = stat.S_IRGRP
             else:
                 allowed_bits = 0
-            key = file.read(MOST_BYTES + 1).strip()
+            key = file.read(MAX_SECRET_BYTES + 1).strip()
     except OSError as error:
         raise ConfigError(f"secret_file: {path} cannot be read: {error.strerror or error}") from error
 
@@ -49,9 +51,9 @@ def read_secret(path: str | None) -> Secret | None:
         raise ConfigError(
             f"secret_file: {path} is accessible to other users (mode {permissions:04o}); run: chmod 600 {path}"
         )
-    if not LEAST_BYTES <= len(key) <= MOST_BYTES:
+    if not MIN_SECRET_BYTES <= len(key) <= MAX_SECRET_BYTES:
         raise ConfigError(
-            f"secret_file: {path} has {len(key)} bytes, expected {LEAST_BYTES} to {MOST_BYTES};"
+            f"secret_file: {path} has {len(key)} bytes, expected {MIN_SECRET_BYTES} to {MAX_SECRET_BYTES};"
             " create a secret with: lmres secret FILE"
         )
     return Secret(key)

@@ -6,30 +6,30 @@ most likely finds too little memory. So the delays grow, to leave the memory to 
 
 from dataclasses import dataclass
 
-DISTANCES_MS = (0, 2_000, 5_000, 10_000, 30_000, 60_000)
-CALM_MS = 2 * DISTANCES_MS[-1]
+RESTART_DELAYS_MS = (0, 2_000, 5_000, 10_000, 30_000, 60_000)
+RESET_AFTER_MS = 2 * RESTART_DELAYS_MS[-1]
 """A vault that lived this long counts as healthy: the next restart is immediate again."""
-HOPELESS = 5
+CRASH_LOOP_RESTARTS = 5
 """After this many restarts in a row the agent reports that protection stays off."""
 
 
 @dataclass(slots=True)
-class Retry:
+class RestartBackoff:
     """Restarts of one vault. ``starts``: restarts in a row; ``due_ms``: the earliest time of the next one."""
 
     starts: int = 0
     due_ms: int = 0
-    _last_ms: int = 0
+    _last_start_ms: int = 0
 
-    def is_hopeless(self, now_ms: int) -> bool:
+    def is_crash_looping(self, now_ms: int) -> bool:
         """Return whether the vault died repeatedly within a short time."""
-        return self.starts >= HOPELESS and now_ms - self._last_ms < CALM_MS
+        return self.starts >= CRASH_LOOP_RESTARTS and now_ms - self._last_start_ms < RESET_AFTER_MS
 
-    def started(self, now_ms: int) -> None:
+    def record_start(self, now_ms: int) -> None:
         """Count a start, whether or not the vault then runs."""
-        if now_ms - self._last_ms >= CALM_MS:
+        if now_ms - self._last_start_ms >= RESET_AFTER_MS:
             self.starts = 0
-        self._last_ms = now_ms
-        delay_ms = DISTANCES_MS[min(self.starts, len(DISTANCES_MS) - 1)]
+        self._last_start_ms = now_ms
+        delay_ms = RESTART_DELAYS_MS[min(self.starts, len(RESTART_DELAYS_MS) - 1)]
         self.due_ms = now_ms + delay_ms
         self.starts += 1

@@ -29,25 +29,25 @@ class MemoryGroup:
 
 def memory_groups(membership: Path = MEMBERSHIP, root: Path = ROOT) -> Iterator[MemoryGroup]:
     """Yield the groups that have a memory limit, from this process's own group upwards."""
-    for folder, version in groups("memory", membership, root):
+    for folder, version in cgroup_dirs("memory", membership, root):
         if version == 2:
-            limit = number(folder / "memory.max")
-            used = number(folder / "memory.current") or 0
+            limit = read_counter(folder / "memory.max")
+            used = read_counter(folder / "memory.current") or 0
         else:
-            limit = number(folder / "memory.limit_in_bytes")
-            used = number(folder / "memory.usage_in_bytes") or 0
+            limit = read_counter(folder / "memory.limit_in_bytes")
+            used = read_counter(folder / "memory.usage_in_bytes") or 0
 
         if limit is not None and limit < _NO_LIMIT:
-            stats = fields(folder / "memory.stat")
+            stats = read_counters(folder / "memory.stat")
             cached = stats.get("inactive_file", 0) + stats.get("active_file", 0)
             yield MemoryGroup(limit=limit, used=used, cached=min(cached, used))
 
 
-def quota_wait_us(membership: Path = MEMBERSHIP, root: Path = ROOT) -> int | None:
+def cpu_throttled_us(membership: Path = MEMBERSHIP, root: Path = ROOT) -> int | None:
     """Return the time in microseconds that the CPU quota has stopped this process's groups; the maximum of any."""
     throttled_us = []
-    for folder, _ in groups("cpu", membership, root):
-        stats = fields(folder / "cpu.stat")
+    for folder, _ in cgroup_dirs("cpu", membership, root):
+        stats = read_counters(folder / "cpu.stat")
         if "throttled_usec" in stats:
             throttled_us.append(stats["throttled_usec"])
         elif "throttled_time" in stats:
@@ -57,9 +57,9 @@ def quota_wait_us(membership: Path = MEMBERSHIP, root: Path = ROOT) -> int | Non
 
 def oom_kills(membership: Path = MEMBERSHIP, root: Path = ROOT) -> int | None:
     """Count the processes that the kernel killed for lack of memory, in the nearest group that has this counter."""
-    for folder, version in groups("memory", membership, root):
+    for folder, version in cgroup_dirs("memory", membership, root):
         file_name = "memory.events" if version == 2 else "memory.oom_control"
-        events = fields(folder / file_name)
+        events = read_counters(folder / file_name)
         if "oom_kill" in events:
             return events["oom_kill"]
     return None
@@ -71,22 +71,22 @@ def limit_hits(membership: Path = MEMBERSHIP, root: Path = ROOT) -> int | None:
     A parent's total includes its other children, so only the parent's own events count. Version 1 is less exact.
     """
     hit_counts: list[int] = []
-    for folder, version in groups("memory", membership, root):
+    for folder, version in cgroup_dirs("memory", membership, root):
         if version == 2:
-            events = fields(folder / "memory.events.local")
+            events = read_counters(folder / "memory.events.local")
             if not events and not hit_counts:
-                events = fields(folder / "memory.events")
+                events = read_counters(folder / "memory.events")
             hits = events.get("oom")
         else:
-            hits = number(folder / "memory.failcnt")
+            hits = read_counter(folder / "memory.failcnt")
         if hits is not None:
             hit_counts.append(hits)
     return sum(hit_counts) if hit_counts else None
 
 
-def groups(controller: str, membership: Path = MEMBERSHIP, root: Path = ROOT) -> Iterator[tuple[Path, int]]:
+def cgroup_dirs(controller: str, membership: Path = MEMBERSHIP, root: Path = ROOT) -> Iterator[tuple[Path, int]]:
     """Yield the folder and version of each group of this process for a controller, the innermost group first."""
-    for line in _text(membership).splitlines():
+    for line in _read_text(membership).splitlines():
         hierarchy, _, rest = line.partition(":")
         controllers, _, path = rest.partition(":")
         if hierarchy == "0" and not controllers:
@@ -105,23 +105,23 @@ def groups(controller: str, membership: Path = MEMBERSHIP, root: Path = ROOT) ->
             yield base / str(level).lstrip("/"), version
 
 
-def number(path: Path) -> int | None:
+def read_counter(path: Path) -> int | None:
     """Read a whole number from a file. Returns None if there is none."""
-    text = _text(path).strip()
+    text = _read_text(path).strip()
     return int(text) if text.isdecimal() else None
 
 
-def fields(path: Path) -> dict[str, int]:
+def read_counters(path: Path) -> dict[str, int]:
     """Read a file with a name and a number in each line."""
     counters = {}
-    for line in _text(path).splitlines():
+    for line in _read_text(path).splitlines():
         match line.split():
             case [name, value] if value.isdecimal():
                 counters[name] = int(value)
     return counters
 
 
-def _text(path: Path) -> str:
+def _read_text(path: Path) -> str:
     try:
         return path.read_text()
     except OSError:

@@ -17,9 +17,9 @@ from lmres.errors import ConfigError, ExitCode
 
 STORE_VARIABLE = "LMRES_STORE_ENDS_WITH_AGENT"
 LEAVE_VARIABLE = "LMRES_LEAVE_CODE"
-INITS = frozenset({"tini", "tini-static", "docker-init", "podman-init", "catatonit", "dumb-init", "bwrap"})
+INIT_PROGRAMS = frozenset({"tini", "tini-static", "docker-init", "podman-init", "catatonit", "dumb-init", "bwrap"})
 """These start one child and end with it. Their younger children are orphans."""
-WRAPPERS = frozenset({"sh", "bash", "dash", "ash", "zsh", "uv", "timeout"})
+WRAPPER_PROGRAMS = frozenset({"sh", "bash", "dash", "ash", "zsh", "uv", "timeout"})
 
 
 def is_main_process(process: psutil.Process) -> bool:
@@ -27,21 +27,21 @@ def is_main_process(process: psutil.Process) -> bool:
     with contextlib.suppress(psutil.Error, OSError):  # a process has just ended, or belongs to another user
         while process.ppid() != 0:
             parent = psutil.Process(process.ppid())
-            if not _ends_with_child(parent, process):
+            if not _exits_with_child(parent, process):
                 break
             process = parent
     return process.pid == 1
 
 
-def _ends_with_child(parent: psutil.Process, child: psutil.Process) -> bool:
+def _exits_with_child(parent: psutil.Process, child: psutil.Process) -> bool:
     # The kernel names a script's process after the script; its command line begins with the shell.
     command_line = parent.cmdline() or [parent.name()]
     name = Path(command_line[0]).name
-    if name not in INITS | WRAPPERS:
+    if name not in INIT_PROGRAMS | WRAPPER_PROGRAMS:
         return False
 
     siblings = [sibling for sibling in parent.children() if sibling.pid != child.pid]
-    if name in INITS:
+    if name in INIT_PROGRAMS:
         return not any(sibling.create_time() < child.create_time() for sibling in siblings)
 
     has_same_name_sibling = any(sibling.name() == child.name() for sibling in siblings)
@@ -60,7 +60,7 @@ def store_ends_with_agent(environ: Mapping[str, str] = os.environ) -> bool:
     return is_main_process(psutil.Process())
 
 
-def leave_code(environ: Mapping[str, str] = os.environ) -> int:
+def leave_exit_code(environ: Mapping[str, str] = os.environ) -> int:
     """Return the exit code of an agent that leaves a run which another agent can continue. Raises ConfigError."""
     value = environ.get(LEAVE_VARIABLE) or str(int(ExitCode.TRAINING_FAILED))
     is_short_number = value.isascii() and value.isdecimal() and len(value) <= 3

@@ -19,7 +19,7 @@ from pathlib import Path
 from types import ModuleType
 
 from lmres.system.linux import JOB_SIGNALS
-from lmres.system.oom_score import set_score
+from lmres.system.oom_score import set_oom_score
 
 MAX_LOG_LINE = 500
 _MAX_LOG_BYTES = 1 << 20
@@ -46,7 +46,7 @@ def start_detached(
     listener: socket.socket,
     log_path: Path,
     oom_score: int,
-    imports_any: bool = False,
+    inherit_sys_path: bool = False,
 ) -> subprocess.Popen[bytes]:
     """Start a Python process that calls ``main(arguments)`` of this module of lmres.
 
@@ -55,7 +55,7 @@ def start_detached(
     ``lmres.system.oom_score``. ``imports_any``: it also needs packages that are not known here. Raises OSError.
     """
     roots = {str(Path(str(library.__file__)).resolve().parent.parent): None for library in libraries}
-    if imports_any:
+    if inherit_sys_path:
         roots |= {str(Path(root).absolute()): None for root in sys.path[1:]}  # the first is the folder of the program
     # These folders come last, so that no module in them hides a module of the standard library.
     code = f"import sys; sys.path.extend({[_ROOT, *roots]!r}); from {module} import main; main(sys.argv[1:])"
@@ -76,11 +76,11 @@ def start_detached(
             pass_fds=(listener.fileno(),),
             start_new_session=True,
         )
-    set_score(process.pid, oom_score)
+    set_oom_score(process.pid, oom_score)
     return process
 
 
-def begin(listener_fd: int, *, files: int) -> socket.socket:
+def init_daemon(listener_fd: int, *, max_open_files: int) -> socket.socket:
     """Prepare this process, which ``start_detached`` has started, and return its listening socket.
 
     The process ignores ``JOB_SIGNALS``, because the agent gets them too and still needs it. SIGKILL always works.
@@ -89,7 +89,7 @@ def begin(listener_fd: int, *, files: int) -> socket.socket:
     for signum in JOB_SIGNALS:
         signal.signal(signum, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, JOB_SIGNALS)  # inherited: a handler set later would never be called
-    allow_files(files)
+    raise_open_file_limit(max_open_files)
 
     listener = socket.socket(fileno=listener_fd)
     listener.set_inheritable(False)
@@ -97,12 +97,12 @@ def begin(listener_fd: int, *, files: int) -> socket.socket:
     return listener
 
 
-def allow_files(files: int) -> None:
+def raise_open_file_limit(max_open_files: int) -> None:
     """Let this process open so many files, as far as its hard limit allows."""
     with contextlib.suppress(OSError, ValueError):
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-        if soft != resource.RLIM_INFINITY and soft < files:
-            new_limit = files if hard == resource.RLIM_INFINITY else min(files, hard)
+        if soft != resource.RLIM_INFINITY and soft < max_open_files:
+            new_limit = max_open_files if hard == resource.RLIM_INFINITY else min(max_open_files, hard)
             resource.setrlimit(resource.RLIMIT_NOFILE, (new_limit, hard))
 
 

@@ -32,16 +32,16 @@ class FrameReader:
         return not self._received
 
     @property
-    def missing(self) -> int:
+    def missing_bytes(self) -> int:
         """How many bytes can be read without reading past the next frame. Raises RecordError."""
-        return max(0, self._end() - len(self._received))
+        return max(0, self._frame_end() - len(self._received))
 
     def feed(self, data: bytes) -> None:
         self._received += data
 
     def next(self) -> bytearray | None:
         """Take the next frame and return its body, or None if it is not complete. Raises RecordError."""
-        end = self._end()
+        end = self._frame_end()
         if len(self._received) < end:
             return None
         body = self._received[LENGTH_BYTES:end]
@@ -52,13 +52,13 @@ class FrameReader:
         """Wait for the next frame. ``receive`` is called like ``socket.recv``, and may return more than it is asked
         for. Raises RecordError, and ConnectionError at the end of the stream."""
         while (body := self.next()) is None:
-            data = receive(self.missing)
+            data = receive(self.missing_bytes)
             if not data:
                 raise ConnectionError("the other end closed the connection")
             self.feed(data)
         return body
 
-    def _end(self) -> int:
+    def _frame_end(self) -> int:
         start = LENGTH_BYTES + self._head_bytes
         if len(self._received) < LENGTH_BYTES:
             return start

@@ -67,23 +67,23 @@ class ForeignService(NotTrusted):
 class Handshake:
     """One end. Send ``take_output()`` at first and after each ``feed``, also one that raises, until ``is_done``."""
 
-    def __init__(self, protocol: WireProtocol, secret: Secret | None, *, listens: bool) -> None:
+    def __init__(self, protocol: WireProtocol, secret: Secret | None, *, is_server: bool) -> None:
         self._protocol = protocol
         self._secret = secret
-        self._listens = listens
+        self._is_server = is_server
         self._nonce = _ZEROS if secret is None else os.urandom(_FIELD_BYTES)
         self._hello = protocol.preamble + self._nonce
-        self._output = b"" if listens else self._hello
+        self._output = b"" if is_server else self._hello
         self._received = b""
         # both are known after the other end's hello
         self._proof = b""
-        self._expected = b""
-        self.missing = len(self._hello)
+        self._expected_proof = b""
+        self.missing_bytes = len(self._hello)
         """How many bytes can be read without reading past the handshake."""
 
     @property
     def is_done(self) -> bool:
-        return not self.missing
+        return not self.missing_bytes
 
     def take_output(self) -> bytes:
         output = self._output
@@ -96,16 +96,16 @@ class Handshake:
         if not data:
             raise ConnectionError("the other end closed the connection during the handshake")
 
-        while data and self.missing:
-            chunk = data[: self.missing]
-            data = data[self.missing :]
+        while data and self.missing_bytes:
+            chunk = data[: self.missing_bytes]
+            data = data[self.missing_bytes :]
             self._received += chunk
-            if not self._expected:
+            if not self._expected_proof:
                 self._check_preamble()
 
-            if len(chunk) < self.missing:
-                self.missing -= len(chunk)
-            elif self._expected:
+            if len(chunk) < self.missing_bytes:
+                self.missing_bytes -= len(chunk)
+            elif self._expected_proof:
                 self._read_proof()
             else:
                 self._read_hello()
@@ -114,7 +114,7 @@ class Handshake:
     def _read_hello(self) -> None:
         peer_nonce = self._received[-_FIELD_BYTES:]
         self._received = b""
-        if self._listens:
+        if self._is_server:
             self._output += self._hello
 
         has_secret = self._secret is not None
@@ -123,17 +123,17 @@ class Handshake:
             end_without_secret = "the other end" if has_secret else "this process"
             raise NotTrusted(f"only one end has a secret: {end_without_secret} was given no secret_file. {_ADVICE}")
         if self._secret is None:
-            self.missing = 0
+            self.missing_bytes = 0
             return
 
-        self.missing = _FIELD_BYTES
+        self.missing_bytes = _FIELD_BYTES
         preamble = self._protocol.preamble
-        if self._listens:
+        if self._is_server:
             self._proof = self._secret.digest(b"listens", preamble, self._nonce, peer_nonce)
-            self._expected = self._secret.digest(b"connects", preamble, self._nonce, peer_nonce)
+            self._expected_proof = self._secret.digest(b"connects", preamble, self._nonce, peer_nonce)
         else:
             self._proof = self._secret.digest(b"connects", preamble, peer_nonce, self._nonce)
-            self._expected = self._secret.digest(b"listens", preamble, peer_nonce, self._nonce)
+            self._expected_proof = self._secret.digest(b"listens", preamble, peer_nonce, self._nonce)
             self._output += self._proof
 
     def _check_preamble(self) -> None:
@@ -150,10 +150,10 @@ class Handshake:
 
         digits = peer_preamble.removeprefix(magic).removesuffix(b"\r\n\r\n")
         if not (len(digits) == 3 and digits.isdigit() and peer_preamble.startswith(magic)):
-            verb = "sent" if self._listens else "replied"
+            verb = "sent" if self._is_server else "replied"
             raise ForeignService(f"the peer {verb} {self._received!r}, expected {protocol.preamble!r}")
 
-        if self._listens:
+        if self._is_server:
             self._output += protocol.preamble
         raise NotTrusted(
             f"the other end speaks version {int(digits)} of the {protocol.name} protocol, but this host speaks version "
@@ -161,27 +161,27 @@ class Handshake:
         )
 
     def _read_proof(self) -> None:
-        is_valid = hmac.compare_digest(self._received, self._expected)
-        if self._listens:
+        is_valid = hmac.compare_digest(self._received, self._expected_proof)
+        if self._is_server:
             self._output += self._proof if is_valid else _ZEROS
         if not is_valid:
             raise NotTrusted(f"the other end has a different secret. {_ADVICE}")
-        self.missing = 0
+        self.missing_bytes = 0
 
 
-def shake_hands(
+def perform_handshake(
     sock: socket.socket,
     protocol: WireProtocol,
     secret: Secret | None,
     *,
-    listens: bool = False,
+    is_server: bool = False,
     timeout_s: float = TIMEOUT_S,
 ) -> None:
     """Do the handshake on a blocking socket within ``timeout_s``, also if the bytes arrive one by one. Raises
     NotTrusted, TimeoutError, or another OSError."""
     previous_timeout = sock.gettimeout()
     deadline_s = time.monotonic() + timeout_s
-    handshake = Handshake(protocol, secret, listens=listens)
+    handshake = Handshake(protocol, secret, is_server=is_server)
     try:
         while True:
             if output := handshake.take_output():
@@ -193,7 +193,7 @@ def shake_hands(
             if remaining_s <= 0:
                 raise TimeoutError
             sock.settimeout(remaining_s)
-            handshake.feed(sock.recv(handshake.missing))
+            handshake.feed(sock.recv(handshake.missing_bytes))
     except TimeoutError:
         raise TimeoutError(f"no handshake within {timeout_s:g} s") from None
     except NotTrusted:

@@ -12,11 +12,11 @@ import os
 import signal
 import time
 
-END_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGXCPU)
+TERMINATION_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGXCPU)
 """They tell a job to end."""
 USER_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2)
 """They mean what the program's handler makes of them."""
-JOB_SIGNALS = (*END_SIGNALS, *USER_SIGNALS, signal.SIGALRM)
+JOB_SIGNALS = (*TERMINATION_SIGNALS, *USER_SIGNALS, signal.SIGALRM)
 """A scheduler may send these to every process of a job. No helper process of lmres ends by them."""
 
 P_PIDFD = 3
@@ -42,22 +42,22 @@ _POLL_S = 0.001
 _MAX_POLLS = 100
 
 
-def memfd_create(name: str, *, may_be_sealed: bool = False) -> int:
+def memfd_create(name: str, *, allow_sealing: bool = False) -> int:
     """Return the descriptor of a new file in memory. It is closed on exec. Raises OSError."""
     flags = _MFD_CLOEXEC
-    if may_be_sealed:
+    if allow_sealing:
         flags |= _MFD_ALLOW_SEALING
 
     if hasattr(os, "memfd_create"):
         return os.memfd_create(name, flags)
-    return _call(_MEMFD_CREATE.get(os.uname().machine, -1), os.fsencode(name), flags)
+    return _syscall(_MEMFD_CREATE.get(os.uname().machine, -1), os.fsencode(name), flags)
 
 
 def pidfd_open(pid: int) -> int:
     """Return a descriptor that becomes readable when the process ends. Raises OSError."""
     if hasattr(os, "pidfd_open"):
         return os.pidfd_open(pid)
-    return _call(_PIDFD_OPEN, pid, 0)
+    return _syscall(_PIDFD_OPEN, pid, 0)
 
 
 def pidfd_send_signal(pidfd: int, signum: int) -> None:
@@ -65,21 +65,21 @@ def pidfd_send_signal(pidfd: int, signum: int) -> None:
     if hasattr(signal, "pidfd_send_signal"):
         signal.pidfd_send_signal(pidfd, signum)
     else:
-        _call(_PIDFD_SEND_SIGNAL, pidfd, signum, 0, 0)
+        _syscall(_PIDFD_SEND_SIGNAL, pidfd, signum, 0, 0)
 
 
 def copy_descriptor(pid: int, descriptor: int) -> int:
     """Return a duplicate of another process's descriptor. Raises OSError, also before Linux 5.6."""
     pidfd = pidfd_open(pid)
     try:
-        return _call(_PIDFD_GETFD, pidfd, descriptor, 0)
+        return _syscall(_PIDFD_GETFD, pidfd, descriptor, 0)
     finally:
         os.close(pidfd)
 
 
 def tgkill(pid: int, thread_id: int, signum: int) -> None:
     """Send a signal to one thread of a process. Raises OSError."""
-    _call(_TGKILL.get(os.uname().machine, -1), pid, thread_id, signum)
+    _syscall(_TGKILL.get(os.uname().machine, -1), pid, thread_id, signum)
 
 
 def thread_cpu_ns(thread_id: int) -> int | None:
@@ -95,15 +95,15 @@ def thread_cpu_ns(thread_id: int) -> int | None:
         return None
 
 
-def give_back_blocks(least_bytes: int) -> None:
+def set_mmap_threshold(threshold_bytes: int) -> None:
     """Make malloc return each freed block of this size to the kernel. glibc otherwise learns to keep up to 32 MiB."""
     import ctypes
 
     if mallopt := getattr(ctypes.CDLL(None), "mallopt", None):  # musl has none, and keeps no large block
-        mallopt(_M_MMAP_THRESHOLD, least_bytes)
+        mallopt(_M_MMAP_THRESHOLD, threshold_bytes)
 
 
-def dividing_time() -> float:
+def mtime_barrier() -> float:
     """Return a time above that of each file written so far, and not above that of a later one. Waits for the clock's
     next tick, and not much longer if the clock is set back.
 
@@ -117,7 +117,7 @@ def dividing_time() -> float:
     return time.clock_gettime(_FILE_CLOCK)
 
 
-def _call(number: int, *arguments: int | bytes) -> int:
+def _syscall(number: int, *arguments: int | bytes) -> int:
     import ctypes
 
     if os.uname().machine not in _MEMFD_CREATE:  # the number may mean another call there

@@ -4,19 +4,19 @@ import errno
 import random
 import socket
 
-Ports = tuple[int, int]
+PortRange = tuple[int, int]
 """The first and the last port of a range."""
-ANY: Ports = (0, 0)
+ANY_PORT: PortRange = (0, 0)
 
 
-def listen_on(address: str, ports: Ports, *, backlog: int = 128) -> socket.socket:
+def listen_on(address: str, ports: PortRange, *, backlog: int = 128) -> socket.socket:
     """Return a socket that listens on this address. Raises OSError."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     listener = socket.socket(family, socket.SOCK_STREAM)
     try:
         if listener.family == socket.AF_INET6:
             listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-        bind_free(listener, address, ports)
+        bind_free_port(listener, address, ports)
         listener.listen(backlog)
     except BaseException:
         listener.close()
@@ -24,7 +24,7 @@ def listen_on(address: str, ports: Ports, *, backlog: int = 128) -> socket.socke
     return listener
 
 
-def bind_free(sock: socket.socket, address: str, ports: Ports) -> None:
+def bind_free_port(sock: socket.socket, address: str, ports: PortRange) -> None:
     """Bind a new socket to a free port of the range. Raises OSError.
 
     With SO_REUSEADDR it would also get a port that another agent has reserved and that nobody listens on yet. So that

@@ -20,24 +20,24 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 _SLOW_READER_MS = 50
-_OURS = "lmres: "
-_tell: Callable[[str, str], bool] | None = None
+_LMRES_PREFIX = "lmres: "
+_agent_sink: Callable[[str, str], bool] | None = None
 
 
-def speak_through(tell: Callable[[str, str], bool]) -> None:
+def set_agent_log_sink(sink: Callable[[str, str], bool]) -> None:
     """Give the lines of lmres to the agent from now on. ``tell(text, level)`` returns whether it has taken one."""
-    global _tell
-    _tell = tell
+    global _agent_sink
+    _agent_sink = sink
 
 
-def tell_agent(text: str, level: str) -> bool:
+def log_via_agent(text: str, level: str) -> bool:
     """Return whether an agent has taken this text for its log. ``level``: as in ``observe.log_level``."""
-    return _tell is not None and _tell(text, level)
+    return _agent_sink is not None and _agent_sink(text, level)
 
 
-def say(line: str, descriptor: int = 2, *, level: str = "warning") -> None:
+def write_log_line(line: str, descriptor: int = 2, *, level: str = "warning") -> None:
     """Write the line and a line break. It is dropped if the descriptor is closed or stays full. Never raises."""
-    if line.startswith(_OURS) and tell_agent(line.removeprefix(_OURS), level):
+    if line.startswith(_LMRES_PREFIX) and log_via_agent(line.removeprefix(_LMRES_PREFIX), level):
         return
 
     unwritten = line.encode(errors="backslashreplace") + b"\n"

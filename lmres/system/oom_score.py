@@ -18,35 +18,35 @@ import contextlib
 import os
 from pathlib import Path
 
-FORK_SERVER = 1000
-VAULT = -500
-VITAL = -900
+FORK_SERVER_SCORE = 1000
+VAULT_SCORE = -500
+CRITICAL_SCORE = -900
 
 
-def set_score(pid: int, value: int) -> None:
+def set_oom_score(pid: int, value: int) -> None:
     """Set the value of another process, if permitted. A more extreme value that the site has set is kept."""
-    inherited_score = _read(os.getpid())
+    inherited_score = _read_score(os.getpid())
     if value > 0:
         score = max(inherited_score, value)
     else:
         score = min(inherited_score, value)
 
     with contextlib.suppress(OSError):
-        _file(pid).write_text(str(score))
+        _score_path(pid).write_text(str(score))
 
 
-def take_back(pid: int) -> None:
+def reset_oom_score(pid: int) -> None:
     """Give the process the same value as this process again. Raises OSError if that is not permitted."""
-    inherited_score = _read(os.getpid())
-    if _read(pid) != inherited_score:
-        _file(pid).write_text(str(inherited_score))
+    inherited_score = _read_score(os.getpid())
+    if _read_score(pid) != inherited_score:
+        _score_path(pid).write_text(str(inherited_score))
 
 
-def _read(pid: int) -> int:
+def _read_score(pid: int) -> int:
     with contextlib.suppress(OSError, ValueError):
-        return int(_file(pid).read_text())
+        return int(_score_path(pid).read_text())
     return 0
 
 
-def _file(pid: int) -> Path:
+def _score_path(pid: int) -> Path:
     return Path(f"/proc/{pid}/oom_score_adj")

@@ -8,13 +8,13 @@ _BLOCK_BYTES = 512
 
 def below_peak_bytes(pid: int) -> int:
     """Return by how much the resident memory of a process is below its peak."""
-    sizes = _sizes(pid)
+    sizes = _read_sizes(pid)
     return max(0, sizes.get("VmHWM", 0) - sizes.get("VmRSS", 0))
 
 
 def anonymous_bytes(pid: int) -> int:
     """Return the resident memory of a process that no file and no shared segment backs."""
-    return _sizes(pid).get("RssAnon", 0)
+    return _read_sizes(pid).get("RssAnon", 0)
 
 
 def segment_bytes(pid: int) -> int:
@@ -29,7 +29,7 @@ def segment_bytes(pid: int) -> int:
     return sum(segments.values())
 
 
-def _sizes(pid: int) -> dict[str, int]:
+def _read_sizes(pid: int) -> dict[str, int]:
     """Return the sizes in the status file of a process, in bytes."""
     try:
         lines = Path(f"/proc/{pid}/status").read_text(errors="replace").splitlines()

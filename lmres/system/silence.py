@@ -14,31 +14,31 @@ from dataclasses import dataclass
 
 
 @dataclass(slots=True, kw_only=True)
-class Silence:
-    """``limit_ms``: how long the peer may be silent. ``turn_ms``: how often this process looks while it runs.
-    ``looked_ms``: its last look; at first, when the wait begins."""
+class SilenceTimer:
+    """``limit_ms``: how long the peer may be silent. ``tick_ms``: how often this process looks while it runs.
+    ``last_check_ms``: its last look; at first, when the wait begins."""
 
     limit_ms: float
-    turn_ms: int
-    looked_ms: int
+    tick_ms: int
+    last_check_ms: int
     silent_ms: int = 0
-    missed_ms: int = 0
+    suspended_ms: int = 0
     """The time in all that did not count."""
 
-    def heard(self, now_ms: int) -> None:
+    def reset(self, now_ms: int) -> None:
         """Note a sign of the peer."""
-        self.looked_ms = now_ms
+        self.last_check_ms = now_ms
         self.silent_ms = 0
 
-    def is_over(self, now_ms: int) -> bool:
+    def is_expired(self, now_ms: int) -> bool:
         """Look at the clock, and return whether the peer has been silent for the limit. That lasts until ``heard``."""
         if self.silent_ms < self.limit_ms:
-            gap_ms = max(0, now_ms - self.looked_ms)
-            counted_ms = min(gap_ms, 2 * self.turn_ms)
-            self.missed_ms += gap_ms - counted_ms
+            gap_ms = max(0, now_ms - self.last_check_ms)
+            counted_ms = min(gap_ms, 2 * self.tick_ms)
+            self.suspended_ms += gap_ms - counted_ms
             if gap_ms > max(counted_ms, self.limit_ms):
                 self.silent_ms = 0
             else:
                 self.silent_ms += counted_ms
-            self.looked_ms += gap_ms
+            self.last_check_ms += gap_ms
         return self.silent_ms >= self.limit_ms

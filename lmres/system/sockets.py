@@ -39,14 +39,14 @@ class Deadline:
         self.timeout_ms = timeout_ms
         self._end_s = time.monotonic() + timeout_ms / 1000
 
-    def left_s(self) -> float:
+    def remaining_s(self) -> float:
         """Return the seconds left; 0 or less if the deadline has passed."""
         return self._end_s - time.monotonic()
 
-    def must_left_s(self, failure: str) -> float:
+    def remaining_s_or_raise(self, failure: str) -> float:
         """Return the seconds left. Raises StoreUnavailable if there are none; ``failure`` says what did not happen in
         time."""
-        remaining_s = self.left_s()
+        remaining_s = self.remaining_s()
         if remaining_s <= 0:
             raise StoreUnavailable(f"{failure} within {self.timeout_ms} ms")
         return remaining_s
@@ -114,22 +114,22 @@ class Connection:
             raise type(error)(f"{self._name}: {error}") from error
 
     @contextlib.contextmanager
-    def _within(self, deadline: Deadline, failure: str) -> Iterator[socket.socket]:
+    def _with_deadline(self, deadline: Deadline, failure: str) -> Iterator[socket.socket]:
         """Yield the socket for one call that ends by the deadline. ``failure`` says what then has not happened."""
         assert self._sock is not None
         try:
-            self._sock.settimeout(deadline.must_left_s(f"{self._name}: {failure}"))
+            self._sock.settimeout(deadline.remaining_s_or_raise(f"{self._name}: {failure}"))
             yield self._sock
         except TimeoutError as error:
             raise StoreUnavailable(f"{self._name}: {failure} within {deadline.timeout_ms} ms") from error
         except OSError as error:
-            raise self._failed(error, failure) from error
+            raise self._wrap_error(error, failure) from error
 
-    def _failed(self, error: OSError, failure: str) -> StoreUnavailable:
+    def _wrap_error(self, error: OSError, failure: str) -> StoreUnavailable:
         return StoreUnavailable(f"{self._name}: {failure} ({error.strerror or error})")
 
 
-def keep_alive(sock: socket.socket) -> None:
+def enable_keepalive(sock: socket.socket) -> None:
     """Send small frames without delay, and end the connection to a dead peer after about 30 s."""
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -157,11 +157,11 @@ def lookup(host: str, port: int, deadline: Deadline, cancelled: threading.Event)
 
     with _lookups_lock:
         if (host, port) not in _lookups:
-            _lookups[host, port] = in_thread(partial(_getaddrinfo, host, port, 0))
+            _lookups[host, port] = run_in_daemon_thread(partial(_getaddrinfo, host, port, 0))
         future = _lookups[host, port]
 
     while not cancelled.is_set() and not future.done():
-        remaining_s = deadline.must_left_s(f"name {host!r} was not resolved")
+        remaining_s = deadline.remaining_s_or_raise(f"name {host!r} was not resolved")
         wait([future], min(remaining_s, _LOOKUP_POLL_S))
     if cancelled.is_set():
         raise StoreUnavailable(f"the connection was closed during the lookup of name {host!r}")
@@ -175,7 +175,7 @@ def lookup(host: str, port: int, deadline: Deadline, cancelled: threading.Event)
         raise StoreUnavailable(f"name {host!r} cannot be resolved ({error}): check the rendezvous endpoint") from error
 
 
-def in_thread(call: Callable[[], _T]) -> Future[_T]:
+def run_in_daemon_thread(call: Callable[[], _T]) -> Future[_T]:
     """Start a call to the network that may never return. The process does not wait for it when it ends."""
     future: Future[_T] = Future()
 
@@ -203,7 +203,7 @@ def connect_any(
     """
     errors: dict[SocketAddress, OSError] = {}
     for index, target in enumerate(targets):
-        remaining_s = deadline.must_left_s(f"no connection to {target}")
+        remaining_s = deadline.remaining_s_or_raise(f"no connection to {target}")
         try:
             with contextlib.ExitStack() as on_failure:
                 sock = on_failure.enter_context(socket.socket(target.family, socket.SOCK_STREAM))
@@ -212,7 +212,7 @@ def connect_any(
                 sock.connect(target.address)
                 if sock.getsockname() == sock.getpeername():
                     raise ConnectionRefusedError("connected to itself")
-                keep_alive(sock)
+                enable_keepalive(sock)
                 on_failure.pop_all()
                 return sock
         except OSError as error:
@@ -225,7 +225,7 @@ def connect_any(
     raise StoreUnavailable(f"no connection within {deadline.timeout_ms} ms ({details})")
 
 
-def reached(endpoints: Sequence[tuple[str, int]], timeout_ms: int) -> list[bool]:
+def probe_hosts(endpoints: Sequence[tuple[str, int]], timeout_ms: int) -> list[bool]:
     """Return for each endpoint whether its host answers in time. Its kernel does so also if no process listens there,
     or if the process is frozen."""
     deadline = Deadline(timeout_ms)
@@ -236,8 +236,8 @@ def reached(endpoints: Sequence[tuple[str, int]], timeout_ms: int) -> list[bool]
             targets = lookup(host, port, deadline, never_cancelled)
             connect_any(targets, deadline, lambda _: None).close()
 
-    futures = [in_thread(partial(probe, *endpoint)) for endpoint in endpoints]
-    wait(futures, max(0.0, deadline.left_s()))
+    futures = [run_in_daemon_thread(partial(probe, *endpoint)) for endpoint in endpoints]
+    wait(futures, max(0.0, deadline.remaining_s()))
     return [future.done() and future.exception() is None for future in futures]
 
 

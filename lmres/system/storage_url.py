@@ -10,46 +10,46 @@ from typing import Literal
 
 
 @dataclass(frozen=True, slots=True)
-class Service:
+class ObjectStoreService:
     """An object store. ``extra``: the extra of lmres that installs ``package``. ``section``: its name in the
     configuration of fsspec. The rest is advice for messages."""
 
     extra: Literal["s3", "gcs", "azure"]
     package: str
     section: str
-    login: str
-    endpoint: str
+    credentials_hint: str
+    endpoint_hint: str
 
 
-_S3 = Service(
+_S3 = ObjectStoreService(
     extra="s3",
     package="s3fs",
     section="s3",
-    login="AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, AWS_PROFILE, or the role of the host",
-    endpoint="AWS_ENDPOINT_URL and AWS_DEFAULT_REGION",
+    credentials_hint="AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, AWS_PROFILE, or the role of the host",
+    endpoint_hint="AWS_ENDPOINT_URL and AWS_DEFAULT_REGION",
 )
-_GCS = Service(
+_GCS = ObjectStoreService(
     extra="gcs",
     package="gcsfs",
     section="gcs",
-    login="GOOGLE_APPLICATION_CREDENTIALS, or the service account of the host",
-    endpoint="STORAGE_EMULATOR_HOST",
+    credentials_hint="GOOGLE_APPLICATION_CREDENTIALS, or the service account of the host",
+    endpoint_hint="STORAGE_EMULATOR_HOST",
 )
-_AZURE = Service(
+_AZURE = ObjectStoreService(
     extra="azure",
     package="adlfs",
     section="abfs",
-    login="AZURE_STORAGE_CONNECTION_STRING, or AZURE_STORAGE_ACCOUNT_NAME with a key or the identity of the host",
-    endpoint="AZURE_STORAGE_ACCOUNT_NAME",
+    credentials_hint="AZURE_STORAGE_CONNECTION_STRING, or AZURE_STORAGE_ACCOUNT_NAME with a key or the identity of the host",
+    endpoint_hint="AZURE_STORAGE_ACCOUNT_NAME",
 )
 SERVICES = {"s3": _S3, "s3a": _S3, "gs": _GCS, "gcs": _GCS, "az": _AZURE, "abfs": _AZURE, "abfss": _AZURE}
 
-_WEB = (
+_HTTP_ERROR = (
     "an HTTP URL cannot be listed; use a bucket URL such as s3://BUCKET/FOLDER, and set its server in AWS_ENDPOINT_URL"
 )
-_UNFIT = {
-    "http": _WEB,
-    "https": _WEB,
+_UNSUPPORTED_SCHEMES = {
+    "http": _HTTP_ERROR,
+    "https": _HTTP_ERROR,
     "memory": "memory:// is lost when the process exits; use a directory or a bucket",
 }
 _URL = re.compile(r"\s*(?P<chain>(?:\w+::)*)(?P<scheme>[A-Za-z][A-Za-z0-9+._-]+):(?P<rest>/.*)", re.DOTALL)
@@ -63,7 +63,7 @@ def is_url(text: object) -> bool:
     return isinstance(text, str) and re.match(r"[a-z][a-z0-9+._-]+://", text) is not None
 
 
-def may_be_secret(text: str) -> bool:
+def may_contain_secret(text: str) -> bool:
     """Return whether the text looks like a URL that messages must not show."""
     match = _URL.match(text)
     if match is None:
@@ -76,7 +76,7 @@ def may_be_secret(text: str) -> bool:
     return "@" in authority and match["scheme"].lower().startswith(("s3", "g"))
 
 
-def cleaned(text: str) -> str | None:
+def normalize_url(text: str) -> str | None:
     """Return the URL in its one spelling, or None if the text is a path. Raises ValueError, with what to do."""
     match = _URL.match(text)
     if match is None:
@@ -87,11 +87,11 @@ def cleaned(text: str) -> str | None:
 
     scheme = match["scheme"].lower()
     service = SERVICES.get(scheme)
-    if scheme in _UNFIT:
-        raise ValueError(_UNFIT[scheme])
-    if may_be_secret(text):
+    if scheme in _UNSUPPORTED_SCHEMES:
+        raise ValueError(_UNSUPPORTED_SCHEMES[scheme])
+    if may_contain_secret(text):
         if service:
-            credential_source = service.login
+            credential_source = service.credentials_hint
         else:
             credential_source = f"the configuration of fsspec (FSSPEC_{scheme.upper()}_PASSWORD)"
         raise ValueError(
@@ -115,7 +115,7 @@ def cleaned(text: str) -> str | None:
     return "/".join((f"{scheme}://{host}", *filter(None, segments)))
 
 
-def missing_back_end(url: str) -> str | None:
+def missing_backend_message(url: str) -> str | None:
     """Return what must be installed for this URL, or None. No connection is made."""
     scheme = url.partition(":")[0]
     if service := SERVICES.get(scheme):

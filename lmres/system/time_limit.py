@@ -8,42 +8,42 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 
-from lmres.system.silence import Silence
+from lmres.system.silence import SilenceTimer
 
-TURN_S = 0.25
+DEFAULT_TICK_S = 0.25
 
 
 class TimeLimit:
-    """Begins now. It runs only while a thread calls ``is_over`` about every ``turn_s`` or more often."""
+    """Begins now. It runs only while a thread calls ``is_expired`` about every ``turn_s`` or more often."""
 
-    def __init__(self, limit_s: float, turn_s: float = TURN_S) -> None:
+    def __init__(self, limit_s: float, tick_s: float = DEFAULT_TICK_S) -> None:
         self.limit_s = limit_s
-        self._turn_s = turn_s
-        self._silence = Silence(limit_ms=limit_s * 1000, turn_ms=round(turn_s * 1000), looked_ms=_now_ms())
+        self._tick_s = tick_s
+        self._timer = SilenceTimer(limit_ms=limit_s * 1000, tick_ms=round(tick_s * 1000), last_check_ms=_now_ms())
 
     def restart(self) -> None:
-        self._silence.heard(_now_ms())
+        self._timer.reset(_now_ms())
 
-    def is_over(self) -> bool:
-        return self._silence.is_over(_now_ms())
+    def is_expired(self) -> bool:
+        return self._timer.is_expired(_now_ms())
 
-    def next_turn_s(self) -> float:
+    def next_tick_s(self) -> float:
         """Return how long the caller may block before it looks again."""
-        remaining_s = self.limit_s - self._silence.silent_ms / 1000
-        return max(0.0, min(self._turn_s, remaining_s))
+        remaining_s = self.limit_s - self._timer.silent_ms / 1000
+        return max(0.0, min(self._tick_s, remaining_s))
 
-    def wait(self, has_come: Callable[[float], object]) -> bool:
+    def wait(self, wait_fn: Callable[[float], object]) -> bool:
         """Return whether something comes within the limit. ``has_come`` waits for it so many seconds, as
         ``Event.wait`` does."""
-        while not has_come(self.next_turn_s()):
-            if self.is_over():
+        while not wait_fn(self.next_tick_s()):
+            if self.is_expired():
                 return False
         return True
 
-    def missed_s(self) -> float:
+    def suspended_s(self) -> float:
         """Return for how long this process has not run, as far as it shows."""
-        self.is_over()
-        return self._silence.missed_ms / 1000
+        self.is_expired()
+        return self._timer.suspended_ms / 1000
 
     @contextlib.contextmanager
     def running(self) -> Iterator[TimeLimit]:

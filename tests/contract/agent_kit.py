@@ -49,8 +49,8 @@ class Harness:
         self.worker_group = WorkerGroup(
             context(guardian=self.guardian, attach=False, policy=QUICK, poke=self.changed.set),
             token=f"token-{time.monotonic_ns()}",
-            forks=None,
-            on_note=lambda worker, message: self.notes.append(msgspec.to_builtins(message)),
+            fork_server=None,
+            on_message=lambda worker, message: self.notes.append(msgspec.to_builtins(message)),
             on_error=self.errors.append,
         )
         self.worker_group.monitor.start()

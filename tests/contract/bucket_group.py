@@ -22,8 +22,8 @@ from torch.utils.checkpoint import checkpoint
 
 from lmres.adapters.frameworks.ddp import (
     bucket_order,
-    coming_bucket_order,
     move_gradients_into_buckets,
+    pending_bucket_order,
     restore_bucket_order,
 )
 
@@ -124,7 +124,7 @@ def run(case: str, group: Any) -> dict[str, Any]:
     first, captures, steps = Training(case, group), {}, []
     for step in range(1, STEPS + 1):
         steps.append(first.step(step))
-        orders = [(bucket_order(module), coming_bucket_order(module)) for module in first.modules]
+        orders = [(bucket_order(module), pending_bucket_order(module)) for module in first.modules]
         captures[step] = (first.values(), json.loads(json.dumps(orders)))
     found: dict[str, Any] = {"undisturbed": Training(case, group).go_on(0) == steps}
     found["known"] = [[order is not None for order in captures[step][1][0]] for step in captures]

@@ -17,9 +17,9 @@ from tests.contract.vault_kit import Node
 @pytest.fixture(autouse=True)
 def workers_end(leaves_nothing: None) -> Iterator[None]:
     """Close the workers that the test has left open. Each has a thread that would connect again and again."""
-    before = set(client._live)
+    before = set(client._live_clients)
     yield
-    for worker in set(client._live) - before:
+    for worker in set(client._live_clients) - before:
         worker.close()
 
 

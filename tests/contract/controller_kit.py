@@ -14,7 +14,7 @@ from lmres.gemini.client.agent import SOCKET_NAME, Vault
 from lmres.gemini.client.worker import WorkerVault
 from lmres.policy.schema import Policy
 from lmres.rendezvous.agent.vault_controller import VaultController
-from lmres.rendezvous.protocol.vault_orders import VaultPlan
+from lmres.rendezvous.protocol.vault_commands import VaultPlan
 from tests.contract.agent_kit import context
 from tests.contract.vault_kit import RUN
 from tests.samples import member_of, plan_of
@@ -54,7 +54,7 @@ class Agent:
 
     def begin(self, vault_plan: VaultPlan) -> WorkerVault:
         """A worker of the plan."""
-        self.safe.begin(vault_plan)
+        self.safe.begin_generation(vault_plan)
         self.settle()
         path = self.folder / SOCKET_NAME
         return WorkerVault.connect(path, rank=0, generation=vault_plan.plan.origin, run_id=RUN, timeout_s=BOUND_S)
@@ -62,7 +62,7 @@ class Agent:
     def settle(self) -> None:
         """All orders so far are carried out."""
         done: list[bool] = []
-        self.safe._orders.put(lambda: done.append(True))
+        self.safe._commands.put(lambda: done.append(True))
         until(lambda: done, "the orders are carried out")
 
     def copies_wanted(self) -> int:

@@ -16,7 +16,7 @@ import xxhash
 
 from lmres.gemini.files.layout import read_part, scan
 from lmres.gemini.files.write import write_snapshot
-from lmres.gemini.protocol.inventory import Copy, StatePart
+from lmres.gemini.protocol.inventory import SnapshotInfo, StatePart
 from lmres.system import linux
 
 RUN = "run/1"
@@ -31,7 +31,7 @@ def part(data: bytes) -> StatePart:
 class Made:
     """A snapshot and its bytes."""
 
-    image: Copy
+    image: SnapshotInfo
     shared: bytes
     own: bytes
 
@@ -69,7 +69,7 @@ def make(*, step: int = 10, origin: int = 1, rank: int = 0, length: int = 50_000
     }
     text = json.dumps({"__metadata__": {"step": str(step)}, **header}).encode()
     own = len(text).to_bytes(8, "little") + text + rng
-    image = Copy(
+    image = SnapshotInfo(
         rank=rank, step=step, origin=origin, shared=part(shared), own=part(own),
         has=("shared", "own"), place="durable", finite=True, trust="unverified", topology=TOPOLOGY,
     )  # fmt: skip

@@ -13,14 +13,14 @@ import torch
 from torch import nn
 
 from lmres.adapters.capture.collect import collect
-from lmres.adapters.capture.layout import in_pieces, plan_layout
+from lmres.adapters.capture.layout import plan_layout, to_byte_tensors
 from lmres.adapters.capture.state import TrainingState
-from lmres.adapters.capture.tensors import as_bytes, bytes_of
+from lmres.adapters.capture.tensors import as_byte_tensor, as_bytes
 from lmres.adapters.frameworks import builtin
 from lmres.cli.main import main
 from lmres.gemini.files.write import write_snapshot
-from lmres.gemini.memory import digest_of
-from lmres.gemini.protocol.inventory import PART_NAMES, Copy, StatePart
+from lmres.gemini.memory import compute_digest
+from lmres.gemini.protocol.inventory import PART_NAMES, SnapshotInfo, StatePart
 from lmres.system.linux import memfd_create
 
 
@@ -67,11 +67,11 @@ def save(
     builtin.register()
     snapshot = collect(state)
     snapshot.meta["items"].update({item: {"shard": spec} for item, spec in fields.pop("specs", {}).items()})
-    own, shared = (b"".join(map(as_bytes, part)) for part in in_pieces(snapshot, plan_layout(snapshot)))
+    own, shared = (b"".join(map(as_bytes, part)) for part in to_byte_tensors(snapshot, plan_layout(snapshot)))
     data = {"own": own, "shared": shared}
-    parts = {name: StatePart(digest=digest_of(memoryview(each)), length=len(each)) for name, each in data.items()}
+    parts = {name: StatePart(digest=compute_digest(memoryview(each)), length=len(each)) for name, each in data.items()}
     usual = {"step": 5, "origin": 1, "history": 1, "has": PART_NAMES, "finite": True, "trust": "unverified"}
-    copy = Copy(rank=rank, place="durable", topology=f"{ranks} ranks", **parts, **usual | fields)
+    copy = SnapshotInfo(rank=rank, place="durable", topology=f"{ranks} ranks", **parts, **usual | fields)
     with contextlib.ExitStack() as opened:
         files = {name: opened.enter_context(os.fdopen(memfd_create(name), "wb")) for name in data}
         for name, file in files.items():
@@ -95,7 +95,7 @@ def as_bits(value: Any) -> Any:
     """Return nested values in a form that is equal only if each tensor has the same type, shape and bits."""
     if isinstance(value, torch.Tensor):
         whole = value.full_tensor() if hasattr(value, "full_tensor") else value
-        return str(whole.dtype), list(whole.shape), as_bytes(bytes_of(whole.detach().contiguous().reshape(-1)))
+        return str(whole.dtype), list(whole.shape), as_bytes(as_byte_tensor(whole.detach().contiguous().reshape(-1)))
     if isinstance(value, dict):
         return {key: as_bits(part) for key, part in value.items()}
     return type(value)(map(as_bits, value)) if isinstance(value, (list, tuple)) else value

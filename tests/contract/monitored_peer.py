@@ -13,11 +13,11 @@ RUN = "contract"
 
 def main() -> None:
     name, others = sys.argv[1], json.loads(sys.argv[2])
-    mine = PeerMonitor(run=RUN, address="127.0.0.1", poke=lambda: None)
+    mine = PeerMonitor(run=RUN, address="127.0.0.1", wake=lambda: None)
     me = member(name, mine.port)
     members: tuple[Member, ...] = (me, *(member(n, port) for n, port in others.items()))
     mine.start()
-    mine.follow(me, members)
+    mine.set_members(me, members)
     print(mine.port, flush=True)
     threading.Event().wait(60)
 

@@ -489,7 +489,7 @@ def _watch(note: Callable[..., None]) -> None:
         page=bytearray(PAGE_BYTES), events=itertools.count(1), send=lambda message: note(json.loads(message.encode()))
     )
     watch = build(session)  # type: ignore[arg-type]
-    atexit.register(lambda: note({"marks": next(session.events), "left": watch.codes}))
+    atexit.register(lambda: note({"marks": next(session.events), "left": watch.phase_stack}))
 
 
 @dataclass
@@ -510,7 +510,7 @@ class FileVault:
     """A fake vault inside the worker. It saves the chosen steps in files, together with the program's folder."""
 
     def __init__(self, rank: int, keep: Sequence[int], images: Path, note: Callable[..., None]) -> None:
-        from lmres.gemini.protocol.coordinator import AgreedSteps
+        from lmres.gemini.protocol.coordinator import GroupSchedule
 
         self.step_hashes = memoryview(bytearray(HASHES_BYTES))
         self._rank = rank
@@ -523,7 +523,7 @@ class FileVault:
         self.memories: tuple[memoryview, ...] = ()
         self._turn = 0
         self.round_s = self.safe_after_s = 0.0
-        self.agreed = AgreedSteps()
+        self.agreed = GroupSchedule()
 
     def reserve(self, *, shared_bytes: int, own_bytes: int, layout: str) -> None:
         self._sizes = (shared_bytes, own_bytes)
@@ -601,9 +601,9 @@ class SavedStep:
     """
 
     def __init__(self, images: Path, step: int) -> None:
-        from lmres.gemini.protocol.inventory import Key
+        from lmres.gemini.protocol.inventory import SnapshotKey
 
-        self.key = Key(step, 1)
+        self.key = SnapshotKey(step, 1)
         self.ranks = sum(not path.suffix for path in images.glob(f"{step}-own*"))
         self._images = images
 
@@ -611,14 +611,14 @@ class SavedStep:
         path = self._images / f"{self.key.step}-{name}{rank}"
         return (path.with_suffix(ending) if path.with_suffix(ending).exists() else path).read_bytes()
 
-    def copy(self, rank: int) -> Any:
-        from lmres.gemini.memory import digest_of
-        from lmres.gemini.protocol.inventory import PART_NAMES, Copy, StatePart
+    def snapshot_info(self, rank: int) -> Any:
+        from lmres.gemini.memory import compute_digest
+        from lmres.gemini.protocol.inventory import PART_NAMES, SnapshotInfo, StatePart
 
         found = {name: memoryview(self.part(rank, name)) for name in PART_NAMES}
-        parts = {name: StatePart(digest=digest_of(part), length=len(part)) for name, part in found.items()}
+        parts = {name: StatePart(digest=compute_digest(part), length=len(part)) for name, part in found.items()}
         place = {"place": "durable", "finite": True, "trust": "unverified", "topology": f"{self.ranks} ranks"}
-        return Copy(rank=rank, step=self.key.step, origin=1, has=PART_NAMES, **parts, **place)
+        return SnapshotInfo(rank=rank, step=self.key.step, origin=1, has=PART_NAMES, **parts, **place)
 
     def read(self, rank: int, part: str, offset: int, into: memoryview) -> None:
         from lmres.errors import TransferError
@@ -627,7 +627,7 @@ class SavedStep:
             raise TransferError(f"the vault of rank {rank} does not answer")
         into.cast("B")[:] = self.part(rank, part, ".damaged")[offset : offset + into.nbytes]
 
-    def file_of(self, rank: int, part: str) -> str:
+    def file_path(self, rank: int, part: str) -> str:
         return ""
 
 

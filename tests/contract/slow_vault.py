@@ -21,9 +21,9 @@ from typing import Any
 
 from lmres.errors import DurableError, TransferError
 from lmres.gemini.files import job
-from lmres.gemini.files.storage import Folder
+from lmres.gemini.files.storage import LocalStorage
 from lmres.gemini.files.write import write_snapshot
-from lmres.gemini.protocol.limits import MemoryRoom
+from lmres.gemini.protocol.limits import VaultHeadroom
 from lmres.gemini.vault import fetch, persisting, ranks, restoring, saving
 from lmres.gemini.vault import main as vault
 from lmres.gemini.vault.replication import coordinator_link, transfer
@@ -39,7 +39,7 @@ def _after(delay_s: float, work: Callable[..., Any], *arguments: Any) -> Any:
 
 def main(argv: list[str]) -> None:
     folder = Path(argv[1]).parent
-    ranks._QUICK_BYTES = 0  # the digest of a large state is never computed in the loop
+    ranks._MAX_INLINE_HASH_BYTES = 0  # the digest of a large state is never computed in the loop
 
     def held_by(gate: str, work: Callable[..., Any]) -> Callable[..., Any]:
         def held(*arguments: Any, **named: Any) -> Any:
@@ -54,10 +54,10 @@ def main(argv: list[str]) -> None:
 
         return held
 
-    def room(held: int, fraction: float, below_peaks: object) -> MemoryRoom:
+    def room(held: int, fraction: float, below_peaks: object) -> VaultHeadroom:
         if (folder / "tight").exists():
-            return MemoryRoom(available=0, held=held, fraction=fraction)
-        return MemoryRoom(available=HOST_BYTES - held, held=held, fraction=fraction)
+            return VaultHeadroom(available=0, held=held, fraction=fraction)
+        return VaultHeadroom(available=HOST_BYTES - held, held=held, fraction=fraction)
 
     def write(*arguments: Any, **named: Any) -> Any:
         if (folder / "full").exists():
@@ -76,17 +76,22 @@ def main(argv: list[str]) -> None:
             raise TransferError("the test has cut the link")
         return load_shared(*arguments)
 
-    remove_folder, Folder.remove_folder = Folder.remove_folder, remove
-    vault.host_room = room
+    remove_folder, LocalStorage.remove_folder = LocalStorage.remove_folder, remove
+    vault.measure_headroom = room
     transfer.CHUNK_BYTES, transfer.STREAMS = CHUNK_BYTES, 1
-    transfer._receive = held_by("link", transfer._receive)
-    ranks.digest_of = fetch.digest_of = held_by("digest", ranks.digest_of)
-    ranks.digest_of = partial(_after, float(os.environ.get("SLOW_DIGEST_S", "0")), ranks.digest_of)
-    load_shared, fetch.Fetch._shared = fetch.Fetch._shared, held_by("shared", shared)
+    transfer._receive_into = held_by("link", transfer._receive_into)
+    ranks.compute_digest = fetch.compute_digest = held_by("digest", ranks.compute_digest)
+    ranks.compute_digest = partial(_after, float(os.environ.get("SLOW_DIGEST_S", "0")), ranks.compute_digest)
+    load_shared, fetch.SnapshotFetcher._load_shared_part = (
+        fetch.SnapshotFetcher._load_shared_part,
+        held_by("shared", shared),
+    )
     job.write_snapshot = held_by("disk", write)
-    restoring._PROGRESS_S, saving.SEAL_S = 0.05, 0.0
-    persisting.HOLD_S, persisting.SILENT_S = (0.2, 0.4) if (folder / "brief").exists() else (600.0, 600.0)
-    restoring.MEMORY_S = 0.2 if (folder / "brief").exists() else 600.0
+    restoring._PROGRESS_INTERVAL_S, saving.SEAL_TIMEOUT_S = 0.05, 0.0
+    persisting.BLOCKING_STALL_TIMEOUT_S, persisting.STALL_TIMEOUT_S = (
+        (0.2, 0.4) if (folder / "brief").exists() else (600.0, 600.0)
+    )
+    restoring.MEMORY_TIMEOUT_S = 0.2 if (folder / "brief").exists() else 600.0
     if (folder / "early").exists():
         coordinator_link.FIRST_WRITE_S, coordinator_link.FIRST_WRITE_BYTES = 0.0, 0
     vault.main(argv)

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from lmres.gemini.protocol.limits import MemoryRoom
+from lmres.gemini.protocol.limits import VaultHeadroom
 from lmres.gemini.vault import main as vault
 
 HOST_BYTES = 1 << 30
 
 
-def room(held: int, fraction: float, below_peaks: object) -> MemoryRoom:
-    return MemoryRoom(available=HOST_BYTES - held, held=held, fraction=fraction)
+def room(held: int, fraction: float, below_peaks: object) -> VaultHeadroom:
+    return VaultHeadroom(available=HOST_BYTES - held, held=held, fraction=fraction)
 
 
 def main(argv: list[str]) -> None:
-    vault.host_room = room
+    vault.measure_headroom = room
     vault.main(argv)

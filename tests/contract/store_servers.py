@@ -19,7 +19,7 @@ from lmres.system.auth import Secret
 from lmres.system.handshake import STORE, Handshake
 
 LONG_MS = 20_000
-OPENING = Handshake(STORE, None, listens=False).take_output()
+OPENING = Handshake(STORE, None, is_server=False).take_output()
 """What either end sends in the handshake if the run has no secret."""
 """A timeout that only a failed test reaches, on a busy machine too."""
 

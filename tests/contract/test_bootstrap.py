@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from lmres.link.environment import ONPATH, bootstrap_env
+from lmres.link.environment import BOOTSTRAP_DIR, bootstrap_env
 from lmres.rendezvous.workers.process import WorkerProcess
 from tests.contract.workers_kit import Watched, read_when_there
 from tests.waiting import BOUND_S, until
@@ -62,8 +62,8 @@ def workers(tmp_path: Path) -> Iterator[Attached]:
 
 
 def test_the_users_path_is_kept() -> None:
-    assert bootstrap_env({"A": "b"}) == {"A": "b", "PYTHONPATH": ONPATH}
-    assert bootstrap_env({"PYTHONPATH": "/x:/y"}) == {"PYTHONPATH": f"{ONPATH}:/x:/y"}
+    assert bootstrap_env({"A": "b"}) == {"A": "b", "PYTHONPATH": BOOTSTRAP_DIR}
+    assert bootstrap_env({"PYTHONPATH": "/x:/y"}) == {"PYTHONPATH": f"{BOOTSTRAP_DIR}:/x:/y"}
 
 
 # -- who attaches ------------------------------------------------------------------------------------------------------
@@ -420,7 +420,7 @@ def test_optimizer_steps_are_counted(workers: Attached) -> None:
     # The first step of the second optimizer, and that of the copy, belong to an earlier step. The user's hook replaced
     # ours, which was installed again at the next step.
     assert said["step"] == 11, (workers.path / "err").read_text()
-    page = worker.progress.look(worker.pid)
+    page = worker.progress.read(worker.pid)
     assert page is not None and page.step == 11
     assert begun_ns < page.step_ns < time.monotonic_ns()
     workers.report("holding")

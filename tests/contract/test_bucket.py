@@ -13,9 +13,9 @@ import pytest
 from lmres.errors import DurableError
 from lmres.gemini.files import write as durable_write
 from lmres.gemini.files.layout import SET_ASIDE, prune, scan
-from lmres.gemini.files.mount import Probed, probe
-from lmres.gemini.files.write import mark
-from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.files.mount import StorageProbeResult, probe
+from lmres.gemini.files.write import write_marker
+from lmres.gemini.protocol.inventory import SnapshotKey
 from tests.contract.bucket import bucket
 from tests.contract.durable_kit import RUN, check_whole, make
 from tests.contract.files_kit import tree
@@ -35,14 +35,14 @@ def steps(folder: Path) -> list[int]:
 def test_a_bucket_gets_the_same_files_as_a_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int) -> None:
     monkeypatch.setattr(durable_write, "_SYNC_BYTES", 1000)
     with bucket(tmp_path / "bucket", code) as place:
-        assert probe(place / "new" / "deeper") == Probed(renames=False) and not list(place.iterdir())
+        assert probe(place / "new" / "deeper") == StorageProbeResult(renames=False) and not list(place.iterdir())
         for folder in (place, tmp_path / "disk"):
             for step in (10, 20, 30, 30):
                 make(step=step).write(folder)
             for _ in range(2):
-                mark(folder, RUN, Key(10, 1), SET_ASIDE)
+                write_marker(folder, RUN, SnapshotKey(10, 1), SET_ASIDE)
             pruned = prune(folder, RUN, {(30, 1)})
-            assert (pruned.removed, pruned.problems) == ((Key(20, 1),), ())
+            assert (pruned.removed, pruned.problems) == ((SnapshotKey(20, 1),), ())
         assert steps(place) == [30, 10]
         assert tree(place) == tree(tmp_path / "disk")
 
@@ -74,7 +74,7 @@ def test_what_a_killed_writer_leaves_is_no_snapshot_and_no_damage(place: Path, c
     make().write(place / "written again")
     assert steps(place / "written again") == [10]
     check_whole(place / "written again")
-    assert prune(place / "removed", RUN, {(20, 1)}).removed == (Key(10, 1),)
+    assert prune(place / "removed", RUN, {(20, 1)}).removed == (SnapshotKey(10, 1),)
     assert tree(place / "removed") == {}
 
 
@@ -101,7 +101,7 @@ def test_writing_again_keeps_good_files_and_replaces_bad_ones(place: Path) -> No
 
 
 def test_the_probe_of_a_disk(tmp_path: Path) -> None:
-    assert probe(tmp_path / "new") == Probed(renames=True) and not list(tmp_path.iterdir())
+    assert probe(tmp_path / "new") == StorageProbeResult(renames=True) and not list(tmp_path.iterdir())
     (tmp_path / "file").touch()
     assert str(tmp_path / "file") in probe(tmp_path / "file").problem
 
@@ -115,6 +115,6 @@ def test_a_mount_that_renames_but_has_no_sync(tmp_path: Path, monkeypatch: pytes
     for call in ("fsync", "fdatasync"):
         monkeypatch.setattr(os, call, refuse)
     make().write(tmp_path)
-    assert probe(tmp_path) == Probed() and steps(tmp_path) == [10]
+    assert probe(tmp_path) == StorageProbeResult() and steps(tmp_path) == [10]
     monkeypatch.setattr(os, "write", refuse)  # the upload has ended with the sync
     assert "after a sync" in probe(tmp_path).problem

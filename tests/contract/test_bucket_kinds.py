@@ -14,9 +14,9 @@ from fsspec.implementations.local import LocalFileSystem
 from lmres.errors import DurableError
 from lmres.gemini.files import layout
 from lmres.gemini.files.bucket import client
-from lmres.gemini.files.place import Url
-from lmres.gemini.files.storage import probe, storage_of
-from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.files.storage import open_storage, probe
+from lmres.gemini.files.storage_path import Url
+from lmres.gemini.protocol.inventory import SnapshotKey
 from tests.contract.durable_kit import RUN, check_whole, make
 from tests.s3_server import environment, logged_in
 
@@ -92,15 +92,15 @@ def test_a_directory_bucket_of_s3_keeps_steps(express: ThreadingHTTPServer) -> N
     made = [make(step=step, length=8) for step in (20, 10)]
     for each in made:
         each.write(directory)
-    assert layout.scan(directory, RUN, [0, 1]) == layout.Scanned(copies=tuple(each.image for each in made))
+    assert layout.scan(directory, RUN, [0, 1]) == layout.ScanResult(copies=tuple(each.image for each in made))
     check_whole(directory)
-    assert layout.prune(directory, RUN, [Key(20, 1)]).removed == (Key(10, 1),)
+    assert layout.prune(directory, RUN, [SnapshotKey(20, 1)]).removed == (SnapshotKey(10, 1),)
     assert len(express.objects) == 2
 
     express.objects = None
-    manifest = layout.step_folder(layout.run_folder(directory, RUN), Key(20, 1)) / layout.manifest_name(0)
+    manifest = layout.step_folder(layout.run_folder(directory, RUN), SnapshotKey(20, 1)) / layout.manifest_name(0)
     with pytest.raises(PermissionError, match="does not exist"):
-        storage_of(manifest).look(manifest)
+        open_storage(manifest).look(manifest)
 
 
 class Google(LocalFileSystem):
@@ -138,7 +138,9 @@ def test_a_hierarchical_bucket_of_google_keeps_no_folder_of_an_old_step(
     with logged_in({}):
         for step in (10, 20):
             make(step=step, length=8).write(Url("gs://states/ck"))
-        assert layout.prune("gs://states/ck", RUN, [Key(20, 1)]) == layout.Pruned(removed=(Key(10, 1),), problems=())
+        assert layout.prune("gs://states/ck", RUN, [SnapshotKey(20, 1)]) == layout.Pruned(
+            removed=(SnapshotKey(10, 1),), problems=()
+        )
     assert len(list(tmp_path.glob("states/ck/*/step-*"))) == (1 if is_allowed else 2)
 
 

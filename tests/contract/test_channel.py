@@ -35,7 +35,7 @@ def test_the_last_messages_of_a_process_count(act: Callable[[VaultChannel], None
     there.close()
     act(channel)
     if not channel.closed:
-        loop.after(30.0, loop.stop)
+        loop.call_later(30.0, loop.stop)
         loop.run()
     assert heard == [*SENT, "closed"]
     assert problems == []

@@ -146,7 +146,7 @@ def test_a_manifest_that_is_being_written_is_no_damage(tmp_path, state):
     kit.save(tmp_path, state, step=1)
     folder = kit.save(tmp_path, state, step=2)
     (folder / "rank-000000.json").write_text("{")
-    (folder / f"{layout.DRAFT}rank-000000.json.1234").touch()
+    (folder / f"{layout.DRAFT_PREFIX}rank-000000.json.1234").touch()
     assert [(s["run_id"], s["complete"]) for s in lmres("verify", tmp_path)["steps"]] == [("run", False), ("run", True)]
 
 

@@ -31,7 +31,7 @@ def test_workers_keep_a_grace_period_that_is_longer_than_the_lease(
 ) -> None:
     beat, workers = replace(Policy().heartbeat, interval_s=0.1, timeout_s=1.0), Policy().workers
     policy = replace(Policy(), heartbeat=beat, workers=replace(workers, stop_grace_s=30.0))
-    monkeypatch.setattr(AgentOptions, "applied_to", lambda *_: policy)
+    monkeypatch.setattr(AgentOptions, "effective_policy", lambda *_: policy)
     monkeypatch.setattr(ControlLoop, "_run", lambda *_: None)
     monkeypatch.setattr(StoreWatch, "run", lambda _: None)
     options = parse_options(
@@ -40,11 +40,11 @@ def test_workers_keep_a_grace_period_that_is_longer_than_the_lease(
     connection = StoreConnection(Mock(), "127.0.0.1", "i")
     torchs = WorkerSpec(local_world_size=1, role="default", event_handler="null", launch=None)
     loop = ControlLoop(
-        options, None, Lifecycle(30.0), connection, node_id="n", state_dir=tmp_path, events=Mock(), torchs=torchs
+        options, None, Lifecycle(30.0), connection, node_id="n", state_dir=tmp_path, events=Mock(), worker_spec=torchs
     )
     loop.start(lambda *_: None)
     try:
-        loop.workers.begin(1, 1, {})
+        loop.workers.begin_generation(1, 1, {})
         command = [*PYTHON, SLOW_TO_END, str(tmp_path / "up")]
         worker = loop.workers.monitor.launch(command, {"RANK": "0"}, local_rank=0)
         until((tmp_path / "up").exists, "the worker handles SIGTERM")

@@ -9,21 +9,21 @@ from typing import Any
 import pytest
 
 from lmres.drill.cluster import wait_until
-from lmres.link.files import MADE, RECEIVED
+from lmres.link.files import LOCAL_BUNDLES_DIR, RECEIVED_BUNDLES_DIR
 from lmres.rendezvous.agent import compiler_caches
 from lmres.rendezvous.agent.compiler_caches import CompilerCaches
-from lmres.rendezvous.protocol.records import Keys, RunConfig
+from lmres.rendezvous.protocol.records import RunConfig, RunKeys
 from lmres.store.api import Put, Range, Txn
 from tests.memory_store import MemoryStore
 
-KEYS = Keys(run="run")
+KEYS = RunKeys(run="run")
 Host = Callable[..., CompilerCaches]
 
 
 @pytest.fixture
 def store() -> MemoryStore:
     found = MemoryStore()
-    found.transact(Txn(success=(Put(key=KEYS.of(RunConfig), value="{}"),)), timeout_ms=1000)
+    found.transact(Txn(success=(Put(key=KEYS.key(RunConfig), value="{}"),)), timeout_ms=1000)
     return found
 
 
@@ -41,9 +41,9 @@ def host(tmp_path: Path, store: MemoryStore) -> Iterator[Host]:
         )
         started.append(caches := CompilerCaches(context, store.clone()))
         for bundle, data in bundles.items():
-            (tmp_path / name / MADE / f"{bundle}.zip").write_bytes(data)
+            (tmp_path / name / LOCAL_BUNDLES_DIR / f"{bundle}.zip").write_bytes(data)
         caches.publish()
-        wait_until("the offers", lambda: not any((tmp_path / name / MADE).iterdir()), 30)
+        wait_until("the offers", lambda: not any((tmp_path / name / LOCAL_BUNDLES_DIR).iterdir()), 30)
         return caches
 
     yield start
@@ -53,8 +53,8 @@ def host(tmp_path: Path, store: MemoryStore) -> Iterator[Host]:
 
 def received(caches: CompilerCaches, folder: Path, count: int) -> dict[str, bytes]:
     caches.fetch(1)
-    wait_until("the bundles", lambda: len(list((folder / RECEIVED).glob("*.zip"))) >= count, 30)
-    return {each.stem: each.read_bytes() for each in (folder / RECEIVED).iterdir()}
+    wait_until("the bundles", lambda: len(list((folder / RECEIVED_BUNDLES_DIR).glob("*.zip"))) >= count, 30)
+    return {each.stem: each.read_bytes() for each in (folder / RECEIVED_BUNDLES_DIR).iterdir()}
 
 
 def test_a_standby_gets_the_bundles_of_all_stages_and_each_is_written_once(

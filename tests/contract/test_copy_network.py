@@ -9,7 +9,7 @@ import psutil
 import pytest
 
 from lmres.gemini import vault_events
-from lmres.gemini.vault.copy_rate import TURN_S, CopyRate
+from lmres.gemini.vault.copy_rate import TIME_SLICE_S, CopyRateLimiter
 from lmres.system import networks
 from tests.contract.slow_vault_kit import fixture_stack  # noqa: F401
 from tests.contract.vault_kit import Group, Node, capture, group_of, restore, restored_whole
@@ -39,10 +39,10 @@ def take_over(group: Group, standby: Node, step: int) -> None:
 
 
 def test_all_connections_share_one_limit() -> None:
-    rate, began_s = CopyRate(1e6), time.monotonic()
+    rate, began_s = CopyRateLimiter(1e6), time.monotonic()
     with ThreadPoolExecutor(8) as pool:
-        sent = sum(pool.map(rate.take, [SIZE] * 32))
-    assert sent <= 1e6 * (time.monotonic() - began_s + 2 * TURN_S)
+        sent = sum(pool.map(rate.acquire, [SIZE] * 32))
+    assert sent <= 1e6 * (time.monotonic() - began_s + 2 * TIME_SLICE_S)
 
 
 def test_the_limit_holds_back_copies_but_not_a_restore_or_a_forced_step(stack: ExitStack, tmp_path: Path) -> None:
@@ -81,7 +81,7 @@ def test_copies_take_their_own_network_if_both_hosts_have_it(
 def test_copies_and_restores_go_on_if_that_network_fails(stack: ExitStack, tmp_path: Path) -> None:
     group = group_of(stack, tmp_path, 1, standbys=2, copy_address=SECOND)
     owner, holder, standby = group.nodes
-    owner.vault.release()
+    owner.vault.disconnect()
     owner.options["copy_address"] = "127.0.0.3"  # the adopted vault names it, but does not listen there
     owner.vault = owner.start()
     group.assign(1)
@@ -107,4 +107,4 @@ def test_copies_and_restores_go_on_if_that_network_fails(stack: ExitStack, tmp_p
     ],
 )
 def test_a_network_is_named_by_interfaces_or_subnets(network: str, address: str | None) -> None:
-    assert networks.address_in(network) == address
+    assert networks.address_in_network(network) == address

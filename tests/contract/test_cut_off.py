@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import pytest
 
 from lmres.drill.cluster import free_port
-from lmres.store.etcd.members import KnownMember
+from lmres.store.etcd.members import ClusterMember
 from lmres.store.tcp.client import TcpStore
 from tests.contract.etcd_members import client_of
 
@@ -55,10 +55,10 @@ def test_members_of_etcd(ports: dict[str, int], hosts: tuple[str, ...], is_cut_o
 def test_a_member_of_etcd_that_starts_late_counts(ports: dict[str, int]) -> None:
     store = client_of(ports["frozen"])
     started = [
-        KnownMember(id=n, name=f"lmres-{n}", client_urls=(f"http://127.0.0.1:{n}",))
+        ClusterMember(id=n, name=f"lmres-{n}", client_urls=(f"http://127.0.0.1:{n}",))
         for n in (ports["frozen"], ports["silent"])
     ]
-    store.follow((*started, KnownMember(id=1, name="lmres-1")))
+    store.update_members((*started, ClusterMember(id=1, name="lmres-1")))
     assert store.is_cut_off(timeout_ms=TIMEOUT_MS)
 
 
@@ -66,10 +66,10 @@ def test_a_member_that_replaces_a_lost_one_counts_before_it_starts(ports: dict[s
     """It may start on the other side of a divided network, which then has the majority."""
     store = client_of(ports["frozen"], ports["silent"], ports["refused"])
     here, there = (
-        KnownMember(id=port, name=f"lmres-{port}", client_urls=(f"http://127.0.0.1:{port}",))
+        ClusterMember(id=port, name=f"lmres-{port}", client_urls=(f"http://127.0.0.1:{port}",))
         for port in (ports["frozen"], ports["silent"])
     )
-    store.follow((here, there))  # the lost one was removed
+    store.update_members((here, there))  # the lost one was removed
     assert not store.is_cut_off(timeout_ms=TIMEOUT_MS)
-    store.follow((here, there, KnownMember(id=1)))
+    store.update_members((here, there, ClusterMember(id=1)))
     assert store.is_cut_off(timeout_ms=TIMEOUT_MS)

@@ -11,13 +11,13 @@ import torch
 import xxhash
 
 import lmres
-from lmres.adapters.enabled.files import RUN
+from lmres.adapters.enabled.files import RUN_ID
 from lmres.cli.main import main
 from lmres.errors import ConfigError
 from lmres.gemini.files import layout
-from lmres.gemini.files.damage import skipped
-from lmres.gemini.files.place import Place
-from lmres.gemini.files.storage import storage_of
+from lmres.gemini.files.damage import describe_skipped_steps
+from lmres.gemini.files.storage import open_storage
+from lmres.gemini.files.storage_path import StoragePath
 from tests.contract import export_kit as kit
 from tests.messages import mentions
 from tests.s3_server import (
@@ -58,18 +58,18 @@ def directory(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     return str(tmp_path / "files") if request.param == "folder" else request.getfixturevalue("server").directory()
 
 
-def step_3(directory: str) -> Place:
+def step_3(directory: str) -> StoragePath:
     """Let a program save steps 2 and 3, and return the folder of the second."""
     program = Program(directory)
     for step in (2, 3):
         program.train(step)
         program.session._files.wait()
     program.session.detach()
-    return layout.step_folder(layout.run_folder(directory, RUN), layout.scan(directory, RUN).copies[0].key)
+    return layout.step_folder(layout.run_folder(directory, RUN_ID), layout.scan(directory, RUN_ID).copies[0].key)
 
 
-def harm(path: Place, change: Callable[[bytes], bytes | None]) -> None:
-    storage = storage_of(path)
+def harm(path: StoragePath, change: Callable[[bytes], bytes | None]) -> None:
+    storage = open_storage(path)
     data = change(storage.read_small(path))
     storage.remove(path)
     if data is not None:
@@ -104,8 +104,8 @@ def test_a_missing_rank_and_a_stray_file(directory: str, capsys: pytest.CaptureF
     kit.save_all(directory, state, state, step=2)
     kit.save(directory, state, ranks=2, step=1)  # it may just be removed
     folder = kit.save(directory, state, ranks=2, step=3)
-    storage_of(folder).put(stray := folder.parent / "notes.txt", b"mine")
-    missing, foreign = skipped(layout.scan(directory, "run").damage, 2)
+    open_storage(folder).put(stray := folder.parent / "notes.txt", b"mine")
+    missing, foreign = describe_skipped_steps(layout.scan(directory, "run").damage, 2)
     assert mentions(missing, str(folder / "rank-000001.json"), "is missing", "Step 2 is used instead", SHARE)
     assert mentions(foreign, str(stray), "not written by lmres", "Step 2 is used", MOVE)
     assert mentions(printed(capsys, "verify", directory, code=0), str(folder), "rank 1", "intact step is 2", SHARE)

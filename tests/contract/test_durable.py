@@ -20,7 +20,7 @@ import pytest
 from lmres.errors import DurableError, VaultError
 from lmres.gemini.files import write as durable_write
 from lmres.gemini.files.layout import prune, read_part, run_folder, scan
-from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.inventory import SnapshotKey
 from tests.contract.disk_kit import small_disk
 from tests.contract.durable_kit import RUN, Made, check_whole, make
 from tests.contract.files_kit import flip_bit, rewrite
@@ -467,7 +467,7 @@ def test_prune_keeps_named_and_newer_steps(tmp_path: Path) -> None:
         make(step=step).write(tmp_path)
     make(step=10).write(tmp_path, run_id="other")
     assert prune(tmp_path, RUN, set()).removed == ()
-    assert prune(tmp_path, RUN, {(20, 1), (40, 1)}).removed == (Key(10, 1), Key(30, 1))
+    assert prune(tmp_path, RUN, {(20, 1), (40, 1)}).removed == (SnapshotKey(10, 1), SnapshotKey(30, 1))
     assert keys(tmp_path) == [(50, 1, 0), (40, 1, 0), (20, 1, 0)]
     assert len(scan(tmp_path, "other").copies) == 1
     assert left(tmp_path) == []

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from lmres.adapters.enabled.files import LOCK_NAME, RUN, complete
+from lmres.adapters.enabled.files import LOCK_NAME, RUN_ID, complete_keys
 from lmres.drill.cluster import free_port
 from lmres.gemini.files.layout import run_folder, scan
 from tests.contract.bucket import bucket
@@ -105,13 +105,13 @@ def fixture_start(tmp_path: Path) -> Iterator[Callable[[Path, int], Job]]:
 
 
 def newest(place: Path) -> int:
-    return max((key.step for key in complete(scan(place, RUN).copies)), default=0)
+    return max((key.step for key in complete_keys(scan(place, RUN_ID).copies)), default=0)
 
 
 def stopped_while_writing(job: Job, place: Path) -> bool:
     """Stop all ranks, and let them continue unless one of them is writing a file."""
     job.signal(signal.SIGSTOP)
-    if list(run_folder(place, RUN).glob("step-*/.part-*")):
+    if list(run_folder(place, RUN_ID).glob("step-*/.part-*")):
         return True
     job.signal(signal.SIGCONT)
     time.sleep(0.01)
@@ -138,9 +138,9 @@ def test_a_killed_program_ends_like_one_that_was_not(start: Callable[..., Job], 
     steps = newest(place) + 20
     again, clean = start(place, steps), start(tmp_path / "others", steps)
     assert again.final() == clean.final()
-    left = [path.name for path in run_folder(place, RUN).rglob(".*")]
+    left = [path.name for path in run_folder(place, RUN_ID).rglob(".*")]
     assert left == [LOCK_NAME]
-    assert len(list(run_folder(place, RUN).iterdir())) <= 4
+    assert len(list(run_folder(place, RUN_ID).iterdir())) <= 4
 
 
 def test_a_killed_program_continues_from_a_bucket(
@@ -163,7 +163,7 @@ def test_the_same_program_in_an_attached_worker(nursery: Nursery, tmp_path: Path
     """Clean, it saves its state in files. Attached, the vault has its state, and it begins at the restored step."""
     env = {"PLACE": str(tmp_path / "states"), "STEPS": "12", "KIT_SESSION": "1"}
     Trial(nursery, tmp_path, str(program(tmp_path)), ranks=RANKS, env=env).is_exact(7)
-    assert run_folder(tmp_path / "states", RUN).exists()
+    assert run_folder(tmp_path / "states", RUN_ID).exists()
 
 
 @pytest.mark.parametrize(("layout", "copies"), [("ddp", 1), ("drifting", 3), ("writer leaves out", 2)])
@@ -177,7 +177,7 @@ def test_replicas_write_their_state_once(nursery: Nursery, tmp_path: Path, layou
         return [re.findall(r"^STATE .*", text, re.MULTILINE) for text in found.out]
 
     first = life("first", 2)
-    folder = max(run_folder(tmp_path / "states", RUN).glob("step-*"))
+    folder = max(run_folder(tmp_path / "states", RUN_ID).glob("step-*"))
     state_bytes = 4 * 4 * 256 * 256  # a weight, its gradient and its moments
     assert sum(path.stat().st_size for path in folder.iterdir()) // state_bytes == copies
     assert not list(folder.glob(".*"))

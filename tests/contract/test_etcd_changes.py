@@ -16,7 +16,7 @@ from lmres.store.address import EtcdAccess
 from lmres.store.api import Compare, Delete, Op, Put, Range, Store, StoreEntry, Txn
 from lmres.store.etcd import changes
 from lmres.store.etcd.http import MemberConnection
-from lmres.store.signed import FOREIGN
+from lmres.store.signed import UNTRUSTED_VALUE
 from lmres.system.auth import Secret
 from lmres.system.sockets import Deadline
 from tests.contract.etcd_members import EtcdMember, client_of, running_etcd
@@ -43,7 +43,7 @@ def ranges(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
         return post(self, path, body, *more, **named)
 
     monkeypatch.setattr(MemberConnection, "post", noting)
-    monkeypatch.setattr(changes, "LATE_MS", LONG_MS)
+    monkeypatch.setattr(changes, "WATCH_TIMEOUT_MS", LONG_MS)
     return sent
 
 
@@ -117,7 +117,7 @@ def test_a_reader_of_pages_may_go_on_after_the_last_change_that_it_got(pair, ran
 
 def test_the_watch_of_an_area_ends_when_only_other_areas_are_read(pair, ranges) -> None:
     reader, writer = pair
-    for _ in range(changes.MAX_UNASKED):
+    for _ in range(changes.MAX_IDLE_READS):
         reader.store.transact(Txn(success=(Range(prefix="/lmres/r/ctl/"),)), timeout_ms=LONG_MS)
     assert reader.store._changes.watches() == []
     write(writer, a="1")
@@ -197,16 +197,16 @@ def test_what_other_programs_write_is_read_and_is_not_trusted(members, ranges, t
     client = client_of(members[0].port, prefix=f"/{tmp_path.name}", secret=Secret(b"of this run"))
     reader = Reader(client)
     assert reader.read(Put(key=AREA + "own", value="1")) == {"own": "1"}
-    (watch,) = client._changes.watches()
+    (watch,) = client._change_reader.watches()
     if not has_watch:
-        watch.has_news = lambda: False  # type: ignore[method-assign]
+        watch.has_pending_data = lambda: False  # type: ignore[method-assign]
     post(members[0], "put", key=f"/{tmp_path.name}{AREA}a".encode(), value=b"{}")
     if not has_watch:
         assert reader.read() == {}
-        client._changes.end_watches()
+        client._change_reader.close_watches()
     found: dict[str, str] = {}
     wait_until("the foreign record is read", lambda: found.update(reader.read()) or bool(found))
-    assert found == {"a": FOREIGN}
+    assert found == {"a": UNTRUSTED_VALUE}
     client.close()
 
 

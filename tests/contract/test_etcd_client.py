@@ -16,13 +16,13 @@ from lmres.drill.cluster import wait_until
 from lmres.errors import ConfigError, StoreDenied, StoreLost, StoreProtocolError, StoreRefused, StoreUnavailable
 from lmres.rendezvous.agent.connect import connect
 from lmres.rendezvous.options import parse_options
-from lmres.rendezvous.protocol.records import Keys, RunConfig
+from lmres.rendezvous.protocol.records import RunConfig, RunKeys
 from lmres.store.address import EtcdAccess
 from lmres.store.api import Compare, DeletePrefix, Get, Put, Range, Txn
 from lmres.store.etcd.client import EtcdStore
-from lmres.store.etcd.http import Login, MemberConnection, ask_for_logins
-from lmres.store.etcd.members import NAME
-from lmres.store.signed import FOREIGN
+from lmres.store.etcd.http import EtcdAuth, MemberConnection, enable_auth
+from lmres.store.etcd.members import MEMBER_NAME_PREFIX
+from lmres.store.signed import UNTRUSTED_VALUE
 from lmres.system.auth import Secret
 from lmres.system.sockets import Deadline
 from tests.contract.etcd_members import (
@@ -155,7 +155,7 @@ def test_a_wait_survives_the_loss_of_its_member(three: list[EtcdMember]) -> None
 
 def test_a_worker_learns_of_new_members(tmp_path: Path) -> None:
     """Agents replace members. The workers were given those of the start."""
-    with running_etcd(tmp_path, members=3, name=NAME) as (first, *_):
+    with running_etcd(tmp_path, members=3, name=MEMBER_NAME_PREFIX) as (first, *_):
         store = client_of(first.port, role="observer")
         store.transact(READ, timeout_ms=LONG_MS)
         first.kill()
@@ -199,7 +199,7 @@ def test_bytes_that_others_have_written_are_read_as_a_record_that_is_none(three:
     member.close()
     store = client_of(three[0].port, secret=Secret(b"of this run"))
     ((entry,),) = store.transact(Txn(success=(Range(prefix="/bytes"),)), timeout_ms=LONG_MS).reads
-    assert entry.value == FOREIGN
+    assert entry.value == UNTRUSTED_VALUE
     store.close()
 
 
@@ -261,14 +261,14 @@ def test_only_clients_with_the_secret_get_in(tmp_path: Path) -> None:
     with running_etcd(tmp_path) as (member,):
         friend, stranger = client_of(member.port, secret=secret), client_of(member.port)
         revision = friend.transact(Txn(success=(Put(key="n", value="0"),)), timeout_ms=LONG_MS).revision
-        login, connection = Login(EtcdAccess(), secret), MemberConnection("127.0.0.1", member.port, EtcdAccess())
+        login, connection = EtcdAuth(EtcdAccess(), secret), MemberConnection("127.0.0.1", member.port, EtcdAccess())
 
         def post(path: str, body: bytes) -> None:
             deadline = Deadline(LONG_MS)
-            login.post(partial(connection.opened, deadline, threading.Event()), path, body, deadline)
+            login.post(partial(connection.ensure_open, deadline, threading.Event()), path, body, deadline)
 
         for _ in range(2):  # as several agents do
-            ask_for_logins(post, secret)
+            enable_auth(post, secret)
         connection.close()
         with pytest.raises(StoreDenied, match=r"login.*secret_file"):
             stranger.transact(Txn(success=(DeletePrefix(prefix=""),)), timeout_ms=LONG_MS)
@@ -334,7 +334,7 @@ def test_a_full_etcd_is_an_outage_that_names_the_way_out(tmp_path: Path) -> None
 
 def test_an_agent_without_the_secret_of_its_run_is_refused(three: list[EtcdMember], tmp_path: Path) -> None:
     store = client_of(three[0].port, prefix="/lmres", secret=Secret(b"of this run"))
-    put = Put(key=Keys(run="run").of(RunConfig), value="{}")
+    put = Put(key=RunKeys(run="run").key(RunConfig), value="{}")
     store.transact(Txn(success=(put,)), timeout_ms=LONG_MS)
     store.close()
     endpoint, config = f"127.0.0.1:{three[0].port}", {"store_type": "etcd"}

@@ -12,8 +12,8 @@ from lmres.rendezvous.options import parse_options
 from lmres.store.api import DeletePrefix, Get, Put, Txn
 from lmres.store.etcd.client import EtcdStore
 from lmres.store.etcd.embedded.sidecar import member_environment
-from lmres.store.etcd.embedded.supervisor import MemberSupervisor, have_one_here
-from lmres.store.etcd.members import KnownMember
+from lmres.store.etcd.embedded.supervisor import MemberSupervisor, has_local_member
+from lmres.store.etcd.members import ClusterMember
 from tests.contract.etcd_members import EtcdMember, answers, client_of, etcd_binary
 from tests.contract.store_servers import LONG_MS
 
@@ -32,7 +32,7 @@ def upkeep_of(folder: Path, *ports: int, **conf: str) -> tuple[EtcdStore, Member
     options = parse_options(endpoint=endpoint, run_id="run", min_nodes=1, max_nodes=1, local_addr=None, config=config)
     store = EtcdStore(options.store, client_id="a")
     given = {name: getattr(options, name) for name in ("max_nodes", "is_host", "etcd_binary", "read_timeout_s")}
-    return store, MemberSupervisor(store=store, state_dir=folder, silent_s=600, **given)
+    return store, MemberSupervisor(store=store, state_dir=folder, idle_timeout_s=600, **given)
 
 
 READ = Txn(success=(Get(key="/lmres/run/n"),))
@@ -43,7 +43,7 @@ def test_a_member_comes_back_with_its_records_when_all_processes_get_sigterm(tmp
     etcd_binary()
     store, upkeep = upkeep_of(tmp_path, free_ports_of_a_member())
     others = psutil.Process().children()  # zombies of earlier tests among them
-    upkeep.look()
+    upkeep.poll()
     (keeper,) = set(psutil.Process().children()) - set(others)
     try:
         wait_until("the member answers", lambda: answers(store))
@@ -72,7 +72,7 @@ def test_a_member_is_restarted_at_once_when_the_job_gets_sigterm(tmp_path: Path)
     etcd_binary()
     store, upkeep = upkeep_of(tmp_path, free_ports_of_a_member())
     others = psutil.Process().children()
-    upkeep.look()
+    upkeep.poll()
     (keeper,) = set(psutil.Process().children()) - set(others)
     try:
         wait_until("the member answers", lambda: answers(store))
@@ -101,7 +101,7 @@ def test_the_members_of_another_run_are_left_alone(tmp_path: Path) -> None:
             member.start()
             wait_until("it answers", lambda member=member: answers(client_of(member.port)))  # type: ignore[misc]
             wait_until("the run's own cluster answers", lambda: answers(store))
-        upkeep.look()
+        upkeep.poll()
         assert store.endpoint == ("127.0.0.1", members[1].port)
         assert answers(store)
     finally:
@@ -111,10 +111,12 @@ def test_the_members_of_another_run_are_left_alone(tmp_path: Path) -> None:
 
 
 def test_a_host_with_a_member_does_not_replace_that_of_another_host() -> None:
-    members = [KnownMember(id=n, peer_urls=(f"http://{host}:1",)) for n, host in enumerate(("192.0.2.1", "127.0.0.1"))]
-    assert have_one_here(members, lost=[0])
-    assert not have_one_here(members, lost=[1])
-    assert not have_one_here(members[:1], lost=[])
+    members = [
+        ClusterMember(id=n, peer_urls=(f"http://{host}:1",)) for n, host in enumerate(("192.0.2.1", "127.0.0.1"))
+    ]
+    assert has_local_member(members, lost_ids=[0])
+    assert not has_local_member(members, lost_ids=[1])
+    assert not has_local_member(members[:1], lost_ids=[])
 
 
 def test_a_member_that_can_not_live_here_is_reported_and_tried_again(
@@ -127,7 +129,7 @@ def test_a_member_that_can_not_live_here_is_reported_and_tried_again(
     _, upkeep = upkeep_of(tmp_path, free_ports_of_a_member(), etcd_binary=str(binary))
 
     def ends() -> int:
-        upkeep.look()
+        upkeep.poll()
         return caplog.text.count("has ended, and")
 
     with caplog.at_level("WARNING", "lmres"):

@@ -2,13 +2,13 @@
 
 from pathlib import Path
 
-from lmres.system.linux import dividing_time
+from lmres.system.linux import mtime_barrier
 
 
 def test_a_moment_divides_the_files(tmp_path: Path) -> None:
     before, after = tmp_path / "before", tmp_path / "after"
     for _ in range(20):
         before.write_text("x")
-        moment = dividing_time()
+        moment = mtime_barrier()
         after.write_text("x")
         assert before.stat().st_mtime < moment <= after.stat().st_mtime

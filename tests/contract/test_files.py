@@ -14,14 +14,14 @@ import pytest
 from lmres.gemini import vault_events
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.files import layout
-from lmres.gemini.files.write import mark
-from lmres.gemini.protocol.inventory import MAX_COPIES, Holdings, Key, to_report
+from lmres.gemini.files.write import write_marker
+from lmres.gemini.protocol.inventory import MAX_COPIES, SnapshotInventory, SnapshotKey, select_for_report
 from lmres.gemini.protocol.messages import SaveSnapshots, SetAside, StepNotFinite
-from lmres.gemini.protocol.restore import RestoreChoice, choose
+from lmres.gemini.protocol.restore import RestoreChoice, choose_restore_step
 from lmres.gemini.protocol.retention import Retention
 from lmres.policy.schema import parse_policy
 from lmres.rendezvous.agent.event_log import EventLog
-from lmres.rendezvous.protocol.vault_orders import VaultPlan, setting_aside
+from lmres.rendezvous.protocol.vault_commands import VaultPlan, build_set_aside
 from tests.contract.controller_kit import FIRST, SECOND, Agent
 from tests.contract.durable_kit import TOPOLOGY, make, part
 from tests.contract.files_kit import clone, rewrite, tree, unanswered
@@ -35,7 +35,7 @@ def write(files: Path, step: int, origin: int = 1, *, history: int = 0, ranks: t
     for rank in ranks:
         made = make(step=step, origin=origin, rank=rank, length=64)
         replace(made, image=replace(made.image, history=history)).write(files, run_id=RUN)
-    return layout.step_folder(layout.run_folder(files, RUN), Key(step, origin))
+    return layout.step_folder(layout.run_folder(files, RUN), SnapshotKey(step, origin))
 
 
 def keys(files: Path) -> set[tuple[int, int]]:
@@ -43,8 +43,8 @@ def keys(files: Path) -> set[tuple[int, int]]:
     return {(int(step), int(origin[1:])) for _, step, origin in folders}
 
 
-def chosen(held: Holdings, ranks: int = 2, topology: str = TOPOLOGY) -> tuple[int, int]:
-    found = choose([held], slots=dict.fromkeys(range(ranks), "n0"), local_world_size=1, topology=topology)
+def chosen(held: SnapshotInventory, ranks: int = 2, topology: str = TOPOLOGY) -> tuple[int, int]:
+    found = choose_restore_step([held], slots=dict.fromkeys(range(ranks), "n0"), local_world_size=1, topology=topology)
     assert isinstance(found, RestoreChoice), found
     assert set(found.source.values()) == {"durable"}
     return found.step, found.origin
@@ -60,16 +60,16 @@ def agent_of(stack: ExitStack, folder: Path, files: Path | None) -> Agent:
     return agent
 
 
-def report(agent: Agent, generation: int = 0) -> Holdings:
+def report(agent: Agent, generation: int = 0) -> SnapshotInventory:
     agent.safe.freeze(generation)
     agent.settle()
-    assert agent.safe.holdings is not None
-    return agent.safe.holdings
+    assert agent.safe.inventory is not None
+    return agent.safe.inventory
 
 
-def listed(agent: Agent) -> Holdings:
+def listed(agent: Agent) -> SnapshotInventory:
     report(agent)
-    return until(lambda: (held := agent.safe.holdings) and not held.unlisted and held, "the files are listed")
+    return until(lambda: (held := agent.safe.inventory) and not held.unlisted and held, "the files are listed")
 
 
 def writing_node(stack: ExitStack, folder: Path, files: Path, **options: Any) -> Node:
@@ -111,7 +111,7 @@ def test_memory_is_reported_and_captures_go_on_while_the_directory_is_silent(sta
             capture(node.reserving(0, generation, SIZE), 1)
             until(lambda: node.safe_step() == 1, "step 1 is safe")
             assert [copy.key for copy in node.vault.freeze(generation)] == [(1, generation)]
-            assert node.vault.listed.unlisted
+            assert node.vault.last_inventory.unlisted
 
 
 @pytest.mark.parametrize(
@@ -151,7 +151,7 @@ def test_a_vault_of_a_large_run_opens_only_the_files_that_it_needs(stack: ExitSt
         has = ("own",) if each.image.rank else each.image.has
         image = replace(each.image, shared=made[0].image.shared, has=has, topology=topology)
         replace(each, image=image, shared=made[0].shared).write(files, run_id=RUN)
-    folder = layout.step_folder(layout.run_folder(files, RUN), Key(10, 1))
+    folder = layout.step_folder(layout.run_folder(files, RUN), SnapshotKey(10, 1))
     node = writing_node(stack, tmp_path, files)
     with unanswered(*(folder / layout.manifest_name(rank) for rank in range(8, 23))):
         assert node.vault.freeze(0, lists_all=False) == ()
@@ -169,9 +169,9 @@ def test_a_vault_of_a_large_run_opens_only_the_files_that_it_needs(stack: ExitSt
 def test_a_report_is_completed_when_the_files_of_all_ranks_are_wanted(stack: ExitStack, tmp_path: Path) -> None:
     write(tmp_path / "files", 10)
     agent = agent_of(stack, tmp_path, tmp_path / "files")
-    agent.safe.freeze(0, lists_all=False)
+    agent.safe.freeze(0, list_all_ranks=False)
     agent.settle()
-    assert agent.safe.holdings is not None and agent.safe.holdings.is_partial and not agent.safe.holdings.copies
+    assert agent.safe.inventory is not None and agent.safe.inventory.is_partial and not agent.safe.inventory.copies
     held = listed(agent)
     assert not held.is_partial and chosen(held) == (10, 1)
 
@@ -180,14 +180,19 @@ def test_a_step_of_more_ranks_than_a_report_can_name_is_found() -> None:
     count, image = 2 * MAX_COPIES, make(length=64).image
     topology = f"{count} ranks as {count} nodes of 1"
     files = [replace(image, step=step, rank=rank, topology=topology) for step in (10, 20) for rank in range(count)]
-    held = Holdings(node_id="n0", incarnation="i", generation=0, address="a", port=1, copies=to_report([], files[:-1]))
+    held = SnapshotInventory(
+        node_id="n0", incarnation="i", generation=0, address="a", port=1, copies=select_for_report([], files[:-1])
+    )
     assert chosen(held, count, topology) == (10, 1)
 
 
 def test_a_step_whose_shared_part_is_in_no_file_is_not_complete() -> None:
     files = [make(rank=rank, length=64).image for rank in (0, 1)]
-    assert [copy.for_all for copy in to_report([], files)] == [True]
-    assert [copy.for_all for copy in to_report([], [files[0], replace(files[1], has=("own",))])] == [False, False]
+    assert [copy.for_all for copy in select_for_report([], files)] == [True]
+    assert [copy.for_all for copy in select_for_report([], [files[0], replace(files[1], has=("own",))])] == [
+        False,
+        False,
+    ]
 
 
 @pytest.mark.parametrize("with_check_sum", [True, False])
@@ -256,7 +261,7 @@ def test_files_of_other_histories_are_not_touched_and_displace_none(stack: ExitS
     train(node, node.reserving(0, 3, SIZE), 1, 2, 3, 4)
     until(lambda: {key for key in keys(files) if key[1] == 3} == {(3, 3), (4, 3)}, "its own old steps are removed")
     node.vault.freeze(3)
-    node.vault.save(SaveSnapshots(Key(4, 3), (0,)))
+    node.vault.save(SaveSnapshots(SnapshotKey(4, 3), (0,)))
     assert until(lambda: node.told(vault_events.SaveFinished), "it is saved")[0].problem == ""
     assert tree(files).items() >= before.items()
 
@@ -314,13 +319,15 @@ def test_a_new_job_continues_from_the_saved_step_and_from_a_banned_one_last(stac
     def next_job() -> tuple[int, int]:
         found = layout.scan(files, RUN)
         assert not found.problems
-        copies = to_report((), [image for image in found.copies if image.origin])
-        return chosen(Holdings(node_id="n0", incarnation="i", generation=0, address="a", port=1, copies=copies))
+        copies = select_for_report((), [image for image in found.copies if image.origin])
+        return chosen(
+            SnapshotInventory(node_id="n0", incarnation="i", generation=0, address="a", port=1, copies=copies)
+        )
 
     def end_with(step: int) -> None:
         node = writing_node(stack, tmp_path / str(step), files)
         node.vault.freeze(0)
-        node.vault.save(SaveSnapshots(Key(step, 1), (0,)))
+        node.vault.save(SaveSnapshots(SnapshotKey(step, 1), (0,)))
         assert until(lambda: node.told(vault_events.SaveFinished), "it is saved")[0].problem == ""
 
     assert next_job() == (705, 1)
@@ -341,7 +348,7 @@ def test_steps_that_are_set_aside_displace_none(stack: ExitStack, tmp_path: Path
     node = writing_node(stack, tmp_path, files, retention=Retention(newest=3))
     node.assign(1, 0)
     train(node, node.reserving(0, 1, SIZE), 1, 2, 3)
-    mark(files, RUN, Key(3, 1), layout.SET_ASIDE)
+    write_marker(files, RUN, SnapshotKey(3, 1), layout.SET_ASIDE)
     restore(node, 2, node.vault.freeze(1), (3, 1), (0,))
     until(lambda: node.told(vault_events.SnapshotRestored), "it is restored")
     train(node, node.reserving(0, 2, SIZE), 4, 5)
@@ -354,10 +361,10 @@ def test_steps_that_are_set_aside_displace_none(stack: ExitStack, tmp_path: Path
 @pytest.mark.parametrize("is_aside", [False, True])
 def test_a_state_that_stays_in_the_directory_gets_no_second_copy(is_aside: bool) -> None:
     copy = replace(make(step=7, origin=1, rank=0).image, place="durable", for_all=True, is_aside=is_aside)
-    held = Holdings(node_id="n0", incarnation="i", generation=1, address="a", port=1, copies=(copy,))
+    held = SnapshotInventory(node_id="n0", incarnation="i", generation=1, address="a", port=1, copies=(copy,))
     plan = replace(SECOND, action="stop", exit_code=1, set_aside=(7, 1), writers={"n0": (0,)})
-    scene = VaultPlan(plan=plan, slot=0, holdings={"n0": held}, domains={})
-    found = setting_aside(scene, "n0", local_world_size=1, directories=("files", "other"))
+    scene = VaultPlan(plan=plan, slot=0, inventories={"n0": held}, domains={})
+    found = build_set_aside(scene, "n0", local_world_size=1, directories=("files", "other"))
     assert (found and found.directories) == (None if is_aside else ("other",))
 
 
@@ -370,11 +377,11 @@ def test_a_state_that_is_given_up_is_written_and_a_new_job_continues_from_it(
     if place == "broken":
         files.touch()
     agent = agent_of(stack, tmp_path, None if place == "none" else files)
-    worker = stack.enter_context(closing_worker(agent, VaultPlan(plan=FIRST, slot=0, holdings={}, domains={})))
+    worker = stack.enter_context(closing_worker(agent, VaultPlan(plan=FIRST, slot=0, inventories={}, domains={})))
     capture(worker, 7)
     until(lambda: vault_events.FirstSnapshotSafe in agent.told, "step 7 is safe")
     plan = replace(SECOND, recovery_step=0, recovery_origin=0, set_aside=(7, 1))
-    scene = VaultPlan(plan=plan, slot=0, holdings={"n0": report(agent, 1)}, domains={})
+    scene = VaultPlan(plan=plan, slot=0, inventories={"n0": report(agent, 1)}, domains={})
     worker = stack.enter_context(closing_worker(agent, scene))
     capture(worker, 1)
     agent.safe.close()
@@ -401,7 +408,9 @@ def closing_worker(agent: Agent, scene: VaultPlan) -> closing[WorkerVault]:
 
 
 def order(files: Path, *ranks: int, within_s: float = BOUND_S) -> SetAside:
-    return SetAside(key=Key(1, 1), ranks=ranks, sharing=(), directories=(str(files),), for_good=True, within_s=within_s)
+    return SetAside(
+        key=SnapshotKey(1, 1), ranks=ranks, sharing=(), directories=(str(files),), for_good=True, within_s=within_s
+    )
 
 
 def test_copies_of_a_lost_host_are_set_aside_while_the_next_generation_begins(stack: ExitStack, tmp_path: Path) -> None:

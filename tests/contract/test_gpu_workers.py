@@ -14,8 +14,8 @@ import pytest
 
 from lmres.rendezvous.agent import worker_group
 from lmres.rendezvous.workers import device_memory
-from lmres.rendezvous.workers.device_memory import DeviceMemory, held_bytes
-from lmres.scout.health.probes.gpus import GpuMemory, Gpus
+from lmres.rendezvous.workers.device_memory import DeviceMemory, unreleased_bytes
+from lmres.scout.health.probes.gpus import GpuMemory, NvmlReader
 from tests.contract.agent_kit import SLEEPER, Harness
 from tests.contract.nvml_kit import Nvml
 from tests.contract.warm_kit import Pair
@@ -44,8 +44,8 @@ class Driver(Nvml):
         return SimpleNamespace(used=GIB // 2 + sum(dict(self.held).values()))
 
     def watched(self) -> DeviceMemory:
-        memory = DeviceMemory(lambda: Gpus(self, {}))
-        memory._idle.result(BOUND_S)
+        memory = DeviceMemory(lambda: NvmlReader(self, {}))
+        memory._idle_reading.result(BOUND_S)
         return memory
 
 
@@ -63,7 +63,7 @@ class Driver(Nvml):
 def test_memory_that_ended_workers_hold(used: int, by_pid: dict[int, int], held: int) -> None:
     idle = GpuMemory(used=5 * GIB, by_pid={7: 4 * GIB})
     now = GpuMemory(used=used * GIB, by_pid={pid: count * GIB for pid, count in by_pid.items()})
-    assert held_bytes({0: idle}, {0: now}, lambda pid: pid == 9) == ({0: held * GIB} if held else {})
+    assert unreleased_bytes({0: idle}, {0: now}, lambda pid: pid == 9) == ({0: held * GIB} if held else {})
 
 
 def test_a_killed_worker_has_not_ended_until_its_memory_is_free(
@@ -73,10 +73,10 @@ def test_a_killed_worker_has_not_ended_until_its_memory_is_free(
     driver = Driver()
     monkeypatch.setattr(worker_group, "DeviceMemory", driver.watched)
     made: Harness = request.getfixturevalue("harness")
-    made.worker_group.begin(1, 1, {})
+    made.worker_group.begin_generation(1, 1, {})
     worker = made.launch(SLEEPER)
     driver.held[worker.pid] = 70 * GIB
-    made.worker_group.stop(at_once=True)
+    made.worker_group.stop(skip_grace=True)
     until(lambda: mentions(caplog.text, "70.0 GiB", "GPU 0"), "the agent says what it waits for")
     assert worker.exit_status() is not None and made.worker_group.alive
     driver.held.clear()
@@ -94,7 +94,7 @@ def test_memory_that_stays_is_reported_and_waited_for_only_once(caplog: pytest.L
 
 
 def test_a_driver_that_does_not_answer_holds_up_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(device_memory, "ANSWER_S", 0.05)
+    monkeypatch.setattr(device_memory, "NVML_TIMEOUT_S", 0.05)
     driver = Driver()
     memory = driver.watched()
     driver.held[2**30] = 70 * GIB
@@ -141,13 +141,13 @@ def test_an_uncaught_cpp_exception_is_judged_by_its_message(
     weight: str,
 ) -> None:
     group, log = harness.worker_group, tmp_path / "stderr.log"
-    group.begin(1, 1, {})
+    group.begin_generation(1, 1, {})
     with log.open("w") as file:
         command = [sys.executable, "-S", "-c", ABORTS, ROOT, message, source]
         stderr = file if source == "log" else file.fileno()  # the agent knows nothing of a bare descriptor
         worker = group.monitor.launch(command, {"RANK": "1"}, local_rank=0, stderr=stderr)
     if source == "buffer":
-        until(lambda: worker.last_words, "the agent has the buffer")
+        until(lambda: worker.abort_message, "the agent has the buffer")
         worker.release()
     (fault,) = until(lambda: group.faults.evidence, "the abort is noticed")
     assert (fault.cause.failure_class, fault.weight, fault.cause.exit_status) == (

@@ -11,11 +11,11 @@ import pytest
 
 from lmres.policy.schema import HealthPolicy
 from lmres.scout.health.probes import readers
-from lmres.scout.health.probes.gpus import BrokenDriver, Gpus
+from lmres.scout.health.probes.gpus import BrokenDriver, NvmlReader
 from lmres.scout.health.probes.readers import CannotRead, KernelLog
-from lmres.scout.health.probes.run import CheckedHost, look_once
+from lmres.scout.health.probes.run import CheckedHost, run_checks_once
 from lmres.scout.health.probes.site_command import SiteCommand
-from lmres.scout.health.rules import Gpu, Reading, gpu_base, gpu_reading
+from lmres.scout.health.rules import GpuSample, Reading, evaluate_gpus, update_gpu_baseline
 from tests.contract.nvml_kit import Nvml, NvmlError
 from tests.waiting import eventually
 
@@ -68,8 +68,8 @@ def test_throttling_from_the_cores_files(tmp_path: Path) -> None:
         (folder / "core_throttle_count").write_text(f"{count}\n")
         (folder / "core_throttle_total_time_ms").write_text(f"{count * 10}\n")
     found = readers.read_cpu(5, tmp_path)
-    assert (found.hot_ms, found.hot_events) == (90, 9)
-    assert readers.read_cpu(5, tmp_path / "none").hot_ms is None
+    assert (found.thermal_ms, found.thermal_events) == (90, 9)
+    assert readers.read_cpu(5, tmp_path / "none").thermal_ms is None
 
 
 def test_the_kernels_log(tmp_path: Path) -> None:
@@ -77,22 +77,22 @@ def test_the_kernels_log(tmp_path: Path) -> None:
         log = KernelLog()
     except CannotRead as error:
         pytest.skip(str(error))
-    assert log.lines() == [], "only what is new"
+    assert log.read_lines() == [], "only what is new"
     mark = f"lmres test {time.monotonic_ns()}"
     try:
         Path("/dev/kmsg").write_text(f"<7>{mark}\n")
     except OSError:
         pytest.skip("it may be read only")
-    assert mark in eventually(log.lines)
+    assert mark in eventually(log.read_lines)
     log.close()
     with pytest.raises(CannotRead):
         KernelLog(tmp_path / "missing")
 
 
 def test_both_clocks_run_equally() -> None:
-    first = readers.read_clock()
+    first = readers.read_clock_offset_ms()
     time.sleep(0.05)
-    assert abs(readers.read_clock() - first) < 1_000
+    assert abs(readers.read_clock_offset_ms() - first) < 1_000
 
 
 # -- devices ----------------------------------------------------------------------------------------------------------
@@ -103,25 +103,25 @@ def test_both_clocks_run_equally() -> None:
 
 def test_devices_as_nvml_shows_them() -> None:
     nvml = Nvml(2)
-    gpus = Gpus(nvml, {})
+    gpus = NvmlReader(nvml, {})
     want = {"name": "H200", "links_up": (0,), "celsius": 40, "slowdown_celsius": None}
-    assert gpus.read() == (Gpu(index=0, uncorrected=0, **want), Gpu(index=1, uncorrected=None, **want))
+    assert gpus.read() == (GpuSample(index=0, uncorrected=0, **want), GpuSample(index=1, uncorrected=None, **want))
     nvml.lost.add(1)
-    assert gpus.read()[1] == Gpu(index=1, lost="error 15")
+    assert gpus.read()[1] == GpuSample(index=1, lost_reason="error 15")
 
 
 @pytest.mark.parametrize(
     ("visible", "indices"), [("1", [1]), ("1,0", [1, 0]), ("GPU-1", [1]), ("0,7", [0]), ("GPU-0abc,GPU-2", [0, 2])]
 )
 def test_only_visible_devices(visible: str, indices: list[int]) -> None:
-    gpus = Gpus(Nvml(3), {"CUDA_VISIBLE_DEVICES": visible})
+    gpus = NvmlReader(Nvml(3), {"CUDA_VISIBLE_DEVICES": visible})
     assert [g.index for g in gpus.read()] == indices
 
 
 def test_without_devices_the_check_is_skipped() -> None:
     for nvml, environ in ((Nvml(0), {}), (Nvml(2), {"CUDA_VISIBLE_DEVICES": ""}), (Nvml(-1), {})):
         with pytest.raises(CannotRead):
-            Gpus(nvml, environ)
+            NvmlReader(nvml, environ)
 
 
 def failing(nvml: Nvml, function: str, code: int, *, device: int = 0) -> None:
@@ -136,11 +136,11 @@ def failing(nvml: Nvml, function: str, code: int, *, device: int = 0) -> None:
     setattr(nvml, function, call)
 
 
-def judged_after(nvml: Nvml, change: Callable[[], None]) -> tuple[Reading, tuple[Gpu, ...]]:
-    gpus = Gpus(nvml, {})
-    base = gpu_base((), gpus.read())
+def judged_after(nvml: Nvml, change: Callable[[], None]) -> tuple[Reading, tuple[GpuSample, ...]]:
+    gpus = NvmlReader(nvml, {})
+    base = update_gpu_baseline((), gpus.read())
     change()
-    return gpu_reading(base, devices := gpus.read()), devices
+    return evaluate_gpus(base, devices := gpus.read()), devices
 
 
 CALLS = ("HandleByIndex", "Name", "TotalEccErrors", "RemappedRows", "NvLinkState", "Temperature")
@@ -151,8 +151,8 @@ CALLS = ("HandleByIndex", "Name", "TotalEccErrors", "RemappedRows", "NvLinkState
 def test_a_broken_card_is_unhealthy_and_hides_no_other(call: str, code: int) -> None:
     nvml = Nvml(2)
     reading, devices = judged_after(nvml, lambda: failing(nvml, f"nvmlDeviceGet{call}", code))
-    assert (reading.status, reading.fact, devices[1].celsius) == ("unfit", True, 40)
-    assert reading.found.startswith("GPU 0")
+    assert (reading.status, reading.is_immediate, devices[1].celsius) == ("unfit", True, 40)
+    assert reading.summary.startswith("GPU 0")
 
 
 @pytest.mark.parametrize("call", CALLS)
@@ -173,8 +173,8 @@ def test_an_unknown_error_for_an_optional_value_that_a_card_never_had() -> None:
 def test_a_lost_card_that_is_chosen_by_its_uuid() -> None:
     nvml = Nvml(3)
     failing(nvml, "nvmlDeviceGetHandleByIndex", 999, device=1)
-    devices = Gpus(nvml, {"CUDA_VISIBLE_DEVICES": "GPU-1abc,GPU-2abc"}).read()
-    assert [(d.index, bool(d.lost)) for d in devices] == [(1, True), (2, False)]
+    devices = NvmlReader(nvml, {"CUDA_VISIBLE_DEVICES": "GPU-1abc,GPU-2abc"}).read()
+    assert [(d.index, bool(d.lost_reason)) for d in devices] == [(1, True), (2, False)]
 
 
 @pytest.mark.parametrize(("code", "action", "status"), [(0, 0, "fit"), (0, 1, "unfit"), (0, 5, "fit"), (3, 1, "fit")])
@@ -193,10 +193,10 @@ def test_a_driver_that_cannot_list_its_cards(code: int, is_fault: bool) -> None:
     nvml = Nvml(2)
     nvml.nvmlInit = fail
     with pytest.raises(CannotRead) as caught:
-        Gpus(nvml, {})
+        NvmlReader(nvml, {})
     assert isinstance(caught.value, BrokenDriver) == is_fault
     with pytest.raises(CannotRead) as caught:
-        Gpus(nvml, {"CUDA_VISIBLE_DEVICES": ""})
+        NvmlReader(nvml, {"CUDA_VISIBLE_DEVICES": ""})
     assert not isinstance(caught.value, BrokenDriver), "a job without GPUs needs no driver"
 
 
@@ -263,8 +263,10 @@ def test_background_processes_of_the_command_end_with_the_watch(tmp_path: Path) 
 def test_one_round_on_this_host(tmp_path: Path) -> None:
     found = {
         r.check: r
-        for r in look_once(HealthPolicy(), CheckedHost(folder=tmp_path, address=lambda: "127.0.0.1"), apart_s=0.05)
+        for r in run_checks_once(
+            HealthPolicy(), CheckedHost(folder=tmp_path, address=lambda: "127.0.0.1"), sample_interval_s=0.05
+        )
     }
     assert set(found) == {"clock", "kernel", "memory", "disk", "cpu", "network", "gpu"}
     assert {found[name].status for name in ("memory", "disk", "network")} == {"fit"}, found
-    assert all(r.found for r in found.values())
+    assert all(r.summary for r in found.values())

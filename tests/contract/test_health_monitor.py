@@ -16,7 +16,7 @@ from lmres.rendezvous.workers.guardian import Guardian
 from lmres.scout.health.probes import readers
 from lmres.scout.health.probes import run as health
 from lmres.scout.health.probes.readers import CannotRead
-from lmres.scout.health.rules import Judge, MemoryReading
+from lmres.scout.health.rules import HealthTracker, HostMemorySample
 from tests.contract.agent_kit import ME, context
 from tests.messages import mentions
 from tests.waiting import eventually
@@ -98,28 +98,28 @@ def test_a_failure_of_the_watch_is_told_once_and_armed_again_with_the_next_gener
 ) -> None:
     fitness, events = patient.fitness, patient.events
     fitness.start()
-    fitness.follow(4)
+    fitness.restart_if_failed(4)
 
     def broken(self: Any, readings: Any, now_ms: int) -> Any:
         raise RuntimeError("planted")
 
     with monkeypatch.context() as patch:
-        patch.setattr(Judge, "take", broken)
+        patch.setattr(HealthTracker, "update", broken)
         eventually(lambda: events.named("protection_off"))
         eventually(lambda: not fitness._thread.is_alive())  # type: ignore[union-attr]
-    fitness.follow(4)
+    fitness.restart_if_failed(4)
     assert events.named("protection_off") == [
         {"adapter": "health", "parts": ["health"], "reason": "RuntimeError('planted')"}
     ]
     assert fitness.record is None
-    fitness.follow(5)
+    fitness.restart_if_failed(5)
     eventually(lambda: len(events.named("protection_armed")) == 2)
     patient.sick.write_text("ECC\n")
     eventually(lambda: fitness.record is not None and not fitness.record.fit)
 
 
 def test_little_memory_while_workers_run_is_a_warning(patient: Patient, monkeypatch: pytest.MonkeyPatch) -> None:
-    low = MemoryReading(total=100 << 30, available=1 << 20)
+    low = HostMemorySample(total=100 << 30, available=1 << 20)
     monkeypatch.setattr(readers, "read_memory", lambda: low)
     patient.has_workers = True
     patient.fitness.start()
@@ -141,8 +141,8 @@ def test_a_number_that_moves_is_no_news(patient: Patient) -> None:
 
 
 def test_a_hanging_command_blocks_nothing_and_is_reported_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watching, "FIRST_S", 0.3)
-    monkeypatch.setattr(health, "LEAST_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(watching, "FIRST_CHECK_TIMEOUT_S", 0.3)
+    monkeypatch.setattr(health, "MIN_TIMEOUT_S", 0.5)
     of_other_tests = psutil.Process().children()
     patient = Patient(tmp_path, HealthPolicy(interval_s=0.1, checks=("memory",), command="sleep 60"))
     patient.fitness.start()
@@ -167,8 +167,8 @@ def test_a_check_that_never_answers_is_skipped_and_others_continue(
         released.wait(20)
         raise CannotRead("released")
 
-    monkeypatch.setattr(watching, "FIRST_S", 0.2)
-    monkeypatch.setattr(health, "LEAST_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(watching, "FIRST_CHECK_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(health, "MIN_TIMEOUT_S", 0.5)
     monkeypatch.setattr(readers, "read_disk", stuck)
     sick = tmp_path / "sick"
     patient = Patient(tmp_path, HealthPolicy(interval_s=0.1, checks=("memory", "disk"), command=f"test ! -e {sick}"))
@@ -196,8 +196,8 @@ def test_a_watch_costs_little(tmp_path: Path) -> None:
 def test_closing_leaves_nothing_of_the_command_even_in_the_first_round(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(watching, "CLOSE_S", 3600)  # so closing returns only if it ends the command
-    monkeypatch.setattr(health, "LEAST_TIMEOUT_S", 3600)
+    monkeypatch.setattr(watching, "CLOSE_TIMEOUT_S", 3600)  # so closing returns only if it ends the command
+    monkeypatch.setattr(health, "MIN_TIMEOUT_S", 3600)
     pids = tmp_path / "pids"
     command = f"setsid sh -c 'echo $$ >> {pids}; exec sleep 3600' & sleep 0.3; echo $$ >> {pids}; sleep 3600"
     patient = Patient(tmp_path, HealthPolicy(interval_s=60, checks=("disk",), command=command))
@@ -206,7 +206,7 @@ def test_closing_leaves_nothing_of_the_command_even_in_the_first_round(
     patient.fitness.close()
     assert not [p for p in pids.read_text().split() if _is_running(int(p))]
     assert patient.events.all == []
-    patient.fitness._first_round.set()  # the start still waits for it
+    patient.fitness._first_check_done.set()  # the start still waits for it
 
 
 def _is_running(pid: int) -> bool:
@@ -224,6 +224,6 @@ def test_a_watch_without_a_thread_is_reported_and_restarted(tmp_path: Path, monk
     assert [off["reason"] for off in patient.events.named("protection_off")] == [
         'RuntimeError("can\'t start new thread")'
     ]
-    patient.fitness.follow(1)
+    patient.fitness.restart_if_failed(1)
     eventually(lambda: patient.events.named("protection_armed"))
     patient.fitness.close()

@@ -12,7 +12,7 @@ import pytest
 from lmres.adapters.watch.inspector import SIGNAL
 from lmres.rendezvous.workers.stacks import StackReader
 from lmres.rendezvous.workers.threads import sample_worker
-from lmres.scout.hangs.activity import Activity, sign_of_work
+from lmres.scout.hangs.activity import Activity, detect_activity
 from tests import environments
 from tests.repository import ROOT
 from tests.waiting import BOUND_S, until
@@ -63,7 +63,7 @@ def test_the_sign_of_work(what, expected):
             for _ in range(3):
                 time.sleep(0.15)
                 samples.append(sample(child, reader))
-                sign = sign_of_work(*samples[-2:], phase="user", usual_places=None, long_timeout_ms=LONG_TIMEOUT_MS)
+                sign = detect_activity(*samples[-2:], phase="user", usual_places=None, long_timeout_ms=LONG_TIMEOUT_MS)
                 if sign is not expected:
                     return False
             return any(frame.endswith(f" {what}") for frame in samples[0].main.frames)

@@ -12,7 +12,7 @@ from lmres.errors import StateError, VaultError
 from lmres.gemini import vault_events
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.protocol.budget import memory_factor
-from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.inventory import SnapshotKey
 from lmres.gemini.protocol.messages import SaveSnapshots, Seal
 from lmres.system.process_memory import segment_bytes
 from tests.contract.slow_vault_kit import (
@@ -48,7 +48,7 @@ def test_a_slow_link_shows_in_the_lag_and_lengthens_the_waits(stack: ExitStack, 
     slow_round(group, worker, 8)
     lag = owner.status()["lag"]
     assert lag["lag_s"] >= lag["safe_after_s"] >= LONG_ROUND_S and lag["lag_steps"] >= 4
-    until(lambda: worker.round_s >= 2 * LONG_ROUND_S, "the worker learns how long a round takes")
+    until(lambda: worker.snapshot_timeout_s >= 2 * LONG_ROUND_S, "the worker learns how long a round takes")
 
 
 def test_a_worker_learns_of_a_long_round_even_if_it_gets_no_grant(stack: ExitStack, tmp_path: Path) -> None:
@@ -58,7 +58,7 @@ def test_a_worker_learns_of_a_long_round_even_if_it_gets_no_grant(stack: ExitSta
         wait_grant(worker)  # the last buffer
         reached(group.nodes[1], "link")
         time.sleep(LONG_ROUND_S)  # the slowness of the link
-    until(lambda: worker.round_s >= 2 * LONG_ROUND_S, "the worker learns how long a round takes")
+    until(lambda: worker.snapshot_timeout_s >= 2 * LONG_ROUND_S, "the worker learns how long a round takes")
 
 
 def is_flushed(worker: WorkerVault, step: int) -> bool:
@@ -78,7 +78,7 @@ def test_a_paused_step_is_flushed_only_after_its_digests_and_its_copy(stack: Exi
         with gate(owner, "digest"):
             capture(worker, 2, size=SIZE)
             assert not is_flushed(worker, 2)
-            owner.vault.save(SaveSnapshots(Key(2, 1), (0,)))  # it has no fixed time here
+            owner.vault.save(SaveSnapshots(SnapshotKey(2, 1), (0,)))  # it has no fixed time here
             reached(owner, "digest")
             assert owner.safe_step() == 1 and not is_flushed(worker, 2)
         reached(holder, "link")

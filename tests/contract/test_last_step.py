@@ -8,7 +8,7 @@ import pytest
 from lmres.cli.main import main
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.files import layout
-from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.inventory import SnapshotKey
 from lmres.gemini.protocol.messages import SaveSnapshots
 from tests.contract.export_kit import lmres
 from tests.contract.saving_kit import on_disk, saved, writing
@@ -35,7 +35,7 @@ def test_a_skipped_step_that_is_forced_becomes_safe_and_training_goes_on(stack: 
     workers = group.workers(1)
     step = 0
     while (
-        not_before := max(worker.agreed.not_before for worker in workers)
+        not_before := max(worker.agreed_steps.not_before for worker in workers)
     ) < step + 4:  # the ranks never capture the same step
         step = max(step + 1, not_before)
         assert step < 200, "the coordinator does not back off"
@@ -61,11 +61,11 @@ def test_the_last_step_is_marked_as_finished(
         grant = wait_grant(worker)
         node.vault.freeze(1)
         capture(worker, 3, size=SIZE, grant=grant)
-    node.vault.save(SaveSnapshots(Key(last, 1), (0,), is_finished=True))
+    node.vault.save(SaveSnapshots(SnapshotKey(last, 1), (0,), is_finished=True))
     assert saved(node) == ""
     for lists_all in (True, False):
         marked = {(c.step, c.place) for c in node.vault.freeze(1, lists_all=lists_all) if c.is_finished}
-        assert marked == {(last, "durable")} and node.vault.listed.problem == ""
+        assert marked == {(last, "durable")} and node.vault.last_inventory.problem == ""
     assert [step["step"] for step in lmres("list", files)["steps"] if step["finished"]] == [last]
     assert main(["checkpoints", "list", str(files)]) == 0
     assert capsys.readouterr().out.count("finished") == 1

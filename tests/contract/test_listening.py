@@ -6,12 +6,12 @@ import pytest
 
 from lmres.errors import ConfigError
 from lmres.rendezvous.agent.master_port import MasterPort
-from lmres.system.listen import ANY, listen_on
+from lmres.system.listen import ANY_PORT, listen_on
 
 
 def test_a_port_is_used_again_at_once() -> None:
     """The kernel keeps closed connections for a minute. An agent that starts again must not wait for that."""
-    with listen_on("127.0.0.1", ANY) as before:
+    with listen_on("127.0.0.1", ANY_PORT) as before:
         port = before.getsockname()[1]
         with socket.create_connection(("127.0.0.1", port), 5) as client:
             before.accept()[0].close()  # the end that closes first keeps the port
@@ -26,7 +26,7 @@ def test_a_port_is_used_again_at_once() -> None:
 
 def test_a_reserved_port_is_given_to_nobody_else() -> None:
     """The store of the workers takes it seconds later."""
-    with listen_on("127.0.0.1", ANY) as found:
+    with listen_on("127.0.0.1", ANY_PORT) as found:
         port = found.getsockname()[1]
     reserved = MasterPort((port, port))
     reserved.reserve("127.0.0.1")
@@ -37,4 +37,4 @@ def test_a_reserved_port_is_given_to_nobody_else() -> None:
         with socket.create_server(("127.0.0.1", port)):  # as the store does
             pass
     finally:
-        reserved.free()
+        reserved.release()

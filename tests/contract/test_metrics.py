@@ -14,7 +14,7 @@ import pytest
 
 from lmres.drill.cluster import free_port, wait_until
 from lmres.observer.exporter import AgentMetrics, listen_for_prometheus
-from lmres.system.listen import ANY, Ports
+from lmres.system.listen import ANY_PORT, PortRange
 
 ALERTS = Path(__file__).parents[2] / "examples" / "grafana" / "alerts.yaml"
 LINE = "metrics for Prometheus: "
@@ -34,7 +34,7 @@ def start(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> 
 
     with ExitStack() as started:
 
-        def begin(port: int, ports: Ports = ANY) -> tuple[AgentMetrics, str]:
+        def begin(port: int, ports: PortRange = ANY_PORT) -> tuple[AgentMetrics, str]:
             caplog.clear()
             metrics = AgentMetrics(run_id='run "1"', node_id="a", port=port, address="127.0.0.1", ports=ports)
             started.callback(metrics.close)
@@ -72,13 +72,13 @@ def test_agents_on_one_host_share_the_ports(start: Start) -> None:
 
 @pytest.mark.parametrize(("address", "place"), [("127.0.0.1", "127.0.0.1"), ("10.0.0.7", "0.0.0.0"), ("fd00::7", "::")])
 def test_only_a_run_on_one_host_hides_its_metrics(address: str, place: str) -> None:
-    with listen_for_prometheus(address, free_port(), ANY) as listener:
+    with listen_for_prometheus(address, free_port(), ANY_PORT) as listener:
         assert listener.getsockname()[0] == place
 
 
 def test_a_silent_client_does_not_stay(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     """Only one client is served at a time, so that many can not harm the agent."""
-    monkeypatch.setattr("lmres.observer.exporter.CLIENT_S", 0.1)
+    monkeypatch.setattr("lmres.observer.exporter.CLIENT_TIMEOUT_S", 0.1)
     port = free_port()
     url = start(port)[1].removeprefix(LINE)
     with socket.create_connection(("127.0.0.1", port)):

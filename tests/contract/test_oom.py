@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from lmres.scout.health.probes.oom import GROUP, HOST, KERNEL, OomWatch
+from lmres.scout.health.probes.oom import CGROUP_OOM, HOST_OOM, UNSPECIFIED_OOM, OomKillDetector
 from tests.contract.agent_kit import Harness
 from tests.waiting import eventually
 
@@ -32,7 +32,9 @@ class Places:
         self.log = folder / "kmsg"
         if log:
             self.log.write_text("")
-        self.watch = OomWatch(log=self.log, vmstat=folder / "vmstat", membership=folder / "cgroup", root=folder / "fs")
+        self.watch = OomKillDetector(
+            log=self.log, vmstat=folder / "vmstat", membership=folder / "cgroup", root=folder / "fs"
+        )
 
     def happens(self, group: int, host: int, line: str = "", *, hits: int | None = None) -> None:
         if self.has_group:
@@ -47,54 +49,54 @@ class Places:
 
 def test_a_kill_without_evidence_is_not_out_of_memory(tmp_path: Path) -> None:
     places = Places(tmp_path, log=True)
-    assert places.watch.cause(7) == ""
+    assert places.watch.explain_kill(7) == ""
 
 
 def test_the_log_names_the_pid(tmp_path: Path) -> None:
     places = Places(tmp_path, log=True)
     places.happens(0, 1, "Out of memory: Killed process 7 (python) total-vm:9kB")
-    assert places.watch.cause(8) == ""
-    assert places.watch.cause(7) == HOST
-    assert places.watch.cause(7) == ""
+    assert places.watch.explain_kill(8) == ""
+    assert places.watch.explain_kill(7) == HOST_OOM
+    assert places.watch.explain_kill(7) == ""
 
 
 def test_the_groups_counter_explains_each_kill_once(tmp_path: Path) -> None:
     places = Places(tmp_path)
     places.happens(2, 2)
-    assert [places.watch.cause(pid) for pid in (7, 8, 9)] == [GROUP, GROUP, ""]
+    assert [places.watch.explain_kill(pid) for pid in (7, 8, 9)] == [CGROUP_OOM, CGROUP_OOM, ""]
 
 
 def test_a_kill_because_the_host_ran_out_of_memory(tmp_path: Path) -> None:
     places = Places(tmp_path)
     places.happens(1, 1, hits=0)
-    assert places.watch.cause(7) == KERNEL
+    assert places.watch.explain_kill(7) == UNSPECIFIED_OOM
     places.happens(2, 2, hits=1)
-    assert places.watch.cause(8) == GROUP
+    assert places.watch.explain_kill(8) == CGROUP_OOM
 
 
 def test_the_limit_of_a_parent_group(tmp_path: Path) -> None:
     places = Places(tmp_path)
     (tmp_path / "fs/memory.events.local").write_text("oom 0\noom_kill 0\n")
-    places.watch.renew()
+    places.watch.reset()
     places.happens(1, 1, hits=0)
     (tmp_path / "fs/memory.events.local").write_text("oom 1\noom_kill 0\n")
-    assert places.watch.cause(7) == GROUP
+    assert places.watch.explain_kill(7) == CGROUP_OOM
 
 
 def test_the_hosts_counter_is_used_only_without_other_evidence(tmp_path: Path) -> None:
     places = Places(tmp_path)
     places.happens(0, 1)
-    assert places.watch.cause(7) == "", "the group's counter says that it was another"
+    assert places.watch.explain_kill(7) == "", "the group's counter says that it was another"
     bare = Places(tmp_path / "bare", group=False)
     bare.happens(0, 1)
-    assert [bare.watch.cause(pid) for pid in (7, 8)] == [HOST, ""]
+    assert [bare.watch.explain_kill(pid) for pid in (7, 8)] == [HOST_OOM, ""]
 
 
 def test_earlier_kills_do_not_count(tmp_path: Path) -> None:
     places = Places(tmp_path, log=True)
     places.happens(1, 1, "Out of memory: Killed process 7 (python) total-vm:9kB")
-    places.watch.renew()
-    assert places.watch.cause(7) == ""
+    places.watch.reset()
+    assert places.watch.explain_kill(7) == ""
 
 
 @pytest.fixture
@@ -127,18 +129,18 @@ def membership(group: Path, folder: Path) -> Path:
 
 
 def test_a_process_that_the_kernel_really_kills(group: Path, tmp_path: Path) -> None:
-    watch = OomWatch(membership=membership(group, tmp_path))
+    watch = OomKillDetector(membership=membership(group, tmp_path))
     eater = subprocess.Popen([sys.executable, "-S", "-c", EATER.format(procs=str(group / "cgroup.procs"))])
     assert eater.wait(30) == -signal.SIGKILL
-    assert watch.cause(eater.pid) == GROUP
+    assert watch.explain_kill(eater.pid) == CGROUP_OOM
     watch.close()
 
 
 def test_the_workers_exit_becomes_evidence(group: Path, tmp_path: Path) -> None:
     harness = Harness()
     worker_group = harness.worker_group
-    worker_group.faults._oom = OomWatch(membership=membership(group, tmp_path))
-    worker_group.begin(1, 2, {})
+    worker_group.faults._oom = OomKillDetector(membership=membership(group, tmp_path))
+    worker_group.begin_generation(1, 2, {})
     eater = harness.launch([sys.executable, "-S", "-c", EATER.format(procs=str(group / "cgroup.procs"))], 0)
     eventually(lambda: worker_group.faults.evidence)
     other = harness.launch([sys.executable, "-S", "-c", "import time; time.sleep(60)"], 1)

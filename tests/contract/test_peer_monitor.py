@@ -20,7 +20,7 @@ from lmres.rendezvous.agent.peer_monitor import MAX_ACCEPTED, PeerHello, PeerMon
 from lmres.rendezvous.protocol.records import Member
 from lmres.system.auth import Secret
 from lmres.system.framing import FrameReader, frame
-from lmres.system.handshake import PEERS, shake_hands
+from lmres.system.handshake import PEERS, perform_handshake
 from tests.contract.monitored_peer import RUN, member
 from tests.repository import ROOT
 from tests.waiting import eventually
@@ -34,7 +34,7 @@ class Group:
         self.members: dict[str, Member] = {}
 
     def add(self, name: str, *, address: str = "127.0.0.1", secret: Secret | None = None) -> PeerMonitor:
-        node = PeerMonitor(run=RUN, address=address, poke=lambda: None, secret=secret)
+        node = PeerMonitor(run=RUN, address=address, wake=lambda: None, secret=secret)
         self.nodes[name] = node
         self.members[name] = member(name, node.port, address=address)
         node.start()
@@ -43,7 +43,7 @@ class Group:
     def meet(self) -> None:
         everybody = tuple(self.members.values())
         for name, node in self.nodes.items():
-            node.follow(self.members[name], everybody)
+            node.set_members(self.members[name], everybody)
 
     def linked(self, *pairs: str) -> None:
         """Each pair of names is connected, seen from both ends."""
@@ -54,7 +54,7 @@ class Group:
                 eventually(lambda n=node, i=incarnation: i in n.connected, f"{one} is connected to {other}")
 
     def broken(self, name: str) -> list[str]:
-        return [p.incarnation for p in self.nodes[name].parted if not p.back]
+        return [p.incarnation for p in self.nodes[name].loss_reports if not p.back]
 
 
 @pytest.fixture
@@ -135,10 +135,10 @@ def test_a_killed_peer_is_told_of_by_all_that_were_connected(group: Group, peer:
     peer.kill()
     for name in "ab":
         eventually(lambda n=name: group.broken(n) == ["p.1"], f"{name} has noticed")
-    number = group.nodes["a"].parted[0].number
+    number = group.nodes["a"].loss_reports[0].number
     group.meet()  # it is not yet declared lost: what was told stands
     time.sleep(1.0)
-    assert [b.number for b in group.nodes["a"].parted] == [number], "told once"
+    assert [b.number for b in group.nodes["a"].loss_reports] == [number], "told once"
     del group.members["p"]
     group.meet()
     eventually(lambda: not group.broken("a") and not group.broken("b"), "its loss is known, and no more told")
@@ -169,8 +169,8 @@ def test_a_break_on_the_way_is_mended_and_not_told_of(group: Group) -> None:
     a, b = group.add("a"), group.add("b")
     relay = Relay(b.port)
     through = replace(group.members["b"], pulse_port=relay.port)
-    a.follow(group.members["a"], (group.members["a"], through))
-    b.follow(group.members["b"], (group.members["a"], replace(group.members["b"])))
+    a.set_members(group.members["a"], (group.members["a"], through))
+    b.set_members(group.members["b"], (group.members["a"], replace(group.members["b"])))
     group.linked("ab")
     for _ in range(3):
         relay.break_all()
@@ -185,17 +185,17 @@ def test_a_way_that_stays_broken_is_told_of_until_it_is_back(group: Group) -> No
     a, b = group.add("a"), group.add("b")
     relay = Relay(b.port)
     through = replace(group.members["b"], pulse_port=relay.port)
-    b.follow(group.members["b"], (group.members["b"],))
-    a.follow(group.members["a"], (group.members["a"], through))
+    b.set_members(group.members["b"], (group.members["b"],))
+    a.set_members(group.members["a"], (group.members["a"], through))
     group.linked("ab")
     relay.shut()
     eventually(lambda: group.broken("a") == ["b.1"], "a has noticed")
-    first = a.parted[0].number
+    first = a.loss_reports[0].number
     relay.open_again()
     eventually(lambda: not group.broken("a") and "b.1" in a.connected, "a is connected again")
     relay.shut()
     eventually(lambda: group.broken("a") == ["b.1"], "a has noticed again")
-    assert a.parted[0].number > first
+    assert a.loss_reports[0].number > first
 
 
 def test_what_was_never_reached_proves_nothing(group: Group) -> None:
@@ -203,9 +203,9 @@ def test_what_was_never_reached_proves_nothing(group: Group) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
     me = group.members["a"]
-    a.follow(me, (me, member("x", port), member("y", group.add("b").port, incarnation="another.1")))
+    a.set_members(me, (me, member("x", port), member("y", group.add("b").port, incarnation="another.1")))
     time.sleep(1.0)
-    assert not a.parted and not a.connected
+    assert not a.loss_reports and not a.connected
 
 
 def test_another_incarnation_at_the_same_place_is_not_the_one_that_was_known(group: Group) -> None:
@@ -214,10 +214,10 @@ def test_another_incarnation_at_the_same_place_is_not_the_one_that_was_known(gro
     group.linked("ab")
     # The same process registers anew: it says goodbye under the old name, and is met under the new one.
     group.members["b"] = replace(group.members["b"], incarnation="b.2")
-    b.follow(group.members["b"], tuple(group.members.values()))
+    b.set_members(group.members["b"], tuple(group.members.values()))
     eventually(lambda: "b.1" not in a.connected, "the old connections are closed")
-    assert not a.parted
-    a.follow(group.members["a"], tuple(group.members.values()))
+    assert not a.loss_reports
+    a.set_members(group.members["a"], tuple(group.members.values()))
     group.linked("ab")
 
 
@@ -232,7 +232,7 @@ def test_two_connections_each_in_a_larger_ring(group: Group) -> None:
         del group.members[name]
     group.meet()
     group.linked("ad", "ae", "ga", "gd")
-    assert not any(n.parted for n in group.nodes.values())
+    assert not any(n.loss_reports for n in group.nodes.values())
 
 
 def test_ipv6(group: Group) -> None:
@@ -272,13 +272,13 @@ def test_strangers_are_turned_away(group: Group) -> None:
         with socket.create_connection(("127.0.0.1", a.port), 5) as stranger:
             stranger.settimeout(10)
             if shakes_hands:
-                shake_hands(stranger, PEERS, None)
+                perform_handshake(stranger, PEERS, None)
             stranger.sendall(words)
             with contextlib.suppress(ConnectionError):
                 assert stranger.recv(100) == b""
     with socket.create_connection(("127.0.0.1", a.port), 5) as caller:
         caller.settimeout(10)
-        shake_hands(caller, PEERS, None)
+        perform_handshake(caller, PEERS, None)
         caller.sendall(PeerHello(run=RUN, node_id="b", incarnation="b.1", to="a.0").encode())
         answer = read_hello(bytes(FrameReader(4096).read(caller.recv)))
         assert answer is not None and answer.incarnation == "a.1"
@@ -287,7 +287,7 @@ def test_strangers_are_turned_away(group: Group) -> None:
     group.linked("ab")
     for sock in crowd:
         sock.close()
-    assert not a.parted and not b.parted
+    assert not a.loss_reports and not b.loss_reports
 
 
 def test_only_agents_that_know_the_secret_are_heard(group: Group, caplog: pytest.LogCaptureFixture) -> None:
@@ -302,7 +302,7 @@ def test_only_agents_that_know_the_secret_are_heard(group: Group, caplog: pytest
 
 
 def test_close_before_start_and_twice() -> None:
-    node = PeerMonitor(run=RUN, address="127.0.0.1", poke=lambda: None)
+    node = PeerMonitor(run=RUN, address="127.0.0.1", wake=lambda: None)
     port = node.port
     node.close()
     node.close()

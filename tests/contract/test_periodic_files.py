@@ -13,7 +13,7 @@ from lmres.gemini import vault_events
 from lmres.gemini.files import layout
 from lmres.gemini.files.write import CHUNK_BYTES, write_snapshot
 from lmres.gemini.memory import Segment
-from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.inventory import SnapshotKey
 from lmres.rendezvous.agent.reporting.reporter import AgentReporter
 from tests.contract.slow_vault_kit import (
     OWN,
@@ -100,7 +100,7 @@ def test_old_steps_that_may_not_be_removed_give_one_warning(
     )
 
     reporter = Mock()
-    AgentReporter.vault_event(reporter, told)
+    AgentReporter.on_vault_event(reporter, told)
     (record,) = caplog.records
     assert record.levelname == "WARNING" and "Permission denied" in record.message and str(run.files) in record.message
     reporter._events.emit.assert_not_called()
@@ -129,7 +129,7 @@ def test_a_store_that_never_answers_stops_no_capture_and_no_recovery(
     until(lambda: node.told(vault_events.CheckpointsResumed), "files are written again")
     assert len(node.told(vault_events.OperationFailed)) == 1
     keys = [copy.key for copy in layout.scan(tmp_path / "files", RUN).copies]
-    assert keys == ([Key(10, 2)] if buffers < 3 else [Key(10, 2), Key(2, 1)])
+    assert keys == ([SnapshotKey(10, 2)] if buffers < 3 else [SnapshotKey(10, 2), SnapshotKey(2, 1)])
 
 
 def test_a_silent_write_that_no_capture_waits_for_is_not_given_up(stack: ExitStack, tmp_path: Path) -> None:
@@ -156,7 +156,7 @@ def test_a_write_goes_on_from_a_copy_when_its_memory_is_reused(tmp_path: Path) -
                 fds["shared"] = second
                 os.pwrite(first, bytes(len(data)), 0)
 
-        folder = write_snapshot(tmp_path, run_id=RUN, copy=image, fds=fds, moved=moved)
+        folder = write_snapshot(tmp_path, run_id=RUN, copy=image, fds=fds, on_progress=moved)
     assert (folder / "rank-000000.safetensors").read_bytes() == data
 
 

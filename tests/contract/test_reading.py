@@ -6,15 +6,15 @@ import pytest
 import torch
 from torch import nn
 
-from lmres.adapters.capture.shards import box_of, overlap, whole_box, within
+from lmres.adapters.capture.shards import box_of, full_box, overlap, relative_index
 from lmres.adapters.capture.state import TrainingState
 from lmres.adapters.capture.stored import StoredStep
 from lmres.errors import CaptureError, StateError
-from lmres.gemini.protocol.inventory import Key
-from lmres.gemini.reading import CheckedReader, FilesSource
+from lmres.gemini.protocol.inventory import SnapshotKey
+from lmres.gemini.reading import CheckedReader, CheckpointSource
 from tests.contract import export_kit as kit
 
-KEY = Key(5, 1)
+KEY = SnapshotKey(5, 1)
 
 
 def spec(shape, placements, mesh, coordinate):
@@ -36,7 +36,7 @@ def test_the_box_of_a_shard_is_its_chunk(rows):
             (["_S(0, 2)", "S(0)"], chunk(chunk(whole, 2, b), 3, a)),
         ):
             box = box_of(spec(whole.shape, placements, [3, 2], (a, b)))
-            assert torch.equal(whole[within(box, whole_box(whole.shape))], expected), placements
+            assert torch.equal(whole[relative_index(box, full_box(whole.shape))], expected), placements
     assert box_of(spec(whole.shape, ["S(0)"], [3], ())) is None
     for placement in ("P(sum)", "_S(0, 2)"):
         with pytest.raises(CaptureError):
@@ -49,16 +49,16 @@ def test_any_box_is_joined_from_the_shards(tmp_path, dim):
     for rank in range(3):
         state = TrainingState(roots=(nn.ParameterList([chunk(whole, 3, rank, dim).contiguous()]),))
         kit.save(tmp_path, state, rank=rank, ranks=3, specs={"r0.p.0": spec(whole.shape, [f"S({dim})"], [3], [rank])})
-    stored = StoredStep(FilesSource(tmp_path, "run", KEY))
+    stored = StoredStep(CheckpointSource(tmp_path, "run", KEY))
     for start, stop, column in itertools.product(range(8), range(8), range(3)):
-        box = overlap((range(start, max(start, stop)), range(column, 2)), whole_box(whole.shape))
+        box = overlap((range(start, max(start, stop)), range(column, 2)), full_box(whole.shape))
         assert torch.equal(stored.read("r0.p.0", box), whole[start:stop, column:])
     stored.finish()
     with pytest.raises(CaptureError):
         stored.read("r0.p.0", ranks=[0, 2])
 
 
-class Flaky(FilesSource):
+class Flaky(CheckpointSource):
     """Gets one byte wrong in one read, as a vault does that reuses its memory."""
 
     wrong = reads = 0
@@ -87,4 +87,4 @@ def test_a_byte_that_is_wrong_once_is_found(tmp_path, offsets):
         with pytest.raises(StateError):
             reads(wrong + 1)
     with pytest.raises(StateError):
-        FilesSource(tmp_path, "run", KEY).copy(2)
+        CheckpointSource(tmp_path, "run", KEY).snapshot_info(2)

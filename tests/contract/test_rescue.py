@@ -7,7 +7,7 @@ import pytest
 
 from lmres.gemini import vault_events
 from lmres.gemini.files import layout
-from lmres.gemini.protocol.inventory import Copy, Doubt, Key
+from lmres.gemini.protocol.inventory import SnapshotInfo, SnapshotKey, SuspectStepRange
 from lmres.gemini.protocol.messages import Rescue
 from tests.contract.files_kit import unanswered
 from tests.contract.slow_vault_kit import (
@@ -31,7 +31,7 @@ def one_step_ahead(stack: ExitStack, folder: Path, *, is_wrong: bool = False) ->
     return group
 
 
-def rescued(node: Node, files: Path, *doubts: Doubt) -> tuple[Copy, ...]:
+def rescued(node: Node, files: Path, *doubts: SuspectStepRange) -> tuple[SnapshotInfo, ...]:
     node.vault.freeze(1)
     node.vault.set_aside(Rescue(str(files), doubts))
     until(lambda: not node.status()["is_rescuing"], "the end of the rescue")
@@ -50,7 +50,7 @@ def test_a_newer_step_is_written_too_unless_replicas_differ(stack: ExitStack, tm
 def test_a_doubted_step_is_abandoned_also_for_vaults_that_do_not_know(stack: ExitStack, tmp_path: Path) -> None:
     group, files = one_step_ahead(stack, tmp_path), tmp_path / "files"
     rescued(group.nodes[2], files)
-    found = rescued(group.nodes[1], files, Doubt(step=1, origin=1, until=1))
+    found = rescued(group.nodes[1], files, SuspectStepRange(step=1, origin=1, until=1))
     assert {(copy.step, copy.is_banned, copy.is_rescued) for copy in found} == {(1, False, True), (2, True, True)}
     assert {copy.rank for copy in found if copy.step == 1} == {0, 1, 2}
 
@@ -62,6 +62,6 @@ def test_a_run_that_goes_on_does_not_wait_for_the_rescue(stack: ExitStack, tmp_p
     rescued(group.nodes[2], files)
     with unanswered(*files.rglob("rank-000001.json")):
         node.vault.set_aside(Rescue(str(files)))
-        restore(node, 2, copies, Key(1, 1), (1,), world_size=3)
+        restore(node, 2, copies, SnapshotKey(1, 1), (1,), world_size=3)
         assert restored_whole(node.connect(1, 2), alike=True).step == 1
         assert not node.told(vault_events.SetAsideFinished)

@@ -10,11 +10,11 @@ from torch import nn
 
 from lmres.adapters.capture import reshard
 from lmres.adapters.capture.layout import read
-from lmres.adapters.capture.shards import box_of, whole_box, within
+from lmres.adapters.capture.shards import box_of, full_box, relative_index
 from lmres.adapters.capture.state import TrainingState
 from lmres.errors import ReshardRefused
-from lmres.gemini.protocol.inventory import Key
-from lmres.gemini.reading import FilesSource
+from lmres.gemini.protocol.inventory import SnapshotKey
+from lmres.gemini.reading import CheckpointSource
 from tests.contract import export_kit as kit
 
 WHOLE = torch.arange(96.0 * 8).view(96, 8)
@@ -27,7 +27,7 @@ def spec(placements: list[str], mesh: list[int], coordinate: tuple[int, ...]) ->
 
 
 def part(of: dict[str, object]) -> torch.Tensor:
-    return WHOLE[within(box_of(of), whole_box(WHOLE.shape))].clone()
+    return WHOLE[relative_index(box_of(of), full_box(WHOLE.shape))].clone()
 
 
 def save(folder: Path, placements: list[str], mesh: list[int], *, is_reversed: bool = False, wrong: int = -1) -> None:
@@ -39,11 +39,11 @@ def save(folder: Path, placements: list[str], mesh: list[int], *, is_reversed: b
         kit.save(folder, state, rank=rank, ranks=OLD, specs={ITEM: held})
 
 
-class Watched(FilesSource):
+class Watched(CheckpointSource):
     """``headers``: the ranks whose own part was read."""
 
     def __init__(self, folder: Path) -> None:
-        super().__init__(folder, "run", Key(5, 1), one_by_one=OLD)
+        super().__init__(folder, "run", SnapshotKey(5, 1), one_by_one=OLD)
         self.headers: set[int] = set()
 
     def read(self, rank: int, part: str, offset: int, into: memoryview) -> None:
@@ -52,7 +52,7 @@ class Watched(FilesSource):
 
 
 def resharding(source: Watched, rank: int, count: int) -> reshard.Resharding:
-    parts = {name: memoryview(bytearray(source.copy(rank).part(name).length)) for name in ("own", "shared")}
+    parts = {name: memoryview(bytearray(source.snapshot_info(rank).part(name).length)) for name in ("own", "shared")}
     for name, into in parts.items():
         source.read(rank, name, 0, into)
     return reshard.Resharding(source, read(**parts), rank, count)
@@ -80,9 +80,9 @@ def test_a_rank_reads_few_headers(
     save(tmp_path, placements, mesh, is_reversed=is_reversed)
     for rank in (0, 17, 31):
         source, mine = Watched(tmp_path), spec(["S(0)"], [32], (rank,))
-        monkeypatch.setattr(reshard, "spec_of", lambda _, mine=mine: mine)  # a DTensor would need a process group
+        monkeypatch.setattr(reshard, "shard_spec_of", lambda _, mine=mine: mine)  # a DTensor would need a process group
         made = resharding(source, rank, 32)
-        found, _ = made.part_for(ITEM, WHOLE, is_near=False)
+        found, _ = made.read_shard(ITEM, WHOLE, is_reference=False)
         made.finish()
         assert torch.equal(found, part(mine))
         assert len(source.headers) <= most and len(source._copies) <= most

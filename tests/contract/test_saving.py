@@ -4,7 +4,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from lmres.gemini import vault_events
-from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.inventory import SnapshotKey
 from lmres.gemini.protocol.messages import SaveSnapshots
 from tests.contract.disk_kit import small_disk
 from tests.contract.saving_kit import on_disk, saved, training, writing
@@ -20,7 +20,7 @@ def test_own_snapshots_and_copies_of_a_lost_host_are_written_to_files(stack: Exi
     first, second = group.nodes
     second.close()
     first.vault.freeze(1)
-    first.vault.save(SaveSnapshots(Key(1, 1), (0, 1)))
+    first.vault.save(SaveSnapshots(SnapshotKey(1, 1), (0, 1)))
     assert saved(first) == ""
     assert on_disk(files) == [(1, 0), (1, 1)]
 
@@ -30,7 +30,7 @@ def test_a_part_that_replicas_share_is_written_once_and_restored_for_all(stack: 
     group = training(stack, tmp_path / "one", 2, alike=True, **files)
     group.until_safe(1)
     for rank, node in enumerate(group.nodes):
-        node.vault.save(SaveSnapshots(Key(1, 1), (rank,), sharing=(1,)))
+        node.vault.save(SaveSnapshots(SnapshotKey(1, 1), (rank,), sharing=(1,)))
         assert saved(node) == ""
     assert SIZE < sum(path.stat().st_size for path in (tmp_path / "files").rglob("*") if path.is_file()) < 1.5 * SIZE
     group.close()
@@ -52,13 +52,13 @@ def test_a_part_that_replicas_share_is_written_once_and_restored_for_all(stack: 
 
 def test_a_missing_snapshot_is_named(stack: ExitStack, tmp_path: Path) -> None:
     group = training(stack, tmp_path, 1, copies=1, durable_directory=str(tmp_path / "files"))
-    group.nodes[0].vault.save(SaveSnapshots(Key(7, 1), (0,)))
+    group.nodes[0].vault.save(SaveSnapshots(SnapshotKey(7, 1), (0,)))
     assert mentions(saved(group.nodes[0]), "no snapshot", "step 7", "generation 1", "rank 0")
 
 
 def test_without_files_the_vault_waits_for_copies_on_other_hosts(stack: ExitStack, tmp_path: Path) -> None:
     group = training(stack, tmp_path, 2)
-    group.nodes[0].vault.save(SaveSnapshots(Key(1, 1), (0,)))
+    group.nodes[0].vault.save(SaveSnapshots(SnapshotKey(1, 1), (0,)))
     assert saved(group.nodes[0]) == ""
     assert {(c.rank, c.step) for c in group.nodes[1].vault.freeze(1)} >= {(0, 1)}
 
@@ -71,7 +71,7 @@ def test_on_a_full_disk_older_steps_are_removed_except_the_newest_complete_one(
         capture(worker, 3, size=SIZE)
         until(lambda: node.told(vault_events.OperationFailed), "there is no room for a third one")
         node.vault.freeze(1)
-        node.vault.save(SaveSnapshots(Key(3, 1), (0,)))
+        node.vault.save(SaveSnapshots(SnapshotKey(3, 1), (0,)))
         assert saved(node) == ""
         assert on_disk(place) == [(2, 0), (3, 0)]
         stack.close()
@@ -80,7 +80,7 @@ def test_on_a_full_disk_older_steps_are_removed_except_the_newest_complete_one(
 def test_a_disk_that_is_too_small_is_reported_and_nothing_is_lost(stack: ExitStack, tmp_path: Path) -> None:
     with small_disk(tmp_path, 2) as place:
         group = training(stack, tmp_path, 1, copies=1, durable_directory=str(place))
-        group.nodes[0].vault.save(SaveSnapshots(Key(1, 1), (0,)))
+        group.nodes[0].vault.save(SaveSnapshots(SnapshotKey(1, 1), (0,)))
         assert mentions(saved(group.nodes[0]), "free", "another directory")
         assert on_disk(place) == []
         stack.close()
@@ -89,6 +89,6 @@ def test_a_disk_that_is_too_small_is_reported_and_nothing_is_lost(stack: ExitSta
 def test_files_of_rejected_steps_are_removed(stack: ExitStack, tmp_path: Path) -> None:
     node, _ = writing(stack, tmp_path, tmp_path / "files", steps=2)
     node.vault.freeze(1)
-    node.vault.save(SaveSnapshots(Key(1, 1), (0,)))
+    node.vault.save(SaveSnapshots(SnapshotKey(1, 1), (0,)))
     assert saved(node) == ""
     assert on_disk(tmp_path / "files") == [(1, 0)]

@@ -8,7 +8,7 @@ import pytest
 
 from lmres.errors import ConfigError, StoreProtocolError, StoreUnavailable
 from lmres.store.api import Put, Range, Txn
-from lmres.store.signed import FOREIGN, Signer
+from lmres.store.signed import UNTRUSTED_VALUE, Signer
 from lmres.store.tcp import wire
 from lmres.store.tcp.client import TcpStore
 from lmres.system.auth import Secret, make_secret, read_secret
@@ -55,7 +55,7 @@ def test_a_store_answers_only_clients_that_know_its_secret(tmp_path: Path, file:
         with socket.create_connection((server.host, server.port), 5) as sock:
             hello = wire.StoreHello(client_id="x", role="agent")
             request = wire.TxnRequest(id=1, txn=WRITE)
-            opening = Handshake(STORE, Secret(b"another secret"), listens=False).take_output()
+            opening = Handshake(STORE, Secret(b"another secret"), is_server=False).take_output()
             sock.sendall(opening + wire.encode_frame(hello) + wire.encode_frame(request))
             assert b'"ok"' not in read_to_end(sock)
         assert store.transact(WRITE, timeout_ms=LONG_MS).revision == 2
@@ -70,7 +70,7 @@ def test_a_store_that_freezes_during_the_proof_is_only_away(file: Path) -> None:
 
         def welcome() -> None:
             with listener.accept()[0] as sock:
-                sock.sendall(Handshake(STORE, Secret(b"any"), listens=False).take_output())
+                sock.sendall(Handshake(STORE, Secret(b"any"), is_server=False).take_output())
                 read_to_end(sock)
 
         thread = threading.Thread(target=welcome)
@@ -86,15 +86,15 @@ def test_foreign_records_in_a_shared_store_are_unreadable() -> None:
     mine, stranger = (Signer(Secret(key)) for key in (b"of this run", b"of another run"))
 
     def read(signer: Signer) -> list[str]:
-        return [entry.value for entry in signer.check(shared.transact(READ, timeout_ms=LONG_MS)).reads[0]]
+        return [entry.value for entry in signer.verify(shared.transact(READ, timeout_ms=LONG_MS)).reads[0]]
 
     assert shared.transact(mine.sign(WRITE), timeout_ms=LONG_MS).succeeded
     assert read(mine) == ["1"]
-    assert read(stranger) == [FOREIGN]
+    assert read(stranger) == [UNTRUSTED_VALUE]
     (signed,) = shared.transact(READ, timeout_ms=LONG_MS).reads[0]
     moved = Txn(success=(Put(key="/a", value="1"), Put(key="/b", value=signed.value)))
     shared.transact(moved, timeout_ms=LONG_MS)
-    assert read(mine) == [FOREIGN, FOREIGN]
+    assert read(mine) == [UNTRUSTED_VALUE, UNTRUSTED_VALUE]
 
 
 def test_vaults_exchange_states_only_with_those_that_know_the_secret(tmp_path: Path, file: Path) -> None:
@@ -114,7 +114,7 @@ def test_a_vault_without_the_secret_gets_no_copies(tmp_path: Path, file: Path) -
     group = Group(tmp_path, 2, secret_file=str(file))
     try:
         stranger = group.nodes[1]
-        stranger.vault.end()
+        stranger.vault.shutdown()
         stranger.options.pop("secret_file")
         stranger.vault = stranger.start()
         group.assign(1)

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from lmres.gemini.files import layout
-from lmres.gemini.files.storage import Folder
-from lmres.gemini.protocol.inventory import Copy, Key, sharing_ranks
-from lmres.gemini.protocol.messages import Prepare, SaveSnapshots, SetAside
-from lmres.gemini.reading import FilesSource
-from lmres.gemini.vault.fetch import DurableFiles
+from lmres.gemini.files.storage import LocalStorage
+from lmres.gemini.protocol.inventory import SnapshotInfo, SnapshotKey, shared_part_writers
+from lmres.gemini.protocol.messages import RestoreRequest, SaveSnapshots, SetAside
+from lmres.gemini.reading import CheckpointSource
+from lmres.gemini.vault.fetch import CheckpointManifests
 from tests.contract.slow_vault_kit import (
     SMALL,
     fixture_stack,  # noqa: F401
@@ -23,7 +23,7 @@ from tests.samples import copy_of, part_of
 from tests.stored.make import HERE
 from tests.waiting import BOUND_S, until
 
-KEY, RANKS, STAGE = Key(7, 1), 320, 32
+KEY, RANKS, STAGE = SnapshotKey(7, 1), 320, 32
 HOST = tuple(range(RANKS - 8, RANKS))
 LAST_STAGE = RANKS - STAGE
 
@@ -32,7 +32,7 @@ def shared_of(rank: int) -> bytes:
     return f"stage {rank // STAGE}".encode()
 
 
-def image_of(rank: int) -> Copy:
+def image_of(rank: int) -> SnapshotInfo:
     parts = {"shared": part_of(shared_of(rank)), "own": part_of(b"own")}
     return replace(copy_of(rank), topology=f"{RANKS} ranks as 40 nodes of 8", place="durable", history=1, **parts)
 
@@ -41,9 +41,9 @@ def write_stages(directory: Path, named: Callable[[int], int | None] = lambda wr
     """Write a step of ten pipeline stages. ``named``: what the manifests say of the writer of their shared part."""
     folder = layout.step_folder(layout.run_folder(directory, RUN), KEY)
     folder.mkdir(parents=True)
-    sharing = sharing_ranks({rank: shared_of(rank) for rank in range(RANKS)})
+    sharing = shared_part_writers({rank: shared_of(rank) for rank in range(RANKS)})
     for rank in range(RANKS):
-        image, data = image_of(rank).for_files(sharing), {"shared": shared_of(rank), "own": b"own"}
+        image, data = image_of(rank).for_checkpoint(sharing), {"shared": shared_of(rank), "own": b"own"}
         layout.data_file(folder, image).write_bytes(b"".join(data[part] for part in layout.data_parts(image)))
         manifest = layout.encode_manifest(RUN, image, named(sharing[rank]) if rank in sharing else None)
         (folder / layout.manifest_name(rank)).write_bytes(manifest)
@@ -53,25 +53,25 @@ def write_stages(directory: Path, named: Callable[[int], int | None] = lambda wr
 @pytest.fixture
 def read(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """The ranks whose manifests are read."""
-    ranks, read_small = [], Folder.read_small
+    ranks, read_small = [], LocalStorage.read_small
 
-    def counted(self: Folder, path: Path) -> bytes:
+    def counted(self: LocalStorage, path: Path) -> bytes:
         ranks.append(int(path.stem.removeprefix("rank-")))
         return read_small(self, path)
 
-    monkeypatch.setattr(Folder, "read_small", counted)
+    monkeypatch.setattr(LocalStorage, "read_small", counted)
     return ranks
 
 
 def writer_for(directory: Path, ranks: tuple[int, ...]) -> int:
-    files = DurableFiles(str(directory), RUN, Prepare(generation=2, step=7, origin=1, ranks=ranks), None)
-    (found,) = {next(copy.rank for copy in files() if image_of(rank).shared in copy.held()) for rank in ranks}
+    files = CheckpointManifests(str(directory), RUN, RestoreRequest(generation=2, step=7, origin=1, ranks=ranks), None)
+    (found,) = {next(copy.rank for copy in files() if image_of(rank).shared in copy.stored_parts()) for rank in ranks}
     return found
 
 
 def shared_from(directory: Path, rank: int) -> bytes:
     into = bytearray(len(shared_of(rank)))
-    FilesSource(directory, RUN, KEY).read(rank, "shared", 0, memoryview(into))
+    CheckpointSource(directory, RUN, KEY).read(rank, "shared", 0, memoryview(into))
     return bytes(into)
 
 
@@ -104,7 +104,7 @@ def test_the_stored_manifest_of_version_4_is_read(tmp_path: Path) -> None:
     folder = write_stages(tmp_path, lambda _: None)
     (folder / layout.manifest_name(RANKS - 1)).write_bytes((HERE / "manifest-4.json").read_bytes())
     found = layout.scan(tmp_path, RUN, [RANKS - 1])
-    assert (found.copies, found.writers) == ((image_of(RANKS - 1).for_files(HOST),), {LAST_STAGE})
+    assert (found.copies, found.writers) == ((image_of(RANKS - 1).for_checkpoint(HOST),), {LAST_STAGE})
 
 
 @pytest.mark.parametrize("how", ["periodic", "stop", "set aside"])
@@ -121,10 +121,12 @@ def test_vaults_name_the_writer_and_restore_from_it(stack: ExitStack, tmp_path: 
     group.until_safe(1)
     for node, rank in zip(group.nodes, ranks, strict=True):
         if how == "stop":
-            node.vault.save(SaveSnapshots(Key(1, 1), (rank,), sharing=(21,), shared_by=(20,)))
+            node.vault.save(SaveSnapshots(SnapshotKey(1, 1), (rank,), sharing=(21,), shared_by=(20,)))
         elif how == "set aside":
             where = {"directories": (str(files),), "for_good": False, "within_s": BOUND_S}
-            node.vault.set_aside(SetAside(key=Key(1, 1), ranks=(rank,), sharing=(21,), shared_by=(20,), **where))
+            node.vault.set_aside(
+                SetAside(key=SnapshotKey(1, 1), ranks=(rank,), sharing=(21,), shared_by=(20,), **where)
+            )
     until(lambda: len(layout.scan(files, RUN).copies) == 2, "both ranks are in files")
     assert layout.scan(files, RUN, [21]).writers == {20}
 

@@ -25,8 +25,8 @@ def handlers(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     for number in TOLD:  # a shell's background ignores some
         signal.signal(number, signal.SIG_DFL)
     monkeypatch.setattr(api, "_terminate_process_handler", api._terminate_process_handler)
-    monkeypatch.setattr(torch_agent, "_ask", None)
-    monkeypatch.setattr(torch_agent, "_ignored", set())
+    monkeypatch.setattr(torch_agent, "_signal_callback", None)
+    monkeypatch.setattr(torch_agent, "_ignored_signals", set())
     yield
     for number, handler in before.items():
         signal.signal(number, handler)

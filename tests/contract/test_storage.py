@@ -17,18 +17,18 @@ from pathlib import Path
 import pytest
 
 from lmres.errors import DurableError, StateError, VaultError
-from lmres.export.directory import Directory
-from lmres.export.steps import verify
+from lmres.export.directory import CheckpointDirectory
+from lmres.export.steps import verify_step
 from lmres.gemini import vault_events
 from lmres.gemini.files import layout, write
 from lmres.gemini.files.bucket import client, multipart, s3
 from lmres.gemini.files.bucket import storage as bucket
-from lmres.gemini.files.bucket.parallel import in_parallel
-from lmres.gemini.files.place import Place, place_of
-from lmres.gemini.files.storage import probe, storage_of
-from lmres.gemini.protocol.inventory import Doubt, Key
-from lmres.gemini.protocol.messages import Prepare, SaveSnapshots
-from lmres.gemini.reading import FilesSource
+from lmres.gemini.files.bucket.parallel import run_in_parallel
+from lmres.gemini.files.storage import open_storage, probe
+from lmres.gemini.files.storage_path import StoragePath, to_storage_path
+from lmres.gemini.protocol.inventory import SnapshotKey, SuspectStepRange
+from lmres.gemini.protocol.messages import RestoreRequest, SaveSnapshots
+from lmres.gemini.reading import CheckpointSource
 from tests.contract import vault_kit
 from tests.contract.durable_kit import RUN, check_whole, make
 from tests.contract.saving_kit import saved, training
@@ -65,16 +65,16 @@ def found(directory: str, **options: object) -> list[tuple[int, int]]:
     return [(image.step, image.rank) for image in scanned.copies]
 
 
-def names(folder: Place) -> list[str]:
+def names(folder: StoragePath) -> list[str]:
     try:
-        return [path.name for path in storage_of(folder).list(folder)]
+        return [path.name for path in open_storage(folder).list(folder)]
     except FileNotFoundError:
         return []
 
 
-def overwrite(path: Place, data: bytes) -> None:
-    storage_of(path).remove(path)
-    storage_of(path).put(path, data)
+def overwrite(path: StoragePath, data: bytes) -> None:
+    open_storage(path).remove(path)
+    open_storage(path).put(path, data)
 
 
 @pytest.mark.parametrize("length", [8, LARGE])
@@ -85,7 +85,7 @@ def test_what_is_written_is_read(directory: str, length: int) -> None:
     assert str(folder).startswith(directory)
     assert names(folder) == ["rank-000000.json", "rank-000000.safetensors"]
     scanned = layout.scan(directory, RUN)
-    assert scanned == layout.Scanned(copies=(made.image,), damage=scanned.damage)
+    assert scanned == layout.ScanResult(copies=(made.image,), damage=scanned.damage)
     assert [(each.file, each.kind) for each in scanned.damage] == [(f"{folder}/rank-000001.json", "missing")]
     check_whole(directory)
     for offset, count in ((0, 0), (1, 3), (3, len(made.shared) - 3)):
@@ -101,16 +101,16 @@ def test_a_scan_of_some_ranks_or_one_step(directory: str) -> None:
         for rank in (0, 1, 2):
             make(step=step, rank=rank).write(directory)
     assert found(directory, ranks=[1, 7]) == [(20, 1), (10, 1)]
-    assert found(directory, only=Key(10, 1)) == [(10, 0), (10, 1), (10, 2)]
-    assert found(directory, ranks=[0], only=Key(30, 1)) == found(directory, ranks=[]) == []
+    assert found(directory, only=SnapshotKey(10, 1)) == [(10, 0), (10, 1), (10, 2)]
+    assert found(directory, ranks=[0], only=SnapshotKey(30, 1)) == found(directory, ranks=[]) == []
 
 
 def test_marks_and_removal(directory: str) -> None:
     folders = {step: make(step=step).write(directory) for step in (10, 20, 30, 40)}
     for step in (10, 40, 40):
-        write.mark(directory, RUN, Key(step, 1), layout.SET_ASIDE)
+        write.write_marker(directory, RUN, SnapshotKey(step, 1), layout.SET_ASIDE)
     assert layout.prune(directory, RUN, {(30, 1)}, ranks=[1]) == layout.Pruned(removed=(), problems=())
-    assert layout.prune(directory, RUN, {(30, 1)}) == layout.Pruned(removed=(Key(20, 1),), problems=())
+    assert layout.prune(directory, RUN, {(30, 1)}) == layout.Pruned(removed=(SnapshotKey(20, 1),), problems=())
     assert layout.prune(directory, RUN, {(30, 1)}).removed == () and names(folders[20]) == []
     for step, banned in ((30, [40]), (40, [])):
         layout.ban_after(directory, RUN, make(step=step).image)
@@ -118,15 +118,15 @@ def test_marks_and_removal(directory: str) -> None:
             images = layout.scan(directory, RUN, ranks).copies
             assert [image.step for image in images if image.is_banned] == banned
             assert [image.step for image in images if image.is_aside] == [40, 10]
-    assert layout.discard_after(directory, RUN, make(step=10).image).removed == (Key(30, 1),)
+    assert layout.discard_after(directory, RUN, make(step=10).image).removed == (SnapshotKey(30, 1),)
 
 
 def test_files_without_a_manifest_are_no_snapshot_and_are_removed(directory: str) -> None:
     folder = make().write(directory)
     assert found(directory) == [(10, 0)]
-    storage_of(folder).remove(folder / layout.manifest_name(0))
+    open_storage(folder).remove(folder / layout.manifest_name(0))
     assert found(directory) == found(directory, ranks=[0]) == []
-    assert layout.prune(directory, RUN, {(20, 1)}).removed == (Key(10, 1),) and names(folder) == []
+    assert layout.prune(directory, RUN, {(20, 1)}).removed == (SnapshotKey(10, 1),) and names(folder) == []
 
 
 def test_damage_is_noticed_also_after_a_scan(directory: str) -> None:
@@ -137,7 +137,7 @@ def test_damage_is_noticed_also_after_a_scan(directory: str) -> None:
     with pytest.raises(DurableError, match="digest"):
         check_whole(directory)
     manifest = folder / layout.manifest_name(0)
-    overwrite(manifest, storage_of(manifest).read_small(manifest).replace(b"true", b"null"))
+    overwrite(manifest, open_storage(manifest).read_small(manifest).replace(b"true", b"null"))
     assert "check sum" in layout.scan(directory, RUN).damaged
     made.write(directory)
     overwrite(folder / "rank-000000.safetensors", b"short")
@@ -168,7 +168,7 @@ def test_a_cancelled_write_is_no_snapshot(directory: str) -> None:
 
 
 def test_the_probe_leaves_nothing(directory: str) -> None:
-    assert probe(directory).problem == "" and names(place_of(directory)) == []
+    assert probe(directory).problem == "" and names(to_storage_path(directory)) == []
 
 
 def test_a_folder_needs_no_fsspec(tmp_path: Path) -> None:
@@ -188,7 +188,7 @@ def test_vaults_save_to_a_bucket_and_others_restore_from_it(server: S3Server, tm
         group = training(stack, tmp_path / "one", 2, alike=True, **files)
         group.until_safe(1)
         for rank, node in enumerate(group.nodes):
-            node.vault.save(SaveSnapshots(Key(1, 1), (rank,), sharing=(1,)))
+            node.vault.save(SaveSnapshots(SnapshotKey(1, 1), (rank,), sharing=(1,)))
             assert saved(node) == ""
         group.close()
         again = group_of(stack, tmp_path / "two", 2, copies=1, **files)
@@ -209,50 +209,52 @@ def test_a_bucket_that_fails_is_not_taken_for_a_lost_or_damaged_step(server: S3S
         make(rank=rank).write(directory, run_id=vault_kit.RUN)
     with gate_before(server) as gate, closing(vault_kit.Node(tmp_path, durable_directory=directory)) as node:
 
-        def refusal(generation: int, *abandoned: Doubt) -> str:
+        def refusal(generation: int, *abandoned: SuspectStepRange) -> str:
             gate.is_refusing = True
-            node.vault.prepare(Prepare(generation=generation, step=10, origin=1, ranks=(0,), abandoned=abandoned))
+            node.vault.prepare(
+                RestoreRequest(generation=generation, step=10, origin=1, ranks=(0,), abandoned=abandoned)
+            )
             node.assign(generation, 0, safe=(10, 1))
             with closing(node.connect(0, generation)) as worker, pytest.raises(VaultError) as caught:
                 worker.await_restore(vault_kit.BOUND_S)
             assert not isinstance(caught.value, StateError)  # for which the step would be banned
             return str(caught.value)
 
-        assert "refuses access" in refusal(2, Doubt(step=10, origin=1, until=1))
+        assert "refuses access" in refusal(2, SuspectStepRange(step=10, origin=1, until=1))
         vault_kit.until(
             lambda: any("abandoned" in told.reason for told in node.told(vault_events.OperationFailed)), "a warning"
         )
         gate.is_refusing = False
         vault_kit.until(lambda: node.vault.freeze(2), "the vault has read the bucket")
-        files = Directory(directory)
+        files = CheckpointDirectory(directory)
         (step,) = files.steps()
         assert "refuses access" in refusal(3)
         with pytest.raises(DurableError, match="refuses access"):
-            verify(files, step)
+            verify_step(files, step)
 
 
 @pytest.fixture
 def sent(server: S3Server, monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, str]]:
     """The requests of lmres to the server, each with its URL."""
-    real, requests = client.Client.request, []
+    real, requests = client.BucketClient.request, []
 
-    def request(self: client.Client, url: Place, *arguments: object, **options: object) -> object:
+    def request(self: client.BucketClient, url: StoragePath, *arguments: object, **options: object) -> object:
         requests.append((sys._getframe(1).f_locals["method"], str(url)))
         return real(self, url, *arguments, **options)
 
-    monkeypatch.setattr(client.Client, "request", request)
+    monkeypatch.setattr(client.BucketClient, "request", request)
     return requests
 
 
 def test_a_step_of_more_files_than_a_page_of_a_listing(server: S3Server, sent: list[tuple[str, str]]) -> None:
     directory, made = server.directory(), make(step=0, length=8)
-    in_parallel(lambda rank: replace(made, image=replace(made.image, rank=rank)).write(directory), range(510), 8)
+    run_in_parallel(lambda rank: replace(made, image=replace(made.image, rank=rank)).write(directory), range(510), 8)
     for reads in (510, 0):
         sent.clear()
         assert found(directory) == [(0, rank) for rank in range(510)]
         assert Counter(method for method, _ in sent) == Counter(list_objects_v2=3, cat_file=reads)
     sent.clear()
-    assert layout.prune(directory, RUN, {(1, 1)}).removed == (Key(0, 1),)
+    assert layout.prune(directory, RUN, {(1, 1)}).removed == (SnapshotKey(0, 1),)
     removed = [url for method, url in sent if method == "delete_object"]
     assert all(url.endswith(".json") for url in removed[:510]) and removed[509].endswith("rank-000000.json")
     assert not server.client.list_objects_v2(Bucket="bucket", Prefix=directory.rpartition("/")[2]).get("Contents")
@@ -262,16 +264,16 @@ def test_a_reader_of_many_ranks_does_not_ask_for_each(server: S3Server, sent: li
     directory, made = server.directory(), [make(rank=rank, length=8) for rank in range(12)]
     for each in made:
         each.write(directory)
-    source = FilesSource(directory, RUN, Key(10, 1))
+    source = CheckpointSource(directory, RUN, SnapshotKey(10, 1))
     for rank, each in enumerate(made):
         into = bytearray(4)
         source.read(rank, "own", 8, memoryview(into))
-        assert into == each.own[8:12] and source.copy(rank) == each.image
+        assert into == each.own[8:12] and source.snapshot_info(rank) == each.image
     assert not [url for method, url in sent if method == "list_objects_v2" and "rank-000011" in url]
 
 
 def test_parts_go_up_at_the_same_time_in_bounded_memory(server: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    real, both = s3.S3Client._s3, threading.Barrier(2, timeout=60)
+    real, both = s3.S3Client._call_s3, threading.Barrier(2, timeout=60)
 
     def together(self: s3.S3Client, method: str, *arguments: object, **fields: object) -> object:
         if fields.get("PartNumber") in (2, 3):  # the first one goes alone
@@ -280,10 +282,12 @@ def test_parts_go_up_at_the_same_time_in_bounded_memory(server: S3Server, monkey
 
     directory, made = server.directory(), make(length=16 * PART)
     make(step=5).write(directory)
-    monkeypatch.setattr(multipart, "LEAST_IN_FLIGHT", 1)
-    monkeypatch.setattr(multipart, "QUICK_S", 600.0)
-    monkeypatch.setattr(bucket.client_of(place_of(directory).root, os.getpid()), "window", multipart.PartWindow(2))
-    monkeypatch.setattr(s3.S3Client, "_s3", together)
+    monkeypatch.setattr(multipart, "MIN_IN_FLIGHT", 1)
+    monkeypatch.setattr(multipart, "FAST_PART_S", 600.0)
+    monkeypatch.setattr(
+        bucket.get_client(to_storage_path(directory).root, os.getpid()), "window", multipart.PartWindow(2)
+    )
+    monkeypatch.setattr(s3.S3Client, "_call_s3", together)
     tracemalloc.start()
     try:
         made.write(directory)
@@ -295,10 +299,10 @@ def test_parts_go_up_at_the_same_time_in_bounded_memory(server: S3Server, monkey
 
 def test_the_parts_in_flight_follow_the_store_within_their_bounds() -> None:
     window = multipart.PartWindow(20)
-    for was_quick, size in ((True, 20), (False, multipart.LEAST_IN_FLIGHT)):
+    for was_quick, size in ((True, 20), (False, multipart.MIN_IN_FLIGHT)):
         for _ in range(30):
-            window.enter()
-            window.leave(was_quick=was_quick)
+            window.acquire()
+            window.release(was_fast=was_quick)
         assert window.size == size
 
 
@@ -308,7 +312,7 @@ def test_parts_are_within_the_limits_of_s3(length: int) -> None:
 
 
 def test_a_failed_upload_is_aborted_when_the_server_answers(server: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    directory, real = server.directory(), s3.S3Client._s3
+    directory, real = server.directory(), s3.S3Client._call_s3
 
     def unfinished() -> int:
         uploads = server.client.list_multipart_uploads(Bucket="bucket").get("Uploads", [])
@@ -321,7 +325,7 @@ def test_a_failed_upload_is_aborted_when_the_server_answers(server: S3Server, mo
 
     for lost, left in (("", 0), ("abort_multipart_upload", 1)):  # noqa: B007
         with monkeypatch.context() as patch, pytest.raises(DurableError, match="cut"):
-            patch.setattr(s3.S3Client, "_s3", cut)
+            patch.setattr(s3.S3Client, "_call_s3", cut)
             make(length=LARGE).write(directory)
         assert unfinished() == left and found(directory) == []
     make().write(directory)
@@ -334,7 +338,7 @@ def test_a_wrong_login_is_not_taken_for_an_empty_directory(server: S3Server) -> 
     with logged_in({**server.environment, "AWS_SECRET_ACCESS_KEY": secret}):
         with pytest.raises(DurableError) as caught:
             make(step=20).write(directory)
-        scans = [layout.scan(directory, RUN), layout.scan(directory, RUN, [0], Key(10, 1))]
+        scans = [layout.scan(directory, RUN), layout.scan(directory, RUN, [0], SnapshotKey(10, 1))]
         for text in (str(caught.value), probe(directory).problem, *(scan.unreadable for scan in scans)):
             assert "refuses access" in text and "AWS_ACCESS_KEY_ID" in text and secret not in text
         assert layout.prune(directory, RUN, {(20, 1)}).problems
@@ -343,7 +347,7 @@ def test_a_wrong_login_is_not_taken_for_an_empty_directory(server: S3Server) -> 
 
 @pytest.mark.usefixtures("server")
 def test_a_bucket_that_does_not_exist_is_named() -> None:
-    scans = [layout.scan("s3://typo/ck", RUN), layout.scan("s3://typo", RUN, [0], Key(10, 1))]
+    scans = [layout.scan("s3://typo/ck", RUN), layout.scan("s3://typo", RUN, [0], SnapshotKey(10, 1))]
     for text in (probe("s3://typo").problem, *(scan.unreadable for scan in scans)):
         assert "s3://typo does not exist" in text
 
@@ -352,9 +356,9 @@ def test_a_finished_step_is_listed_as_such_and_pruned_like_any_other(directory: 
     for step in (10, 20, 30):
         make(step=step).write(directory)
     for _ in range(2):  # each host marks it
-        write.mark(directory, RUN, Key(20, 1), layout.FINISHED)
+        write.write_marker(directory, RUN, SnapshotKey(20, 1), layout.FINISHED)
     for ranks in (None, [0]):
         scanned = layout.scan(directory, RUN, ranks)
         assert [image.step for image in scanned.copies if image.is_finished] == [20] and not scanned.problems
-    assert [step.key.step for step in Directory(directory).steps() if step.copies[0].is_finished] == [20]
-    assert layout.prune(directory, RUN, {(30, 1)}).removed == (Key(10, 1), Key(20, 1))
+    assert [step.key.step for step in CheckpointDirectory(directory).steps() if step.copies[0].is_finished] == [20]
+    assert layout.prune(directory, RUN, {(30, 1)}).removed == (SnapshotKey(10, 1), SnapshotKey(20, 1))

@@ -13,7 +13,7 @@ from lmres.drill.cluster import free_port
 from lmres.errors import DurableError
 from lmres.gemini.files import layout
 from lmres.gemini.files.bucket import client
-from lmres.gemini.files.bucket.failures import kind_of, without_secrets
+from lmres.gemini.files.bucket.failures import classify_error, redact_secrets
 from tests.contract.durable_kit import RUN, make
 from tests.s3_server import SECRET, environment, logged_in
 
@@ -134,8 +134,8 @@ def test_a_store_that_fails_in_a_scan_is_not_asked_for_each_step(script: Script)
 
 def test_a_request_has_a_time_limit(script: Script, monkeypatch: pytest.MonkeyPatch) -> None:
     script.answers = [page(), SILENCE]
-    assert layout.scan(DIRECTORY, RUN) == layout.Scanned()
-    monkeypatch.setattr(client, "REQUEST_S", 0.2)
+    assert layout.scan(DIRECTORY, RUN) == layout.ScanResult()
+    monkeypatch.setattr(client, "REQUEST_TIMEOUT_S", 0.2)
     assert "cannot be reached" in layout.scan(DIRECTORY, RUN).unlisted
 
 
@@ -146,10 +146,14 @@ def test_no_server() -> None:
 
 
 def test_a_missing_login_is_not_taken_for_a_missing_file() -> None:
-    assert kind_of(NoCredentialsError()) == kind_of(FileNotFoundError("token"), may_be_absent=False) == "no login"
+    assert (
+        classify_error(NoCredentialsError())
+        == classify_error(FileNotFoundError("token"), may_be_absent=False)
+        == "no login"
+    )
     hidden = FileNotFoundError("bucket")  # gcsfs, for an empty bucket whose properties may not be read
     hidden.__context__ = OSError("Forbidden: b/bucket\nno access")
-    assert kind_of(hidden) == "refused" and kind_of(FileNotFoundError("bucket/key")) == "absent"
+    assert classify_error(hidden) == "refused" and classify_error(FileNotFoundError("bucket/key")) == "absent"
 
 
 def test_no_secret_is_in_an_error_or_its_causes(script: Script) -> None:
@@ -165,4 +169,4 @@ def test_no_secret_is_in_an_error_or_its_causes(script: Script) -> None:
     ["at https://u:hush@h/b now", "url='https://h/o?upload_id=hush'", "Bearer hush", "AccountKey=hush;", "a\nhush"],
 )
 def test_secrets_are_cut_from_messages(text: str) -> None:
-    assert "hush" not in without_secrets(text)
+    assert "hush" not in redact_secrets(text)

@@ -16,10 +16,10 @@ import xxhash
 
 from lmres.errors import DigestMismatch, PartMissing, TransferError, VaultError
 from lmres.gemini.protocol.inventory import StatePart
-from lmres.gemini.protocol.messages import Await, GetPart, PartFollows
+from lmres.gemini.protocol.messages import AwaitSnapshot, GetPart, PartFollows
 from lmres.gemini.vault.replication.transfer import CHUNK_BYTES, Puller, PullLimits
 from lmres.gemini.wire.channel import pack
-from lmres.system.handshake import PARTS, shake_hands
+from lmres.system.handshake import PARTS, perform_handshake
 from tests.contract.transfer_kit import RUN, Liar, Parts, Proxy, guards_hold, memory, noise, serving
 from tests.open_files import descriptors
 from tests.waiting import BOUND_S, until
@@ -237,7 +237,7 @@ def test_a_server_that_accepts_but_does_not_answer() -> None:
         b"HTTP/1.1 400 Bad Request\r\n\r\n" + b"x" * 100,
         b"\xff" * 64,
         b"\0" * 3,
-        pack(Await()),
+        pack(AwaitSnapshot()),
         pack(PartFollows(99)) + b"x" * 100,
     ],
 )
@@ -290,7 +290,9 @@ def test_another_run_is_refused_by_name(parts: Parts) -> None:
         puller.pull(HUNDRED, memory(100))
 
 
-@pytest.mark.parametrize("words", [b"GET / HTTP/1.1\r\n\r\n", b"\xff" * 100, b"\0\0\0\4\0nope", pack(Await()), b""])
+@pytest.mark.parametrize(
+    "words", [b"GET / HTTP/1.1\r\n\r\n", b"\xff" * 100, b"\0\0\0\4\0nope", pack(AwaitSnapshot()), b""]
+)
 @pytest.mark.parametrize("shakes_hands", [False, True])
 def test_invalid_clients_cost_only_their_connection(parts: Parts, words: bytes, shakes_hands: bool) -> None:
     part = parts.add(b"abc")
@@ -298,7 +300,7 @@ def test_invalid_clients_cost_only_their_connection(parts: Parts, words: bytes, 
         with socket.create_connection(("127.0.0.1", server.port)) as sock:
             sock.settimeout(BOUND_S)
             if shakes_hands:
-                shake_hands(sock, PARTS, None)
+                perform_handshake(sock, PARTS, None)
             sock.sendall(words)
             with contextlib.suppress(ConnectionResetError):
                 assert sock.recv(100) == b""
@@ -309,7 +311,7 @@ def test_invalid_clients_cost_only_their_connection(parts: Parts, words: bytes, 
 def test_a_client_that_requests_but_does_not_read_is_disconnected(parts: Parts) -> None:
     part = parts.add(noise(LENGTH))
     with serving(parts, stall_s=0.3) as server, socket.create_connection(("127.0.0.1", server.port)) as sock:
-        shake_hands(sock, PARTS, None)
+        perform_handshake(sock, PARTS, None)
         sock.sendall(pack(GetPart(run_id=RUN, digest=part.digest, start=0, length=LENGTH)) * 4)
         until(lambda: not parts.all_released(), "it is held")
         until(lambda: len(server.connections) == 0, "it is dropped")
@@ -338,7 +340,7 @@ def test_closing_the_server_ends_everything_in_bounded_time(parts: Parts) -> Non
         # Three clients that never read, and one that sends nothing.
         socks = [socket.create_connection(("127.0.0.1", server.port)) for _ in range(4)]
         for sock in socks[:3]:
-            shake_hands(sock, PARTS, None)
+            perform_handshake(sock, PARTS, None)
             sock.sendall(pack(GetPart(run_id=RUN, digest=part.digest, start=0, length=LENGTH)))
         until(lambda: len(server.connections) == 4, "all are served")
         server.close()

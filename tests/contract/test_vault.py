@@ -142,7 +142,7 @@ def test_a_lower_limit_frees_all_but_the_newest_snapshot(stack: ExitStack, tmp_p
     copies = node.vault.freeze(1)
     worker.close()
     held = node.status()["memory_bytes"]
-    node.vault.limit(1e-6)
+    node.vault.set_memory_limit(1e-6)
     restore(node, 2, copies, (3, 1), (0,))
     again = node.connect(0, 2)
     assert again.await_restore(BOUND_S) is not None
@@ -262,7 +262,7 @@ def test_the_vault_outlives_its_agent_and_is_adopted(node: Node) -> None:
     worker = node.reserving(0, 1, 4096)
     capture(worker, 1, size=4096)
     pid = node.vault.pid
-    node.vault.release()
+    node.vault.disconnect()
     capture(worker, 2, size=4096)
     node.vault = node.start()
     assert node.vault.adopted
@@ -275,7 +275,7 @@ def test_without_an_agent_the_vault_ends(tmp_path: Path) -> None:
     process = node.vault._process
     node.assign(1, 0)
     node.connect(0, 1)
-    node.vault.release()
+    node.vault.disconnect()
     assert process is not None
     assert process.wait(BOUND_S) == 0
     assert not node.path.exists()
@@ -286,7 +286,7 @@ def test_an_ended_vault_leaves_only_its_log(tmp_path: Path) -> None:
     node.assign(1, 0)
     worker = node.connect(0, 1)
     pid = node.vault.pid
-    node.vault.end()
+    node.vault.shutdown()
     assert not Path(f"/proc/{pid}").exists()
     assert [entry.name for entry in node.folder.iterdir()] == ["vault.log"]
     with pytest.raises(VaultError):
@@ -299,16 +299,16 @@ def test_a_vault_of_another_run_is_not_adopted(node: Node) -> None:
     try:
         assert not other.adopted
         assert other.pid != node.vault.pid
-        node.vault.end()
+        node.vault.shutdown()
         assert node.path.exists(), "the socket file belongs to the other vault"
     finally:
-        other.end()
+        other.shutdown()
     assert not node.path.exists()
 
 
 def test_a_returning_agent_may_bring_other_settings(node: Node) -> None:
     pid, before = node.vault.pid, node.status()["memory_limit_bytes"]
-    node.vault.release()
+    node.vault.disconnect()
     node.options["memory_limit_fraction"] = 0.1
     node.vault = node.start()
     assert node.vault.pid == pid

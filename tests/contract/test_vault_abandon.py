@@ -6,8 +6,8 @@ from pathlib import Path
 from lmres.gemini import vault_events
 from lmres.gemini.client.source import StepHold
 from lmres.gemini.files import layout
-from lmres.gemini.protocol.inventory import Doubt, Key, newest_first
-from lmres.gemini.protocol.messages import Prepare
+from lmres.gemini.protocol.inventory import SnapshotKey, SuspectStepRange, newest_first
+from lmres.gemini.protocol.messages import RestoreRequest
 from tests.contract.vault_kit import RUN, Node, capture
 from tests.waiting import until
 
@@ -24,8 +24,13 @@ def test_a_new_job_would_take_the_step_that_only_memory_had_and_not_the_abandone
                 capture(worker, 2)
                 until(lambda: node.told(vault_events.CheckpointWritten), "step 2 is in files")
                 copies = node.vault.freeze(1)
-        doubts = (Doubt(step=1, origin=1, until=1),)
-        node.vault.prepare(Prepare(generation=2, step=1, origin=1, ranks=(0,), manifests=copies, abandoned=doubts))
+        doubts = (SuspectStepRange(step=1, origin=1, until=1),)
+        node.vault.prepare(
+            RestoreRequest(generation=2, step=1, origin=1, ranks=(0,), manifests=copies, abandoned=doubts)
+        )
         node.assign(2, 0, safe=(1, 1))
-        until(lambda: newest_first(layout.scan(directory, RUN).copies) == [Key(1, 1), Key(2, 1)], "step 1 comes first")
+        until(
+            lambda: newest_first(layout.scan(directory, RUN).copies) == [SnapshotKey(1, 1), SnapshotKey(2, 1)],
+            "step 1 comes first",
+        )
         assert node.told(vault_events.OperationFailed) == []

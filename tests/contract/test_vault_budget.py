@@ -11,10 +11,10 @@ import pytest
 
 from lmres.gemini import vault_events
 from lmres.gemini.client.worker import WorkerVault
-from lmres.gemini.memory import digest_of
+from lmres.gemini.memory import compute_digest
 from lmres.gemini.protocol.budget import memory_factor
-from lmres.gemini.protocol.messages import Prepare, Seal
-from lmres.gemini.protocol.restore import RestoreChoice, choose
+from lmres.gemini.protocol.messages import RestoreRequest, Seal
+from lmres.gemini.protocol.restore import RestoreChoice, choose_restore_step
 from tests.contract import steady_vault
 from tests.contract.vault_kit import (
     Node,
@@ -76,7 +76,7 @@ class Hosts:
         for worker in self.workers if safe is not None else ():
             found = worker.await_restore(BOUND_S)
             assert found is not None and safe is not None
-            assert digest_of(found.shared) == digest_of(memoryview(self.state(safe[0], worker.rank)))
+            assert compute_digest(found.shared) == compute_digest(memoryview(self.state(safe[0], worker.rank)))
             assert bytes(found.own) == own_bytes(safe[0], worker.rank, OWN)
         for worker in self.workers:
             text = "restored" if safe else layout(worker.rank) if layout else f"shard {self.shard(worker.rank)}"
@@ -91,7 +91,9 @@ class Hosts:
         if grant.stores_shared:
             grant.shared[:SIZE] = state
         grant.own[:OWN] = own_bytes(step, worker.rank, OWN)
-        checksum = f"sum {digest_of(memoryview(state))}" if grant.wants_checksum else ""  # as on a GPU: not the digest
+        checksum = (
+            f"sum {compute_digest(memoryview(state))}" if grant.wants_checksum else ""
+        )  # as on a GPU: not the digest
         lengths = {"shared_length": SIZE, "own_length": OWN}
         worker.seal(grant, Seal(step=step, **lengths, layout="l", topology="t", checksum=checksum))
 
@@ -114,11 +116,11 @@ class Hosts:
             self.nodes[lose] = self.start(f"new{self.generation}")
         holdings = [node.holdings(self.generation) for node in self.nodes]
         slots = {n: node.name for n, node in enumerate(self.nodes)}
-        found = choose(holdings, slots=slots, local_world_size=self.local, topology="t")
+        found = choose_restore_step(holdings, slots=slots, local_world_size=self.local, topology="t")
         assert isinstance(found, RestoreChoice), found
         for n, node in enumerate(self.nodes):
             node.vault.prepare(
-                Prepare(
+                RestoreRequest(
                     generation=self.generation + 1,
                     step=found.step,
                     origin=found.origin,

@@ -7,7 +7,7 @@ from typing import Any
 from lmres.gemini import vault_events
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.files import layout
-from lmres.gemini.protocol.inventory import Copy
+from lmres.gemini.protocol.inventory import SnapshotInfo
 from lmres.gemini.protocol.messages import Seal
 from lmres.gemini.protocol.retention import Retention
 from tests.contract.vault_kit import RUN, Group, group_of, own_bytes, restore, shared_bytes, wait_grant
@@ -47,10 +47,10 @@ def step_of_all(workers: list[WorkerVault], step: int, *flipped: int, **more: An
 def replay_of_all(workers: list[WorkerVault], step: int, part: int, *wrong: int, steady: bool = True) -> None:
     for worker in workers:
         digest = "wrong" if worker.rank in wrong else "right"
-        worker.replayed(step=step, part=part, parts=PARTS, what=f"part {part}", digest=digest, steady=steady)
+        worker.report_replay(step=step, part=part, parts=PARTS, what=f"part {part}", digest=digest, steady=steady)
 
 
-def trusts(copies: tuple[Copy, ...], step: int) -> set[str]:
+def trusts(copies: tuple[SnapshotInfo, ...], step: int) -> set[str]:
     return {copy.trust for copy in copies if copy.step == step}
 
 

@@ -11,8 +11,8 @@ import pytest
 
 from lmres.errors import StateError, VaultError
 from lmres.gemini import vault_events
+from lmres.gemini.protocol.interval import IntervalChoice
 from lmres.gemini.protocol.messages import Withdraw
-from lmres.gemini.protocol.pace import IntervalChoice
 from lmres.gemini.protocol.retention import Retention
 from tests.contract import vault_kit
 from tests.contract.vault_kit import (
@@ -54,21 +54,21 @@ def test_vaults_that_captured_different_steps_meet_at_the_gate(stack: ExitStack,
     group.advance(workers, 1)
     for step in (2, 3, 4, 5):  # each kills the one before, and three misses make a not_before
         capture(workers[step % 2], step, size=SIZE)
-    not_before = until(lambda: early.agreed.not_before, "a back-off")
+    not_before = until(lambda: early.agreed_steps.not_before, "a back-off")
     capture(late, not_before + 1, size=SIZE)
     until(lambda: group.nodes[1].status()["ranks"]["1"]["newest"] == [not_before + 1, 1], "the later snapshot")
     capture(early, not_before, size=SIZE)
-    until(lambda: early.agreed.not_before > not_before, "the next back-off")
+    until(lambda: early.agreed_steps.not_before > not_before, "the next back-off")
     step = not_before + 1
     for _ in range(3):  # the coordinator may still be hearing of the earlier misses, and then names another step
-        step = max(step + 1, early.agreed.not_before, late.agreed.not_before)
+        step = max(step + 1, early.agreed_steps.not_before, late.agreed_steps.not_before)
         for worker in workers:
             capture(worker, step, size=SIZE)
         until(
-            lambda step=step: group.nodes[0].safe_step() == step or early.agreed.not_before > step,
+            lambda step=step: group.nodes[0].safe_step() == step or early.agreed_steps.not_before > step,
             "a safe step or a back-off",
         )
-        if early.agreed.not_before <= step:
+        if early.agreed_steps.not_before <= step:
             break
     group.until_safe(step)
 
@@ -213,13 +213,13 @@ def test_the_group_agrees_on_one_interval_and_reports_the_overhead(stack: ExitSt
     group.assign(1)
     workers = group.workers(1)
     for worker, wanted in zip(workers, (64, 256), strict=True):
-        worker.pace(choice=IntervalChoice(steps=wanted, replay_steps=512), overhead={"captures": 0.01})
+        worker.report_intervals(choice=IntervalChoice(steps=wanted, replay_steps=512), overhead={"captures": 0.01})
     for worker in workers:
         until(lambda worker=worker: worker.agreed.interval == 256, f"the interval of rank {worker.rank}")
-        assert worker.agreed.replay_interval == 512
+        assert worker.agreed_steps.replay_interval == 512
     assert group.nodes[0].status()["ranks"]["0"]["overhead"] == {"captures": 0.01}
     assert group.nodes[0].status()["ranks"]["0"]["interval"] == 256
-    workers[1].pace(choice=IntervalChoice(steps=2, replay_steps=2), overhead={})
+    workers[1].report_intervals(choice=IntervalChoice(steps=2, replay_steps=2), overhead={})
     for worker in workers:
         until(lambda worker=worker: worker.agreed.interval == 64, f"the shorter interval of rank {worker.rank}")
 
@@ -326,7 +326,7 @@ def test_files_outlive_all_vaults_and_old_ones_are_removed(stack: ExitStack, tmp
     group.close()
     again = group_of(stack, tmp_path / "b", 2, copies=1, **files)
     copies = sum(again.freeze(0), ())
-    assert all(node.vault.listed.ever for node in again.nodes)
+    assert all(node.vault.last_inventory.ever for node in again.nodes)
     key = max((c.step, c.origin) for c in copies)
     assert key == (8, 1)
     for rank, node in enumerate(again.nodes):

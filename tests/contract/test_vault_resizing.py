@@ -12,16 +12,16 @@ import pytest
 
 from lmres.errors import StateError, TransferError
 from lmres.gemini import vault_events
-from lmres.gemini.client.mapped import Restored, has_ended
-from lmres.gemini.client.source import ask_vaults
+from lmres.gemini.client.mapped import RestoredSnapshot, has_exited
+from lmres.gemini.client.source import query_vaults
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.files import layout
-from lmres.gemini.protocol.inventory import Holdings, Key, complete_in_files, topology_text
+from lmres.gemini.protocol.inventory import SnapshotInventory, SnapshotKey, complete_checkpoints, encode_topology
 from lmres.gemini.protocol.messages import Seal
-from lmres.gemini.protocol.restore import RestoreChoice, choose
+from lmres.gemini.protocol.restore import RestoreChoice, choose_restore_step
 from lmres.gemini.protocol.retention import Retention
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.vault_orders import VaultPlan, assignment, preparation, setting_aside
+from lmres.rendezvous.protocol.vault_commands import VaultPlan, build_assignment, build_prepare, build_set_aside
 from tests.contract import steady_vault
 from tests.contract.vault_kit import (
     RUN,
@@ -51,27 +51,27 @@ class Run:
         self.nodes: dict[str, Node] = {}
         self.orders: dict[str, VaultPlan] = {}
         self.workers: list[WorkerVault] = []
-        self.restored: list[Restored] = []
+        self.restored: list[RestoredSnapshot] = []
         self.generation, self.topology, self.active = 0, "", ""
 
     def size(self, world_size: int) -> int:
         return TOTAL // (4 if self.alike else world_size)
 
-    def freeze(self) -> dict[str, Holdings]:
+    def freeze(self) -> dict[str, SnapshotInventory]:
         for worker in self.workers:
             worker.close()
         self.workers, self.restored = [], []
         return {name: node.holdings(self.generation) for name, node in self.nodes.items()}
 
-    def plan(self, active: str, local: int = 1, *, set_aside: Key | None = None, **choosing: Any) -> Plan:
+    def plan(self, active: str, local: int = 1, *, set_aside: SnapshotKey | None = None, **choosing: Any) -> Plan:
         """Freeze the vaults, and give them their orders for a group of these nodes."""
         for name in active:
             self.nodes[name] = self.nodes.get(name) or Node(self.folder, name, **self.options)
         held = self.freeze()
         self.generation += 1
-        self.active, self.topology = active, topology_text(nodes=len(active), local_world_size=local)
+        self.active, self.topology = active, encode_topology(nodes=len(active), local_world_size=local)
         group = {"slots": dict(enumerate(active)), "local_world_size": local, "topology": self.topology}
-        found = choose(held.values(), **group, reshards=set_aside is None, **choosing)
+        found = choose_restore_step(held.values(), **group, can_reshard=set_aside is None, **choosing)
         state: dict[str, Any] = {}
         if isinstance(found, RestoreChoice):
             state = {"recovery_step": found.step, "recovery_origin": found.origin}
@@ -89,13 +89,15 @@ class Run:
         for name, node in self.nodes.items():
             slot = plan.slot_of(name, "i")
             orders = self.orders[name] = VaultPlan(
-                plan=plan, slot=slot, holdings=held, domains={}, is_large=self.is_large
+                plan=plan, slot=slot, inventories=held, domains={}, is_large=self.is_large
             )
-            if aside := setting_aside(orders, name, local_world_size=local, directories=(str(self.folder / "aside"),)):
+            if aside := build_set_aside(
+                orders, name, local_world_size=local, directories=(str(self.folder / "aside"),)
+            ):
                 node.vault.set_aside(aside)
-            if prepare := preparation(orders, local_world_size=local, replicas=2):
+            if prepare := build_prepare(orders, local_world_size=local, replicas=2):
                 node.vault.prepare(prepare)
-            node.vault.assign(assignment(orders, name, local_world_size=local, replicas=2))
+            node.vault.assign(build_assignment(orders, name, local_world_size=local, replicas=2))
         ranks = range(len(active) * local)
         self.workers = [self.nodes[active[rank // local]].connect(rank, self.generation) for rank in ranks]
         return plan
@@ -107,20 +109,20 @@ class Run:
             restored = worker.await_restore(BOUND_S)
             assert restored is not None and restored.step == step and len(restored.shared) == self.size(old)
             check_whole(restored, worker.rank % old, alike=self.alike)
-            assert (restored.other is None) == (old == len(self.workers))
+            assert (restored.reshard_source is None) == (old == len(self.workers))
             self.restored.append(restored)
         self.read_old_ranks(step, old)
         for worker in self.workers:
             worker.reserve(shared_bytes=self.size(len(self.workers)), own_bytes=OWN, layout=self.layout(worker.rank))
 
     def read_old_ranks(self, step: int, old: int) -> None:
-        for other in (restored.other for restored in self.restored if restored.other is not None):
+        for other in (restored.reshard_source for restored in self.restored if restored.reshard_source is not None):
             for rank in range(old):
                 shared, own = bytearray(self.size(old) - 8), bytearray(OWN)
                 other.read(rank, "shared", 8, memoryview(shared))
                 other.read(rank, "own", 0, memoryview(own))
                 assert shared == shared_bytes(step, len(shared), 0 if self.alike else rank)
-                assert own == own_bytes(step, rank, OWN) and other.copy(rank).world_size == old
+                assert own == own_bytes(step, rank, OWN) and other.snapshot_info(rank).world_size == old
 
     def layout(self, rank: int) -> str:
         return "replica" if self.alike else f"shard {rank}"
@@ -147,12 +149,12 @@ class Run:
 
     def in_files(self, name: str = "files") -> dict[int, int]:
         """Return the number of ranks of each complete step."""
-        whole = complete_in_files(layout.scan(str(self.folder / name), RUN).copies)
+        whole = complete_checkpoints(layout.scan(str(self.folder / name), RUN).copies)
         return {key.step: copy.world_size for key, copy in whole.items()}
 
     def until_held_twice(self, step: int, ranks: int) -> None:
         def holders(rank: int) -> int:
-            vaults = ask_vaults([node.peer for node in self.nodes.values()], None, run_id=RUN, secret=None)
+            vaults = query_vaults([node.peer for node in self.nodes.values()], None, run_id=RUN, secret=None)
             return sum(any((copy.step, copy.rank) == (step, rank) for copy in each.copies) for each in vaults)
 
         until(lambda: all(holders(rank) > 1 for rank in range(ranks)), f"two vaults have each rank of step {step}")
@@ -184,7 +186,7 @@ def test_four_ranks_go_on_as_three_and_as_four_again(run_of) -> None:
         until(lambda node=node: 0 <= kernel_bytes(node) - 4 * run.size(3) < 1 << 19, "the old key is freed")
     run.start("acde", step=4, old=3)
     run.train(5)
-    assert {copy.key for held in run.freeze().values() for copy in held.copies} == {Key(5, 3)}
+    assert {copy.key for held in run.freeze().values() for copy in held.copies} == {SnapshotKey(5, 3)}
 
 
 @pytest.mark.parametrize("is_large", [False, True], ids=["small", "large"])
@@ -245,11 +247,11 @@ def test_a_vault_that_dies_before_its_worker_has_the_donor_is_replaced(run_of, t
     run.plan("abc")
     node, orders = run.nodes["c"], run.orders["c"]
     os.kill(node.vault.pid, signal.SIGKILL)
-    until(lambda: has_ended(node.vault.pid) and run.workers[2]._disconnected, "the worker has lost its vault")
+    until(lambda: has_exited(node.vault.pid) and run.workers[2]._disconnect_reason, "the worker has lost its vault")
     node.close()
     node.vault = node.start()
-    node.vault.prepare(replace(preparation(orders, local_world_size=1), on_demand=True))
-    node.vault.assign(replace(assignment(orders, "c", local_world_size=1, replicas=2), late=True))
+    node.vault.prepare(replace(build_prepare(orders, local_world_size=1), on_demand=True))
+    node.vault.assign(replace(build_assignment(orders, "c", local_world_size=1, replicas=2), late=True))
     run.restored = [run.workers[2].await_restore(BOUND_S)]
     check_whole(run.restored[0], 0)
     run.read_old_ranks(1, 2)
@@ -312,7 +314,9 @@ def test_an_incomplete_step_of_more_ranks_does_not_displace_the_complete_one(run
     run.start("ab")
     run.train_into_files(1, 2, 3)
     run.lose("b")
-    (layout.step_folder(layout.run_folder(tmp_path / "files", RUN), Key(3, 1)) / layout.manifest_name(1)).unlink()
+    (
+        layout.step_folder(layout.run_folder(tmp_path / "files", RUN), SnapshotKey(3, 1)) / layout.manifest_name(1)
+    ).unlink()
     run.start("a", step=3, old=2)
     until(lambda: run.nodes["a"].status()["durable"]["newest"] == [2, 1], "step 2 is the newest that counts")
 
@@ -323,6 +327,6 @@ def test_a_state_that_the_workers_refuse_is_set_aside_with_its_old_ranks(run_of)
     run.train(1)
     run.lose("a")
     run.start("bc", step=1, old=3)
-    run.start("bc", set_aside=Key(1, 1))
+    run.start("bc", set_aside=SnapshotKey(1, 1))
     run.train(1)
     until(lambda: run.in_files("aside") == {1: 3}, "all three ranks are in files")

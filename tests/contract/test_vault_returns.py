@@ -12,9 +12,9 @@ import pytest
 
 from lmres.errors import VaultAway
 from lmres.gemini import vault_events
-from lmres.gemini.client.mapped import Restored
+from lmres.gemini.client.mapped import RestoredSnapshot
 from lmres.gemini.protocol.inventory import PART_NAMES
-from lmres.gemini.protocol.messages import BufferMemory, GrantBuffer, Prepare, WorkerWelcome
+from lmres.gemini.protocol.messages import BufferMemory, GrantBuffer, RestoreRequest, WorkerWelcome
 from lmres.gemini.wire import unix
 from lmres.gemini.wire.channel import pack
 from tests.contract.vault_kit import (
@@ -133,12 +133,14 @@ def test_a_vault_killed_while_a_worker_waits_for_its_state(group: Group) -> None
         sources = (other.peer,)
         kill(victim)
         victim.vault = victim.start()
-        order = Prepare(generation=2, step=1, origin=1, ranks=(0,), sources=sources, manifests=copies, on_demand=True)
+        order = RestoreRequest(
+            generation=2, step=1, origin=1, ranks=(0,), sources=sources, manifests=copies, on_demand=True
+        )
         victim.vault.prepare(order)
         victim.assign(2, 0, safe=(1, 1))
         worker = victim.connect(0, 2)
         waiting = threading.Thread(target=lambda: found.append(worker.await_restore(BOUND_S)))
-        found: list[Restored | None] = []
+        found: list[RestoredSnapshot | None] = []
         waiting.start()
         until(lambda: victim.status()["ranks"]["0"]["worker"], "the worker is connected")
         kill(victim)

@@ -11,12 +11,12 @@ import pytest
 from lmres.errors import StateError, TransferError, VaultAway
 from lmres.gemini import vault_events
 from lmres.gemini.client import source as source_module
-from lmres.gemini.client.source import StepHold, VaultSource, ask_vaults
+from lmres.gemini.client.source import StepHold, VaultSource, query_vaults
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.files import layout
-from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.inventory import SnapshotKey
 from lmres.gemini.protocol.retention import Retention
-from lmres.gemini.reading import FilesSource
+from lmres.gemini.reading import CheckpointSource
 from lmres.system.auth import Secret, make_secret, read_secret
 from tests.contract.vault_kit import RUN, Group, group_of, own_bytes, shared_bytes, wait_grant
 from tests.waiting import until
@@ -31,7 +31,7 @@ def started(stack: ExitStack, folder: Path, count: int, **options: Any) -> tuple
 
 
 def source_of(stack: ExitStack, group: Group, step: int, **options: Any) -> VaultSource:
-    return stack.enter_context(VaultSource([node.peer for node in group.nodes], RUN, Key(step, 1), **options))
+    return stack.enter_context(VaultSource([node.peer for node in group.nodes], RUN, SnapshotKey(step, 1), **options))
 
 
 def read(source: VaultSource, rank: int, part: str, offset: int, count: int) -> bytes:
@@ -53,11 +53,11 @@ def test_ranges_come_from_the_next_holder_and_at_last_from_files(
 
     def ask(vaults: Any, *arguments: Any, **more: Any) -> Any:
         asked.extend(peer.node_id for peer in vaults)
-        return ask_vaults(vaults, *arguments, **more)
+        return query_vaults(vaults, *arguments, **more)
 
-    monkeypatch.setattr(source_module, "ask_vaults", ask)
+    monkeypatch.setattr(source_module, "query_vaults", ask)
     source = source_of(stack, group, 1, secret=secret, likely=lambda rank: [f"n{rank}"])
-    with_files = source_of(stack, group, 1, secret=secret, fallback=FilesSource(directory, RUN, Key(1, 1)))
+    with_files = source_of(stack, group, 1, secret=secret, fallback=CheckpointSource(directory, RUN, SnapshotKey(1, 1)))
     wanted = shared_bytes(1, SIZE, 1)
 
     assert read(source, 1, "shared", 3, SIZE - 5) == wanted[3:-2]
@@ -66,16 +66,16 @@ def test_ranges_come_from_the_next_holder_and_at_last_from_files(
     with pytest.raises(StateError, match=str(SIZE)):
         read(source, 1, "shared", SIZE - 1, 2)
     with pytest.raises(StateError, match="rank 3"):
-        source.copy(3)
+        source.snapshot_info(3)
     with pytest.raises(StateError, match="step 2"):
-        source_of(stack, group, 2, secret=secret).copy(0)
+        source_of(stack, group, 2, secret=secret).snapshot_info(0)
     with pytest.raises(TransferError, match="does not accept"):
-        source_of(stack, group, 1, secret=Secret(b"another secret of the same user")).copy(0)
+        source_of(stack, group, 1, secret=Secret(b"another secret of the same user")).snapshot_info(0)
 
     os.kill(group.nodes[1].status()["pid"], signal.SIGKILL)
     assert read(source, 1, "shared", 5, 64) == wanted[5:69]
     os.kill(group.nodes[2].status()["pid"], signal.SIGKILL)
-    until(lambda: ask_vaults([group.nodes[2].peer], None, run_id=RUN, secret=secret)[0].problem, "n2 is gone")
+    until(lambda: query_vaults([group.nodes[2].peer], None, run_id=RUN, secret=secret)[0].problem, "n2 is gone")
     with pytest.raises(TransferError, match="n2"):
         read(source, 1, "shared", 5, 64)
     assert read(with_files, 1, "shared", 5, 64) == wanted[5:69]
@@ -121,7 +121,7 @@ def test_a_held_step_stays_until_its_reader_goes_or_paused_workers_need_the_buff
             assert node.status()["ranks"][node.name[1]]["buffers"] == ["sealed", "sealed"]
         source = source_of(stack, group, 1)
         assert [read(source, rank, "shared", 0, SIZE) for rank in (0, 1)] == [shared_bytes(1, SIZE, r) for r in (0, 1)]
-        assert not hold.why_lost()
+        assert not hold.check_lost()
     write(3)
     until(lambda: in_files() == {3}, "the released step is pruned")
 
@@ -130,7 +130,7 @@ def test_a_held_step_stays_until_its_reader_goes_or_paused_workers_need_the_buff
         write(5)
         assert not workers[0].poll_forced(6, lambda: False, waits_for_copies=False)
         wait_grant(workers[1])
-        assert "needs this memory" in hold.why_lost()
+        assert "needs this memory" in hold.check_lost()
 
     with StepHold(coordinator, 6, run_id=RUN, secret=None) as hold:
         assert hold.key is None

@@ -16,9 +16,9 @@ import pytest
 
 from lmres.errors import VaultAway
 from lmres.gemini.client.worker import WorkerVault
-from lmres.gemini.protocol.inventory import Holdings, Key
-from lmres.gemini.protocol.messages import Assignment, Prepare
-from lmres.gemini.protocol.restore import RestoreChoice, choose, copies_of
+from lmres.gemini.protocol.inventory import SnapshotInventory, SnapshotKey
+from lmres.gemini.protocol.messages import Assignment, RestoreRequest
+from lmres.gemini.protocol.restore import RestoreChoice, choose_restore_step, find_copies
 from tests.contract.vault_kit import Node, capture, check_whole, wait_grant
 from tests.waiting import BOUND_S, until
 
@@ -38,7 +38,7 @@ class Story:
         self.count = 0
         self.slots = [self.new_node() for _ in range(RANKS)]
         self.standby = self.new_node()
-        self.key: Key | None = None
+        self.key: SnapshotKey | None = None
         self.workers: list[WorkerVault] = []
         self.replaced: Node | None = None  # in this generation
         self.lost_at = -2  # the newest step that a lost vault may have held; -1 is the safe step before the first one
@@ -61,7 +61,7 @@ class Story:
                 assert found is None
             else:
                 assert found is not None
-                assert Key(found.step, found.origin) == self.key
+                assert SnapshotKey(found.step, found.origin) == self.key
                 check_whole(found, rank, alike=self.alike)
             worker.reserve(shared_bytes=SIZE, own_bytes=4096)
 
@@ -139,35 +139,35 @@ class Story:
     def recover(self, generation: int, safe_step: int) -> None:
         nodes = [*self.slots, self.standby]
         holdings = [
-            Holdings(
+            SnapshotInventory(
                 node_id=node.name,
                 incarnation="1",
                 generation=generation - 1,
                 address=node.vault.address,
                 port=node.vault.port,
                 copies=node.vault.freeze(generation - 1),
-                ever=node.vault.listed.ever,
+                ever=node.vault.last_inventory.ever,
             )
             for node in nodes
         ]
         slots = {slot: node.name for slot, node in enumerate(self.slots)}
-        choice = choose(holdings, slots=slots, local_world_size=1, topology="t")
+        choice = choose_restore_step(holdings, slots=slots, local_world_size=1, topology="t")
         if not isinstance(choice, RestoreChoice):
             assert safe_step < 0, choice.reason
             self.key = None
             return
         assert choice.step >= safe_step
         assert self.key is None or choice.step >= self.key.step
-        self.key = Key(choice.step, choice.origin)
+        self.key = SnapshotKey(choice.step, choice.origin)
         for rank, node in enumerate(self.slots):
             node.vault.prepare(
-                Prepare(
+                RestoreRequest(
                     generation=generation,
                     step=choice.step,
                     origin=choice.origin,
                     ranks=(rank,),
                     sources=tuple(other.peer for other in nodes),
-                    manifests=copies_of(holdings, self.key, (rank,)),
+                    manifests=find_copies(holdings, self.key, (rank,)),
                 )
             )
 

@@ -18,9 +18,9 @@ import pytest
 from lmres.link.environment import WATCH_VARIABLE, bootstrap_env
 from lmres.link.modules import unpack
 from lmres.rendezvous.workers import warm_start
+from lmres.rendezvous.workers.fork_safety import WorkerLaunch
 from lmres.rendezvous.workers.stop import stop_workers
-from lmres.rendezvous.workers.warm_fit import Launch
-from lmres.rendezvous.workers.warm_start import _MAX_EXCLUDED, FIRST_GUESS, ForkProcess
+from lmres.rendezvous.workers.warm_start import _MAX_EXCLUDED, DEFAULT_IMPORTS, ForkProcess
 from tests.contract.warm_kit import Pair, Ran, forked
 from tests.contract.workers_kit import read_when_there, wait_gone
 from tests.processes import gone
@@ -232,8 +232,8 @@ def test_a_server_that_does_not_answer_is_replaced(pair: Pair, monkeypatch: pyte
     pair.warm_up()
     before = pair.pid
     assert before is not None
-    monkeypatch.setattr(warm_start, "_ANSWER_S", 0.3)
-    monkeypatch.setattr(ForkProcess, "why_not_waiting", lambda self: None)  # it is stopped after this check
+    monkeypatch.setattr(warm_start, "_REPLY_TIMEOUT_S", 0.3)
+    monkeypatch.setattr(ForkProcess, "unavailable_reason", lambda self: None)  # it is stopped after this check
     os.kill(before, signal.SIGSTOP)
     worker = pair.launch(script)
     assert not forked(worker)
@@ -262,7 +262,7 @@ def test_nothing_is_warmed_before_refill_and_a_launch_never_waits(pair: Pair) ->
     script = pair.write("main.py", "print(1)")
     pair.finish(pair.launch(script))
     assert pair.pid is None
-    pair.server.refill()
+    pair.server.refresh()
     worker = pair.launch(script)  # during the imports or before them
     assert not forked(worker)
     until(lambda: pair.pid is None, "the importing process has ended, since it would slow down the start")
@@ -290,7 +290,7 @@ def test_another_environment(pair: Pair, change: dict[str, str], warm: bool) -> 
 def test_a_command_that_torchrun_does_not_make(pair: Pair) -> None:
     script = pair.write("main.py", "print(1)")
     pair.finish(pair.launch("-X", "utf8", script))
-    pair.server.refill()
+    pair.server.refresh()
     until(lambda: "spawn" in pair.server._logged, "the reason is logged")
     assert pair.spawned == [] and not pair.is_warm("-X", "utf8", script)
 
@@ -309,7 +309,7 @@ def test_other_surroundings(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None
     assert not pair.is_warm(script, "other arguments")
     assert pair.server.ready == 1, pair.server._logged
     stale = pair.pid
-    pair.server.refill()
+    pair.server.refresh()
     until(lambda: pair.server.ready == 1 and pair.pid != stale, "one for the new arguments and folder is ready")
     assert pair.is_warm(script, "other arguments")
 
@@ -340,7 +340,7 @@ def test_workers_with_other_streams_and_ranks_at_the_same_time(pair: Pair) -> No
         sys.stdin.read()
         """,
     )
-    pair.server.learn(("numpy", "random"))
+    pair.server.add_imports(("numpy", "random"))
     pair.finish(pair.launch(script))
     pair.warm_up()
     ends = [os.pipe() for _ in range(3)]
@@ -394,7 +394,7 @@ def test_the_programs_own_modules_are_never_imported_early(pair: Pair) -> None:
     pair.write("own.py", f"open({str(pair.folder / 'ran')!r}, 'a').write('x')")
     script = pair.write("main.py", "import own")
     env = {"PYTHONPATH": str(pair.program)}
-    pair.server.learn(("own", "decimal"))
+    pair.server.add_imports(("own", "decimal"))
     pair.finish(pair.launch(script, env=env))
     pair.warm_up()
     assert (pair.folder / "ran").read_text() == "x"
@@ -407,7 +407,7 @@ def _installed(pair: Pair, monkeypatch: pytest.MonkeyPatch, text: str) -> dict[s
     """Install a package in the user's site folder, which is moved into the test's folder."""
     if sys.prefix != sys.base_prefix:
         monkeypatch.setattr(sys, "executable", os.path.realpath(sys.executable))  # a venv has no user's site folder
-        monkeypatch.setattr("lmres.rendezvous.workers.warm_fit.sys.executable", sys.executable)
+        monkeypatch.setattr("lmres.rendezvous.workers.fork_safety.sys.executable", sys.executable)
     base = pair.folder / "base"
     folder = base / "lib" / f"python{sys.version_info[0]}.{sys.version_info[1]}" / "site-packages"
     folder.mkdir(parents=True)
@@ -439,7 +439,7 @@ def test_what_an_import_does(
 ) -> None:
     env = {**_installed(pair, monkeypatch, text), "PYTHONPATH": str(ROOT), "MASTER_PORT": "1"}
     known = ("json", "random", "threading", "subprocess", "installed_here", "decimal")
-    pair.server.learn(known)
+    pair.server.add_imports(known)
     script = pair.write(
         "main.py",
         """
@@ -472,11 +472,11 @@ REPORT = "from lmres.adapters.runtime import agent_link, reporter; reporter.repo
 
 def _learn(pair: Pair, *args: str, env: dict[str, str]) -> tuple[Ran, tuple[str, ...]]:
     """Run the program cold, and give what it reports to a fork server that knows nothing yet."""
-    pair.server.learned = ()
+    pair.server.reported_imports = ()
     cold = pair.finish(pair.launch(*args, env=env))
     assert cold.status == 0, cold.err
     names = unpack(base64.b64decode(pair.watched.report("modules")["packed"]))
-    pair.server.learn(names)
+    pair.server.add_imports(names)
     pair.warm_up()
     return cold, names
 
@@ -543,7 +543,7 @@ def test_the_rank_that_lightning_reads_at_its_import(pair: Pair) -> None:
     file = pair.folder / "packages" / "torchmetrics" / "utilities" / "prints.py"
     file.parent.mkdir(parents=True)
     file.write_text("import os\ndef rank_zero_only(): ...\nrank_zero_only.rank = int(os.environ['LOCAL_RANK'])")
-    pair.server.learn(["torchmetrics.utilities.prints"])
+    pair.server.add_imports(["torchmetrics.utilities.prints"])
     code = "import sys; print(sys.modules['torchmetrics.utilities.prints'].rank_zero_only.rank)"
     script = pair.write("main.py", code)
     pair.finish(pair.launch(script, env={**env, "LOCAL_RANK": "0"}))
@@ -557,7 +557,7 @@ def test_a_variable_for_which_an_import_has_a_default(pair: Pair, monkeypatch: p
     env["PYTHONPATH"] = str(ROOT)
     code = "import os; os.environ['MODE'] = 'safe'; import installed_here; print(installed_here.MODE)"
     script = pair.write("main.py", code)
-    pair.server.learn(("installed_here", "$MODE=1"))
+    pair.server.add_imports(("installed_here", "$MODE=1"))
     cold, warm = pair.both(script, env=env)
     assert cold.out == warm.out == "safe\n"
 
@@ -566,7 +566,7 @@ def test_an_installed_module_that_the_program_has_itself(pair: Pair, monkeypatch
     env = _installed(pair, monkeypatch, "import decimal")
     env["PYTHONPATH"] = str(ROOT)
     script = pair.write("main.py", "import sys; print('decimal' in sys.modules)")
-    pair.server.learn(("installed_here", "!decimal"))
+    pair.server.add_imports(("installed_here", "!decimal"))
     cold, warm = pair.both(script, env=env)
     assert "a decimal of its own" in pair.server._logged["stop"]
     assert cold.out == warm.out == "False\n"
@@ -577,7 +577,7 @@ def test_no_fork_before_a_worker_has_reported_what_the_program_sets(tmp_path: Pa
     try:
         script = pair.write("main.py", "print(1)")
         pair.finish(pair.launch(script))
-        pair.server.refill()
+        pair.server.refresh()
         until(lambda: pair.server._server is not None and pair.server._server.imports, "the imports are done")
         assert not pair.server.ready and not pair.is_warm(script)
     finally:
@@ -587,8 +587,8 @@ def test_no_fork_before_a_worker_has_reported_what_the_program_sets(tmp_path: Pa
 def test_a_variable_that_libraries_read_when_they_are_loaded(pair: Pair) -> None:
     script = pair.write("main.py", "print(1)")
     pair.finish(pair.launch(script))
-    pair.server.learn(("$OMP_NUM_THREADS",))
-    pair.server.refill()
+    pair.server.add_imports(("$OMP_NUM_THREADS",))
+    pair.server.refresh()
     until(lambda: "stop" in pair.server._logged, "the reason is logged")
     assert "OMP_NUM_THREADS" in pair.server._logged["stop"]
     assert not forked(pair.launch(script))
@@ -600,8 +600,8 @@ def test_preloaded_workers(tmp_path: Path) -> None:
     try:
         script = pair.write("main.py", "import sys; print('decimal' in sys.modules)")
         env = {**os.environ, "PYTHONPATH": "", "OMP_NUM_THREADS": "1", "PYTHONHASHSEED": "7"}
-        pair.server._launch = Launch(args=(sys.executable, "-u", script), env=bootstrap_env(env))
-        pair.server.refill()
+        pair.server._launch = WorkerLaunch(args=(sys.executable, "-u", script), env=bootstrap_env(env))
+        pair.server.refresh()
         worker = pair.launch(script)
         assert forked(worker), pair.server._logged
         assert pair.finish(worker).out == "True\n"
@@ -617,7 +617,7 @@ def test_packages_installed_in_a_folder_of_the_path(pair: Pair) -> None:
     (folder / "targeted" / "__init__.py").write_text("")
     (folder / "targeted-1.0.dist-info").mkdir()
     env = {"PYTHONPATH": str(folder)}
-    pair.server.learn(("targeted",))
+    pair.server.add_imports(("targeted",))
     script = pair.write("main.py", "import sys; print('targeted' in sys.modules)")
     assert pair.finish(pair.launch(script, env=env)).out == "False\n"
     pair.warm_up()
@@ -631,7 +631,7 @@ def test_user_code_that_runs_at_every_start_of_the_interpreter(pair: Pair, name:
     script = pair.write("main.py", "print(1)")
     env = {"PYTHONPATH": str(pair.program)}
     pair.finish(pair.launch(script, env=env))
-    pair.server.refill()
+    pair.server.refresh()
     until(lambda: pair.gone, "the process has ended")
     assert name in pair.server._logged["stop"]
     assert not pair.is_warm(script, env=env)
@@ -668,7 +668,7 @@ def test_too_little_memory(tmp_path: Path) -> None:
     try:
         script = pair.write("main.py", "print(1)")
         pair.finish(pair.launch(script))
-        pair.server.refill()
+        pair.server.refresh()
         until(lambda: "spawn" in pair.server._logged, "the reason is logged")
         assert pair.spawned == []
     finally:
@@ -691,7 +691,7 @@ def test_a_process_that_cannot_become_the_worker_starts_cold_in_place(pair: Pair
 def test_a_standby_that_has_not_run_the_program(pair: Pair) -> None:
     script = pair.write("main.py", "import os; print(os.environ['RANK'])")
     env = {**os.environ, "PYTHONPATH": "", "OMP_NUM_THREADS": "1", "PYTHONHASHSEED": "7"}
-    launch = Launch(args=(sys.executable, "-u", script), env=bootstrap_env(env))
+    launch = WorkerLaunch(args=(sys.executable, "-u", script), env=bootstrap_env(env))
     pair.server._launch = launch
     pair.warm_up()
     worker = pair.launch(script, env={"RANK": "3", "MASTER_PORT": "5", "LMRES_SLOT": "3"})
@@ -709,11 +709,11 @@ def test_a_standby_that_cannot_import_the_modules_of_other_nodes(pair: Pair, mon
     script = pair.write("main.py", "import sys; print('installed_0' in sys.modules)")
     own["PYTHONPATH"] = str(ROOT)
     env = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONHASHSEED": "7", **own}
-    pair.server._launch = Launch(args=(sys.executable, "-u", script), env=bootstrap_env(env))
-    assert pair.server.learn(names)
+    pair.server._launch = WorkerLaunch(args=(sys.executable, "-u", script), env=bootstrap_env(env))
+    assert pair.server.add_imports(names)
     pair.warm_up()
     assert len(pair.spawned) == _MAX_EXCLUDED + 2, pair.server._logged
-    assert not pair.server.learn(names)
+    assert not pair.server.add_imports(names)
     worker = pair.launch(script, env={"RANK": "3", **own})
     assert forked(worker)
     assert pair.finish(worker).out == "False\n"
@@ -792,7 +792,7 @@ TRAIN = """
 
 @pytest.mark.parametrize("watched", [False, True])
 def test_training_is_bitwise_the_same(tmp_path: Path, watched: bool) -> None:
-    pair = Pair(tmp_path, modules=FIRST_GUESS)
+    pair = Pair(tmp_path, modules=DEFAULT_IMPORTS)
     try:
         script = pair.write("main.py", TRAIN)
         cold, warm = pair.both(script, env={WATCH_VARIABLE: "1"} if watched else None)
@@ -806,7 +806,7 @@ def test_training_is_bitwise_the_same(tmp_path: Path, watched: bool) -> None:
 
 
 def test_the_modules_of_the_running_program_are_learned(tmp_path: Path) -> None:
-    pair = Pair(tmp_path, modules=FIRST_GUESS)
+    pair = Pair(tmp_path, modules=DEFAULT_IMPORTS)
     try:
         script = pair.write("main.py", TRAIN)
         cold = pair.finish(pair.launch(script, "report"))
@@ -815,8 +815,8 @@ def test_the_modules_of_the_running_program_are_learned(tmp_path: Path) -> None:
         assert len(names) > 1500
         assert {"torch", "torch._dynamo", "numpy", "hashlib", "torch.utils.data"} <= set(names)
         assert "__main__" not in names
-        assert pair.server.learn(names)
-        assert not pair.server.learn(names)
+        assert pair.server.add_imports(names)
+        assert not pair.server.add_imports(names)
         began = time.monotonic()
         pair.warm_up()
         took_s = time.monotonic() - began

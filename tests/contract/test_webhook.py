@@ -12,8 +12,8 @@ import pytest
 from lmres.drill.cluster import free_port, wait_until
 from lmres.observer.webhook import notifier
 from lmres.observer.webhook.claims import Claim, is_first_alive
-from lmres.observer.webhook.delivery import MAX_RETRY_AFTER_S, PAUSES_S, post
-from lmres.observer.webhook.messages import PROTECTION_AGAIN_S, Message, MessageRules
+from lmres.observer.webhook.delivery import MAX_RETRY_AFTER_S, RETRY_DELAYS_S, post
+from lmres.observer.webhook.messages import PROTECTION_REPEAT_S, Message, MessageRules
 from lmres.observer.webhook.notifier import WebhookNotifier
 from lmres.policy.schema import Policy
 from tests.contract.store_servers import RunningServer, running_server
@@ -27,7 +27,7 @@ FOLDER = "/lmres/run/posted/"
     [
         ([(204, {})], [], ""),
         ([(429, {"Retry-After": "7"}), (503, {"Retry-After": "1e9"})], [7, MAX_RETRY_AFTER_S], ""),
-        ([(500, {"Retry-After": "soon"})] * 3, list(PAUSES_S), "500"),
+        ([(500, {"Retry-After": "soon"})] * 3, list(RETRY_DELAYS_S), "500"),
         ([(404, {})], [], "404"),
         ([(302, {"Location": "/other"})], [], "302"),
     ],
@@ -47,7 +47,7 @@ def test_a_closed_port_is_tried_again_but_a_slow_server_is_not() -> None:
     with chat() as server:
         server.awake.clear()
         assert "Timeout" in post(server.url, {}, sleep=slept.append, timeout_s=0.3)
-    assert slept == list(PAUSES_S)
+    assert slept == list(RETRY_DELAYS_S)
 
 
 def test_a_login_in_the_url_is_sent_as_a_header() -> None:
@@ -70,7 +70,7 @@ def agents(store: RunningServer, url: str, names: str, dead: str = "") -> Iterat
         made = []
         for name in names:
             rules = MessageRules(policy=Policy(), run_id="run", node_id=name)
-            made.append(WebhookNotifier(url, rules, store.client(name, "observer"), FOLDER, look_s=0.1))
+            made.append(WebhookNotifier(url, rules, store.client(name, "observer"), FOLDER, poll_interval_s=0.1))
             stack.callback(made[-1].close)
             made[-1].set_peers(peers)
         yield made
@@ -111,10 +111,12 @@ def test_the_first_of_all_is_found_behind_many_dead_agents() -> None:
 
 def test_a_claim_is_taken_over_when_it_is_not_renewed_and_may_be_news_again(store: RunningServer) -> None:
     def claim(time_s: float = 0) -> Claim:
-        return Claim(message=Message(key=(1,), title="", detail="", event={"time": time_s}, again_s=PROTECTION_AGAIN_S))
+        return Claim(
+            message=Message(key=(1,), title="", detail="", event={"time": time_s}, repeat_after_s=PROTECTION_REPEAT_S)
+        )
 
     def state(each: Claim, now_s: float) -> str:
-        each.advance(client, FOLDER, now_s, take_over_s=10)
+        each.advance(client, FOLDER, now_s, takeover_timeout_s=10)
         return each.state
 
     client, first, second, third = store.client(), claim(), claim(), claim()
@@ -123,21 +125,21 @@ def test_a_claim_is_taken_over_when_it_is_not_renewed_and_may_be_news_again(stor
     assert (state(second, 21), state(third, 21)) == ("mine", "theirs")
     second.state = "posted"
     assert (state(second, 22), state(third, 99), state(claim(5), 99)) == ("done", "done", "done")
-    assert state(claim(PROTECTION_AGAIN_S), 99) == "mine"
+    assert state(claim(PROTECTION_REPEAT_S), 99) == "mine"
     client.close()
 
 
 def test_a_server_that_hangs_holds_up_no_agent(
     store: RunningServer, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(notifier, "CLOSE_S", 0.3)
+    monkeypatch.setattr(notifier, "CLOSE_TIMEOUT_S", 0.3)
     with chat() as server:
         server.awake.clear()
         with agents(store, server.url, "a") as made:
             fields = {"failure_class": "hang", "action": "restart", "from_generation": 0}
             for generation in range(3 * notifier.MAX_MESSAGES):
                 tell(made, "plan_committed", generation=generation, **fields)
-                made[0].settle()
+                made[0].wait_for_claims()
             server.wait("plan_committed")
         assert len(server.bodies) == 1, "the agent has ended while its first request waits"
     assert len(caplog.records) == 1 and SECRET not in caplog.text
@@ -154,13 +156,13 @@ def test_a_failing_server_is_logged_once(store: RunningServer, caplog: pytest.Lo
 def test_only_the_keys_of_the_newest_messages_are_kept(store: RunningServer, monkeypatch: pytest.MonkeyPatch) -> None:
     def claimed(number: int) -> Claim:
         claim = Claim(message=Message(key=(number,), title="", detail="", event={"time": number}))
-        claim.advance(client, FOLDER, 0, take_over_s=10)
+        claim.advance(client, FOLDER, 0, takeover_timeout_s=10)
         return claim
 
     monkeypatch.setattr("lmres.observer.webhook.claims.KEPT_KEYS", 3)
     client = store.client()
     for claim in map(claimed, range(8)):
         claim.state = "posted"
-        claim.advance(client, FOLDER, 0, take_over_s=10)
+        claim.advance(client, FOLDER, 0, takeover_timeout_s=10)
     assert [claimed(number).state for number in (7, 6, 5, 4)] == ["done", "done", "done", "mine"]
     client.close()

@@ -15,11 +15,11 @@ from unittest.mock import Mock
 import pytest
 
 from lmres.errors import ConfigError
-from lmres.link.environment import FDS_VARIABLE
-from lmres.link.messages import LINE_BYTES, FirstStep, LinkReader
+from lmres.link.environment import WORKER_FDS_VARIABLE
+from lmres.link.messages import MAX_LINE_BYTES, FirstStep, LinkReader
 from lmres.link.page import COUNTERS, HEADER, PAGE_MAGIC, PAGE_VERSION
 from lmres.rendezvous.workers import monitor, proctree
-from lmres.rendezvous.workers.guardian import RESTARTS, Guardian
+from lmres.rendezvous.workers.guardian import MAX_RESTARTS, Guardian
 from lmres.rendezvous.workers.process import STATUS_LOST
 from lmres.rendezvous.workers.progress import ProgressPage
 from lmres.rendezvous.workers.stop import stop_workers
@@ -156,7 +156,7 @@ def test_start_raises_the_errors_of_popen_and_leaks_nothing(watched: Watched) ->
 
 REPORTER = f"""
 import os, sys
-report, page = map(int, os.environ['{FDS_VARIABLE}'].split(','))
+report, page = map(int, os.environ['{WORKER_FDS_VARIABLE}'].split(','))
 for line in eval(sys.argv[1]): os.write(report, line)
 os._exit(7)
 """
@@ -165,7 +165,7 @@ os._exit(7)
 def test_reports_come_before_the_exit_and_invalid_ones_are_skipped(watched: Watched) -> None:
     lines = [
         b'{"kind": "attached"}\nnot json\n[1]\n',
-        b"x" * (LINE_BYTES + 10) + b'\n{"kind": "seeks"}\n{"kind": "torn',
+        b"x" * (MAX_LINE_BYTES + 10) + b'\n{"kind": "seeks"}\n{"kind": "torn',
     ]
     worker = watched.python(REPORTER, repr(lines))
     assert watched.exit()[:2] == (worker, 7)
@@ -177,11 +177,11 @@ def test_reports_come_before_the_exit_and_invalid_ones_are_skipped(watched: Watc
 def test_a_report_reader_does_not_depend_on_how_the_bytes_are_split(size: int) -> None:
     sent = [FirstStep(1), FirstStep(2), FirstStep(3)]
     one, two, three = (message.encode() for message in sent)
-    data = one + b" " * (3 * LINE_BYTES) + one + two + b"[" * 50_000 + b"\n" + three
+    data = one + b" " * (3 * MAX_LINE_BYTES) + one + two + b"[" * 50_000 + b"\n" + three
     reader = LinkReader()
     found = [m for at in range(0, len(data), size) for m in reader.feed(data[at : at + size])]
     assert found == sent
-    assert reader.junk
+    assert reader.invalid_lines
 
 
 def test_a_worker_gets_its_environment_generation_and_place(tmp_path: Path) -> None:
@@ -191,7 +191,7 @@ def test_a_worker_gets_its_environment_generation_and_place(tmp_path: Path) -> N
         script = TELL + "tell(sys.argv[1], [os.environ['PREPARED'], os.getsid(0) == os.getpid()])"
         worker = watched.python(script, str(tmp_path / "said"), env={"RANK": "3"})
         assert read_when_there(tmp_path / "said") == "['5', True]"
-        assert (worker.place.generation, worker.place.rank, worker.place.local_rank) == (5, 3, 0)
+        assert (worker.identity.generation, worker.identity.rank, worker.identity.local_rank) == (5, 3, 0)
         watched.exit()
         assert watched.monitor.workers(5) == (worker,)
         assert worker.wait(BOUND_S) == 0
@@ -264,7 +264,7 @@ def test_torch_starts_its_workers_through_the_monitor(watched: Watched, tmp_path
         made = handler()
         worker, status, _ = watched.exit()
         assert (made.proc, status) == (worker, 5)
-        assert (worker.place.rank, worker.place.local_rank) == (2, 1)
+        assert (worker.identity.rank, worker.identity.local_rank) == (2, 1)
         assert made.proc.poll() is None
         made.close(signal.SIGKILL)  # torch kills the group of a worker that seems to run
         watched.open = True
@@ -356,7 +356,7 @@ def test_children_also_get_the_grace_period(watched: Watched, tmp_path: Path) ->
 
 def test_a_spared_process_is_left_alone(watched: Watched) -> None:
     spared, worker = watched.python(SLEEPER), watched.python(SLEEPER)
-    report = stop_workers([worker], BOUND_S, spare=spared.pid)
+    report = stop_workers([worker], BOUND_S, exempt_pid=spared.pid)
     assert report.stopped == (worker.pid,)
     assert spared.exit_status() is None
 
@@ -505,7 +505,7 @@ def test_a_closed_guardian_kills_nothing(watched: Watched, caplog: pytest.LogCap
     pid = guardian.pid
     assert pid is not None
     guardian.register(worker.pid)
-    guardian.pulse()
+    guardian.heartbeat()
     guardian.close()
     guardian.close()
     assert gone(pid)
@@ -518,15 +518,15 @@ def test_a_dead_guardian_is_replaced_a_few_times(watched: Watched, caplog: pytes
     guardian = Guardian(token=worker.token, timeout_s=60.0)
     guardian.start()
     guardian.register(worker.pid)
-    for _ in range(RESTARTS + 1):
+    for _ in range(MAX_RESTARTS + 1):
         pid = guardian.pid
         assert pid is not None
         os.kill(pid, signal.SIGKILL)
         wait_gone(pid)
-        guardian.pulse()
-    assert len(caplog.messages) == RESTARTS + 1
+        guardian.heartbeat()
+    assert len(caplog.messages) == MAX_RESTARTS + 1
     assert guardian.pid is None
-    guardian.pulse()
+    guardian.heartbeat()
     guardian.register(worker.pid)
     guardian.unregister(worker.pid)
     guardian.close()

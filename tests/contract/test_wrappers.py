@@ -16,13 +16,13 @@ from typing import Any
 import msgspec
 import pytest
 
-from lmres.adapters.bootstrap.helpers import cannot_train
+from lmres.adapters.bootstrap.helper_detection import cannot_train
 from lmres.rendezvous.agent.detectors.watched_worker import WatchedWorker
-from lmres.rendezvous.agent.faults import HIDDEN_SIGNAL
+from lmres.rendezvous.agent.faults import UNKNOWN_SIGNAL_DETAIL
 from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.workers import admission
 from lmres.rendezvous.workers.process import WorkerProcess
-from lmres.scout.hangs.timeout import History
+from lmres.scout.hangs.timeout import StallHistory
 from tests.contract.agent_kit import QUICK, context
 from tests.contract.workers_kit import read_when_there
 from tests.contract.wrappers_kit import PTH, make_python
@@ -75,8 +75,8 @@ class Script:
         self.group = WorkerGroup(
             context(guardian=guardian, policy=QUICK, events=events),
             token=os.urandom(8).hex(),
-            forks=None,
-            on_note=lambda worker, message: self.notes.append(msgspec.to_builtins(message)),
+            fork_server=None,
+            on_message=lambda worker, message: self.notes.append(msgspec.to_builtins(message)),
             on_error=self.errors.append,
         )
         self.group.monitor.start()
@@ -87,7 +87,7 @@ class Script:
             (self.folder / name).write_text(content)
         path = f"{Path(self._pythons['OURS']).parent}:{os.environ['PATH']}"
         env = {"PATH": path, "RANK": "0", "HOME": str(self.folder), **self._pythons}
-        self.group.begin(1, 1, more)
+        self.group.begin_generation(1, 1, more)
         return self.group.monitor.launch(("bash", "-c", f"cd {self.folder}\n{text}"), env, local_rank=0)
 
     def trainer(self) -> int:
@@ -154,7 +154,7 @@ def test_the_training_is_attached_and_its_death_is_the_workers(script: Script, t
         pytest.skip(f"{program} is not installed")
     worker = script.start(text)
     pid = script.trainer()
-    page = worker.progress.look(pid)
+    page = worker.progress.read(pid)
     assert page is not None and page.step == 1
     assert worker.training_pid == pid and script.group.current == (worker,)
     assert pid == worker.pid or script.events[-1]["pid"] == pid
@@ -164,7 +164,7 @@ def test_the_training_is_attached_and_its_death_is_the_workers(script: Script, t
     assert (cause.pid, cause.exit_status, cause.step) == (pid, -signal.SIGKILL, 1)
     script.stop()
     assert worker.wait(BOUND_S) == -signal.SIGKILL, "torch sees the failure"
-    assert len(script.group.faults.evidence) == 1 and not script.group.succeeded
+    assert len(script.group.faults.evidence) == 1 and not script.group.succeeded_generation
 
 
 @pytest.mark.parametrize(
@@ -175,14 +175,14 @@ def test_a_failure_is_seen_behind_a_pipe(script: Script, ending: str, status: in
     script.start(f"ulimit -c 0; python train.py '{ending}' | cat; sleep 600")
     cause = script.cause()
     assert cause.exit_status == status
-    assert (cause.detail == HIDDEN_SIGNAL) == (status < 0)
+    assert (cause.detail == UNKNOWN_SIGNAL_DETAIL) == (status < 0)
     assert (cause.exception is not None) == (ending == "1 / 0")
 
 
 @pytest.mark.parametrize("ending", ["pass", "sys.exit()", "os._exit(0)", 'os.execvp("true", ["true"])'])
 def test_a_good_end_is_a_success(script: Script, ending: str) -> None:
     worker = script.start(f"python train.py '{ending}' | cat")
-    until(lambda: script.group.succeeded, "the success")
+    until(lambda: script.group.succeeded_generation, "the success")
     assert worker.wait(BOUND_S) == 0 and not script.group.faults.evidence and not script.reasons()
 
 
@@ -191,7 +191,7 @@ def test_a_program_that_executes_itself_again_does_not_start_warm(script: Script
     """A fork server would make the imports that follow the exec, for a worker that loses them at once."""
     first = "import os, sys; os.execv(sys.executable, [sys.executable, *sys.argv[1:]])"
     script.start(f"exec python {f'-c {first!r}' * again} train.py 'step()'")
-    until(lambda: script.group.succeeded, "the success")
+    until(lambda: script.group.succeeded_generation, "the success")
     assert ("modules" in [note["kind"] for note in script.notes]) != again
 
 
@@ -206,7 +206,7 @@ def test_a_process_that_comes_too_late_is_named(script: Script, first: str, is_r
     more = {"LMRES_REPLICA": "builtins:print settings"} if is_replica else {}
     end = "; true" if is_replica else ""  # else bash makes the last command the worker itself
     script.start(f"python {first} pass; python train.py 'second = 1'{end}", **more)
-    until(lambda: script.group.succeeded, "the success")
+    until(lambda: script.group.succeeded_generation, "the success")
     assert "second = 1" in script.reasons()[0] and first in script.reasons()[0]
     assert len(script.events) == 1
 
@@ -221,13 +221,13 @@ def test_the_training_can_save_and_print_after_sigterm(script: Script) -> None:
 
 def test_the_watch_follows_the_attached_process(script: Script) -> None:
     worker = script.start("until [ -e go ]; do sleep 0.01; done; python helper.py; python train.py; true")
-    seen = WatchedWorker(worker, 0, History(), restores=False)
-    seen.look(0, excused=False)
+    seen = WatchedWorker(worker, 0, StallHistory(), restores=False)
+    seen.poll(0, is_exempt=False)
     (script.folder / "go").touch()
     os.kill(pid := script.trainer(), signal.SIGSTOP)
-    until(lambda: seen.look(1, excused=False) or seen.is_stopped, "the watch to see the stop")
+    until(lambda: seen.poll(1, is_exempt=False) or seen.is_stopped, "the watch to see the stop")
     found = seen.observation(1, ())
-    assert seen.watched and (found.pid, found.step) == (pid, 1)
+    assert seen.is_watched and (found.pid, found.step) == (pid, 1)
 
 
 @pytest.mark.parametrize(
@@ -245,8 +245,8 @@ def test_the_watch_follows_the_attached_process(script: Script) -> None:
 def test_the_reason_is_given_if_nothing_attaches(
     script: Script, monkeypatch: pytest.MonkeyPatch, text: str, words: str
 ) -> None:
-    monkeypatch.setattr(admission, "LOOK_S", 0.1)
-    monkeypatch.setattr(admission, "PATIENCE_S", 0.5 if words == "sleep 600" else BOUND_S)
+    monkeypatch.setattr(admission, "INSPECT_INTERVAL_S", 0.1)
+    monkeypatch.setattr(admission, "ATTACH_TIMEOUT_S", 0.5 if words == "sleep 600" else BOUND_S)
     script.start(text)
     assert words in until(script.reasons, "a reason")[0]
     until(lambda: script.group.started_ms, "the start to be reported")

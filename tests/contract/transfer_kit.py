@@ -17,7 +17,7 @@ from lmres.gemini.memory import PartIndex, Segment
 from lmres.gemini.protocol.inventory import StatePart
 from lmres.gemini.vault.replication.transfer import PartServer
 from lmres.gemini.wire.channel import MessageReader
-from lmres.system.handshake import PARTS, shake_hands
+from lmres.system.handshake import PARTS, perform_handshake
 from tests.waiting import BOUND_S, until
 
 RUN = "run/1"
@@ -164,7 +164,7 @@ class Liar:
 
     def _talk(self, sock: socket.socket) -> None:
         with contextlib.suppress(OSError):
-            shake_hands(sock, PARTS, None, listens=True)
+            perform_handshake(sock, PARTS, None, is_server=True)
             MessageReader(sock).read()
             self._behave(sock)
 

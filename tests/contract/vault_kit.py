@@ -16,10 +16,10 @@ import tests
 from lmres.errors import VaultAway
 from lmres.gemini import vault_events
 from lmres.gemini.client.agent import SOCKET_NAME, Vault
-from lmres.gemini.client.mapped import Grant, Restored
+from lmres.gemini.client.mapped import Grant, RestoredSnapshot
 from lmres.gemini.client.worker import WorkerVault
-from lmres.gemini.protocol.inventory import Copy, Holdings
-from lmres.gemini.protocol.messages import Assignment, Prepare, Seal, VaultOptions, VaultPeer
+from lmres.gemini.protocol.inventory import SnapshotInfo, SnapshotInventory
+from lmres.gemini.protocol.messages import Assignment, RestoreRequest, Seal, VaultOptions, VaultPeer
 from lmres.system.daemon import start_detached
 from tests.open_files import open_files
 from tests.repository import ROOT
@@ -76,10 +76,10 @@ class Node:
         worker.reserve(shared_bytes=size, own_bytes=own)
         return worker
 
-    def holdings(self, generation: int) -> Holdings:
+    def holdings(self, generation: int) -> SnapshotInventory:
         """Freeze the vault, and return what its agent would report."""
         me = {"node_id": self.name, "incarnation": "i", "address": self.vault.address, "port": self.vault.port}
-        return Holdings(generation=generation, copies=self.vault.freeze(generation), **me)
+        return SnapshotInventory(generation=generation, copies=self.vault.freeze(generation), **me)
 
     def status(self) -> dict[str, Any]:
         return self.vault.status()
@@ -90,7 +90,7 @@ class Node:
 
     def close(self) -> None:
         with contextlib.suppress(Exception):
-            self.vault.end()
+            self.vault.shutdown()
 
 
 class Group:
@@ -128,7 +128,7 @@ class Group:
         for node in self.nodes[: self.count]:
             until(lambda node=node: node.safe_step() == step, f"step {step} is safe at {node.name}")
 
-    def freeze(self, generation: int) -> list[tuple[Copy, ...]]:
+    def freeze(self, generation: int) -> list[tuple[SnapshotInfo, ...]]:
         return [node.vault.freeze(generation) for node in self.nodes]
 
     def close(self) -> None:
@@ -169,13 +169,13 @@ def capture(
     worker.seal(grant, Seal(step=step, shared_length=size, own_length=own, topology=topology))
 
 
-def check_whole(copy: Restored, rank: int, *, alike: bool = False) -> None:
+def check_whole(copy: RestoredSnapshot, rank: int, *, alike: bool = False) -> None:
     step = copy.step
     assert bytes(copy.shared) == shared_bytes(step, len(copy.shared), 0 if alike else rank), f"torn at {step}"
     assert bytes(copy.own) == own_bytes(step, rank, len(copy.own)), f"torn at {step}"
 
 
-def restored_whole(worker: WorkerVault, *, alike: bool = False) -> Restored:
+def restored_whole(worker: WorkerVault, *, alike: bool = False) -> RestoredSnapshot:
     """Wait for the snapshot that the worker restores, and check each of its bytes."""
     found = worker.await_restore(BOUND_S)
     assert found is not None
@@ -184,13 +184,20 @@ def restored_whole(worker: WorkerVault, *, alike: bool = False) -> Restored:
 
 
 def restore(
-    node: Node, generation: int, copies: tuple[Copy, ...], key: tuple[int, int], ranks: tuple[int, ...], **fields: Any
+    node: Node,
+    generation: int,
+    copies: tuple[SnapshotInfo, ...],
+    key: tuple[int, int],
+    ranks: tuple[int, ...],
+    **fields: Any,
 ) -> None:
     """Prepare and assign, as an agent does after a plan."""
     manifests = tuple(copy for copy in copies if (copy.step, copy.origin) == key and copy.rank in ranks)
     sources = fields.pop("sources", ())
     node.vault.prepare(
-        Prepare(generation=generation, step=key[0], origin=key[1], ranks=ranks, sources=sources, manifests=manifests)
+        RestoreRequest(
+            generation=generation, step=key[0], origin=key[1], ranks=ranks, sources=sources, manifests=manifests
+        )
     )
     node.assign(generation, *ranks, safe=key, **fields)
 

@@ -44,7 +44,7 @@ class Pair:
         self._memory.start()
         guardian: Any = SimpleNamespace(register=self.spawned.append, unregister=self.gone.append)
         self.server = ForkServer(guardian, token=self.token, **{"launch": None, "preload": False, **options})
-        self.server.learn(modules)
+        self.server.add_imports(modules)
         self.server.start()
         self.watched = Watched(token=self.token, prepare_env=bootstrap_env, forks=self.server)
         self.program = folder / "program"
@@ -81,9 +81,9 @@ class Pair:
         return self.watched.order
 
     def warm_up(self) -> None:
-        self.server.refill()
+        self.server.refresh()
         try:
-            until(lambda: self.server.ready and not self.server._wanted, "the fork server is ready")
+            until(lambda: self.server.ready and not self.server._needs_refresh, "the fork server is ready")
         except AssertionError as error:
             raise AssertionError(f"{error}: {self.server._logged} {(self.folder / 'err').read_text()}") from None
 

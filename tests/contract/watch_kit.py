@@ -14,9 +14,9 @@ from typing import Any
 import msgspec
 
 from lmres.drill.cluster import free_port
-from lmres.link.environment import FDS_VARIABLE, WATCH_VARIABLE, bootstrap_env
+from lmres.link.environment import WATCH_VARIABLE, WORKER_FDS_VARIABLE, bootstrap_env
 from lmres.link.messages import LinkReader
-from lmres.rendezvous.workers.process import WorkerPipe, start_tied
+from lmres.rendezvous.workers.process import WorkerPipe, start_with_pdeathsig
 from lmres.rendezvous.workers.progress import PageView
 from tests.repository import ROOT
 from tests.waiting import BOUND_S, until
@@ -46,7 +46,7 @@ class Worker:
         variables = {
             **os.environ, "PYTHONPATH": str(ROOT), "RANK": str(rank), "LOCAL_RANK": str(rank),
             "WORLD_SIZE": str(size), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), "OMP_NUM_THREADS": "1",
-            FDS_VARIABLE: ",".join(map(str, self._link.worker_fds)),
+            WORKER_FDS_VARIABLE: ",".join(map(str, self._link.worker_fds)),
         }  # fmt: skip
         if watched:
             variables[WATCH_VARIABLE] = "1"
@@ -56,7 +56,7 @@ class Worker:
         code = (
             f"{before}import os, runpy; os.dup2({commands}, 0); runpy.run_path({str(PROGRAM)!r}, run_name='__main__')"
         )
-        self.child: subprocess.Popen[bytes] = start_tied(
+        self.child: subprocess.Popen[bytes] = start_with_pdeathsig(
             [sys.executable, "-c", code],
             bootstrap_env(variables),
             stdout=answers,  # type: ignore[arg-type]
@@ -65,7 +65,7 @@ class Worker:
         )
         os.close(answers)
         os.close(commands)
-        self._link.handed_over()
+        self._link.close_worker_end()
         self._heard = b""
 
     @property
@@ -97,8 +97,8 @@ class Worker:
 
     def view(self) -> PageView:
         page = self._link.progress
-        view = page.look(self.pid)
-        assert view is not None, page.blind
+        view = page.read(self.pid)
+        assert view is not None, page.read_error
         return view
 
     def page(self) -> bytes:

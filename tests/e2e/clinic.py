@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from lmres.drill.nodes import replace_text
+from lmres.drill.nodes import write_text_atomically
 
 HEALTH_COMMAND = "test ! -e {folder}/$LMRES_NODE_ID || {{ cat {folder}/$LMRES_NODE_ID; exit 1; }}"
 
@@ -21,7 +21,7 @@ class Clinic:
         return f"detection: {{health: {{interval_s: 0.2, command: '{command}'}}}}\n{more}"
 
     def falls_sick(self, name: str, reason: str = "fan 3 stands still") -> None:
-        replace_text(self.folder / name, f"{reason}\n")  # the command must not find an empty file
+        write_text_atomically(self.folder / name, f"{reason}\n")  # the command must not find an empty file
 
     def gets_well(self, name: str) -> None:
         (self.folder / name).unlink()

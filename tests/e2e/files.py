@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from lmres.adapters.enabled.files import complete
+from lmres.adapters.enabled.files import complete_keys
 from lmres.gemini.files.layout import scan
 from tests.e2e.cluster import wait_until
 from tests.e2e.running import Run, running
@@ -12,7 +12,7 @@ from tests.e2e.running import Run, running
 
 def wait_for_files(run: Run, directory: Path) -> None:
     """Wait until one step is in files. The vaults write them in the background."""
-    wait_until("the files of all ranks", lambda: complete(scan(directory, run.cluster.run_id).copies))
+    wait_until("the files of all ranks", lambda: complete_keys(scan(directory, run.cluster.run_id).copies))
 
 
 def killed_run(tmp_path: Path, program: str, *, interval_steps: int, steps: int, run_id: str) -> str:

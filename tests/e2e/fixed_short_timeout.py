@@ -6,7 +6,7 @@ So a pause that was wrongly taken for a stall cannot hide a later mistake, and n
 from lmres.rendezvous.agent.detectors import hang_monitor
 from lmres.scout.hangs import timeout
 
-timeout.AUTO_LEAST_MS = 1_500
+timeout.AUTO_MIN_MS = 1_500
 timeout.AUTO_FACTOR = 0
-timeout.FIRST_LOOK_MS = 400
-hang_monitor.AUTO_TURN_S = hang_monitor.REPLICA_TURN_S = 0.2
+timeout.FIRST_INSPECTION_MS = 400
+hang_monitor.AUTO_TICK_S = hang_monitor.REPLICA_TICK_S = 0.2

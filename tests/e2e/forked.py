@@ -31,9 +31,9 @@ from tempfile import TemporaryFile
 from types import CodeType
 from typing import Any
 
-from lmres.link.environment import MARK_VARIABLE, ONPATH
-from lmres.rendezvous.workers.warm_fit import LAUNCH_VARIABLES
-from lmres.rendezvous.workers.warm_start import adopting
+from lmres.link.environment import BOOTSTRAP_DIR, TOKEN_PLACEHOLDER_VARIABLE
+from lmres.rendezvous.workers.fork_safety import LAUNCH_VARIABLES
+from lmres.rendezvous.workers.warm_start import as_subreaper
 from tests.e2e.forked_workers import DEVICE_PACKAGES, TOKEN_LENGTH, begin, end_with_parent, split_off
 
 PROGRAM = "exec(__import__('tests.e2e.forked', fromlist=['serve']).serve({}))"
@@ -128,7 +128,7 @@ def start_python(
         command = [*([*IN_NETWORK, network] if network else []), python, *arguments]
         return subprocess.Popen(command, stdout=out, stderr=err, env=env, cwd=folder, start_new_session=True)
     request = json.dumps([list(arguments), dict(env), str(folder or ""), network])
-    with adopting():
+    with as_subreaper():
         socket.send_fds(channel, [request.encode()], [out, err])
         return ForkedProcess(int(channel.recv(100)))
 
@@ -137,7 +137,7 @@ def _import_settings(env: Mapping[str, str]) -> dict[str, Any]:
     """Return what a program must have in common with the helper."""
     read = {k: v for k, v in env.items() if k.startswith(READ_BY_IMPORTS) and k not in NOT_READ}
     folders = read.pop("PYTHONPATH", "").split(os.pathsep)
-    path = [folder for folder in folders if folder not in ("", ONPATH, DEVICE_PACKAGES)]
+    path = [folder for folder in folders if folder not in ("", BOOTSTRAP_DIR, DEVICE_PACKAGES)]
     return {"folder": os.getcwd(), "path": path, **read}  # noqa: PTH109
 
 
@@ -146,7 +146,7 @@ def _helper(python: str, imported: tuple[str, ...]) -> tuple[socket.socket, dict
     """Start the helper with this interpreter. It ends when this process does, because that closes the channel."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     ours.settimeout(_START_S)
-    env = {**os.environ, "OMP_NUM_THREADS": "1", MARK_VARIABLE: "-" * TOKEN_LENGTH}
+    env = {**os.environ, "OMP_NUM_THREADS": "1", TOKEN_PLACEHOLDER_VARIABLE: "-" * TOKEN_LENGTH}
     with theirs:
         imports = (*IMPORTS, COMPILER) if python == sys.executable else IMPORTS
         command = [python, "-u", "-c", PROGRAM.format(theirs.fileno()), *imports, *imported]

@@ -26,8 +26,8 @@ from pathlib import Path
 from types import CodeType
 from typing import Any
 
-from lmres.link.environment import FD_VARIABLE, MARK_VARIABLE, ONPATH
-from lmres.system.oom_score import FORK_SERVER, set_score
+from lmres.link.environment import BOOTSTRAP_DIR, FORK_SERVER_FD_VARIABLE, TOKEN_PLACEHOLDER_VARIABLE
+from lmres.system.oom_score import FORK_SERVER_SCORE, set_oom_score
 
 TOKEN_LENGTH = 32
 """That of the workers' token, which must fit into the environment of the process that all are forked from."""
@@ -54,7 +54,7 @@ def install(helper: socket.socket, fits: Callable[[Mapping[str, str]], bool]) ->
     """Let this agent send a request for each fork server."""
     from lmres.rendezvous.workers import warm_start
 
-    start_server, adopting = warm_start.start_server, warm_start.adopting
+    start_server, adopting = warm_start.start_server, warm_start.as_subreaper
     lock = threading.Lock()
 
     @contextlib.contextmanager
@@ -63,7 +63,7 @@ def install(helper: socket.socket, fits: Callable[[Mapping[str, str]], bool]) ->
             yield
 
     def start(launch: Any, *, token_length: int) -> Any:
-        env = {**launch.env, MARK_VARIABLE: "-" * token_length}
+        env = {**launch.env, TOKEN_PLACEHOLDER_VARIABLE: "-" * token_length}
         if launch.args[2] == "-m" or token_length != TOKEN_LENGTH or not fits(env):
             return start_server(launch, token_length=token_length)
         ours, theirs = socket.socketpair()
@@ -74,15 +74,15 @@ def install(helper: socket.socket, fits: Callable[[Mapping[str, str]], bool]) ->
                 request = json.dumps([launch.args, env, os.getpid()]).encode()
                 socket.send_fds(helper, [request], [theirs.fileno(), reply.fileno()])
             (pid,) = struct.unpack("!I", answer.recv(4))
-        ours.settimeout(warm_start._ANSWER_S)
-        set_score(pid, FORK_SERVER)
+        ours.settimeout(warm_start._REPLY_TIMEOUT_S)
+        set_oom_score(pid, FORK_SERVER_SCORE)
         return warm_start.ForkProcess(
             child=warm_start.ForkedChild(pid),  # type: ignore[arg-type, attr-defined]
             channel=ours,
             launch=launch,
         )
 
-    warm_start.adopting = adopting_one
+    warm_start.as_subreaper = adopting_one
     warm_start.start_server = start
 
 
@@ -121,7 +121,7 @@ def _become_server(args: list[str], env: dict[str, str], agent: int, channel: in
     for each in (signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(each, signal.SIG_IGN)
     os.environ.clear()
-    os.environ.update(env, **{FD_VARIABLE: str(channel)})
+    os.environ.update(env, **{FORK_SERVER_FD_VARIABLE: str(channel)})
     sys.orig_argv = args
     find_device()
     with socket.socket(fileno=reply) as answer:
@@ -129,7 +129,7 @@ def _become_server(args: list[str], env: dict[str, str], agent: int, channel: in
 
     from lmres.adapters.bootstrap import fork_server
 
-    check_variables = fork_server.stand_by()
+    check_variables = fork_server.serve()
     program = _become_worker(args)
     check_variables()
     return program
@@ -137,7 +137,7 @@ def _become_server(args: list[str], env: dict[str, str], agent: int, channel: in
 
 def _become_worker(args: list[str]) -> CodeType | str:
     _hide_tests()
-    sys.path[0] = ONPATH
+    sys.path[0] = BOOTSTRAP_DIR
     sys.argv[:] = args[2:]
     with contextlib.suppress(ImportError):  # as if there was none
         import sitecustomize  # noqa: F401

@@ -3,6 +3,6 @@
 from lmres.rendezvous.agent.detectors import hang_monitor
 from lmres.scout.hangs import timeout
 
-timeout.AUTO_LEAST_MS = 3_000
-timeout.FIRST_LOOK_MS = 500
-hang_monitor.AUTO_TURN_S = 0.25
+timeout.AUTO_MIN_MS = 3_000
+timeout.FIRST_INSPECTION_MS = 500
+hang_monitor.AUTO_TICK_S = 0.25

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from lmres.gemini.files import layout
-from lmres.gemini.protocol.inventory import complete_in_files
+from lmres.gemini.protocol.inventory import complete_checkpoints
 from tests.e2e.cluster import wait_until
 from tests.e2e.commands import lmres
 from tests.e2e.running import clean_end, ends, running
@@ -69,7 +69,7 @@ def test_a_batch_that_always_gives_nan_ends_the_run_and_a_job_with_skip_goes_on(
         assert all(word in stop["reason"] for word in ("step 17", "rank 1", "0.weight")), stop["reason"]
         assert all(f"{value} (" in stop["reason"] for value in ("auto", "skip", "report")), stop["reason"]
         assert (stop["failure_class"], stop["quarantined"]) == ("bad_numbers", [])
-        (key, copy), *_ = complete_in_files(layout.scan(files, "job").copies).items()
+        (key, copy), *_ = complete_checkpoints(layout.scan(files, "job").copies).items()
         assert copy.finite and 0 < key.step < 17
 
     settings = {**QUICK, "max_restarts": 1, "env": {"STEP_S": "0.05"}}
@@ -148,7 +148,7 @@ def test_a_rollback_by_hand_leaves_out_updates(tmp_path: Path) -> None:
         run.reference = (PROGRAM, "--leave-out", "11", "12", "13")
         run.cluster.form("a", "b")
         run.wait_held()
-        wait_until("step 10 in files", lambda: (10, 1) in complete_in_files(layout.scan(files, "job").copies))
+        wait_until("step 10 in files", lambda: (10, 1) in complete_checkpoints(layout.scan(files, "job").copies))
         result = json.loads(lmres(run.cluster, "rollback", "10", "--skip", "3", "--json"))
         assert result["rolled_back"] and "11 to 13" in result["message"]
         run.assert_bitwise()

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from lmres.adapters.enabled.files import RUN
+from lmres.adapters.enabled.files import RUN_ID
 from lmres.drill.cluster import C10D, ClusterError
 from lmres.gemini.files.layout import scan
-from lmres.gemini.protocol.inventory import complete_in_files
+from lmres.gemini.protocol.inventory import complete_checkpoints
 from tests.e2e.cluster import wait_until
 from tests.e2e.files import assert_continues, assert_refuses
 from tests.e2e.running import Run, running
@@ -41,7 +41,7 @@ class Store:
 
     def complete(self) -> list[int]:
         """Return the steps that all ranks have in files, newest first."""
-        return [key.step for key in complete_in_files(scan(self.directory, RUN).copies)]
+        return [key.step for key in complete_checkpoints(scan(self.directory, RUN_ID).copies)]
 
     def wait_complete(self, step: int) -> int:
         """Return the first step from this one on that is in files. A busy host does not capture each step."""
@@ -93,7 +93,7 @@ class Store:
             "max_restarts": 0,
         }
         arguments = [self.directory] * enable
-        with running(self.folder / name, PROGRAM, *arguments, nnodes="2:2", run_id=RUN, **settings) as run:
+        with running(self.folder / name, PROGRAM, *arguments, nnodes="2:2", run_id=RUN_ID, **settings) as run:
             run.reference = (PROGRAM,)
             for node in "ab":
                 run.cluster.start(node, args={**C10D, "--local-addr": "127.0.0.1"} if enable else None)

@@ -62,8 +62,8 @@ def test_a_warm_worker_can_use_the_device_and_keeps_packages_that_only_ask_for_o
         script = pair.write("main.py", AFTER_A_FORK)
         env = {"PYTHONPATH": str(site)}
         pair.finish(pair.launch(script, env=env))
-        pair.server.refill()
-        kit.wait_until("the fork server", lambda: pair.server.ready or not pair.server._wanted, kit.TIMEOUT_S)
+        pair.server.refresh()
+        kit.wait_until("the fork server", lambda: pair.server.ready or not pair.server._needs_refresh, kit.TIMEOUT_S)
         ran = pair.finish(pair.launch(script, env=env))
         assert (ran.status, ran.out) == (0, "['asks'] (True, 1) 3.0\n"), (ran.err, pair.server._logged)
     finally:

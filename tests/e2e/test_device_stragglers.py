@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from lmres.observer.client import Observer, RunAddress
-from lmres.scout.hangs.report import RankPace
-from lmres.scout.straggler import WINDOW_STEPS, FoundStraggler, StragglerJudge
+from lmres.scout.hangs.report import RankTiming
+from lmres.scout.straggler import WINDOW_STEPS, StragglerDetector, StragglerVerdict
 from tests.device import kit
 from tests.e2e.cluster import wait_until
 from tests.e2e.running import PROGRAMS, Run
@@ -28,24 +28,24 @@ class Trials:
     def __init__(self, run: Run, observer: Observer, orders: Path) -> None:
         self._run, self._observer, self._orders = run, observer, orders
 
-    def judge(self, rank: int | None, part: str, log: list[int]) -> list[FoundStraggler]:
+    def judge(self, rank: int | None, part: str, log: list[int]) -> list[StragglerVerdict]:
         """Return the first verdicts; none if there are none for twice as many steps as it takes."""
         give(self._orders, rank, part, log)
-        first, found = self._run.steps() + 1, list[FoundStraggler]()
-        judge = StragglerJudge(ranks=self._run.ranks, slowdown=1.5, windows=WINDOWS)
+        first, found = self._run.steps() + 1, list[StragglerVerdict]()
+        judge = StragglerDetector(ranks=self._run.ranks, slowdown=1.5, windows=WINDOWS)
         last = first + WINDOW_STEPS * WINDOWS * (2 if rank is None else 6)
 
         def is_over() -> bool:
             paces = self._paces()
             reached = min((pace.steps for of_node in paces.values() for pace in of_node), default=0)
             if reached >= first:
-                found.extend(judge.see(paces, time.monotonic_ns() // 1_000_000))
+                found.extend(judge.observe(paces, time.monotonic_ns() // 1_000_000))
             return bool(found) or reached >= last
 
         wait_until(f"a verdict on rank {rank} or step {last}", is_over)
         return found
 
-    def _paces(self) -> dict[str, tuple[RankPace, ...]]:
+    def _paces(self) -> dict[str, tuple[RankTiming, ...]]:
         return {node: entry.lease.paces for node, entry in self._observer.read().leases.items()}
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from lmres.adapters.enabled.files import RUN, complete
+from lmres.adapters.enabled.files import RUN_ID, complete_keys
 from lmres.gemini.files.layout import scan
 from tests.contract.files_kit import tree
 from tests.contract.resize_kit import lines
@@ -43,9 +43,9 @@ def test_from_4_ranks_to_3_and_back(start: Start, layout: str, tmp_path: Path) -
         assert all(lines(life, "STATE", rank)[step] == lines(before, "STATE")[step] for rank in range(ranks))
         assert mentions(life.err[0], f"from {len(before.codes)} to {ranks}", "global batch")
         assert draws(life, step) == ranks
-        assert [key.step for key in complete(scan(tmp_path / "states", RUN).copies)][:2] == [last, last - 1]
+        assert [key.step for key in complete_keys(scan(tmp_path / "states", RUN_ID).copies)][:2] == [last, last - 1]
         before = life
-    assert {copy.world_size for copy in scan(tmp_path / "states", RUN).copies} == {4}
+    assert {copy.world_size for copy in scan(tmp_path / "states", RUN_ID).copies} == {4}
 
 
 def test_added_shards_are_restored_on_the_same_ranks_too(start: Start) -> None:

@@ -8,7 +8,7 @@ from lmres.adapters.enabled import files
 from lmres.errors import ConfigError
 from lmres.gemini.files.bucket import client
 from lmres.gemini.files.layout import run_folder
-from lmres.gemini.files.storage import storage_of
+from lmres.gemini.files.storage import open_storage
 from tests.messages import mentions
 from tests.s3_gate import Gate, gate_before
 from tests.s3_server import (
@@ -26,9 +26,9 @@ from tests.unit.adapters.enable_kit import (
 
 @pytest.fixture
 def gate(server: S3Server, monkeypatch: pytest.MonkeyPatch) -> Iterator[Gate]:
-    monkeypatch.setattr(client, "TRIES", 1)
-    monkeypatch.setattr(files, "_SLOW_S", 120.0)  # on a busy machine the first request takes seconds
-    monkeypatch.setattr(files, "TURN_S", 120.0)
+    monkeypatch.setattr(client, "MAX_ATTEMPTS", 1)
+    monkeypatch.setattr(files, "_WARN_AFTER_S", 120.0)  # on a busy machine the first request takes seconds
+    monkeypatch.setattr(files, "SLOW_WRITE_BASE_S", 120.0)
     with gate_before(server) as opened:
         yield opened
 
@@ -59,7 +59,7 @@ def test_a_store_that_does_not_answer_holds_up_no_step(
 ) -> None:
     program = Program(url)
     train(program, 1)
-    monkeypatch.setattr(files, "TURN_S", 0.0)
+    monkeypatch.setattr(files, "SLOW_WRITE_BASE_S", 0.0)
     program.session._files.write_s = 0.0
     gate.hold("^PUT")
     program.train(20)
@@ -67,7 +67,7 @@ def test_a_store_that_does_not_answer_holds_up_no_step(
     assert capsys.readouterr().err.count("too slow") == 1
     gate.release()
     program.session._files.wait()
-    monkeypatch.setattr(files, "TURN_S", 120.0)
+    monkeypatch.setattr(files, "SLOW_WRITE_BASE_S", 120.0)
     train(program, 21)
     assert saved(url) == [21, 2]
 
@@ -122,14 +122,14 @@ def test_a_store_that_cannot_be_read_is_not_taken_for_empty(
     with pytest.raises(ConfigError, match="s3://typo does not exist"):
         Program("s3://typo/run")
     gate.busy = ""
-    monkeypatch.setattr(files, "ANSWER_S", 1.0)
+    monkeypatch.setattr(files, "STORAGE_TIMEOUT_S", 1.0)
     with pytest.raises(ConfigError, match=r"stays busy|has not answered"):
         Program(url)
 
 
 def test_no_step_is_removed_after_another_program_has_started(url: str, capsys: pytest.CaptureFixture[str]) -> None:
-    program, run = Program(url), run_folder(url, files.RUN)
+    program, run = Program(url), run_folder(url, files.RUN_ID)
     train(program, 2)
-    storage_of(run).put(run / files.LOCK_NAME, b"another mark")
+    open_storage(run).put(run / files.LOCK_NAME, b"another mark")
     train(program, 4)
     assert saved(url) == [4, 3, 2, 1] and capsys.readouterr().err.count("own directory") == 1

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from lmres.gemini.files.layout import scan
-from lmres.gemini.protocol.inventory import complete_in_files
-from lmres.rendezvous.protocol.planner.resume import REPORT_MS
+from lmres.gemini.protocol.inventory import complete_checkpoints
+from lmres.rendezvous.protocol.planner.resume import INVENTORY_TIMEOUT_MS
 from tests.contract.files_kit import clone, rewrite, tree, unanswered
 from tests.e2e.cluster import wait_until
 from tests.e2e.files import assert_continues, assert_refuses, killed_run
@@ -38,7 +38,7 @@ def files(earlier: Path, tmp_path: Path) -> Path:
 
 def newest(files: Path) -> tuple[int, Path]:
     """Return the newest complete step, and its folder."""
-    step = max(complete_in_files(scan(files, RUN).copies)).step
+    step = max(complete_checkpoints(scan(files, RUN).copies)).step
     return step, next(files.glob(f"*/step-{step:012d}-*"))
 
 
@@ -56,7 +56,7 @@ def test_a_slow_directory_is_waited_for(files: Path) -> None:
         slow.enter_context(unanswered(*folder.glob("*.json")))
         with next_job(files) as run:
             wait_until("both agents", lambda: len(run.cluster.all_events("agent_joined")) == 2)
-            time.sleep(REPORT_MS / 1000 + 2)  # the slowness of the directory
+            time.sleep(INVENTORY_TIMEOUT_MS / 1000 + 2)  # the slowness of the directory
             assert not run.cluster.all_events("plan_committed")
             slow.close()
             assert_continues(run, step)

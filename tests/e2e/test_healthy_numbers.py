@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from lmres.gemini.files import layout
-from lmres.gemini.protocol.inventory import complete_in_files
+from lmres.gemini.protocol.inventory import complete_checkpoints
 from tests.e2e.cluster import wait_until
 from tests.e2e.running import Run, ends, running
 
@@ -39,7 +39,7 @@ def assert_trained_to_the_end(run: Run, *, is_quorum: bool) -> None:
 
 def steps_in_files(files: Path, name: str = "job") -> set[int]:
     found = layout.scan(files, name).copies if files.exists() else ()
-    return {key.step for key, copy in complete_in_files(found).items() if copy.finite}
+    return {key.step for key, copy in complete_checkpoints(found).items() if copy.finite}
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import psutil
 import pytest
 
 from lmres.gemini.files.layout import scan
-from lmres.gemini.protocol.inventory import complete_in_files
+from lmres.gemini.protocol.inventory import complete_checkpoints
 from tests.contract.etcd_members import etcd_binary
 from tests.e2e.cluster import PROGRAM, WITHOUT_TORCH, cluster, printed_at, wait_until
 from tests.e2e.endless import tell_to_stop, until_told
@@ -183,6 +183,6 @@ def test_the_stores_host_is_lost(tmp_path: Path) -> None:
         assert a.wait_event("plan_committed")["active"] == {"0": "h1", "1": "h2"}
         run.wait_held()
         net.cut("h3")
-        wait_until("files", lambda: any(key.step >= 13 for key in complete_in_files(scan(files, c.run_id).copies)))
+        wait_until("files", lambda: any(key.step >= 13 for key in complete_checkpoints(scan(files, c.run_id).copies)))
         assert a.is_alive and b.is_alive
         assert [a.wait_exit(60), b.wait_exit(60)] == [75, 75]

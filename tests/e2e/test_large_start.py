@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.large_start import PROGRAM, builds, own_host, share_read
-from lmres.rendezvous.phases import START_PARTS
+from lmres.rendezvous.phases import START_PART_ADVICE
 from tests.e2e.cluster import cluster, wait_until
 
 COMPILE_S = 400
@@ -72,9 +72,9 @@ def test_an_incident_splits_the_start_and_names_its_largest_part(tmp_path: Path)
         for source in (live, ("--events", str(a.state_dir), str(b.state_dir))):
             (incident,) = json.loads(incidents(*source, "--json"))["incidents"]
             parts = [node["start_parts"] for node in incident["phases"]]
-            assert all(each.keys() == START_PARTS.keys() and each["data"] > 0 for each in parts), parts
+            assert all(each.keys() == START_PART_ADVICE.keys() and each["data"] > 0 for each in parts), parts
             largest = incident["largest_part"]
             assert largest["time_s"] >= max(each["data"] for each in parts)
             assert largest["time_s"] in [each[largest["part"]] for each in parts]
             said = " ".join(incidents(*source).split())
-            assert f"the largest part is {largest['part']} (" in said and START_PARTS[largest["part"]] in said
+            assert f"the largest part is {largest['part']} (" in said and START_PART_ADVICE[largest["part"]] in said

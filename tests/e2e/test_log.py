@@ -9,7 +9,7 @@ import psutil
 import pytest
 
 from lmres.gemini.files.layout import scan, step_folder
-from lmres.gemini.protocol.inventory import complete_in_files
+from lmres.gemini.protocol.inventory import complete_checkpoints
 from tests.e2e.cluster import Cluster, Node, cluster, wait_until
 from tests.e2e.running import PROGRAMS, running
 from tests.messages import mentions
@@ -85,7 +85,7 @@ def test_damaged_files_are_named_in_a_recovery_and_at_a_start(tmp_path: Path) ->
 
     def steps() -> list[tuple[int, Path]]:
         """Return the complete steps, newest first, each with a file."""
-        keys = complete_in_files(scan(files, "again").copies)
+        keys = complete_checkpoints(scan(files, "again").copies)
         return [(key.step, Path(step_folder(next(files.iterdir()), key), "rank-000000.safetensors")) for key in keys]
 
     def told(node: Node, path: Path, *words: str) -> bool:

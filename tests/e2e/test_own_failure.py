@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 import torch
 
-from lmres.system.torch_names import NEWEST
+from lmres.system.torch_support import MAX_TORCH_VERSION
 from tests.e2e.cluster import cluster
 from tests.e2e.replicas import training
 from tests.e2e.running import PROGRAMS, running
 
 OTHER_TORCH = ("tests.e2e.other_torch",)
-FACTS = ("dataloader._BaseDataLoaderIter", torch.__version__, NEWEST)
+FACTS = ("dataloader._BaseDataLoaderIter", torch.__version__, MAX_TORCH_VERSION)
 
 
 @pytest.mark.parametrize(("mode", "restarts"), [("quorum", 5), ("restart", 1)])

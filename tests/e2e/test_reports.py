@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from lmres.observer.client import RunAddress
-from lmres.observer.following import LiveRun
+from lmres.observer.live_run import LiveRun
 from tests.e2e.cluster import PROGRAM, cluster, wait_until
 from tests.e2e.commands import incidents_in_files, lmres, value_of
 from tests.e2e.replicas import training

@@ -9,7 +9,7 @@ import pytest
 
 from lmres.errors import ExitCode
 from lmres.gemini.files import layout
-from lmres.gemini.protocol.inventory import complete_in_files
+from lmres.gemini.protocol.inventory import complete_checkpoints
 from tests.contract.resize_kit import Job, draws, lines
 from tests.contract.resume_kit import COMMON, Nursery
 from tests.e2e.cluster import wait_until
@@ -144,7 +144,7 @@ def lose_after_files(run: Run, folder: Path, step: int) -> None:
     """Kill the whole job, once it has written a step after this one."""
 
     def is_written() -> bool:
-        found = complete_in_files(layout.scan(folder / "files", "resized").copies)
+        found = complete_checkpoints(layout.scan(folder / "files", "resized").copies)
         return any(key.step > step for key in found)
 
     wait_until(f"the files of a step after {step}", is_written)
@@ -178,7 +178,7 @@ def test_a_new_job_with_a_layout_that_cannot_be_resharded_is_refused(tmp_path: P
         node = run.cluster.start("a")
         assert node.wait_exit() == ExitCode.BAD_CONFIGURATION, run.logs()
         assert "ZeroRedundancyOptimizer" in node.log and not run.steps()
-    assert {each.key for each in layout.scan(tmp_path / "files", "resized").copies} >= set(complete_in_files(files))
+    assert {each.key for each in layout.scan(tmp_path / "files", "resized").copies} >= set(complete_checkpoints(files))
 
 
 @pytest.mark.parametrize(("name", "start"), [(kit.OLDEST, "anew"), (kit.PRESENT, "own")])

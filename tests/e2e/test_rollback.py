@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from lmres.gemini.files import layout
-from lmres.gemini.protocol.inventory import complete_in_files
+from lmres.gemini.protocol.inventory import complete_checkpoints
 from tests.e2e.cluster import wait_until
 from tests.e2e.commands import lmres
 from tests.e2e.running import running
@@ -21,7 +21,7 @@ def policy_for(files: Path) -> str:
 
 
 def in_files(files: Path):
-    return complete_in_files(layout.scan(files, "job").copies)
+    return complete_checkpoints(layout.scan(files, "job").copies)
 
 
 def spiked(run, files: Path) -> int:

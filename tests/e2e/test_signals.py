@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from lmres.system.linux import END_SIGNALS, USER_SIGNALS
+from lmres.system.linux import TERMINATION_SIGNALS, USER_SIGNALS
 from tests.e2e.cluster import signal_all
 from tests.e2e.running import Run, clean_end, ends, running
 
@@ -15,7 +15,7 @@ PROGRAM = ("endings.py", "--workers", "1")
 STEPS = 24
 TARGETS, HANDLERS = ("worker", "agent", "all"), ("none", "flag", "exits")
 SIGNALS = [
-    *itertools.product(["restart"], (*END_SIGNALS, *USER_SIGNALS)),
+    *itertools.product(["restart"], (*TERMINATION_SIGNALS, *USER_SIGNALS)),
     *itertools.product(["quorum"], (signal.SIGTERM, signal.SIGUSR2)),
 ]
 TABLE = [

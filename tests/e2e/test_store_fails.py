@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from lmres.gemini.files.layout import scan
-from lmres.gemini.protocol.inventory import complete_in_files
+from lmres.gemini.protocol.inventory import complete_checkpoints
 from tests.e2e.cluster import cluster, wait_until
 from tests.e2e.files import assert_continues
 from tests.e2e.running import Run, running
@@ -82,7 +82,7 @@ def test_the_next_job_continues_where_the_first_host_was_lost(
         written = run.cluster.all_events("checkpoint_set_aside")
         assert {event["problem"] for event in written} == {""}, run.logs()
     files = files or Path(written[0]["directory"])
-    step = max(complete_in_files(scan(files, "lost").copies)).step
+    step = max(complete_checkpoints(scan(files, "lost").copies)).step
     assert step >= 15 - 2  # as after the loss of another host
     with job("second", files) as run:
         run.cluster.form(*names)

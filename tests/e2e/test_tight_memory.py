@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from lmres.gemini.memory import host_room
+from lmres.gemini.memory import measure_headroom
 from tests.device import kit
 from tests.e2e.cluster import wait_until
 from tests.e2e.commands import lmres
@@ -22,7 +22,7 @@ ALLOWANCE = 2 << 20
 
 @pytest.mark.parametrize("device", ["cpu", "cuda"])
 def test_replicas_are_protected_with_twice_their_state_and_come_back_exactly(tmp_path: Path, device: str) -> None:
-    fraction = 3.1 * STATE / host_room(0, 1.0).limit
+    fraction = 3.1 * STATE / measure_headroom(0, 1.0).limit
     policy = f"checkpoint: {{memory_limit_fraction: {fraction:.8f}, interval_steps: 1}}\n"
     env = {**kit.ON_DEVICE, "CRAWL_AT": "4", "HOLD_AT": "22"}
     with running(tmp_path, "wide.py", device, nnodes="1:1", nproc=2, policy=policy, env=env) as run:

@@ -7,7 +7,7 @@ import pytest
 
 from lmres.cli.main import main
 from lmres.gemini.files.layout import scan
-from lmres.gemini.protocol.inventory import complete_in_files
+from lmres.gemini.protocol.inventory import complete_checkpoints
 from tests.contract.bucket import bucket
 from tests.e2e.cluster import cluster, wait_until
 from tests.e2e.running import running
@@ -21,9 +21,9 @@ def test_a_killed_job_continues_from_a_bucket_that_a_variable_names(tmp_path: Pa
         with running(tmp_path, "epochs.py", env={**env, "HOLD_AT": "12"}, **job) as run:
             run.cluster.form("a", "b")
             run.wait_held()
-            wait_until("a step in the bucket", lambda: complete_in_files(scan(place / "ck", "again").copies))
+            wait_until("a step in the bucket", lambda: complete_checkpoints(scan(place / "ck", "again").copies))
             run.kill_job()
-        step = max(complete_in_files(scan(place / "ck", "again").copies)).step
+        step = max(complete_checkpoints(scan(place / "ck", "again").copies)).step
         (tmp_path / "second").mkdir()
         with running(tmp_path / "second", "epochs.py", env=env, **job) as run:
             run.cluster.form("a", "b")

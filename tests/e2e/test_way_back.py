@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from lmres.gemini.files import layout
-from lmres.gemini.protocol.inventory import complete_in_files
+from lmres.gemini.protocol.inventory import complete_checkpoints
 from tests.e2e.running import running
 
 
@@ -76,7 +76,7 @@ def test_an_error_in_the_set_up_ends_the_run_and_the_state_is_set_aside(tmp_path
         (step,) = {plan["recovery_step"] for plan in plans(run)[1:-1]}
         (directory,) = {Path(event["directory"]) for event in run.cluster.all_events("checkpoint_set_aside")}
         assert directory.is_relative_to(tmp_path)
-        assert list(complete_in_files(layout.scan(directory, run.cluster.run_id).copies)) == [(step, 1)]
+        assert list(complete_checkpoints(layout.scan(directory, run.cluster.run_id).copies)) == [(step, 1)]
 
 
 def test_a_crash_after_each_restore_ends_the_run_with_its_state_in_files(tmp_path: Path) -> None:

@@ -5,13 +5,13 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from lmres.gemini.protocol.inventory import Holdings
+from lmres.gemini.protocol.inventory import SnapshotInventory
 from lmres.policy.schema import Quorum
 from lmres.rendezvous.protocol.groups import group_view
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.planner.decisions import ClockFacts, Commit, Decision, Wait
+from lmres.rendezvous.protocol.planner.decisions import ClockObservations, Commit, Decision, Wait
 from lmres.rendezvous.protocol.planner.replicas import decide_run
-from lmres.rendezvous.protocol.records import Begun, Epoch, EpochMember, Formed, GroupFormed, Stepped
+from lmres.rendezvous.protocol.records import Epoch, EpochMember, Formed, GroupFormed, Stepped, TrainingStarted
 from tests.golden.story import Story, told
 
 
@@ -33,9 +33,9 @@ class ReplicaStory(Story):
     def put(self, key: str, record: object) -> None:
         if isinstance(record, Formed):
             record = GroupFormed(generation=record.generation, group=self.group, master_address="", master_port=1)
-        elif isinstance(record, Holdings):
+        elif isinstance(record, SnapshotInventory):
             record = replace(record, group=self.group, generation=group_view(self.view, self.group).generation)
-        super().put(self.keys.of_record(record), record)
+        super().put(self.keys.record_key(record), record)
 
     def trains(self, *groups: int) -> ReplicaStory:
         """These replicas form, and make their first step."""
@@ -45,7 +45,7 @@ class ReplicaStory(Story):
                 names = {"node_id": node.node_id, "incarnation": node.incarnation}
                 self.put("", Stepped(generation=self.newest_plan().generation, step=1, **names))
             self.lines[-1] += f" for replica {group}, which makes a step"
-        self.put("", Begun(has_begun=True))
+        self.put("", TrainingStarted(has_begun=True))
         return self
 
     def epoch(self, *slots: int, finished: tuple[int, ...] = ()) -> ReplicaStory:
@@ -56,15 +56,15 @@ class ReplicaStory(Story):
 
     def decides(self, **observed: Any) -> Decision:
         """The first decision that does something, else that for the whole run."""
-        seen = ClockFacts(**observed)
+        seen = ClockObservations(**observed)
         found = decide_run(self.view, self.quorum, self.policy, lambda group: seen, self.checkpointing)
         for group, decision in found.items():
             if group is None or not isinstance(decision, Wait) or (decision.reason and not decision.is_steady):
                 first, *rest = told(decision)
                 self.lines += [first if group is None else first.replace("=>", f"=> replica {group}:"), *rest]
-        decision = next((d for d in found.values() if not isinstance(d, Wait) or d.leave), found[None])
-        if isinstance(decision, Wait) and decision.leave is not None:
-            self.put("", decision.leave)
+        decision = next((d for d in found.values() if not isinstance(d, Wait) or d.leave_request), found[None])
+        if isinstance(decision, Wait) and decision.leave_request is not None:
+            self.put("", decision.leave_request)
         elif isinstance(decision, Commit):
             self.lines.append(f"   plans of the replicas: {list(decision.plan.generations)}")
         return decision

@@ -9,14 +9,14 @@ import hashlib
 from dataclasses import replace
 from typing import Any, TypeVar
 
-from lmres.gemini.protocol.inventory import Copy, Holdings, StatePart, topology_text
+from lmres.gemini.protocol.inventory import SnapshotInfo, SnapshotInventory, StatePart, encode_topology
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol.codec import encode
-from lmres.rendezvous.protocol.joining import end_of_run
+from lmres.rendezvous.protocol.joining import exit_for_ended_run
 from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo, Plan
 from lmres.rendezvous.protocol.planner.decide import decide
-from lmres.rendezvous.protocol.planner.decisions import ClockFacts, Commit, Decision, Wait
-from lmres.rendezvous.protocol.planner.preemption import unsaved
+from lmres.rendezvous.protocol.planner.decisions import ClockObservations, Commit, Decision, Wait
+from lmres.rendezvous.protocol.planner.preemption import pending_writers
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.records import (
     Banned,
@@ -27,22 +27,22 @@ from lmres.rendezvous.protocol.records import (
     Gone,
     Growth,
     GrowthDeclined,
-    Hold,
     HostHealth,
-    Keys,
     Member,
-    OwnCheckpoint,
+    NodeOverride,
     Paused,
     PreemptionNotice,
     Ready,
     Rehearsal,
     RunConfig,
-    Saved,
+    RunKeys,
+    SaveResult,
     StopRequest,
+    UserCheckpointUse,
 )
-from lmres.rendezvous.protocol.view import View
+from lmres.rendezvous.protocol.view import StoreView
 from lmres.scout.evidence import classify_exception, classify_exit
-from lmres.scout.hangs.report import DeviceObservation, HangReport, OpMark
+from lmres.scout.hangs.report import CollectiveRecord, DeviceObservation, HangReport
 from lmres.store.api import StoreEntry
 from tests.samples import config_of, copy_of, member_of
 from tests.unit.scout import sights
@@ -74,8 +74,8 @@ class Story:
         directory: str | None = None,
         **recovery: Any,
     ) -> None:
-        self.keys = Keys(run="story")
-        self.view = View(keys=self.keys)
+        self.keys = RunKeys(run="story")
+        self.view = StoreView(keys=self.keys)
         self.policy = Recovery(**recovery)
         self.checkpointing = Checkpointing(enabled=checkpointing, exact=exact, directory=directory)
         self.watched = False
@@ -84,7 +84,7 @@ class Story:
         self.revision = 0
         self._incarnations: dict[str, int] = {}
         config = config_of(min_nodes, max_nodes)
-        self.put(self.keys.of(RunConfig), config)
+        self.put(self.keys.key(RunConfig), config)
         rules = "".join(f", {name} {value}" for name, value in sorted(recovery.items()))
         kept = ", states are kept in memory" if checkpointing else ""
         kept += f" and in {directory}" if directory else ""
@@ -98,7 +98,7 @@ class Story:
     def text(self, key: str, value: str) -> None:
         self.revision += 1
         before = self.view.stored.get(key)
-        created = before.created if before is not None else self.revision
+        created = before.create_revision if before is not None else self.revision
         entry = StoreEntry(key=key, value=value, create_revision=created, mod_revision=self.revision)
         self.view.apply((entry,), self.revision)
 
@@ -122,7 +122,7 @@ class Story:
                 failure_domain=domain or node,
                 **numbers,
             )
-            self.put(self.keys.of(Member, node), member)
+            self.put(self.keys.key(Member, node), member)
         told = {"domain": domain, "host": host or None, **numbers}
         where = "".join(f", {name} {value}" for name, value in told.items() if value is not None)
         self.lines.append(f"joins: {' '.join(self.incarnation(n) for n in nodes)}{where}")
@@ -133,7 +133,7 @@ class Story:
         gone = Gone(
             node_id=node, incarnation=self.incarnation(node), how=how, reason=reason, by="somebody", planned=planned
         )
-        self.put(self.keys.of(Gone, node), gone)
+        self.put(self.keys.key(Gone, node), gone)
         self.lines.append(f"gone: {gone.incarnation} {how}{' as planned' if planned else ''} ({reason})")
         return self
 
@@ -149,9 +149,9 @@ class Story:
                 master_port=29500,
                 restarts_left=left.get(node.node_id, 3),
             )
-            self.put(self.keys.of(Ready, plan.generation, node.node_id), ready)
+            self.put(self.keys.key(Ready, plan.generation, node.node_id), ready)
         formed = Formed(generation=plan.generation, master_address="10.0.0.1", master_port=29500)
-        self.put(self.keys.of(Formed, plan.generation), formed)
+        self.put(self.keys.key(Formed, plan.generation), formed)
         budget = "".join(f", {n} has {k} restarts left" for n, k in sorted(left.items()))
         self.lines.append(f"generation {plan.generation} forms{budget}")
         return self
@@ -167,7 +167,7 @@ class Story:
         return self._fails(node, finding, exit_status=1, exception=exception, **when)
 
     def has_own_checkpoint(self, use: Any = "loaded") -> Story:
-        self.put(self.keys.of(OwnCheckpoint, use), OwnCheckpoint(use=use))
+        self.put(self.keys.key(UserCheckpointUse, use), UserCheckpointUse(use=use))
         self.lines.append(f"the program has {use} a checkpoint of its own")
         return self
 
@@ -189,7 +189,7 @@ class Story:
 
     def sees(self, node: str, cause: Cause, *, weight: Any, at_ms: int = 0, boot: str = "", **more: Any) -> Story:
         generation = self.newest_plan().generation
-        number = len(list(self.view.under(Evidence, generation, node)))
+        number = len(list(self.view.scan(Evidence, generation, node)))
         evidence = Evidence(
             generation=generation,
             reporter=node,
@@ -201,7 +201,7 @@ class Story:
             number=number,
             **more,
         )
-        self.put(self.keys.of(Evidence, generation, node, number), evidence)
+        self.put(self.keys.key(Evidence, generation, node, number), evidence)
         return self
 
     def holds(
@@ -226,12 +226,12 @@ class Story:
         ``files``: such images on disk. ``spoilt``: one that is not finite. ``nodes``: of a group of so many. ``ddp``:
         the shared part is the same for all ranks.
         """
-        topology = topology_text(nodes=nodes or self._nodes, local_world_size=1)
+        topology = encode_topology(nodes=nodes or self._nodes, local_world_size=1)
         places = [(i, "memory") for i in images] + [(i, "durable") for i in files.split()]
         copies = tuple(_copy(i, place, topology, ddp=ddp, finite=i != spoilt) for i, place in places)
         copies = tuple(replace(copy, is_rescued=is_rescued) for copy in copies)
         head = self.view.newest_plan()
-        held = Holdings(
+        held = SnapshotInventory(
             node_id=node,
             incarnation=incarnation or self.incarnation(node),
             generation=generation if generation is not None else (head.generation if head is not None else 0),
@@ -244,7 +244,7 @@ class Story:
             unreadable=unreadable,
             is_partial=is_partial,
         )
-        self.put(self.keys.of(Holdings, node), held)
+        self.put(self.keys.key(SnapshotInventory, node), held)
         what = [*images, *(f"{i} in files" for i in files.split())]
         what += [f"{spoilt} is not finite"] if spoilt else []
         what += [f"of {topology}"] if nodes else []
@@ -277,10 +277,10 @@ class Story:
         slot = next(n.slot for n in head.active if n.node_id == node)
         said = self.view.by_node(HangReport, head.generation).get(node)
         recent = tuple(
-            OpMark(number=i, op="allreduce", shape="float32[8]", step=step - (i < 10))
+            CollectiveRecord(number=i, op="allreduce", shape="float32[8]", step=step - (i < 10))
             for i in range(max(1, entered - 2), entered)
         )
-        last = OpMark(number=entered, op=op, shape=shape, step=step - (entered < 10))
+        last = CollectiveRecord(number=entered, op=op, shape=shape, step=step - (entered < 10))
         ranks = tuple(n.slot for n in head.active)
         seen = sights.group(entered, entered - 1, ranks=ranks, recent=(*recent, last))
         stood_ms = quiet_ms if gpu and gpu[0] != "idle" else 0
@@ -289,7 +289,7 @@ class Story:
         worker = sights.worker(slot, replace(seen, started=gpu[1] if gpu else None), device=device, **doing)
         who = {"generation": head.generation, "node_id": node, "incarnation": self.incarnation(node)}
         hang_report = sights.report_of(worker, number=1 + (said.number if said is not None else 0), alarm=alarm, **who)
-        self.put(self.keys.of(HangReport, head.generation, node), hang_report)
+        self.put(self.keys.key(HangReport, head.generation, node), hang_report)
         kind = "alarm" if alarm else "withdrawn" if said is not None and said.alarm else "look"
         self.lines.append(
             f"{kind}: {node}: rank {slot} in {phase} for {quiet_ms} ms, state {state}, {op} number {entered} {shape}"
@@ -300,7 +300,7 @@ class Story:
     def health(self, node: str, reason: str = "") -> Story:
         """Unfit for this reason, or fit again."""
         record = HostHealth(node_id=node, incarnation=self.incarnation(node), fit=not reason, reason=reason)
-        self.put(self.keys.of(HostHealth, node), record)
+        self.put(self.keys.key(HostHealth, node), record)
         self.lines.append(f"health: {node} is {f'unfit: {reason}' if reason else 'fit'}")
         return self
 
@@ -315,7 +315,7 @@ class Story:
             step=step,
             problem=problem,
         )
-        self.put(self.keys.of(Paused, generation, node), record)
+        self.put(self.keys.key(Paused, generation, node), record)
         where = f"stand still at step {step}" if step else problem or f"come no further than step {record.reach}"
         self.lines.append(f"workers of {node}: {where}")
         return self
@@ -325,14 +325,14 @@ class Story:
             notice = PreemptionNotice(
                 node_id=node, incarnation=self.incarnation(node), reason=f"{signal} received", within_ms=25_000
             )
-            self.put(self.keys.of(PreemptionNotice, node), notice)
+            self.put(self.keys.key(PreemptionNotice, node), notice)
         self.lines.append(f"told to end: {' '.join(nodes)} ({signal})")
         return self
 
     def has_saved(self, node: str, problem: str = "") -> Story:
         """What the last plan asked of it."""
         plan = self.newest_plan()
-        record = Saved(
+        record = SaveResult(
             generation=plan.generation,
             node_id=node,
             incarnation=self.incarnation(node),
@@ -340,14 +340,16 @@ class Story:
             origin=plan.recovery_origin,
             problem=problem,
         )
-        self.put(self.keys.of(Saved, plan.generation, node), record)
+        self.put(self.keys.key(SaveResult, plan.generation, node), record)
         self.lines.append(f"{node} has written its part{f', but: {problem}' if problem else ''}")
         return self
 
     def last_words(self) -> Story:
         """Of an agent that ends now."""
-        left = unsaved(self.view, self.newest_plan())
-        self.lines.append(f"=> end{f' without {chr(44).join(left)}' if left else ''}: {end_of_run(self.view).reason}")
+        left = pending_writers(self.view, self.newest_plan())
+        self.lines.append(
+            f"=> end{f' without {chr(44).join(left)}' if left else ''}: {exit_for_ended_run(self.view).reason}"
+        )
         return self
 
     def finds(self, node: str, failure_class: str, suspect: str | None, detail: str, **more: Any) -> Story:
@@ -360,7 +362,7 @@ class Story:
 
     def bans(self, step: int, origin: int) -> Story:
         record = Banned(step=step, origin=origin, reason="not finite soon after it was restored")
-        self.put(self.keys.of(Banned, step, origin), record)
+        self.put(self.keys.key(Banned, step, origin), record)
         self.lines.append(f"banned: step {step} of origin {origin} ({record.reason})")
         return self
 
@@ -368,24 +370,27 @@ class Story:
         generation = self.newest_plan().generation
         for node in nodes:
             done = Done(generation=generation, node_id=node, incarnation=self.incarnation(node))
-            self.put(self.keys.of(Done, generation, node), done)
+            self.put(self.keys.key(Done, generation, node), done)
         self.lines.append(f"workers ended well: {' '.join(nodes)}")
         return self
 
     def operator(self, kind: Any, node: str) -> Story:
         head = self.view.newest_plan()
         generation = head.generation if head is not None else 0
-        self.put(self.keys.of(Hold, node), Hold(node_id=node, kind=kind, generation=generation, reason="maintenance"))
+        self.put(
+            self.keys.key(NodeOverride, node),
+            NodeOverride(node_id=node, kind=kind, generation=generation, reason="maintenance"),
+        )
         self.lines.append(f"operator: {kind} {node} (seen generation {generation})")
         return self
 
     def operator_stops(self) -> Story:
-        self.put(self.keys.of(StopRequest), StopRequest(reason="enough"))
+        self.put(self.keys.key(StopRequest), StopRequest(reason="enough"))
         self.lines.append("operator: stop")
         return self
 
     def operator_rehearses(self, number: int = 1) -> Story:
-        self.put(self.keys.of(Rehearsal), Rehearsal(number=number, generation=self.view.generation, reason="a try"))
+        self.put(self.keys.key(Rehearsal), Rehearsal(number=number, generation=self.view.generation, reason="a try"))
         self.lines.append("operator: rehearse")
         return self
 
@@ -395,7 +400,7 @@ class Story:
         return self
 
     def ends(self, outcome: Any) -> Story:
-        self.put(self.keys.of(Finished), Finished(outcome=outcome, exit_code=0, reason="told", generation=1))
+        self.put(self.keys.key(Finished), Finished(outcome=outcome, exit_code=0, reason="told", generation=1))
         self.lines.append(f"finished: {outcome}")
         return self
 
@@ -403,7 +408,9 @@ class Story:
 
     def decides(self, **observed: Any) -> Decision:
         """The decision, told; a plan is not yet written."""
-        decision = decide(self.view, self.policy, ClockFacts(**observed), self.checkpointing, watched=self.watched)
+        decision = decide(
+            self.view, self.policy, ClockObservations(**observed), self.checkpointing, watched=self.watched
+        )
         if observed:
             self.lines.append("seen: " + ", ".join(f"{k} {_plain(v)}" for k, v in sorted(observed.items())))
         self.lines += told(decision)
@@ -413,14 +420,14 @@ class Story:
         """The decision must be a plan; it is written."""
         decision = self.decides(**observed)
         assert isinstance(decision, Commit), decision
-        self.put(self.keys.of(Plan, decision.plan.generation), decision.plan)
+        self.put(self.keys.key(Plan, decision.plan.generation), decision.plan)
         return decision.plan
 
     def waits(self, **observed: Any) -> Wait:
         decision = self.decides(**observed)
         assert isinstance(decision, Wait), decision
         if (record := decision.record) is not None:
-            self.put(self.keys.of_record(record), record)
+            self.put(self.keys.record_key(record), record)
         return decision
 
 
@@ -436,7 +443,7 @@ def started(*, nodes: str = "ab", standbys: str = "", **settings: Any) -> Story:
     return story
 
 
-def _copy(text: str, place: Any, topology: str, *, ddp: bool, finite: bool) -> Copy:
+def _copy(text: str, place: Any, topology: str, *, ddp: bool, finite: bool) -> SnapshotInfo:
     """``RANK@STEP/ORIGIN``, then ``+part`` for each part that is there, if not all are. ``^HISTORY`` may follow."""
     text, _, history = text.partition("^")
     name, _, only = text.partition("+")

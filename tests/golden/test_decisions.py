@@ -277,14 +277,14 @@ def test_silent_standby_comes_last(golden: Golden) -> None:
 
 def test_garbage_instead_of_the_next_plan(golden: Golden) -> None:
     story = golden(started(standbys="c"))
-    story.garbage(story.keys.of(Plan, 2), '{"record":"Plan","generation":2').waits()
+    story.garbage(story.keys.key(Plan, 2), '{"record":"Plan","generation":2').waits()
     story.goes("b").commits()
 
 
 def test_plan_of_another_generation_under_the_next_key(golden: Golden) -> None:
     story = golden(started(standbys="c"))
-    other = story.view.stored[story.keys.of(Plan, 1)]
-    story.put(story.keys.of(Plan, 2), other.record)
+    other = story.view.stored[story.keys.key(Plan, 1)]
+    story.put(story.keys.key(Plan, 2), other.record)
     story.lines.append("the plan of generation 1 stands under the key of generation 2")
     story.waits()
 

@@ -2,11 +2,11 @@
 
 from typing import Any
 
-from lmres.rendezvous.protocol.planner.fallback import DAMAGED, MISMATCH, NOT_EXACT, RESUME_ERROR
+from lmres.rendezvous.protocol.planner.fallback import NOT_EXACT, RESUME_ERROR, STATE_DAMAGED, STATE_MISMATCH
 from tests.golden.story import Golden, Story, started
 
 WAY_BACK = (RESUME_ERROR, "step 7 was reached, but the program does not stand where it stood")
-WIDER = (MISMATCH, "0.weight has the shape (32, 16) in the state and (64, 16) in the program")
+WIDER = (STATE_MISMATCH, "0.weight has the shape (32, 16) in the state and (64, 16) in the program")
 FILES = "0@100/3 1@100/3"
 NO_DATA = ("OSError", "Transport endpoint is not connected: /data")
 IN_SET_UP: dict[str, Any] = {"on_way_back": True, "in_set_up": True}
@@ -97,7 +97,7 @@ def test_failure_after_the_state_was_set_aside(golden: Golden) -> None:
 
 def test_way_back_finds_a_damaged_state(golden: Golden) -> None:
     story = golden(_restored())
-    story.bans(7, 1).raises("b", DAMAGED, "a digest is wrong", step=7, on_way_back=True)
+    story.bans(7, 1).raises("b", STATE_DAMAGED, "a digest is wrong", step=7, on_way_back=True)
     story.holds("a", "0@7/1", "0@6/1").holds("b", "1@7/1", "1@6/1").commits()
 
 

@@ -3,8 +3,8 @@
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.leases import LeaseTable
 from lmres.rendezvous.protocol.peer_loss import PeerLossTracker, loss_reason
-from lmres.rendezvous.protocol.records import Gone, Keys, Lease, Member, PeerLoss
-from lmres.rendezvous.protocol.view import View
+from lmres.rendezvous.protocol.records import Gone, Lease, Member, PeerLoss, RunKeys
+from lmres.rendezvous.protocol.view import StoreView
 from lmres.store.api import StoreEntry
 from tests.golden.story import Golden
 from tests.samples import member_of
@@ -16,8 +16,8 @@ class Watch:
     """One observer, ``a``. Time passes by its looks, one each interval and one where it is told that one is due."""
 
     def __init__(self, nodes: str) -> None:
-        self.keys = Keys(run="watch")
-        self.view = View(keys=self.keys)
+        self.keys = RunKeys(run="watch")
+        self.view = StoreView(keys=self.keys)
         self.leases = LeaseTable(interval_ms=INTERVAL, timeout_ms=TIMEOUT)
         self.peer_losses = PeerLossTracker()
         self.now_ms = self.revision = self._number = 0
@@ -47,12 +47,12 @@ class Watch:
         for node in nodes:
             self._incarnations[node] = self._incarnations.get(node, 0) + 1
             member = member_of(node, incarnation=self._name(node))
-            self._put(self.keys.of(Member, node), member)
+            self._put(self.keys.key(Member, node), member)
         return self._tell(f"joins: {' '.join(map(self._name, nodes))}")
 
     def goes(self, node: str) -> "Watch":
         gone = Gone(node_id=node, incarnation=self._name(node), how="lost", reason="told", by="a")
-        self._put(self.keys.of(Gone, node), gone)
+        self._put(self.keys.key(Gone, node), gone)
         return self._tell(f"gone: {self._name(node)}")
 
     def beats(self, nodes: str) -> "Watch":
@@ -75,7 +75,7 @@ class Watch:
             refused=refused,
             back=back,
         )
-        self._put(self.keys.of(PeerLoss, node, by), parted)
+        self._put(self.keys.key(PeerLoss, node, by), parted)
         what = "are there again" if back else "broke, and new ones are refused" if refused else "broke"
         return self._tell(f"noted by {parted.by_incarnation}: connections to {parted.incarnation} {what}")
 
@@ -103,14 +103,16 @@ class Watch:
     def _look(self) -> int | None:
         self.leases.observe(self._beats.values(), self.now_ms)
         self.peer_losses.observe(self.view, self.leases, self.now_ms)
-        return self.peer_losses.next_ms(self.view, self.leases, self._others(), self.now_ms)
+        return self.peer_losses.next_check_ms(self.view, self.leases, self._others(), self.now_ms)
 
     def _others(self) -> list[Member]:
         return [m for m in self.view.live_members() if m.node_id != "a"]
 
     def _found(self) -> str:
-        found = [(m, self.peer_losses.find(self.view, self.leases, m, self.now_ms)) for m in self._others()]
-        reasons = [(m, loss_reason(self.leases.quiet_ms(m.node_id, self.now_ms), by)) for m, by in found if by]
+        found = [
+            (m, self.peer_losses.witnesses_if_lost(self.view, self.leases, m, self.now_ms)) for m in self._others()
+        ]
+        reasons = [(m, loss_reason(self.leases.silence_ms(m.node_id, self.now_ms), by)) for m, by in found if by]
         return "; ".join(f"{m.incarnation} is lost: {reason}" for m, reason in reasons)
 
 

@@ -2,10 +2,10 @@
 
 from typing import Any
 
-from lmres.rendezvous.protocol.planner.fallback import REFUSED
+from lmres.rendezvous.protocol.planner.fallback import RESHARD_REFUSED
 from tests.golden.story import Golden, Story, started
 
-ZERO = (REFUSED, "ZeroRedundancyOptimizer splits its state by rank")
+ZERO = (RESHARD_REFUSED, "ZeroRedundancyOptimizer splits its state by rank")
 OF_THREE = "0@40/3 1@40/3 2@40/3"
 
 

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from lmres.scout.health.probes.gpus import Gpus
-from lmres.scout.health.probes.pair_process import try_product
+from lmres.scout.health.probes.gpus import NvmlReader
+from lmres.scout.health.probes.pair_process import check_matmul
 from tests.gpu.part import row, seconds
 
 
 def main() -> None:
-    gpus = Gpus()
+    gpus = NvmlReader()
     found = gpus.read()
     row("one look at all GPUs", seconds(gpus.read) * 1000, "ms")
     for gpu in found:
-        assert not gpu.lost, gpu.lost
+        assert not gpu.lost_reason, gpu.lost_reason
         assert gpu.name and gpu.celsius is not None, f"NVML tells too little: {gpu}"
         row(f"GPU {gpu.index}", gpu.name)
         row("temperature", gpu.celsius, "°C")
@@ -20,7 +20,7 @@ def main() -> None:
         row("memory errors", gpu.uncorrected if gpu.uncorrected is not None else "not told")
         row("NVLinks that are up", len(gpu.links_up))
     gpus.close()
-    product = try_product(len(found))
+    product = check_matmul(len(found))
     assert product == {"devices": len(found)}, product
     row("GPUs with a right matrix product", len(found))
 

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from lmres.adapters.replay.player import Player
+from lmres.adapters.replay.player import Replayer
 from tests.gpu.part import device_of, options, row
 
 STEPS = 10
@@ -30,14 +30,14 @@ def digests(net: nn.Module, device: str) -> tuple[dict[tuple[int, int], str], li
     def tell(*, step: int, part: int, digest: str, **_: Any) -> None:
         told[step, part] = digest
 
-    player = Player(1, tell=tell, covered=lambda *found: covered.append(found))
+    player = Replayer(1, on_result=tell, on_coverage=lambda *found: covered.append(found))
     data = torch.randn(64, 8, WIDTH, generator=torch.Generator().manual_seed(3)).to(device)
     times = []
     for step in range(1, STEPS):
         state = torch.cuda.get_rng_state() if device == "cuda" else torch.get_rng_state()
         began = time.perf_counter()
-        player.end_looking()
-        player.at_boundary(step, [net], ((data,), {}))
+        player.stop_recording_inputs()
+        player.on_step_boundary(step, [net], ((data,), {}))
         times.append(time.perf_counter() - began)
         assert torch.equal(state, torch.cuda.get_rng_state() if device == "cuda" else torch.get_rng_state())
         net(data).square().mean().backward()

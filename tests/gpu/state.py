@@ -21,7 +21,7 @@ from lmres.adapters.capture.collect import Collector
 from lmres.adapters.capture.copy import Copier, CopyResult
 from lmres.adapters.capture.layout import plan_layout, read
 from lmres.adapters.capture.state import TrainingState
-from lmres.adapters.capture.tensors import bits
+from lmres.adapters.capture.tensors import view_as_bits
 from lmres.gemini.protocol.messages import Seal
 from tests.contract.vault_kit import Node
 from tests.contract.vault_kit import restore as assign_restored
@@ -60,7 +60,7 @@ class Training:
     def sums(self) -> list[int]:
         """One number for the bits of each tensor."""
         held = [t for state in self.optimizer.state.values() for t in state.values()]
-        return [int(bits(t.detach()).sum(dtype=torch.int64)) for t in [*self.model.parameters(), *held]]
+        return [int(view_as_bits(t.detach()).sum(dtype=torch.int64)) for t in [*self.model.parameters(), *held]]
 
 
 def wait() -> None:
@@ -101,7 +101,7 @@ class Capturing:
         """Get the next buffer, and begin to pin it. ``waits``: until it is pinned."""
         self.grant = until(self.worker.poll_grant, "memory of the vault", BOUND_S)
         self.copier.prepare_for(self.snapshot)
-        self.copier.keep(self.worker.memories)
+        self.copier.set_buffers(self.worker.buffer_views)
         if waits:
             self.copier._wait_for_threads()
 
@@ -112,7 +112,7 @@ class Capturing:
     def end(self, step: int) -> CopyResult:
         """After the step, where the copy is over in any case."""
         copied = self.pending.finish()
-        assert not copied.torn, copied.torn
+        assert not copied.torn_reason, copied.torn_reason
         assert copied.finite and copied.all_finite
         lengths = {"shared_length": self.layout.shared_bytes, "own_length": self.layout.own_bytes}
         self.worker.seal(self.grant, Seal(step=step, topology="t", **lengths))
@@ -132,8 +132,8 @@ def main() -> None:
         pin(capturing)
         measure(capturing, size)
         put_back(capturing, size)
-        pins = capturing.copier._pins
-        assert pins is None or not pins.refused, f"{pins.refused} pieces of memory can not be pinned"
+        pins = capturing.copier._pinner
+        assert pins is None or not pins.failed_chunks, f"{pins.failed_chunks} pieces of memory can not be pinned"
     finally:
         capturing.worker.close()
         capturing.node.close()
@@ -153,8 +153,8 @@ def fitting(given: Options) -> float:
 
 def pin(capturing: Capturing) -> None:
     """Show how long the driver's lock holds up the program while a buffer is pinned."""
-    if (pins := capturing.copier._pins) is not None:
-        began, pinned = time.perf_counter(), pins._thread.submit(int)
+    if (pins := capturing.copier._pinner) is not None:
+        began, pinned = time.perf_counter(), pins._executor.submit(int)
         row("the longest wait for a kernel while it is pinned", longest_wait_ms(capturing.training, pinned.done), "ms")
         row("until it is pinned", time.perf_counter() - began, "s")
 

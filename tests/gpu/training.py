@@ -58,7 +58,7 @@ def run_trial(trial: GpuTrial) -> None:
 def main() -> None:
     exit_on_signals()
     given = options()
-    deadline_s = time.monotonic() + gpu.LIMIT_S
+    deadline_s = time.monotonic() + gpu.DEFAULT_TIMEOUT_S
     if given.simulated:
         simulate_gpus(given.folder)
         ranks = RANKS

@@ -20,9 +20,9 @@ from torch.distributed import run as torchrun
 from torch.distributed.launcher import api
 
 from lmres.prefix import roll_call
-from lmres.prefix.reports import Request
-from lmres.prefix.rewrite import rewritten
-from lmres.rendezvous.torch_agent import given_node_rank, host_index
+from lmres.prefix.reports import RunRequest
+from lmres.prefix.rewrite import rewrite_launch
+from lmres.rendezvous.torch_agent import explicit_node_rank, host_index
 from tests.launch_lines.table import Task
 
 GPUS_PER_HOST = 8
@@ -80,7 +80,7 @@ def _worker_count(option: str) -> int:
     return int(option)
 
 
-def capture_launch(task: Task, request: Request, program: list[str], search_path: Path) -> Launch:
+def capture_launch(task: Task, request: RunRequest, program: list[str], search_path: Path) -> Launch:
     """Run the task's launcher up to the point where the agent would start. Call this within ``isolated``.
 
     Args:
@@ -113,13 +113,13 @@ def capture_launch(task: Task, request: Request, program: list[str], search_path
     return launches[0]
 
 
-def _apply_prefix(task: Task, request: Request, config: api.LaunchConfig, command: list[str]) -> Launch:
+def _apply_prefix(task: Task, request: RunRequest, config: api.LaunchConfig, command: list[str]) -> Launch:
     launch = Launch(task=task, plain=copy.deepcopy(config))
     stderr = io.StringIO()
     try:
-        with contextlib.redirect_stderr(stderr), rewritten(request, config, command):
+        with contextlib.redirect_stderr(stderr), rewrite_launch(request, config, command):
             launch.prefixed = config
-            launch.node_rank = given_node_rank()
+            launch.node_rank = explicit_node_rank()
             launch.host_index = host_index()
             raise InterruptedError  # after a success, the next task's launch would be a new training
     except InterruptedError:

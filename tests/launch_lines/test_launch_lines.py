@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from lmres.prefix.reports import Request
+from lmres.prefix.reports import RunRequest
 from lmres.rendezvous.options import BACKEND, parse_options
-from lmres.rendezvous.protocol.joining import config_difference
+from lmres.rendezvous.protocol.joining import describe_config_mismatch
 from tests.launch_lines.groups import assigned_node_ranks, form_groups, run_config
 from tests.launch_lines.launching import Launch, capture_launch, isolated
 from tests.launch_lines.table import LaunchLine, expand_tasks, load_lines
@@ -41,12 +41,12 @@ class Outcome:
 
 def launch_scenarios(line: LaunchLine, folder: Path) -> Outcome:
     tasks = expand_tasks(line)
-    checkpoints = Request(checkpoints=str(folder / "checkpoints" / line.name))
+    checkpoints = RunRequest(checkpoints=str(folder / "checkpoints" / line.name))
     no_programs = folder / "empty"
     return Outcome(
         line=line,
-        default=[capture_launch(task, Request(), PROGRAM, no_programs) for task in tasks],
-        with_etcd=[capture_launch(task, Request(), PROGRAM, folder) for task in tasks],
+        default=[capture_launch(task, RunRequest(), PROGRAM, no_programs) for task in tasks],
+        with_etcd=[capture_launch(task, RunRequest(), PROGRAM, folder) for task in tasks],
         with_checkpoints=[capture_launch(task, checkpoints, PROGRAM, no_programs) for task in tasks],
         other_program=[capture_launch(task, checkpoints, OTHER_PROGRAM, no_programs) for task in tasks],
     )
@@ -119,7 +119,7 @@ def test_the_agents_are_accepted_together(outcome):
                 config=config.rdzv_configs,
             )
             node_ids.add(options.node_id or launch.task.host)
-            assert config_difference(run_config(launch), run_config(launches[0])) == ""
+            assert describe_config_mismatch(run_config(launch), run_config(launches[0])) == ""
         assert len(node_ids) == len(launches)
 
 

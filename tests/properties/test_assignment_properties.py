@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lmres.quorum.assignment import SamplePool, after_step, assigned
+from lmres.quorum.assignment import SamplePool, next_sample, remove_used_samples
 
 SLOTS = range(4)
 
@@ -14,10 +14,10 @@ def test_each_sample_is_used_once(size: int, batch: int, living: list[set[int]])
     for slots in [*living, *[{0, 3}] * (size + 1)]:
         tally = {}
         for slot in slots:
-            samples = [assigned(pool, slot, count) for count in range(batch)]
+            samples = [next_sample(pool, slot, count) for count in range(batch)]
             mine = [sample for sample in samples if sample is not None]
             tally[slot] = len(mine)
             used += mine
-        pool = after_step(pool, tally)
+        pool = remove_used_samples(pool, tally)
     assert sorted(used) == list(range(size))
     assert len(pool) == 0

@@ -11,15 +11,20 @@ from hypothesis import strategies as st
 
 from lmres.errors import ExitCode, RecordError
 from lmres.rendezvous.protocol.codec import TYPE_KEY, decode, encode
-from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo, Plan, Streak
-from lmres.rendezvous.protocol.records import PLACES, Call, Lease
-from lmres.scout.hangs.report import WORK_PHASES, DevicePace
+from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo, FailureStreak, Plan
+from lmres.rendezvous.protocol.records import KEY_PATTERNS, DeciderRequest, Lease
+from lmres.scout.hangs.report import WORK_PHASES, DeviceTiming
 from tests.unit.rendezvous.every_record import RECORDS
 
 KINDS: tuple[type, ...] = tuple(type(r) for r in RECORDS)
 CHECKED = {"Plan", "Epoch", "Holdings"}
 """Records that refuse some values of their fields' types."""
-SIMPLE: tuple[type, ...] = (*(kind for kind in KINDS if kind.__name__ not in CHECKED), Cause, ExceptionInfo, Streak)
+SIMPLE: tuple[type, ...] = (
+    *(kind for kind in KINDS if kind.__name__ not in CHECKED),
+    Cause,
+    ExceptionInfo,
+    FailureStreak,
+)
 TEXT = st.text(max_size=30)
 NUMBER = st.integers(-(2**70), 2**70)
 PHASES = st.tuples(*[NUMBER] * len(WORK_PHASES))
@@ -47,8 +52,10 @@ def values(hint: Any) -> st.SearchStrategy[Any]:
         ExitCode: st.sampled_from(ExitCode),
         float: st.floats(allow_nan=False, allow_infinity=False),
         type(None): st.none(),
-        Call: st.builds(Call, node_id=TEXT, incarnation=TEXT, generation=NUMBER, group=NUMBER),  # as a part
-        DevicePace: st.builds(DevicePace, kernels_us=NUMBER, stream_us=PHASES, host_us=PHASES, held_us=PHASES),
+        DeciderRequest: st.builds(
+            DeciderRequest, node_id=TEXT, incarnation=TEXT, generation=NUMBER, group=NUMBER
+        ),  # as a part
+        DeviceTiming: st.builds(DeviceTiming, kernels_us=NUMBER, stream_us=PHASES, host_us=PHASES, held_us=PHASES),
     }
     return plain[hint] if hint in plain else records(hint)
 
@@ -103,4 +110,4 @@ def test_a_torn_or_dented_text(data: st.DataObject) -> None:
 
 
 def test_every_kind_of_record_is_covered() -> None:
-    assert set(KINDS) >= set(PLACES) | {Plan, Lease}
+    assert set(KINDS) >= set(KEY_PATTERNS) | {Plan, Lease}

@@ -7,13 +7,13 @@ from typing import Any
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lmres.gemini.protocol.inventory import Copy, Holdings, StatePart, topology_text
+from lmres.gemini.protocol.inventory import SnapshotInfo, SnapshotInventory, StatePart, encode_topology
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol.codec import encode
-from lmres.rendezvous.protocol.plan import Cause, Plan, Quarantined, Streak, Strike
+from lmres.rendezvous.protocol.plan import Cause, FailureStreak, Plan, Quarantined, Strike
 from lmres.rendezvous.protocol.planner.decide import decide
-from lmres.rendezvous.protocol.planner.decisions import ClockFacts, Commit
-from lmres.rendezvous.protocol.planner.resume import Checkpointing, valid_holdings
+from lmres.rendezvous.protocol.planner.decisions import ClockObservations, Commit
+from lmres.rendezvous.protocol.planner.resume import Checkpointing, valid_inventories
 from lmres.rendezvous.protocol.records import (
     Banned,
     Done,
@@ -21,18 +21,18 @@ from lmres.rendezvous.protocol.records import (
     Finished,
     Formed,
     Gone,
-    Hold,
-    Keys,
     Member,
+    NodeOverride,
     Ready,
     RunConfig,
+    RunKeys,
     StopRequest,
 )
-from lmres.rendezvous.protocol.view import View
+from lmres.rendezvous.protocol.view import StoreView
 from lmres.store.api import StoreEntry
 from tests.samples import config_of, member_of, plan_of
 
-KEYS = Keys(run="p")
+KEYS = RunKeys(run="p")
 NODES = st.sampled_from("abcde")
 INCARNATIONS = st.sampled_from((1, 2))
 SETS = st.frozensets(NODES, max_size=3)
@@ -45,7 +45,7 @@ def name(node: str, number: int) -> str:
 @st.composite
 def configs(draw: st.DrawFn) -> tuple[str, Any]:
     low = draw(st.integers(1, 3))
-    return KEYS.of(RunConfig), config_of(low, low + draw(st.integers(0, 2)))
+    return KEYS.key(RunConfig), config_of(low, low + draw(st.integers(0, 2)))
 
 
 @st.composite
@@ -53,14 +53,14 @@ def members(draw: st.DrawFn) -> tuple[str, Any]:
     node = draw(NODES)
     incarnation, domain = name(node, draw(INCARNATIONS)), draw(st.sampled_from("xy"))
     member = member_of(node, incarnation=incarnation, host="h", boot_id="boot", failure_domain=domain)
-    return KEYS.of(Member, node), member
+    return KEYS.key(Member, node), member
 
 
 @st.composite
 def gone(draw: st.DrawFn) -> tuple[str, Any]:
     node = draw(NODES)
     how = draw(st.sampled_from(("left", "lost", "refused")))
-    return KEYS.of(Gone, node), Gone(
+    return KEYS.key(Gone, node), Gone(
         node_id=node,
         incarnation=name(node, draw(INCARNATIONS)),
         how=how,
@@ -74,7 +74,9 @@ def gone(draw: st.DrawFn) -> tuple[str, Any]:
 def holds(draw: st.DrawFn) -> tuple[str, Any]:
     node = draw(NODES)
     kind = draw(st.sampled_from(("drain", "readmit")))
-    return KEYS.of(Hold, node), Hold(node_id=node, kind=kind, generation=draw(st.integers(0, 3)), reason="r")
+    return KEYS.key(NodeOverride, node), NodeOverride(
+        node_id=node, kind=kind, generation=draw(st.integers(0, 3)), reason="r"
+    )
 
 
 @st.composite
@@ -106,14 +108,14 @@ def evidence(draw: st.DrawFn) -> tuple[str, Any]:
         fit=draw(st.booleans()),
         number=number,
     )
-    return KEYS.of(Evidence, generation, reporter, number), record
+    return KEYS.key(Evidence, generation, reporter, number), record
 
 
 @st.composite
 def plans(draw: st.DrawFn) -> tuple[str, Any]:
     generation = draw(st.integers(1, 3))
     nodes = draw(st.lists(NODES, unique=True, min_size=1, max_size=3))
-    return KEYS.of(Plan, generation), plan_of(
+    return KEYS.key(Plan, generation), plan_of(
         generation,
         {n: name(n, draw(INCARNATIONS)) for n in nodes},
         action=draw(st.sampled_from(("start", "restart", "replace", "replace", "stop"))),
@@ -121,7 +123,9 @@ def plans(draw: st.DrawFn) -> tuple[str, Any]:
         reason="r",
         dismissed=dict.fromkeys(draw(SETS), "r"),
         strikes=tuple(Strike(node_id=n, at_run_ms=0) for n in draw(SETS)),
-        streak=Streak(signature="unknown | several workers, no clear cause | step None", count=draw(st.integers(0, 3))),
+        streak=FailureStreak(
+            signature="unknown | several workers, no clear cause | step None", count=draw(st.integers(0, 3))
+        ),
         exit_code=draw(st.none() | st.just(1)),
     )
 
@@ -131,7 +135,7 @@ def steps(draw: st.DrawFn) -> tuple[str, Any]:
     node, generation = draw(NODES), draw(st.integers(1, 3))
     incarnation = name(node, draw(INCARNATIONS))
     if draw(st.booleans()):
-        return KEYS.of(Done, generation, node), Done(generation=generation, node_id=node, incarnation=incarnation)
+        return KEYS.key(Done, generation, node), Done(generation=generation, node_id=node, incarnation=incarnation)
     record = Ready(
         generation=generation,
         node_id=node,
@@ -140,13 +144,13 @@ def steps(draw: st.DrawFn) -> tuple[str, Any]:
         master_port=1,
         restarts_left=draw(st.none() | st.integers(0, 1)),
     )
-    return KEYS.of(Ready, generation, node), record
+    return KEYS.key(Ready, generation, node), record
 
 
 @st.composite
-def copies(draw: st.DrawFn) -> Copy:
+def copies(draw: st.DrawFn) -> SnapshotInfo:
     rank, step, origin = draw(st.integers(0, 2)), draw(st.integers(1, 2)), draw(st.integers(1, 2))
-    return Copy(
+    return SnapshotInfo(
         rank=rank,
         step=step,
         origin=origin,
@@ -156,7 +160,7 @@ def copies(draw: st.DrawFn) -> Copy:
         place=draw(st.sampled_from(("memory", "durable"))),
         finite=draw(st.sampled_from((True, True, True, False))),
         trust="unverified",
-        topology=topology_text(nodes=draw(st.integers(1, 3)), local_world_size=1),
+        topology=encode_topology(nodes=draw(st.integers(1, 3)), local_world_size=1),
     )
 
 
@@ -164,7 +168,7 @@ def copies(draw: st.DrawFn) -> Copy:
 def holdings(draw: st.DrawFn) -> tuple[str, Any]:
     node = draw(NODES)
     held = tuple(draw(st.lists(copies(), max_size=5)))
-    return KEYS.of(Holdings, node), Holdings(
+    return KEYS.key(SnapshotInventory, node), SnapshotInventory(
         node_id=node,
         incarnation=name(node, draw(INCARNATIONS)),
         generation=draw(st.integers(0, 3)),
@@ -177,14 +181,14 @@ def holdings(draw: st.DrawFn) -> tuple[str, Any]:
 
 OTHERS = st.sampled_from(
     (
-        (KEYS.of(StopRequest), StopRequest(reason="r")),
-        (KEYS.of(Formed, 1), Formed(generation=1, master_address="::1", master_port=1)),
-        (KEYS.of(Finished), Finished(outcome="failed", exit_code=1, reason="r", generation=1)),
-        (KEYS.of(Banned, 1, 1), Banned(step=1, origin=1, reason="r")),
-        (KEYS.of(Holdings, "a"), "junk"),
-        (KEYS.of(Plan, 4), "junk"),
-        (KEYS.of(Member, "a"), "junk"),
-        (KEYS.of(Hold, "a"), "junk"),
+        (KEYS.key(StopRequest), StopRequest(reason="r")),
+        (KEYS.key(Formed, 1), Formed(generation=1, master_address="::1", master_port=1)),
+        (KEYS.key(Finished), Finished(outcome="failed", exit_code=1, reason="r", generation=1)),
+        (KEYS.key(Banned, 1, 1), Banned(step=1, origin=1, reason="r")),
+        (KEYS.key(SnapshotInventory, "a"), "junk"),
+        (KEYS.key(Plan, 4), "junk"),
+        (KEYS.key(Member, "a"), "junk"),
+        (KEYS.key(NodeOverride, "a"), "junk"),
     )
 )
 _OFTEN = members() | gone() | evidence() | plans() | holdings()
@@ -196,7 +200,7 @@ POLICIES = st.builds(
     on_no_standby=st.sampled_from(("wait", "shrink", "fail")),
 )
 OBSERVED = st.builds(
-    ClockFacts,
+    ClockObservations,
     unconfirmed=SETS,
     silent=SETS,
     late=SETS,
@@ -206,8 +210,8 @@ OBSERVED = st.builds(
 )
 
 
-def view_of(entries: list[StoreEntry]) -> View:
-    view = View(keys=KEYS)
+def view_of(entries: list[StoreEntry]) -> StoreView:
+    view = StoreView(keys=KEYS)
     view.apply(entries, len(entries) + 1)
     return view
 
@@ -223,7 +227,9 @@ def entries_of(config: tuple[str, Any], records: list[tuple[str, Any]]) -> list[
 
 @settings(max_examples=400)
 @given(configs(), RECORDS, POLICIES, OBSERVED, st.booleans(), st.randoms(use_true_random=False))
-def test_decide(config: Any, records: Any, policy: Recovery, observed: ClockFacts, keeps: bool, shuffled: Any) -> None:
+def test_decide(
+    config: Any, records: Any, policy: Recovery, observed: ClockObservations, keeps: bool, shuffled: Any
+) -> None:
     entries, keeping = entries_of(config, records), Checkpointing(enabled=keeps)
     view = view_of(entries)
     decision = decide(view, policy, observed, keeping)
@@ -235,7 +241,7 @@ def test_decide(config: Any, records: Any, policy: Recovery, observed: ClockFact
         check_state(view, decision.plan, observed, keeps)
 
 
-def check_state(view: View, plan: Plan, observed: ClockFacts, keeps: bool) -> None:
+def check_state(view: StoreView, plan: Plan, observed: ClockObservations, keeps: bool) -> None:
     """A plan that starts workers names a step that is there, once everybody has told."""
     head = view.newest_plan()
     assert plan.origin > (head.origin if head is not None else 0)
@@ -245,7 +251,7 @@ def check_state(view: View, plan: Plan, observed: ClockFacts, keeps: bool) -> No
         assert (plan.recovery_step, plan.recovery_origin, set(plan.recovery_source.values())) == (0, 0, {"none"})
         return
     generation = head.generation if head is not None else 0
-    held = valid_holdings(view, generation)
+    held = valid_inventories(view, generation)
     missing = {m.node_id for m in view.live_members()} - {h.node_id for h in held}
     assert missing <= observed.holdings_overdue | observed.silent
     assert all(h.generation == generation and view.is_live(h.node_id, h.incarnation) for h in held)
@@ -255,11 +261,11 @@ def check_state(view: View, plan: Plan, observed: ClockFacts, keeps: bool) -> No
     key = (plan.recovery_step, plan.recovery_origin)
     there = [c for h in held for c in h.copies if c.key == key]
     assert {c.rank for c in there} >= set(range(there[0].world_size if plan.recovery_topology else len(plan.active)))
-    assert key not in {(b.step, b.origin) for b in view.banned()}
+    assert key not in {(b.step, b.origin) for b in view.banned_snapshots()}
     assert set(plan.recovery_source) == {str(n.slot) for n in plan.active}
 
 
-def check_plan(view: View, plan: Plan) -> None:
+def check_plan(view: StoreView, plan: Plan) -> None:
     head = view.newest_plan()
     if head is None:
         assert plan.action == "start"

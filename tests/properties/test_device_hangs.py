@@ -99,7 +99,7 @@ def hangs(draw: st.DrawFn) -> tuple[int, list[WorkerObservation]]:
 def test_the_hung_rank_is_named(hang: tuple[int, list[WorkerObservation]]) -> None:
     hung, workers = hang
     found = localize(sights(*workers))
-    assert (found.verdict, [s.rank for s in found.suspects], found.excused) == ("attributed", [hung], False)
+    assert (found.verdict, [s.rank for s in found.suspects], found.tolerated) == ("attributed", [hung], False)
 
 
 @given(hangs(), st.data())
@@ -130,5 +130,5 @@ def test_old_or_missing_reports_never_blame_a_healthy_rank(
 
     silent = data.draw(st.sets(st.sampled_from([w.rank for w in workers]), max_size=2))
     reports = sights(*(damaged(w) for w in workers if w.rank not in silent))
-    found = localize(reports, unheard={f"silent{r}": [r] for r in silent})
+    found = localize(reports, unreported={f"silent{r}": [r] for r in silent})
     assert found.verdict == "inconclusive" or [s.rank for s in found.suspects] == [hung]

@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lmres.adapters.watch.stream_times import WAITING, StreamTimes
-from lmres.scout.hangs.report import WORK_PHASES, DevicePace, RankPace
-from lmres.scout.straggler import StragglerJudge
+from lmres.scout.hangs.report import WORK_PHASES, DeviceTiming, RankTiming
+from lmres.scout.straggler import StragglerDetector
 
 MS = 1_000_000
 RANKS = 4
@@ -41,7 +41,7 @@ class Rank:
         self.queue: deque[int] = deque(maxlen=depth)
         self.times = StreamTimes()
         self._origin = -(rank + 1) * 10**12
-        self.times.align(0, self._origin)
+        self.times.align_clocks(0, self._origin)
 
     def launch(self, duration_ns: int = 0) -> None:
         if len(self.queue) == self.queue.maxlen:
@@ -52,30 +52,30 @@ class Rank:
     def enter(self, phase: int) -> None:
         queued_ns = self.host_ns
         self.launch()
-        self.times.event(queued_ns, self.host_ns, self.stream_ns + self._origin)
+        self.times.record_event(queued_ns, self.host_ns, self.stream_ns + self._origin)
         self.times.phase = phase
 
     def wait_until(self, end_ns: int) -> None:
         self.launch(end_ns - self.stream_ns)
-        self.times.waited(self.host_ns, self.stream_ns + self._origin)
+        self.times.record_wait(self.host_ns, self.stream_ns + self._origin)
 
-    def pace(self) -> RankPace:
+    def pace(self) -> RankTiming:
         total = self.times.total
-        stream, host, held = (tuple(ns // 1000 for ns in times) for times in (total.stream, total.host, total.held))
-        return RankPace(
+        stream, host, held = (tuple(ns // 1000 for ns in times) for times in (total.stream, total.host, total.blocked))
+        return RankTiming(
             rank=self.rank,
             steps=total.steps,
             busy_us=sum(stream[:LOADER]),
             input_us=stream[LOADER],
             waiting_us=total.waiting // 1000,
-            device=DevicePace(kernels_us=total.kernels // 1000, stream_us=stream, host_us=host, held_us=held),
+            device=DeviceTiming(kernels_us=total.kernels // 1000, stream_us=stream, host_us=host, held_us=held),
         )
 
 
 def named(job: Job, host: dict[int, float], device: dict[int, float], *, since: int = 0) -> set[tuple[int | None, str]]:
     """Return all verdicts of a run in which hosts and devices are so many times slower from step ``since`` on."""
     ranks, chance = [Rank(rank, job.depth) for rank in range(RANKS)], random.Random(0)
-    judge = StragglerJudge(ranks=RANKS, slowdown=1.5, windows=3)
+    judge = StragglerDetector(ranks=RANKS, slowdown=1.5, windows=3)
     found: set[tuple[int | None, str]] = set()
 
     def work(phase: int, host_share: float, device_share: float) -> None:
@@ -106,7 +106,7 @@ def named(job: Job, host: dict[int, float], device: dict[int, float], *, since: 
             if rank.rank in job.loggers and step % job.log_every == 0:
                 rank.host_ns = max(rank.host_ns, rank.stream_ns)
         paces = {f"node {rank.rank}": (rank.pace(),) for rank in ranks}
-        found |= {(slow.rank, slow.cause) for slow in judge.see(paces, ranks[0].stream_ns // MS)}
+        found |= {(slow.rank, slow.cause) for slow in judge.observe(paces, ranks[0].stream_ns // MS)}
     return found
 
 
@@ -166,20 +166,20 @@ def test_a_rank_is_not_named_for_being_behind_the_others(job: Job, host: dict[in
 
 
 def test_a_slow_host_is_found_among_many_ranks_of_which_half_wait_for_their_loss() -> None:
-    def pace(rank: int, steps: int) -> RankPace:
+    def pace(rank: int, steps: int) -> RankTiming:
         stream, host, held = (110, 150, 0) if rank == 1 else (50, 50, 110) if rank % 2 == 0 else (0, 50, 0)
         user = [(steps * 1000 * ms, *(steps * 25_000,) * 2, 0, 0) for ms in (stream, host)]
-        device = DevicePace(
+        device = DeviceTiming(
             kernels_us=steps * 50_000, stream_us=user[0], host_us=user[1], held_us=(steps * 1000 * held, 0, 0, 0, 0)
         )
         busy_us = sum(user[0])
         waiting_us = steps * 160_000 - busy_us
-        return RankPace(rank=rank, steps=steps, busy_us=busy_us, input_us=0, waiting_us=waiting_us, device=device)
+        return RankTiming(rank=rank, steps=steps, busy_us=busy_us, input_us=0, waiting_us=waiting_us, device=device)
 
     for ranks in (3, 64, 1001):
-        judge = StragglerJudge(ranks=ranks, slowdown=1.5, windows=1)
+        judge = StragglerDetector(ranks=ranks, slowdown=1.5, windows=1)
         for steps in (0, 10):
-            found = judge.see({str(rank): (pace(rank, steps),) for rank in range(ranks)}, steps * 160)
+            found = judge.observe({str(rank): (pace(rank, steps),) for rank in range(ranks)}, steps * 160)
         assert [(slow.rank, slow.cause) for slow in found] == [(1, "host")]
 
 
@@ -202,4 +202,4 @@ def test_all_time_of_the_stream_is_counted_once(parts: list[tuple[int, int, int,
     assert (total.steps, sum(total.stream) + total.waiting) == (len(parts), rank.stream_ns)
     assert total.waiting >= sum(wait_ns for *_, wait_ns in parts)
     assert 0 <= total.kernels <= sum(total.stream)
-    assert min(*total.host, *total.held) >= 0 and sum(total.host) + sum(total.held) <= rank.host_ns
+    assert min(*total.host, *total.blocked) >= 0 and sum(total.host) + sum(total.blocked) <= rank.host_ns

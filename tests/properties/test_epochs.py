@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from lmres.quorum.epoch import HeldState, MemberProgress, agree, joined, without
+from lmres.quorum.epoch import HeldState, MemberProgress, add_member, plan_reconciliation, remove_member
 from lmres.rendezvous.protocol.records import Epoch, EpochMember
 
 SEEDS = 300
@@ -35,12 +35,12 @@ class World:
         self.epoch: Epoch | None = None
         self.lives = 0
         for slot in range(SLOTS):
-            self.join(slot).holds = HeldState.ALIKE
+            self.join(slot).holds = HeldState.IDENTICAL
 
     def join(self, slot: int) -> Process:
         self.lives += 1
         process = Process(f"life {self.lives}")
-        self.epoch = joined(self.epoch, EpochMember(slot=slot, life=process.life, pulses=("",)))
+        self.epoch = add_member(self.epoch, EpochMember(slot=slot, life=process.life, pulses=("",)))
         self.processes = {life: p for life, p in self.processes.items() if self.epoch.index(life) is not None}
         self.processes[process.life] = process
         return process
@@ -57,21 +57,24 @@ class World:
         for process in self.rng.sample(members, self.rng.randrange(len(members))):
             if process is not survivor:
                 del self.processes[process.life]
-                self.epoch = without(self.epoch, process.life, has_finished=False) or self.epoch
+                self.epoch = remove_member(self.epoch, process.life, has_finished=False) or self.epoch
 
     def meet(self) -> list[Process]:
         """Let the members of the newest epoch meet until no death interrupts them. Return those that take part."""
         while True:
             members = self.members()
-            agreed = agree(
+            agreed = plan_reconciliation(
                 [
                     MemberProgress(
-                        holds=p.holds, can_give=self.is_boundary(), step=len(p.results), finished=(len(p.results),)
+                        held_state=p.holds,
+                        can_donate=self.is_boundary(),
+                        step=len(p.results),
+                        finished_units=(len(p.results),),
                     )
                     for p in members
                 ]
             )
-            for order in agreed.hand_overs if self.hands_over else ():
+            for order in agreed.result_transfers if self.hands_over else ():
                 for receiver in order.receivers:
                     if self.rng.random() < 0.2:
                         break
@@ -80,9 +83,9 @@ class World:
                 self.kill_some()
                 continue
             for receiver in agreed.receivers:
-                assert agreed.sender is not None
-                members[receiver].results = list(members[agreed.sender].results)
-            present = [members[i] for i in agreed.present]
+                assert agreed.donor is not None
+                members[receiver].results = list(members[agreed.donor].results)
+            present = [members[i] for i in agreed.participants]
             if len({len(p.results) for p in present}) > 1 and self.hands_over:
                 continue  # a hand-over was interrupted, so they meet again
             for process in present:

@@ -19,8 +19,8 @@ from lmres.policy.schema import (
     policy_to_yaml,
 )
 from lmres.policy.strict_yaml import Section
-from lmres.policy.values import is_nothing
-from lmres.rendezvous.options import KEYS, encode_run_id, parse_endpoint
+from lmres.policy.values import is_null_text
+from lmres.rendezvous.options import RDZV_CONF_KEYS, encode_run_id, parse_endpoint
 from tests.unit.options_kit import options
 
 NAMES = [
@@ -115,7 +115,7 @@ def values(schema: dict[str, Any]) -> st.SearchStrategy[Any]:
         case "string" if "examples" in schema:
             return st.sampled_from([*schema["examples"], "module:Outer.Class", "_ähnlich.b1:C"])
         case "string":
-            return st.text(min_size=1, max_size=30).filter(lambda text: text.isprintable() and not is_nothing(text))
+            return st.text(min_size=1, max_size=30).filter(lambda text: text.isprintable() and not is_null_text(text))
         case "integer":
             return st.integers(schema["minimum"], schema["maximum"])
     low, high = (schema.get(f"exclusive{end}", schema.get(end.lower())) for end in ("Minimum", "Maximum"))
@@ -160,7 +160,9 @@ def test_policies_differ_exactly_when_their_digests_do(one: Policy, two: Policy)
     run_id=st.text(max_size=300),
     nodes=st.tuples(st.integers(-2, 5), st.integers(-2, 5)),
     local_addr=st.none() | st.text(),
-    config=st.dictionaries(st.sampled_from(sorted(KEYS)) | st.text(), SCALARS | st.sampled_from(["tcp", "file", "3"])),
+    config=st.dictionaries(
+        st.sampled_from(sorted(RDZV_CONF_KEYS)) | st.text(), SCALARS | st.sampled_from(["tcp", "file", "3"])
+    ),
 )
 def test_any_launch_options(
     endpoint: str, run_id: str, nodes: tuple[int, int], local_addr: str | None, config: dict[str, object]

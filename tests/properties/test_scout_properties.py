@@ -6,9 +6,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lmres.scout.hangs.localize import Localized, Suspect, localize
-from lmres.scout.hangs.report import PHASES, GroupObservation, HangReport, OpMark, RankPace, WorkerObservation
-from lmres.scout.straggler import FoundStraggler, StragglerJudge
+from lmres.scout.hangs.localize import HangDiagnosis, Suspect, localize
+from lmres.scout.hangs.report import (
+    PHASES,
+    CollectiveRecord,
+    GroupObservation,
+    HangReport,
+    RankTiming,
+    WorkerObservation,
+)
+from lmres.scout.straggler import StragglerDetector, StragglerVerdict
 from tests.unit.scout.sights import group, report_of, worker
 
 Ops = tuple[tuple[str, str], ...]
@@ -24,7 +31,9 @@ ops = st.lists(
 
 
 def sight_of(rank: int, entered: Ops, size: int, *, waits: bool, **fields: object) -> WorkerObservation:
-    recent = tuple(OpMark(number=i + 1, op=op, shape=shape, step=i // 2 + 1) for i, (op, shape) in enumerate(entered))
+    recent = tuple(
+        CollectiveRecord(number=i + 1, op=op, shape=shape, step=i // 2 + 1) for i, (op, shape) in enumerate(entered)
+    )
     count = len(entered)
     seen = group(count, count - waits, ranks=range(size), recent=recent)
     return worker(rank, seen, step=9, **fields)
@@ -63,8 +72,13 @@ def anything(draw: st.DrawFn) -> list[WorkerObservation]:
     return found
 
 
-def same_but_words(a: Localized, b: Localized) -> bool:
-    return (a.failure_class, a.verdict, a.suspects, a.excused) == (b.failure_class, b.verdict, b.suspects, b.excused)
+def same_but_words(a: HangDiagnosis, b: HangDiagnosis) -> bool:
+    return (a.failure_class, a.verdict, a.suspects, a.tolerated) == (
+        b.failure_class,
+        b.verdict,
+        b.suspects,
+        b.tolerated,
+    )
 
 
 @given(anything(), st.data())
@@ -133,23 +147,23 @@ def test_the_only_missing_rank_is_found(plain: Ops, size: int, data: st.DataObje
     workers = [sight_of(r, plain, size, waits=True) for r in range(size) if r != late]
     workers.append(sight_of(late, behind, size, waits=False, phase=phase, state=state))
     found = localize(hang_reports(workers))
-    assert (found.failure_class, found.verdict, found.excused) == ("hang", "attributed", False)
+    assert (found.failure_class, found.verdict, found.tolerated) == ("hang", "attributed", False)
     assert [s.rank for s in found.suspects] == [late]
 
 
 # -- stragglers -------------------------------------------------------------------------------------------------------
 
 
-def verdicts(costs: dict[int, int], *, ranks_per_node: int = 1, windows: int = 3) -> list[FoundStraggler]:
-    judge = StragglerJudge(ranks=len(costs), slowdown=1.5, windows=3)
-    found: list[FoundStraggler] = []
+def verdicts(costs: dict[int, int], *, ranks_per_node: int = 1, windows: int = 3) -> list[StragglerVerdict]:
+    judge = StragglerDetector(ranks=len(costs), slowdown=1.5, windows=3)
+    found: list[StragglerVerdict] = []
     for n in range(windows + 1):
-        paces: dict[str, tuple[RankPace, ...]] = {}
+        paces: dict[str, tuple[RankTiming, ...]] = {}
         for r, cost_us in costs.items():
-            pace = RankPace(rank=r, steps=10 * n, busy_us=10 * n * cost_us, input_us=0, waiting_us=0)
+            pace = RankTiming(rank=r, steps=10 * n, busy_us=10 * n * cost_us, input_us=0, waiting_us=0)
             node = f"n{r // ranks_per_node}"
             paces[node] = (*paces.get(node, ()), pace)
-        found += judge.see(paces, 1_000 * n)
+        found += judge.observe(paces, 1_000 * n)
     return found
 
 

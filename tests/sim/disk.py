@@ -7,14 +7,14 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from lmres.gemini.files import layout
-from lmres.gemini.protocol.inventory import Copy, Key
+from lmres.gemini.protocol.inventory import SnapshotInfo, SnapshotKey
 
 RUN = "sim"
 
 
 def removed_by(
-    remove: Callable[[str], layout.Pruned], files: Iterable[Copy], aside: Collection[Key]
-) -> tuple[Key, ...]:
+    remove: Callable[[str], layout.Pruned], files: Iterable[SnapshotInfo], aside: Collection[SnapshotKey]
+) -> tuple[SnapshotKey, ...]:
     """``remove`` gets a directory with these snapshots, of which the steps in ``aside`` are set aside."""
     with TemporaryDirectory() as directory:
         for copy in files:

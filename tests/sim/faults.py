@@ -8,16 +8,16 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.inventory import SnapshotKey
 from lmres.rendezvous.protocol.codec import encode
-from lmres.rendezvous.protocol.peer_loss import Break, PeerAnswer
+from lmres.rendezvous.protocol.peer_loss import DisconnectKind, ReconnectResult
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.records import (
     Done,
     Evidence,
     Formed,
-    Hold,
     Member,
+    NodeOverride,
     Ready,
     Rehearsal,
     Rollback,
@@ -167,13 +167,13 @@ def operator_readmit(world: World) -> None:
 
 
 def operator(world: World, kind: str, node_id: str) -> None:
-    if world.keys.of(RunConfig) not in world.oracle.records:
+    if world.keys.key(RunConfig) not in world.oracle.records:
         return  # no such run
     head = world.oracle.newest_plan()
     generation = head.generation if head is not None else 0
     world.log(f"FAULT operator: {kind} {node_id}")
-    hold = Hold(node_id=node_id, kind=kind, generation=generation, reason="maintenance")  # type: ignore[arg-type]
-    world.apply(Txn(success=(Put(key=world.keys.of(Hold, node_id), value=encode(hold)),)), None)
+    hold = NodeOverride(node_id=node_id, kind=kind, generation=generation, reason="maintenance")  # type: ignore[arg-type]
+    world.apply(Txn(success=(Put(key=world.keys.key(NodeOverride, node_id), value=encode(hold)),)), None)
 
 
 def operator_rehearse(world: World) -> None:
@@ -182,7 +182,7 @@ def operator_rehearse(world: World) -> None:
         world.log("FAULT operator: rehearse")
         request = Rehearsal(number=world.now_ms, generation=head.generation, reason="a try")
         if not any(r.generation == head.generation for r in world.oracle.of_kind(Rehearsal)):
-            world.apply(Txn(success=(Put(key=world.keys.of(Rehearsal), value=encode(request)),)), None)
+            world.apply(Txn(success=(Put(key=world.keys.key(Rehearsal), value=encode(request)),)), None)
 
 
 def operator_roll_back(world: World, chance: random.Random) -> None:
@@ -193,7 +193,7 @@ def operator_roll_back(world: World, chance: random.Random) -> None:
         step = chance.choice(steps)
         world.log(f"FAULT operator: rollback to step {step}")
         request = Rollback(number=1, generation=head.generation, step=step, reason="a spike")
-        world.apply(Txn(success=(Put(key=world.keys.of(Rollback), value=encode(request)),)), None)
+        world.apply(Txn(success=(Put(key=world.keys.key(Rollback), value=encode(request)),)), None)
 
 
 def operator_stop(world: World) -> None:
@@ -202,9 +202,9 @@ def operator_stop(world: World) -> None:
 
 
 def _stop(world: World) -> None:
-    if world.living() and world.keys.of(RunConfig) in world.oracle.records:
+    if world.living() and world.keys.key(RunConfig) in world.oracle.records:
         world.log("FAULT operator: stop")
-        put = Put(key=world.keys.of(StopRequest), value=encode(StopRequest(reason="enough")))
+        put = Put(key=world.keys.key(StopRequest), value=encode(StopRequest(reason="enough")))
         world.apply(Txn(success=(put,)), None)
 
 
@@ -221,17 +221,17 @@ def garbage(world: World) -> None:
     generation = head.generation if head is not None else 0
     key = world.rng.choice(
         (
-            keys.of(Plan, generation + 1),
-            keys.of(Plan, generation + 1),
-            keys.of(Ready, generation, node_id),
-            keys.of(Ready, generation + 1, node_id),
-            keys.of(Done, generation, node_id),
-            keys.of(Formed, generation + 1),
-            keys.of(Evidence, generation, node_id, 0),
+            keys.key(Plan, generation + 1),
+            keys.key(Plan, generation + 1),
+            keys.key(Ready, generation, node_id),
+            keys.key(Ready, generation + 1, node_id),
+            keys.key(Done, generation, node_id),
+            keys.key(Formed, generation + 1),
+            keys.key(Evidence, generation, node_id, 0),
             keys.lease(node_id),
             keys.lease(node_id),
-            keys.of(Member, node_id),
-            keys.of(Hold, node_id),
+            keys.key(Member, node_id),
+            keys.key(NodeOverride, node_id),
             f"{keys.reg}unknown/thing",
         )
     )
@@ -244,9 +244,9 @@ def foreign_record(world: World) -> None:
     keys, nodes = world.keys, sorted({p.node_id for p in world.processes})
     if len(nodes) > 1:
         one, other = world.rng.sample(nodes, 2)
-        record = world.oracle.records.get(keys.of(Member, one))
+        record = world.oracle.records.get(keys.key(Member, one))
         if record is not None:
-            world.apply(Txn(success=(Put(key=keys.of(Member, other), value=encode(record)),)), None)
+            world.apply(Txn(success=(Put(key=keys.key(Member, other), value=encode(record)),)), None)
 
 
 def slow_beat(world: World) -> None:
@@ -497,7 +497,7 @@ def break_link(world: World) -> None:
         pair = links.chance.choice(sorted(links.open))
         sides = links.chance.choice(((0, 1), (0,), (1,)))
         world.log(f"FAULT the connection of {pair} breaks for {len(sides)}")
-        links.broke(pair, links.chance.choice(tuple(Break)), sides=sides)
+        links.broke(pair, links.chance.choice(tuple(DisconnectKind)), sides=sides)
 
 
 def cut_hosts(world: World) -> None:
@@ -505,9 +505,11 @@ def cut_hosts(world: World) -> None:
     links, names = world.links, sorted({p.host.name for p in world.living()})
     if len(names) > 1:
         one, other = links.chance.sample(names, 2)
-        answer = links.chance.choice((PeerAnswer.REFUSED, PeerAnswer.NONE))
+        answer = links.chance.choice((ReconnectResult.REFUSED, ReconnectResult.NO_RESPONSE))
         world.log(f"FAULT no way between {one} and {other}")
-        links.cut(one, other, links.chance.choice((300, 2_000, 10_000)), answer, links.chance.choice(tuple(Break)))
+        links.cut(
+            one, other, links.chance.choice((300, 2_000, 10_000)), answer, links.chance.choice(tuple(DisconnectKind))
+        )
 
 
 def isolate(world: World) -> None:
@@ -668,7 +670,7 @@ def corruption(world: World) -> None:
     trusted = None
     if world.states.on:
         keys = sorted(world.states.keys(v for _, v in sorted(world.states.vaults.items())))
-        trusted = chance.choice([Key(0, 0), *keys[-4:], *keys[-4:]]) if chance.random() < 0.9 else None
+        trusted = chance.choice([SnapshotKey(0, 0), *keys[-4:], *keys[-4:]]) if chance.random() < 0.9 else None
         trusted = world.states.trusted_by_replay() if world.states.replays else trusted
     suspect, attributed = chance.choice(found), chance.random() < 0.6
     others = [pair for pair in found if pair is not suspect]

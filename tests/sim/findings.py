@@ -10,7 +10,7 @@ import random
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal
 
-from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.inventory import SnapshotKey
 from lmres.rendezvous.protocol.plan import Cause, Plan
 from lmres.rendezvous.protocol.records import Evidence, HostHealth
 from lmres.scout.hangs.localize import Suspect
@@ -30,11 +30,11 @@ class Taint:
     ``given_up_by``: the plan that goes on without them although they are good."""
 
     run_number: int
-    trusted: Key
+    trusted: SnapshotKey
     origin: int
     given_up_by: Plan | None = None
 
-    def covers(self, key: Key) -> bool:
+    def covers(self, key: SnapshotKey) -> bool:
         return key > self.trusted and key.origin <= self.origin
 
 
@@ -96,12 +96,14 @@ class Findings:
         oracle = self.world.oracle
         before = oracle.plan(plan.from_generation)
         if plan.fallback.reason and before is not None:
-            self.taints.append(Taint(oracle.run_number, Key(0, 0), before.origin, plan))
+            self.taints.append(Taint(oracle.run_number, SnapshotKey(0, 0), before.origin, plan))
         if plan.rollback and before is not None:
-            self.taints.append(Taint(oracle.run_number, Key(plan.recovery_step, plan.recovery_origin), before.origin))
+            self.taints.append(
+                Taint(oracle.run_number, SnapshotKey(plan.recovery_step, plan.recovery_origin), before.origin)
+            )
         for evidence in oracle.read(plan).evidence if before is not None else ():
             if evidence.reaction == "recover" and evidence.trusted not in (None, (0, 0)) and before is not None:
-                self.taints.append(Taint(oracle.run_number, Key(*evidence.trusted), before.origin))
+                self.taints.append(Taint(oracle.run_number, SnapshotKey(*evidence.trusted), before.origin))
         if plan.action != "stop" and self._is_last_resort(plan):
             left = {(d.step, d.origin, d.until) for d in plan.doubts}
             self.taints = [t for t in self.taints if t.given_up_by is not None or (*t.trusted, t.origin) in left]
@@ -115,7 +117,7 @@ class Findings:
         trusted = (key for key in states.keys(vaults) - read.banned if not self.is_distrusted(key))
         return not any(states.is_whole(key, plan, vaults) for key in trusted)
 
-    def is_distrusted(self, key: Key, *, before: Plan | None = None) -> bool:
+    def is_distrusted(self, key: SnapshotKey, *, before: Plan | None = None) -> bool:
         """Whether this state must not be restored any more. ``before``: what this plan gives up does not count."""
         taints = (t for t in self.taints if before is None or t.given_up_by != before)
         return any(t.covers(key) for t in taints if t.run_number == self.world.oracle.run_number)
@@ -130,7 +132,7 @@ class Findings:
         *,
         reaction: Literal["recover", "replace", "report"],
         evict: bool = False,
-        trusted: Key | None = None,
+        trusted: SnapshotKey | None = None,
         attributed: bool = True,
         or_else: tuple[Process, Workers] | None = None,
     ) -> None:

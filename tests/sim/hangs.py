@@ -14,7 +14,7 @@ import random
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal
 
-from lmres.scout.hangs.report import GroupObservation, HangReport, OpMark, Phase, WorkerObservation
+from lmres.scout.hangs.report import CollectiveRecord, GroupObservation, HangReport, Phase, WorkerObservation
 from tests import orders
 
 if TYPE_CHECKING:
@@ -228,7 +228,7 @@ class Hangs:
             return behind, behind, "forward"
         return behind + ahead + 1, behind + ahead, "collective"
 
-    def _mark(self, workers: Workers, number: int) -> OpMark:
+    def _mark(self, workers: Workers, number: int) -> CollectiveRecord:
         """What this rank's page says of one operation."""
         desync = self.desyncs.get(workers.group)
         odd = desync if desync is not None and desync.slot == workers.slot and number >= desync.number else None
@@ -240,7 +240,7 @@ class Hangs:
                 op = "c10d::broadcast_" if odd.how in ("op", "one too many") else op
                 shape = "float32[9]" if odd.how == "shape" else ""
         step = self.world.program.begun_at(workers.group) + (usual - 1) // OPS_A_STEP + steps
-        return OpMark(number=number, op=op, shape=shape or _SHAPES[usual % OPS_A_STEP], step=step)
+        return CollectiveRecord(number=number, op=op, shape=shape or _SHAPES[usual % OPS_A_STEP], step=step)
 
     # -- what goes wrong ----------------------------------------------------------------------------------------------
 

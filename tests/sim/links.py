@@ -1,6 +1,6 @@
 """Connections between neighbours as facts: who has one to whom, what breaks it, and who notices.
 
-Who calls whom is the shipped rule (``peer_loss.neighbours``), and so is what a break says. Played are the sockets: the
+Who calls whom is the shipped rule (``peer_loss.ring_neighbours``), and so is what a break says. Played are the sockets: the
 kernel of a dead agent closes its connections and refuses new ones; a stopped agent's stay open; a cut between two hosts
 breaks or refuses them for a while, though both agents live. In about half of the seeds agents keep none, as where no
 port can be opened, so that those seeds mean what they always meant.
@@ -12,7 +12,7 @@ import random
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
-from lmres.rendezvous.protocol.peer_loss import Break, PeerAnswer, neighbours, speaks_of_death
+from lmres.rendezvous.protocol.peer_loss import DisconnectKind, ReconnectResult, indicates_peer_death, ring_neighbours
 from lmres.rendezvous.protocol.records import PeerLoss
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ class Links:
     on: bool
     chance: random.Random
     open: set[tuple[str, str]] = field(default_factory=set)
-    cuts: dict[frozenset[str], tuple[int, PeerAnswer]] = field(default_factory=dict)
+    cuts: dict[frozenset[str], tuple[int, ReconnectResult]] = field(default_factory=dict)
     isolated: dict[str, int] = field(default_factory=dict)
     died_ms: dict[str, int] = field(default_factory=dict)
     _calling: set[tuple[str, str]] = field(default_factory=set)
@@ -48,7 +48,7 @@ class Links:
             self.open = {p for p in self.open if process.linked_as not in p}  # with goodbye
             process.linked_as = me.incarnation
             process.peer_losses.clear()
-        wanted = {m.incarnation for m in neighbours(members, me)}
+        wanted = {m.incarnation for m in ring_neighbours(members, me)}
         for pair in sorted(self.open):
             if me.incarnation == pair[0] and pair[1] not in wanted:
                 self.open.discard(pair)  # with goodbye
@@ -68,7 +68,7 @@ class Links:
             other = self.world.oracle.process_of(peer)
             if other is None or any(not p.alive or p.paused or p.left for p in (process, other)):
                 return
-            if process.agent.me.incarnation == caller and self._ask(process, peer) is PeerAnswer.THERE:
+            if process.agent.me.incarnation == caller and self._ask(process, peer) is ReconnectResult.LISTENING:
                 self.open.add(pair)
                 self._back(process, peer)
                 self._back(other, caller)
@@ -82,17 +82,19 @@ class Links:
             self.world.log(f"{process.name} has a connection to {incarnation} again")
             process.wake(1)
 
-    def _ask(self, process: Process, incarnation: str) -> PeerAnswer:
+    def _ask(self, process: Process, incarnation: str) -> ReconnectResult:
         """What the address of an incarnation says to this process now."""
         other = self.world.oracle.process_of(incarnation)
         if other is None or not other.alive or other.agent.me.incarnation != incarnation:
-            return PeerAnswer.REFUSED
-        until_ms, answer = self.cuts.get(frozenset((process.host.name, other.host.name)), (0, PeerAnswer.NONE))
+            return ReconnectResult.REFUSED
+        until_ms, answer = self.cuts.get(
+            frozenset((process.host.name, other.host.name)), (0, ReconnectResult.NO_RESPONSE)
+        )
         if self.world.now_ms < until_ms:
             return answer
         if self.world.now_ms < max(self.isolated.get(process.name, 0), self.isolated.get(other.name, 0)):
-            return PeerAnswer.REFUSED
-        return PeerAnswer.THERE
+            return ReconnectResult.REFUSED
+        return ReconnectResult.LISTENING
 
     # -- what breaks them ---------------------------------------------------------------------------------------------
 
@@ -107,16 +109,16 @@ class Links:
             self.open.discard(pair)
             witness = pair[1] if pair[0] == incarnation else pair[0]
             if not goodbye:
-                self._notice(witness, incarnation, Break.CLOSED)
+                self._notice(witness, incarnation, DisconnectKind.CLOSED)
 
-    def broke(self, pair: tuple[str, str], how: Break, *, sides: tuple[int, ...] = (0, 1)) -> None:
+    def broke(self, pair: tuple[str, str], how: DisconnectKind, *, sides: tuple[int, ...] = (0, 1)) -> None:
         """A connection between two living agents breaks; ``sides`` notice it."""
         if pair in self.open:
             self.open.discard(pair)
             for side in sides:
                 self._notice(pair[side], pair[1 - side], how)
 
-    def _notice(self, witness: str, incarnation: str, how: Break) -> None:
+    def _notice(self, witness: str, incarnation: str, how: DisconnectKind) -> None:
         process = self.world.oracle.process_of(witness)
         if process is None or not process.alive:
             return
@@ -126,7 +128,7 @@ class Links:
                 return
             report = process.peer_losses.get(incarnation)
             answer = self._ask(process, incarnation)
-            if (report is None or report.back) and speaks_of_death(how, answer):
+            if (report is None or report.back) and indicates_peer_death(how, answer):
                 self._number += 1
                 node_id = incarnation.split("#", 1)[0]
                 process.peer_losses[incarnation] = PeerLoss(
@@ -135,14 +137,14 @@ class Links:
                     by="",
                     by_incarnation="",
                     number=self._number,
-                    refused=answer is PeerAnswer.REFUSED,
+                    refused=answer is ReconnectResult.REFUSED,
                 )
                 self.world.log(f"{process.name} has lost its connections to {incarnation}")
                 process.wake(self.chance.randint(1, 5))
 
         process.later(self.chance.randint(1, 25), noticed)
 
-    def cut(self, one: str, other: str, duration_ms: int, answer: PeerAnswer, how: Break) -> None:
+    def cut(self, one: str, other: str, duration_ms: int, answer: ReconnectResult, how: DisconnectKind) -> None:
         """Between two hosts nothing goes through; the store is still in reach of both."""
         self.cuts[frozenset((one, other))] = (self.world.now_ms + duration_ms, answer)
         for pair in sorted(self.open):
@@ -154,7 +156,7 @@ class Links:
         self.isolated[process.name] = self.world.now_ms + duration_ms
         for pair in sorted(self.open):
             if process.linked_as in pair:
-                self.broke(pair, Break.CLOSED)
+                self.broke(pair, DisconnectKind.CLOSED)
 
     def _host(self, incarnation: str) -> str:
         process = self.world.oracle.process_of(incarnation)

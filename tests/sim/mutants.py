@@ -15,9 +15,10 @@ from lmres.gemini.files import layout
 from lmres.gemini.protocol.coordinator import GroupVerdict
 from lmres.rendezvous.protocol import pausing, peer_loss, preemption_state
 from lmres.rendezvous.protocol.agent import Agent
+from lmres.rendezvous.protocol.control_cycle import StopWorkers
 from lmres.rendezvous.protocol.decider import Decider
-from lmres.rendezvous.protocol.joining import Joining
-from lmres.rendezvous.protocol.leases import LeaseTable, SeenLease
+from lmres.rendezvous.protocol.joining import RunJoiner
+from lmres.rendezvous.protocol.leases import LeaseTable, ObservedLease
 from lmres.rendezvous.protocol.planner import (
     blame,
     decisions,
@@ -31,19 +32,23 @@ from lmres.rendezvous.protocol.planner import (
 from lmres.rendezvous.protocol.planner import decide as deciding
 from lmres.rendezvous.protocol.planner import resume as resuming
 from lmres.rendezvous.protocol.records import Done, Evidence, Finished, Formed, Ready
-from lmres.rendezvous.protocol.rounds import StopWorkers
 from lmres.rendezvous.protocol.store_cache import StoreCache
-from lmres.rendezvous.protocol.view import View
+from lmres.rendezvous.protocol.view import StoreView
 from lmres.scout.hangs.localize import Suspect, localize
 from lmres.scout.hangs.report import HangReport
 from lmres.store.api import Compare, Get, Txn
 
 Patch = Callable[[], Any]
-_observe, _seen, _choose = LeaseTable.observe, LeaseTable.seen, resuming.choose
-_localize, _witnesses = localize, blame.witnesses
-_run_on = deciding._run_on
-_shutdown, _with_files = preemption.shutdown, preemption.with_files
-_create, _decide, _observed, _outcome = StoreCache.compare_and_set, deciding.decide, Decider._observed, Agent._outcome
+_observe, _seen, _choose = LeaseTable.observe, LeaseTable.last_seen, resuming.choose_restore_step
+_localize, _witnesses = localize, blame.observed_faults
+_run_on = deciding._decide_healthy
+_shutdown, _with_files = preemption.pending_shutdown, preemption.with_checkpoint
+_create, _decide, _observed, _outcome = (
+    StoreCache.compare_and_set,
+    deciding.decide,
+    Decider._clock_readings,
+    Agent._build_outcome,
+)
 
 
 def _replaced(owner: object, name: str, new: object) -> Patch:
@@ -54,17 +59,17 @@ def _replaced(owner: object, name: str, new: object) -> Patch:
 
 
 def _create_blindly(self: StoreCache, *records: object, unless_changed: tuple[str, ...] = ()) -> Any:
-    return (yield from self.write(*map(self.put, records)))
+    return (yield from self.write(*map(self.put_op, records)))
 
 
 def _create_after_look(self: StoreCache, *records: object, unless_changed: tuple[str, ...] = ()) -> Any:
     """Looks whether the key is free, then writes it: two requests instead of one."""
-    key = self.keys.of_record(records[0])
+    key = self.keys.record_key(records[0])
     known = self.view.mod_revision(key)
     result = yield Txn(success=(Get(key=key),))
     if any(e.mod_revision != known for e in result.reads[0]):
         return False
-    return (yield from self.write(*map(self.put, records)))
+    return (yield from self.write(*map(self.put_op, records)))
 
 
 def _create_alone(self: StoreCache, *records: object, unless_changed: tuple[str, ...] = ()) -> Any:
@@ -94,16 +99,16 @@ def _unfenced(self: StoreCache) -> Compare:
 
 
 def _forgive_nothing(self: LeaseTable, now_ms: int) -> None:
-    self._looked_ms = now_ms
+    self._last_read_ms = now_ms
 
 
 def _half_timeout(self: LeaseTable, node_id: str, now_ms: int) -> bool:
-    return self.quiet_ms(node_id, now_ms) >= self.timeout_ms // 2
+    return self.silence_ms(node_id, now_ms) >= self.timeout_ms // 2
 
 
-def _moved(self: LeaseTable, node_id: str) -> SeenLease:
+def _moved(self: LeaseTable, node_id: str) -> ObservedLease:
     found = _seen(self, node_id)
-    return replace(found, heard_ms=found.moved_ms)
+    return replace(found, heartbeat_ms=found.timeout_start_ms)
 
 
 def _torn_lease_skipped(self: LeaseTable, entries: Any, now_ms: int) -> None:
@@ -127,14 +132,14 @@ def _all_confirmed(self: Decider, *when: Any) -> Any:
 
 
 def _all_charged(self: Agent, inputs: Any) -> Any:
-    return replace(_outcome(self, inputs), charged=True)
+    return replace(_outcome(self, inputs), uses_restart=True)
 
 
 def _lost_keep_working(self: Agent, inputs: Any) -> Any:
     outcome = _outcome(self, inputs)
-    if self.end is not None or self.cache.registered:
+    if self.pending_exit is not None or self.cache.registered:
         return outcome
-    return replace(outcome, orders=tuple(order for order in outcome.orders if not isinstance(order, StopWorkers)))
+    return replace(outcome, commands=tuple(order for order in outcome.commands if not isinstance(order, StopWorkers)))
 
 
 def _act_on_proposal(self: Decider, timing: Any, decision: Any, now_ms: int) -> bool:
@@ -143,7 +148,7 @@ def _act_on_proposal(self: Decider, timing: Any, decision: Any, now_ms: int) -> 
     return False
 
 
-def _name_always_free(self: Joining, inputs: Any) -> Any:
+def _name_always_free(self: RunJoiner, inputs: Any) -> Any:
     yield from ()
     return True
 
@@ -216,7 +221,7 @@ def _give_up_at_once(holdings: Any, **what: Any) -> Any:
     """Only own memory counts."""
     found = _choose(holdings, **what)
     lost = hasattr(found, "step") and set(found.source.values()) != {"local"}
-    return resuming.NothingToRestore(reason="it is not here", lost=True) if lost else found
+    return resuming.NothingToRestore(reason="it is not here", is_state_lost=True) if lost else found
 
 
 def _own_buffer_only(self: GroupVerdict, held: Any) -> bool:
@@ -228,21 +233,21 @@ def _own_buffer_only(self: GroupVerdict, held: Any) -> bool:
 
 
 def _left_without_lease(
-    self: peer_loss.PeerLossTracker, view: View, leases: LeaseTable, member: Any, now_ms: int
+    self: peer_loss.PeerLossTracker, view: StoreView, leases: LeaseTable, member: Any, now_ms: int
 ) -> Any:
     """Two notes, and the lease is not looked at."""
-    notes = peer_loss._standing(view, leases, member.node_id)
+    notes = peer_loss._reports_since_heartbeat(view, leases, member.node_id)
     return 0 if len(notes) >= peer_loss.needed_witnesses(view) else None
 
 
-def _notes_outlive_heartbeats(view: View, leases: LeaseTable, node_id: str) -> Any:
+def _notes_outlive_heartbeats(view: StoreView, leases: LeaseTable, node_id: str) -> Any:
     return view.peer_losses().get(node_id, {})
 
 
 # -- workers that stand still, and doubts -----------------------------------------------------------------------------
 
 
-def _alarmed_for_ever(view: View, head: Any) -> int | None:
+def _alarmed_for_ever(view: StoreView, head: Any) -> int | None:
     """Whoever has ever told of its workers stands for an alarm: also who has withdrawn it."""
     told = view.by_node(HangReport, head.generation)
     names = [n.node_id for n in head.active if n.node_id in told]
@@ -265,31 +270,31 @@ def _doubts_are_clear(sights: Any, **more: Any) -> Any:
     return replace(found, verdict="attributed", suspects=found.suspects[:1])
 
 
-def _reports_are_witnesses(view: View, head: Any, done: Any) -> Any:
+def _reports_are_witnesses(view: StoreView, head: Any, done: Any) -> Any:
     """Whatever the reaction is, it is a failure."""
     with mock.patch.object(Evidence, "reaction", "recover"):
         return _witnesses(view, head, done)
 
 
-def _anybody_is_replaced(view: View, head: Any) -> Any:
+def _anybody_is_replaced(view: StoreView, head: Any) -> Any:
     """Also for evidence that does not know who it is."""
     told = view.evidence(head.generation)
     return {e.cause.node_id: e.cause for e in told if e.reaction == "replace" or e.evict}
 
 
-def _slow_ones_have_failed(view: View, head: Any, done: Any) -> Any:
+def _slow_ones_have_failed(view: StoreView, head: Any, done: Any) -> Any:
     told = [e for e in view.evidence(head.generation) if e.reaction == "replace" and e.attributed]
     return _witnesses(view, head, done) + [
-        blame.FaultWitness(weight="primary", revision=0, cause=e.cause) for e in told
+        blame.ObservedFault(weight="primary", revision=0, cause=e.cause) for e in told
     ]
 
 
 # -- leaving ----------------------------------------------------------------------------------------------------------
 
 
-def _one_ends_the_job(view: View, head: Any, **settings: Any) -> Any:
+def _one_ends_the_job(view: StoreView, head: Any, **settings: Any) -> Any:
     found = _shutdown(view, head, **settings)
-    return replace(found, whole=True) if found is not None and not found.gathering else found
+    return replace(found, stops_run=True) if found is not None and not found.is_undecided else found
 
 
 def _writer_forgotten(*args: Any, **settings: Any) -> Any:
@@ -305,8 +310,8 @@ def _rehearse_anywhere(rules: Any, head: Any) -> Any:
     """Restarts from the newest captured step, without a pause."""
     state = rules.resume(head, head.active)
     with (
-        mock.patch.object(pausing, "moving", lambda view, head: ()),
-        mock.patch.object(pausing, "target", lambda view, head: state.step if state is not None else 0),
+        mock.patch.object(pausing, "unpaused_nodes", lambda view, head: ()),
+        mock.patch.object(pausing, "target_step", lambda view, head: state.step if state is not None else 0),
     ):
         return _run_on(rules, head)
 
@@ -321,7 +326,7 @@ MUTANTS: dict[str, Patch] = {
     "reports_are_witnesses": _replaced(blame, "witnesses", _reports_are_witnesses),
     "unclear_finding_evicts": _replaced(vacancies, "to_be_replaced", _anybody_is_replaced),
     "slow_ones_have_failed": _replaced(blame, "witnesses", _slow_ones_have_failed),
-    "unfit_standby_chosen": _replaced(View, "unfit_reason", lambda self, node_id: None),
+    "unfit_standby_chosen": _replaced(StoreView, "unfit_reason", lambda self, node_id: None),
     "trust_is_not_asked": _replaced(decisions, "newest_trusted", lambda view, head: None),
     "doubts_are_forgotten": _replaced(resuming, "doubts_of", lambda head, trusted: ()),
     "workers_not_paused": _replaced(pausing, "moving", lambda view, head: ()),
@@ -345,8 +350,8 @@ MUTANTS: dict[str, Patch] = {
     "plan_without_compare": _replaced(StoreCache, "compare_and_set", _create_blindly),
     "plan_after_separate_look": _replaced(StoreCache, "compare_and_set", _create_after_look),
     "end_and_plan_not_exclusive": _replaced(StoreCache, "compare_and_set", _create_alone),
-    "give_up_without_compare": _replaced(StoreCache, "give_up", _without_compares(StoreCache.give_up)),
-    "wipe_without_door": _replaced(StoreCache, "clear", _without_compares(StoreCache.clear)),
+    "give_up_without_compare": _replaced(StoreCache, "give_up", _without_compares(StoreCache.declare_lost)),
+    "wipe_without_door": _replaced(StoreCache, "clear", _without_compares(StoreCache.delete_run)),
     "no_gap_forgiveness": _replaced(LeaseTable, "_forgive_gap", _forgive_nothing),
     "lease_over_at_half_time": _replaced(LeaseTable, "is_over", _half_timeout),
     "late_on_plain_clock": _replaced(LeaseTable, "attended_ms", lambda self, now_ms: now_ms),
@@ -360,9 +365,9 @@ MUTANTS: dict[str, Patch] = {
     "same_incarnation_again": lambda: mock.patch(
         "lmres.rendezvous.protocol.joining.replace", lambda me, incarnation: me
     ),
-    "foreign_records_believed": _replaced(View, "_belongs", lambda self, record, key: True),
+    "foreign_records_believed": _replaced(StoreView, "_belongs", lambda self, record, key: True),
     "torn_lease_skipped": _replaced(LeaseTable, "observe", _torn_lease_skipped),
-    "name_never_taken": _replaced(Joining, "_claim_name", _name_always_free),
+    "name_never_taken": _replaced(RunJoiner, "_claim_name", _name_always_free),
     "quarantine_forgotten": _replaced(planning, "_still_held", lambda view, item: False),
     "success_of_one": lambda: mock.patch("lmres.rendezvous.protocol.planner.replicas.decide", _finish_early),
     "standby_makes_a_plan": lambda: mock.patch("lmres.rendezvous.protocol.planner.replicas.decide", _standby_counts),

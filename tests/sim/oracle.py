@@ -8,20 +8,20 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from lmres.errors import RecordError
-from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.inventory import SnapshotKey
 from lmres.rendezvous.protocol import records
 from lmres.rendezvous.protocol.codec import TYPE_KEY, decode, tag_of
+from lmres.rendezvous.protocol.control_cycle import AgentExit, CycleOutcome
 from lmres.rendezvous.protocol.plan import ActiveNode, Plan
 from lmres.rendezvous.protocol.planner import vacancies
-from lmres.rendezvous.protocol.planner.resume import valid_holdings
+from lmres.rendezvous.protocol.planner.resume import valid_inventories
 from lmres.rendezvous.protocol.records import (
     Gone,
-    Keys,
     Member,
     Paused,
+    RunKeys,
 )
-from lmres.rendezvous.protocol.rounds import End, Outcome
-from lmres.rendezvous.protocol.view import View
+from lmres.rendezvous.protocol.view import StoreView
 from lmres.scout.hangs.report import HangReport
 from lmres.store.api import Put, Txn
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from tests.sim.process import Process, Workers
     from tests.sim.world import World
 
-_KINDS = {tag_of(kind): kind for kind in (*records.PLACES, records.Lease)}
+_KINDS = {tag_of(kind): kind for kind in (*records.KEY_PATTERNS, records.Lease)}
 
 
 class Violation(AssertionError):
@@ -60,7 +60,7 @@ class Read:
     formed: bool
     members: tuple[Member, ...]
     told: tuple[str, ...]
-    banned: frozenset[Key]
+    banned: frozenset[SnapshotKey]
     silent: frozenset[str]
     step: int
     vacated: frozenset[str]
@@ -110,16 +110,16 @@ class Invariant:
     def trains(self, plan: Plan, group: dict[int, tuple[Process, Workers]]) -> None:
         """A group begins to train."""
 
-    def stops(self, process: Process, outcome: Outcome) -> None:
+    def stops(self, process: Process, outcome: CycleOutcome) -> None:
         """An agent stops living workers because it was told to."""
 
     def charged(self, process: Process, generation: int) -> None:
         """An agent spends one of torch's restarts; already counted down."""
 
-    def ends(self, process: Process, end: End) -> None:
+    def ends(self, process: Process, end: AgentExit) -> None:
         """An agent ends by itself."""
 
-    def removes(self, key: Key, origin: int) -> None:
+    def removes(self, key: SnapshotKey, origin: int) -> None:
         """A vault of this origin removes the files of a step; ``states.files`` still holds them."""
 
     def pruned_files(self, origin: int) -> None:
@@ -186,10 +186,10 @@ class Oracle:
         return [r for _, r in sorted(self.records.items()) if isinstance(r, kind)]
 
     def member(self, node_id: str) -> records.Member | None:
-        return self.records.get(self.world.keys.of(Member, node_id))
+        return self.records.get(self.world.keys.key(Member, node_id))
 
     def is_live(self, node_id: str, incarnation: str) -> bool:
-        member, gone = self.member(node_id), self.records.get(self.world.keys.of(Gone, node_id))
+        member, gone = self.member(node_id), self.records.get(self.world.keys.key(Gone, node_id))
         if member is None or member.incarnation != incarnation:
             return False
         return gone is None or gone.incarnation != incarnation
@@ -202,7 +202,7 @@ class Oracle:
     def torn_and_silent(self, member: records.Member) -> bool:
         """Its registration can not be read, so it can not be declared lost by name, but its lease is over."""
         quiet_ms = self.world.now_ms - self.beat_ms.get(member.incarnation, 0)
-        torn = self.world.keys.of(Member, member.node_id) in self.torn
+        torn = self.world.keys.key(Member, member.node_id) in self.torn
         return torn and quiet_ms >= self.world.scenario.timeout_ms * 0.93
 
     def process_of(self, incarnation: str) -> Process | None:
@@ -247,27 +247,27 @@ class Oracle:
     def sends(self, process: Process, plan: Plan) -> None:
         self.reads[plan.plan_id] = self.known(process, process.agent.view, plan.from_generation)
 
-    def known(self, process: Process, view: View, generation: int) -> Read:
+    def known(self, process: Process, view: StoreView, generation: int) -> Read:
         leases = process.agent.cache.leases
         head, members = view.newest_plan(), view.live_members()
         active = {n.node_id: n.incarnation for n in head.active} if head is not None else {}
         told = view.by_node(HangReport, generation)
-        health = [r for _, r in view.under(records.HostHealth)]
+        health = [r for _, r in view.scan(records.HostHealth)]
         late_ms = process.clock_ms - 2 * self.world.scenario.interval_ms
         return Read(
             hang_reports={n: s for n, s in told.items() if active.get(n) == s.incarnation},
             evidence=view.evidence(generation),
             unfit=frozenset(h.incarnation for h in health if not h.fit),
-            leaving=frozenset(n.incarnation for _, n in view.under(records.PreemptionNotice)),
+            leaving=frozenset(n.incarnation for _, n in view.scan(records.PreemptionNotice)),
             standbys=frozenset(m.node_id for m in view.standbys()),
-            reserves=frozenset(m.node_id for m in vacancies.reserves(view)),
+            reserves=frozenset(m.node_id for m in vacancies.healthy_reserves(view)),
             paused=view.by_node(Paused, generation),
             formed=view.formed(generation) is not None,
             members=members,
-            told=tuple(h.node_id for h in valid_holdings(view, generation)),
-            banned=frozenset(Key(b.step, b.origin) for b in view.banned()),
-            step=max((leases.seen(n).lease.step or 0 for n in active), default=0),
-            silent=frozenset(m.node_id for m in members if leases.seen(m.node_id).heard_ms <= late_ms),
+            told=tuple(h.node_id for h in valid_inventories(view, generation)),
+            banned=frozenset(SnapshotKey(b.step, b.origin) for b in view.banned_snapshots()),
+            step=max((leases.last_seen(n).lease.step or 0 for n in active), default=0),
+            silent=frozenset(m.node_id for m in members if leases.last_seen(m.node_id).heartbeat_ms <= late_ms),
             vacated=frozenset(n.incarnation for n in (head.active if head is not None else ()) if self.has_vacated(n)),
         )
 
@@ -299,7 +299,7 @@ class Oracle:
                 self.declined_growths += 1
             case records.Formed():
                 self.formed_ms.setdefault((self.run_number, record.generation), now_ms)
-            case records.Hold() if record.kind == "readmit":
+            case records.NodeOverride() if record.kind == "readmit":
                 self.readmitted[record.node_id] = max(record.generation, self.readmitted.get(record.node_id, 0))
             case Plan():
                 self._keep_plan(record, write.by)
@@ -349,7 +349,7 @@ class Oracle:
         for invariant in self.invariants:
             invariant.trains(plan, group)
 
-    def stops(self, process: Process, outcome: Outcome) -> None:
+    def stops(self, process: Process, outcome: CycleOutcome) -> None:
         self.world.log(f"{process.name} stops its workers of generation {process.workers_generation}")
         for invariant in self.invariants:
             invariant.stops(process, outcome)
@@ -359,7 +359,7 @@ class Oracle:
         for invariant in self.invariants:
             invariant.charged(process, generation)
 
-    def removes(self, key: Key, origin: int) -> None:
+    def removes(self, key: SnapshotKey, origin: int) -> None:
         for invariant in self.invariants:
             invariant.removes(key, origin)
 
@@ -371,7 +371,7 @@ class Oracle:
         self.world.log(f"{process.name} workers of generation {workers.generation} ended well")
         self.trained.add((*workers.group, process.node_id))
 
-    def ends(self, process: Process, end: End) -> None:
+    def ends(self, process: Process, end: AgentExit) -> None:
         self.world.log(f"{process.name} ends with {end.exit_code}: {end.reason}")
         for invariant in self.invariants:
             invariant.ends(process, end)
@@ -385,7 +385,7 @@ class Oracle:
             invariant.at_end()
 
 
-def _read(keys: Keys, key: str, value: str) -> Any:
+def _read(keys: RunKeys, key: str, value: str) -> Any:
     """The record, if it is whole and stands where it belongs."""
     try:
         body = json.loads(value)
@@ -395,10 +395,10 @@ def _read(keys: Keys, key: str, value: str) -> Any:
     return record if key == _home(keys, record) else None
 
 
-def _home(keys: Keys, record: Any) -> str:
+def _home(keys: RunKeys, record: Any) -> str:
     if isinstance(record, records.Lease):
         return keys.lease(record.incarnation.split("#", 1)[0])
-    return keys.of_record(record)
+    return keys.record_key(record)
 
 
 def _shown(record: Any, value: str) -> str:
@@ -423,7 +423,7 @@ def _shown(record: Any, value: str) -> str:
         case records.Epoch():
             members = " ".join(m.life + " (leaves)" * m.leaves for m in record.members)
             return f"epoch {record.number} [{members}] finished {record.finished}"
-        case records.Begun():
+        case records.TrainingStarted():
             return str(record)
         case records.Finished():
             return f"{record.outcome} {record.exit_code}: {record.reason}"

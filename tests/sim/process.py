@@ -10,11 +10,19 @@ from __future__ import annotations
 from collections.abc import Callable, Generator
 from typing import TYPE_CHECKING
 
-from lmres.gemini.protocol.inventory import Holdings, Key
+from lmres.gemini.protocol.inventory import SnapshotInventory, SnapshotKey
 from lmres.rendezvous.protocol.agent import Agent
+from lmres.rendezvous.protocol.control_cycle import (
+    AgentSettings,
+    CycleInputs,
+    CycleOutcome,
+    FreezeVault,
+    LeaveRun,
+    SaveStep,
+)
 from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo, Plan
-from lmres.rendezvous.protocol.planner.ordering import ORDER_MS
-from lmres.rendezvous.protocol.planner.preemption import Notice, heard
+from lmres.rendezvous.protocol.planner.ordering import ORDER_WAIT_MS
+from lmres.rendezvous.protocol.planner.preemption import Notice, notice_after_signal
 from lmres.rendezvous.protocol.records import (
     Banned,
     Evidence,
@@ -23,10 +31,9 @@ from lmres.rendezvous.protocol.records import (
     Paused,
     PeerLoss,
     RunConfig,
-    Saved,
+    SaveResult,
     Stepped,
 )
-from lmres.rendezvous.protocol.rounds import AgentSettings, Freeze, Inputs, Leave, Outcome, SaveStep
 from lmres.scout.evidence import Weight, classify_exception, classify_exit
 from lmres.scout.hangs.report import HangReport
 from lmres.store.api import Txn, TxnResult
@@ -77,10 +84,10 @@ class Process:
         self.exit_code: int | None = None
         self.end_reason = ""
         self.end_run = 0
-        self.leave: Leave | None = None
+        self.leave: LeaveRun | None = None
         self.notice: Notice | None = None
         self.saving: SaveStep | None = None
-        self.saved: Saved | None = None
+        self.saved: SaveResult | None = None
         self.left = False
         self.workers: Workers | None = None
         self.workers_generation = 0
@@ -89,7 +96,7 @@ class Process:
         self.restarts_left = world.scenario.max_restarts
         self.faults: tuple[Evidence, ...] = ()
         self.banned: tuple[Banned, ...] = ()
-        self.holdings: Holdings | None = None
+        self.holdings: SnapshotInventory | None = None
         self._lists_all = True
         self.peer_losses: dict[str, PeerLoss] = {}
         self.linked_as = ""
@@ -98,16 +105,16 @@ class Process:
         self.paused_word: int | None = None
         self.stands: Paused | None = None
         self.stepped: Stepped | None = None
-        self.restored: Key | None = None
+        self.restored: SnapshotKey | None = None
         self.ever: set[int] = set()
         self.deaf_until_ms = 0
         self._freezing: tuple[int, int] | None = None
         self._reported_run = 0
         self._thaw_since_ms: int | None = None
-        self.outcome: Outcome | None = None
+        self.outcome: CycleOutcome | None = None
         self.unkillable_ms = 0
         self._spent_for = 0
-        self._round: Generator[Txn, TxnResult, Outcome] | None = None
+        self._round: Generator[Txn, TxnResult, CycleOutcome] | None = None
         self._leaving_round = False
         self.round_run = 0
         self._attempt = 0
@@ -158,9 +165,9 @@ class Process:
             join_timeout_ms=s.join_timeout_ms,
             form_timeout_ms=s.form_timeout_ms,
             checkpointing=self.states.checkpointing,
-            watched=self.world.hangs.on,
-            ends_store=self.node_id == self.world.store_host,
-            order_wait_ms=ORDER_MS,
+            can_inspect_workers=self.world.hangs.on,
+            store_exits_with_agent=self.node_id == self.world.store_host,
+            order_wait_ms=ORDER_WAIT_MS,
             quorum=s.quorum,
         )
 
@@ -228,7 +235,7 @@ class Process:
         self._poked = False
         more = (self.world.findings.health(self), self.hang_report, self.stands, self.stepped)
         peer_losses = sorted(self.peer_losses.values(), key=lambda p: p.number)
-        inputs = Inputs(
+        inputs = CycleInputs(
             now_ms=self.clock_ms,
             waiting=self.waiting,
             workers_generation=self.workers_generation,
@@ -237,15 +244,15 @@ class Process:
             restarts_left=self.restarts_left,
             master_port=self._port,
             lease=Lease(incarnation="", counter=0, step=self.step),
-            facts=(*self.banned, *self.faults, *(fact for fact in more if fact is not None), *peer_losses),
-            holdings=self.holdings,
+            reports=(*self.banned, *self.faults, *(fact for fact in more if fact is not None), *peer_losses),
+            inventory=self.holdings,
             notice=self.notice,
             saved=self.saved,
             leave=self.leave,
         )
         self._leaving_round = self.leave is not None
         self.round_run = self.world.oracle.run_number
-        self._round = self.agent.round(inputs)
+        self._round = self.agent.run_cycle(inputs)
         self._ask(None)
 
     def _ask(self, result: TxnResult | None) -> None:
@@ -285,11 +292,11 @@ class Process:
 
     # -- torch --------------------------------------------------------------------------------------------------------
 
-    def _follow(self, outcome: Outcome) -> None:
+    def _follow(self, outcome: CycleOutcome) -> None:
         world = self.world
         self.outcome = outcome
         generation = outcome.plan.generation if outcome.plan is not None else 0
-        shown = f"{outcome.standing} g{generation} slot {outcome.slot}: {outcome.waiting_for}"
+        shown = f"{outcome.status} g{generation} slot {outcome.slot}: {outcome.waiting_for}"
         if shown != self._shown:
             self._shown = shown
             world.log(f"{self.name} {shown}")
@@ -324,11 +331,11 @@ class Process:
             and formed.generation == generation > self.workers_generation
         ):
             self._start(generation, outcome.slot)
-        self.wake(1 if self._poked else max(1, int(outcome.next_ms / self.host.rate)))
+        self.wake(1 if self._poked else max(1, int(outcome.next_cycle_ms / self.host.rate)))
 
     # -- the vault ----------------------------------------------------------------------------------------------------
 
-    def _mind_the_vault(self, outcome: Outcome) -> None:
+    def _mind_the_vault(self, outcome: CycleOutcome) -> None:
         """As the agent: it follows plans, and is frozen and told of when that is asked for."""
         states, wanted = self.states, orders.freeze(outcome)
         if outcome.plan is not None and outcome.plan.action != "stop":
@@ -340,7 +347,7 @@ class Process:
         elif outcome.plan is not None:
             self._thaw(outcome.plan, outcome.slot)
         told = self.holdings is not None and asked == (self._reported_run, self.holdings.generation)
-        self._lists_all = any(isinstance(order, Freeze) and order.lists_all for order in outcome.orders)
+        self._lists_all = any(isinstance(order, FreezeVault) and order.list_all_ranks for order in outcome.commands)
         told = told and not (self._lists_all and self.holdings is not None and self.holdings.is_partial)
         if asked is None or told or self._freezing == asked:
             return
@@ -381,7 +388,7 @@ class Process:
 
     def _prepare(self, workers: Workers, plan: Plan) -> None:
         """The chosen snapshot is put in place, or the state is banned and a plan with another one asked for."""
-        states, key = self.states, Key(plan.recovery_step, plan.recovery_origin)
+        states, key = self.states, SnapshotKey(plan.recovery_step, plan.recovery_origin)
         self.holdings = None
         states.assign(self, plan, workers.slot)
         workers.vault = states.vault(self)
@@ -420,7 +427,7 @@ class Process:
 
     # -- its workers --------------------------------------------------------------------------------------------------
 
-    def _stop_if_told(self, outcome: Outcome) -> None:
+    def _stop_if_told(self, outcome: CycleOutcome) -> None:
         workers = self.workers
         if not orders.stops(outcome) or workers is None or not workers.alive or workers.state == "stopping":
             return
@@ -444,11 +451,11 @@ class Process:
 
         self.later(takes_ms, stopped)
 
-    def _come_back(self, outcome: Outcome, generation: int) -> None:
+    def _come_back(self, outcome: CycleOutcome, generation: int) -> None:
         """torch is back in ``next_rendezvous``; where the plan charges this node, one restart is spent."""
         self.waiting = True
         self._port += 1
-        if outcome.charged and self._spent_for < generation:
+        if outcome.uses_restart and self._spent_for < generation:
             self._spent_for = generation
             self.restarts_left -= 1
             self.world.oracle.charged(self, generation)
@@ -467,7 +474,7 @@ class Process:
             assert self.outcome is not None and self.outcome.plan is not None
             self._prepare(self.workers, self.outcome.plan)
 
-    def _end(self, outcome: Outcome) -> None:
+    def _end(self, outcome: CycleOutcome) -> None:
         end = outcome.end
         assert end is not None
         if self.workers is not None and self.workers.alive:
@@ -475,7 +482,7 @@ class Process:
         self.exit_code, self.end_reason = end.exit_code, end.reason
         self.world.oracle.ends(self, end)
         if self.leave is None:
-            self.leave = Leave(reason=end.reason, planned=end.run_over)
+            self.leave = LeaveRun(reason=end.reason, planned=end.run_over)
         self._leave_since = self.world.now_ms
         self.wake(1)
 
@@ -534,11 +541,11 @@ class Process:
         """The first time the agent leaves in order; again, it leaves at once. After the grace it is killed."""
         if self.notice is None:
             self.world.after(GRACE_MS, lambda: self.kill() if self.alive else None)
-        notice = heard(self.notice, name, self.clock_ms, LEAVE_WITHIN_MS)
+        notice = notice_after_signal(self.notice, name, self.clock_ms, LEAVE_WITHIN_MS)
         self.world.log(f"FAULT {self.name} gets {name}{'' if notice is not None else ' again'}")
         self.notice = notice or self.notice
         if notice is None and self.leave is None:
-            self.leave = Leave(reason=f"{name} received again", planned=True)
+            self.leave = LeaveRun(reason=f"{name} received again", planned=True)
             self.end_reason, self.exit_code = name, 1
             self._leave_since = self.world.now_ms
             self.stop_workers()
@@ -584,5 +591,5 @@ class Process:
             self.wake(self.world.rng.randint(1, 20))
 
 
-def _shown_copies(holdings: Holdings) -> str:
+def _shown_copies(holdings: SnapshotInventory) -> str:
     return " ".join(f"{c.rank}@{c.step}/{c.origin}{'f' * (c.place == 'durable')}" for c in holdings.copies) or "nothing"

@@ -6,7 +6,7 @@ import random
 from typing import TYPE_CHECKING, TypeAlias
 
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.planner.fallback import MISMATCH, REFUSED, RESUME_ERROR
+from lmres.rendezvous.protocol.planner.fallback import RESHARD_REFUSED, RESUME_ERROR, STATE_MISMATCH
 
 if TYPE_CHECKING:
     from tests.sim.process import Process, Workers
@@ -84,11 +84,11 @@ class Program:
         is_first, self._tried = key not in self._tried, self._tried | {key}
         more = len(plan.active) - self.world.states.sizes[plan.recovery_origin]
         if (more and self.resizing == "is refused") or (more > 0 and self.resizing == "is refused when larger"):
-            return REFUSED, "the optimizer's state is split by rank"
+            return RESHARD_REFUSED, "the optimizer's state is split by rank"
         if plan.newcomers and self.resizing == "fails when larger":
             return "FileNotFoundError", "/data is not mounted"
         if self.flaw == "does not fit":
-            return MISMATCH, "a parameter has another shape"
+            return STATE_MISMATCH, "a parameter has another shape"
         fails = {"fails": True, "fails at first": is_first, "works only directly": not plan.fallback.direct}
         return (RESUME_ERROR, "the program does not stand where it stood") if fails.get(self.flaw) else None
 

@@ -74,7 +74,7 @@ def run_as_large(seed: int, *, trace: bool = False) -> World:
 def as_large(*, is_large: bool = True) -> Iterator[None]:
     with ExitStack() as patches:
         if is_large:
-            patches.enter_context(mock.patch.object(records, "FEW_AGENTS", 2))
+            patches.enter_context(mock.patch.object(records, "MAX_SMALL_RUN_AGENTS", 2))
             patches.enter_context(mock.patch.multiple(store_cache, FEW_AGENTS=2, DECIDERS=2, PAGE=2))
         yield
 

@@ -14,16 +14,24 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from lmres.gemini.files import layout
-from lmres.gemini.protocol.certify import Certifier, LearnedChecks, Replayed
+from lmres.gemini.protocol.certify import Certifier, CheckHistory, ReplayResult
 from lmres.gemini.protocol.coordinator import Coordinator, GroupVerdict, VaultReport
-from lmres.gemini.protocol.durable import Writing
-from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Holdings, Key, StatePart, donor_of, topology_text
-from lmres.gemini.protocol.placement import PlacedHost, placement
+from lmres.gemini.protocol.durable import WriteStatus
+from lmres.gemini.protocol.inventory import (
+    PART_NAMES,
+    SnapshotInfo,
+    SnapshotInventory,
+    SnapshotKey,
+    StatePart,
+    donor_rank,
+    encode_topology,
+)
+from lmres.gemini.protocol.placement import PlacedHost, place_copies
 from lmres.gemini.protocol.retention import Retention
+from lmres.rendezvous.protocol.control_cycle import SaveStep
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
-from lmres.rendezvous.protocol.records import Saved
-from lmres.rendezvous.protocol.rounds import SaveStep
+from lmres.rendezvous.protocol.records import SaveResult
 from tests.sim.disk import RUN, removed_by
 
 if TYPE_CHECKING:
@@ -38,7 +46,7 @@ PARTS = 10
 
 @dataclass(slots=True)
 class Snapshot:
-    key: Key
+    key: SnapshotKey
     has: tuple[str, ...] = PART_NAMES
     corrupt: bool = False
 
@@ -63,16 +71,16 @@ class Vault:
     passed: int = -1
     forced: int = -1
     buffers: dict[int, list[Snapshot | None]] = field(default_factory=dict)
-    held: set[tuple[str, Key]] = field(default_factory=set)
-    waiting: dict[tuple[int, Key], Vault] = field(default_factory=dict)
-    persisted: set[Key] = field(default_factory=set)
-    deleted: set[Key] = field(default_factory=set)
+    held: set[tuple[str, SnapshotKey]] = field(default_factory=set)
+    waiting: dict[tuple[int, SnapshotKey], Vault] = field(default_factory=dict)
+    persisted: set[SnapshotKey] = field(default_factory=set)
+    deleted: set[SnapshotKey] = field(default_factory=set)
     certifier: Certifier | None = None
 
     def snapshots(self) -> Iterable[tuple[int, Snapshot]]:
         return ((r, i) for r, pair in sorted(self.buffers.items()) for i in pair if i is not None)
 
-    def find(self, rank: int, key: Key) -> Snapshot | None:
+    def find(self, rank: int, key: SnapshotKey) -> Snapshot | None:
         return next((i for r, i in self.snapshots() if r == rank and i.key == key), None)
 
     def send(self, to: Vault, action: Callable[[], None]) -> None:
@@ -94,7 +102,7 @@ class Vault:
     def begin(self, plan: Plan) -> None:
         """Known snapshots that are newer than the restored one are of no use any more."""
         self.states.note(plan)
-        start = Key(plan.recovery_step, plan.recovery_origin) if plan.recovery_step else None
+        start = SnapshotKey(plan.recovery_step, plan.recovery_origin) if plan.recovery_step else None
         self.origin, self.frozen, self.rank, self.coordinator, self.coordinator_at = (
             plan.origin,
             False,
@@ -115,7 +123,7 @@ class Vault:
         domain = self.states.world.racks.domain
         active = [PlacedHost(node_id=n.node_id, domain=domain(n.node_id)) for n in plan.active]
         spare = [PlacedHost(node_id=n, domain=domain(n)) for n in plan.standby]
-        partners = placement(active, REPLICAS, spare)[plan.active[rank].node_id]
+        partners = place_copies(active, REPLICAS, spare)[plan.active[rank].node_id]
         self.peers = tuple(by_node[n] for n in partners if n in by_node)
         self.coordinator_at = by_node.get(plan.active[0].node_id)
         if self.states.replays:
@@ -134,8 +142,8 @@ class Vault:
                     members=self.coordinator.members,
                     origin=plan.origin,
                     base=self.verdict.safe,
-                    in_files=True,
-                    learned=self.certifier.hand_on() if self.certifier else LearnedChecks(),
+                    anchors_in_files=True,
+                    history=self.certifier.export_history() if self.certifier else CheckHistory(),
                 )
 
     # -- capturing ----------------------------------------------------------------------------------------------------
@@ -143,7 +151,7 @@ class Vault:
     def capture(self, step: int) -> None:
         """A step is done: captured if there is room, else skipped."""
         assert self.rank is not None
-        key = Key(step, self.origin)
+        key = SnapshotKey(step, self.origin)
         self.passed = max(self.passed, step)
         if (
             self.alive
@@ -157,7 +165,7 @@ class Vault:
     def save(self, step: int) -> bool:
         """Force this step: True once the coordinator has accepted it and it is there."""
         assert self.rank is not None
-        key = Key(step, self.origin)
+        key = SnapshotKey(step, self.origin)
         if self.forced != step and not self.frozen:
             self.forced = step
             self.report()
@@ -171,13 +179,13 @@ class Vault:
             self.report()
         return True
 
-    def _offer(self, key: Key) -> None:
+    def _offer(self, key: SnapshotKey) -> None:
         for peer in self.peers:
             self.send(peer, lambda p=peer: p.offered(self, key))  # type: ignore[misc]
 
     def _reopen(self, step: int) -> None:
         """The coordinator has accepted this step, so it is not settled, and its copies are offered again."""
-        key = Key(step, self.origin)
+        key = SnapshotKey(step, self.origin)
         if self.rank is not None and self.find(self.rank, key) is not None:
             self.held = {(by, held) for by, held in self.held if held != key}
             self._offer(key)
@@ -187,19 +195,19 @@ class Vault:
     def _put(self, rank: int, snapshot: Snapshot) -> bool:
         pair = self.buffers.setdefault(rank, [None, None])
         for i, old in enumerate(pair):
-            if old is None or self.verdict.reusable(old.key):
+            if old is None or self.verdict.is_reusable(old.key):
                 pair[i] = snapshot
                 return True
         return False
 
-    def offered(self, owner: Vault, key: Key) -> None:
+    def offered(self, owner: Vault, key: SnapshotKey) -> None:
         if owner.rank is not None:
             self.waiting[owner.rank, key] = owner
             self.hold()
 
     def hold(self) -> None:
         for (rank, key), owner in sorted(self.waiting.items(), key=lambda item: item[0]):
-            if self.frozen or not owner.alive or owner.find(rank, key) is None or self.verdict.reusable(key):
+            if self.frozen or not owner.alive or owner.find(rank, key) is None or self.verdict.is_reusable(key):
                 del self.waiting[rank, key]
                 continue
             twin = self.states.ddp and self.rank is not None and self.find(self.rank, key) is not None
@@ -207,7 +215,7 @@ class Vault:
                 del self.waiting[rank, key]
                 self.send(owner, lambda o=owner, k=key: o.confirmed(self.name, k))  # type: ignore[misc]
 
-    def confirmed(self, by: str, key: Key) -> None:
+    def confirmed(self, by: str, key: SnapshotKey) -> None:
         self.held.add((by, key))
         self.report()
 
@@ -218,7 +226,7 @@ class Vault:
             return
         seen = frozenset(i.key for r, i in self.snapshots() if r == self.rank)
         whole = frozenset(k for k in seen if all((p.name, k) in self.held for p in self.peers if p.alive))
-        pending = [k.step - 1 for k in seen - whole if not self.verdict.reusable(k)]
+        pending = [k.step - 1 for k in seen - whole if not self.verdict.is_reusable(k)]
         report = VaultReport(
             node_id=self.name,
             complete=whole,
@@ -230,22 +238,22 @@ class Vault:
         )
         if self.states.replays:
             certified = max(self.persisted & self.states.certified, default=None)
-            writing = Writing(shared={key: {} for key in whole}, certified=certified)
+            writing = WriteStatus(shared={key: {} for key in whole}, certified=certified)
             report = replace(report, ranks=(self.rank,), replays=self._replays(self.rank), writing=writing)
         coordinator_at = self.coordinator_at
         self.send(coordinator_at, lambda: coordinator_at.judge(report))
 
-    def _replays(self, rank: int) -> tuple[tuple[int, Replayed], ...]:
+    def _replays(self, rank: int) -> tuple[tuple[int, ReplayResult], ...]:
         """Each step replays one part, and all agree. ``faults.corruption`` plays the findings."""
         step, part = self.passed, self.passed % PARTS
-        replayed = Replayed(step=step, part=part, parts=PARTS, what=f"part {part}", digest="", is_generated=True)
+        replayed = ReplayResult(step=step, part=part, parts=PARTS, what=f"part {part}", digest="", is_generated=True)
         return ((rank, replayed),)
 
     def judge(self, report: VaultReport) -> None:
         if self.coordinator is None:
             return
         before = self.coordinator.verdict()
-        verdict = self.coordinator.report(report)
+        verdict = self.coordinator.add_reports(report)
         if verdict.number == before.number:
             return
         if verdict.safe != before.safe and verdict.safe is not None:
@@ -287,15 +295,15 @@ class States:
     durable_interval: int | None
     chance: random.Random
     vaults: dict[tuple[str, str], Vault] = field(default_factory=dict)
-    files: dict[Key, set[int]] = field(default_factory=dict)
+    files: dict[SnapshotKey, set[int]] = field(default_factory=dict)
     lost_at_ms: dict[str, int] = field(default_factory=dict)
-    corrupted: set[Key] = field(default_factory=set)
+    corrupted: set[SnapshotKey] = field(default_factory=set)
     sizes: dict[int, int] = field(default_factory=dict)
     histories: dict[int, int] = field(default_factory=dict)
-    aside: set[Key] = field(default_factory=set)
-    certified: set[Key] = field(default_factory=set)
+    aside: set[SnapshotKey] = field(default_factory=set)
+    certified: set[SnapshotKey] = field(default_factory=set)
     disk: random.Random = field(default_factory=random.Random)
-    newest_safe: tuple[Key, dict[int, tuple[Vault, ...]]] | None = None
+    newest_safe: tuple[SnapshotKey, dict[int, tuple[Vault, ...]]] | None = None
 
     @staticmethod
     def of(world: World) -> States:
@@ -312,18 +320,18 @@ class States:
     def replays(self) -> bool:
         return self.world.scenario.theme == "replay"
 
-    def trusted_by_replay(self) -> Key | None:
+    def trusted_by_replay(self) -> SnapshotKey | None:
         """Let the newest coordinator find that two ranks differ in a part. Return the key that it trusts."""
         certifiers = (vault.certifier for vault in self.vaults.values() if vault.certifier is not None)
         if (certifier := max(certifiers, key=lambda each: each.origin, default=None)) is None:
             return None
-        wrong = Replayed(step=0, part=self.chance.randrange(PARTS), parts=PARTS, what="a part", digest="")
-        certifier.replays._differs(Key(self.world.program.step, certifier.origin), ((0,), (1,)), wrong)
+        wrong = ReplayResult(step=0, part=self.chance.randrange(PARTS), parts=PARTS, what="a part", digest="")
+        certifier.replays._on_mismatch(SnapshotKey(self.world.program.step, certifier.origin), ((0,), (1,)), wrong)
         return certifier.group.findings[0].trusted
 
-    def listed(self, plan: Plan, rank: int) -> set[Key]:
+    def listed(self, plan: Plan, rank: int) -> set[SnapshotKey]:
         """The steps in files that count for this rank, as in ``KnownFiles``."""
-        start = Key(plan.recovery_step, plan.recovery_origin)
+        start = SnapshotKey(plan.recovery_step, plan.recovery_origin)
         past = {key for key in self.files if key <= start and not any(doubt.covers(key) for doubt in plan.doubts)}
         past = {key for key in past if self.is_kin(key.origin, plan.origin)}
         if plan.origin == max(self.sizes):
@@ -363,11 +371,11 @@ class States:
     def is_kin(self, origin: int, other: int) -> bool:
         return self.histories[origin] == self.histories[other]
 
-    def age(self, key: Key) -> tuple[int, Key]:
+    def age(self, key: SnapshotKey) -> tuple[int, SnapshotKey]:
         """Orders states from old to new: a later history comes after an earlier one, whatever its steps."""
         return self.histories.get(key.origin, 0), key
 
-    def prune(self, origin: int, keep: set[Key]) -> None:
+    def prune(self, origin: int, keep: set[SnapshotKey]) -> None:
         self._remove(origin, lambda directory: layout.prune(directory, RUN, keep, history=self.histories[origin]))
         self.world.oracle.pruned_files(origin)
 
@@ -377,7 +385,7 @@ class States:
             self.world.oracle.removes(key, origin)
             del self.files[key]
 
-    def safe(self, key: Key, members: dict[str, Vault]) -> None:
+    def safe(self, key: SnapshotKey, members: dict[str, Vault]) -> None:
         self.world.log(f"{key} is safe")
         holders = {v.rank: (v, *v.peers) for v in members.values() if v.rank is not None}
         self.newest_safe = (key, holders)
@@ -389,7 +397,7 @@ class States:
         if order is None or order == process.saving:
             return
         process.saving = order
-        key, vault = Key(order.step, order.origin), self.vault(process)
+        key, vault = SnapshotKey(order.step, order.origin), self.vault(process)
         delay_ms = self.disk.choice((20, 200, 200, 2_000, 15_000))
 
         def written() -> None:
@@ -408,7 +416,7 @@ class States:
                 if not problem:
                     self.files.setdefault(key, set()).update(order.ranks)
             self.world.log(f"{process.name} has saved {key} of ranks {order.ranks}: {problem or 'well'}")
-            process.saved = Saved(
+            process.saved = SaveResult(
                 generation=0, node_id="", incarnation="", step=order.step, origin=order.origin, problem=problem
             )
             process.wake(1)
@@ -420,10 +428,10 @@ class States:
         vault = self.vault(process)
         if vault.origin < plan.origin:
             if plan.set_aside is not None and self.durable_interval is not None:
-                self._set_aside(vault, Key(*plan.set_aside))
+                self._set_aside(vault, SnapshotKey(*plan.set_aside))
             vault.begin(plan)
 
-    def _set_aside(self, vault: Vault, key: Key) -> None:
+    def _set_aside(self, vault: Vault, key: SnapshotKey) -> None:
         ranks = {rank for rank, snapshot in vault.snapshots() if snapshot.key == key}
         if ranks or key in self.files:
             self.files.setdefault(key, set()).update(ranks)
@@ -441,7 +449,7 @@ class States:
         vault = self.vault(process)
         if not plan.recovery_step:
             return ""
-        key = Key(plan.recovery_step, plan.recovery_origin)
+        key = SnapshotKey(plan.recovery_step, plan.recovery_origin)
         near = [self.vault(p) for p in self.world.living() if p.round_run == process.round_run]
         size = self.sizes[key.origin]
         ranks = [slot] if size == len(plan.active) else range(size)  # a new shard may have rows of any old one
@@ -449,13 +457,13 @@ class States:
         missing = sorted(needed - self.parts(near, intact=True))
         if missing:
             return f"{key} can not be restored for rank {slot}: nobody has {', '.join(n for n, _ in missing)}"
-        pair = vault.buffers.setdefault(donor_of(slot, size), [None, None])
+        pair = vault.buffers.setdefault(donor_rank(slot, size), [None, None])
         there = next((i for i, old in enumerate(pair) if old is not None and old.key == key), None)
         free = there if there is not None else next((i for i, old in enumerate(pair) if old is None), 0)
         pair[free] = Snapshot(key)
         return ""
 
-    def holdings(self, process: Process, generation: int, problem: str, *, lists_all: bool = True) -> Holdings:
+    def holdings(self, process: Process, generation: int, problem: str, *, lists_all: bool = True) -> SnapshotInventory:
         vault = self.vault(process)
         if vault.ever or self.files:
             process.ever.add(process.round_run)
@@ -464,7 +472,7 @@ class States:
             (r, k) for k, ranks in sorted(self.files.items()) for r in sorted(ranks) if lists_all or r == vault.rank
         ]
         copies += [self._copy(r, k, PART_NAMES, "durable") for r, k in files]
-        return Holdings(
+        return SnapshotInventory(
             node_id=process.node_id,
             incarnation=process.agent.me.incarnation,
             generation=generation,
@@ -476,9 +484,9 @@ class States:
             is_partial=not lists_all and self.durable_interval is not None,
         )
 
-    def _copy(self, rank: int, key: Key, has: tuple[str, ...], place: str) -> Copy:
+    def _copy(self, rank: int, key: SnapshotKey, has: tuple[str, ...], place: str) -> SnapshotInfo:
         digests = {n: StatePart(digest=d, length=10) for n, d in part_names(rank, key, ddp=self.ddp)}
-        return Copy(
+        return SnapshotInfo(
             rank=rank,
             step=key.step,
             origin=key.origin,
@@ -486,7 +494,7 @@ class States:
             place=place,  # type: ignore[arg-type]
             finite=True,
             trust="unverified",
-            topology=topology_text(nodes=self.sizes[key.origin], local_world_size=1),
+            topology=encode_topology(nodes=self.sizes[key.origin], local_world_size=1),
             history=self.histories[key.origin],
             **digests,
         )
@@ -502,20 +510,20 @@ class States:
                     found |= {p for p in part_names(rank, snapshot.key, ddp=self.ddp) if p[0] in snapshot.has}
         return found
 
-    def is_whole(self, key: Key, plan: Plan, vaults: Iterable[Vault]) -> bool:
+    def is_whole(self, key: SnapshotKey, plan: Plan, vaults: Iterable[Vault]) -> bool:
         """Whether all ranks that have captured the key have their parts there, and this plan's group may take it."""
         parts, ranks = self.parts(vaults), self.sizes[key.origin]
         fits = ranks == len(plan.active) or (self.world.scenario.quorum is None and not plan.reshard_refused)
         return fits and all(part_names(r, key, ddp=self.ddp) <= parts for r in range(ranks))
 
-    def keys(self, vaults: Iterable[Vault]) -> set[Key]:
+    def keys(self, vaults: Iterable[Vault]) -> set[SnapshotKey]:
         return set(self.files) | {i.key for v in vaults if v.alive for _, i in v.snapshots()}
 
 
-def part_names(rank: int, key: Key, *, ddp: bool) -> set[tuple[str, str]]:
+def part_names(rank: int, key: SnapshotKey, *, ddp: bool) -> set[tuple[str, str]]:
     """Name and digest of each part of a snapshot."""
     return {(n, _digest(n, key, None if ddp and n == "shared" else rank)) for n in PART_NAMES}
 
 
-def _digest(name: str, key: Key, rank: int | None) -> str:
+def _digest(name: str, key: SnapshotKey, rank: int | None) -> str:
     return hashlib.md5(f"{name} {key.step}/{key.origin} {rank}".encode()).hexdigest()

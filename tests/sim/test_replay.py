@@ -5,7 +5,7 @@ from unittest import mock
 
 import pytest
 
-from lmres.gemini.protocol.durable import FileOrders
+from lmres.gemini.protocol.durable import CheckpointScheduler
 from tests.sim.oracle import Violation
 from tests.sim.run import as_large, run_replay
 
@@ -22,7 +22,7 @@ def test_any_fault_while_replay_certifies_checkpoints() -> None:
 def test_a_coordinator_that_forgets_the_anchor_is_found() -> None:
     for seed in range(1, PATIENCE):
         try:
-            with mock.patch.object(FileOrders, "certified", property(lambda _: None, lambda *_: None)):
+            with mock.patch.object(CheckpointScheduler, "certified", property(lambda _: None, lambda *_: None)):
                 run_replay(seed)
         except Violation:
             run_replay(seed)  # the bug is what breaks it

@@ -25,7 +25,7 @@ def sights(world: World) -> set[str]:
     found = {"declined"} if world.oracle.declined_growths else set()
     for (run_number, generation), plan in world.oracle.plans.items():
         before = world.oracle.plans.get((run_number, generation - 1), plan)
-        is_refusal = fallback.is_refusal(plan.cause)
+        is_refusal = fallback.is_reshard_refusal(plan.cause)
         happened = {
             "shrinks with its state": plan.action == "shrink" and plan.recovery_topology,
             "grows": plan.newcomers,
@@ -47,7 +47,7 @@ def test_every_way_is_reached() -> None:
 
 
 def _newest_state(rules: Any, head: Any, active: Any, why: str) -> Any:
-    return rules.wait_for_holdings() or rules.resume(head, active)
+    return rules.wait_for_inventories() or rules.resume(head, active)
 
 
 SUFFICIENT = (1, 15, 16)

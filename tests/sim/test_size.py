@@ -8,8 +8,8 @@ import random
 from collections.abc import Iterable
 from dataclasses import replace
 
-from lmres.gemini.protocol.inventory import Copy, Holdings, StatePart, topology_text
-from lmres.gemini.protocol.placement import PlacedHost, placement
+from lmres.gemini.protocol.inventory import SnapshotInfo, SnapshotInventory, StatePart, encode_topology
+from lmres.gemini.protocol.placement import PlacedHost, place_copies
 from lmres.rendezvous.protocol.codec import decode, encode
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.records import Member
@@ -32,9 +32,9 @@ def domain(number: int) -> str:
     return f"rack{LOST_RACK if ACTIVE <= number < ACTIVE + 4 else number // RACK}"
 
 
-def copy_of(rank: int) -> Copy:
+def copy_of(rank: int) -> SnapshotInfo:
     shared, own = (StatePart(digest=f"{part}{rank:031d}", length=100) for part in range(2))
-    return Copy(
+    return SnapshotInfo(
         rank=rank,
         step=STEP,
         origin=1,
@@ -44,7 +44,7 @@ def copy_of(rank: int) -> Copy:
         place="memory",
         finite=True,
         trust="unverified",
-        topology=topology_text(nodes=ACTIVE, local_world_size=1),
+        topology=encode_topology(nodes=ACTIVE, local_world_size=1),
     )
 
 
@@ -74,20 +74,22 @@ class Fleet(StoreEngine):
     def _as(self, number: int, put: Put) -> Put:
         key, value = (text.replace(name(FOLLOWER), name(number)) for text in (put.key, put.value))
         keys = self.nodes[0].agent.keys
-        if key == keys.of(Member, name(number)):
+        if key == keys.key(Member, name(number)):
             value = encode(replace(decode(Member, value), failure_domain=domain(number)))
-        elif key == keys.of(Holdings, name(number)):
-            value = encode(replace(decode(Holdings, value), copies=self._copies(name(number))))
+        elif key == keys.key(SnapshotInventory, name(number)):
+            value = encode(replace(decode(SnapshotInventory, value), copies=self._copies(name(number))))
         return Put(key=key, value=value)
 
-    def _copies(self, node_id: str) -> tuple[Copy, ...]:
+    def _copies(self, node_id: str) -> tuple[SnapshotInfo, ...]:
         return tuple(map(copy_of, self.ranks.get(node_id, ())))
 
     def beat(self) -> None:
         for node in self.nodes:
             generation = orders.freeze(node.round(after_ms=INTERVAL))
             if generation is not None:
-                held = Holdings(node_id=node.name, incarnation="i", generation=generation, address=node.name, port=1)
+                held = SnapshotInventory(
+                    node_id=node.name, incarnation="i", generation=generation, address=node.name, port=1
+                )
                 node.see(holdings=replace(held, copies=self._copies(node.name)))
 
     def form(self, generation: int) -> None:
@@ -102,7 +104,7 @@ class Fleet(StoreEngine):
 
     def train(self) -> None:
         hosts = [PlacedHost(node_id=name(n), domain=domain(n)) for n in range(ACTIVE)]
-        for node_id, holders in placement(hosts, 2).items():
+        for node_id, holders in place_copies(hosts, 2).items():
             for holder in (node_id, *holders):
                 self.ranks.setdefault(holder, []).append(int(node_id[1:]))
         for node in self.nodes:

@@ -16,7 +16,7 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from lmres.rendezvous.protocol.records import Keys
+from lmres.rendezvous.protocol.records import RunKeys
 from lmres.store.api import Delete, DeletePrefix, Put, Txn, TxnResult
 from lmres.store.tcp.engine import StoreEngine
 from tests.sim.cluster import Cluster
@@ -56,7 +56,7 @@ class World:
         self.rng = random.Random(seed)
         drawn = scenario_of(self.rng)
         self.scenario = scenario or drawn
-        self.keys = Keys(run=f"sim-{seed}")
+        self.keys = RunKeys(run=f"sim-{seed}")
         self.engine = StoreEngine()
         self.cluster = Cluster.of(self)
         self.store_host = ""  # the node whose agents believe that the store ends with them

@@ -9,9 +9,9 @@ from typing import Any
 
 import msgspec
 
-from lmres.adapters.capture.layout import META
+from lmres.adapters.capture.layout import METADATA_KEY
 from lmres.adapters.capture.state import FORMAT
-from lmres.adapters.snapshots.captured import FIRST_RNG, GRAPH
+from lmres.adapters.snapshots.captured import GRAPH, INITIAL_RNG
 from lmres.adapters.variables import nodes
 from tests.e2e.running import clean_end, running
 from tests.stored.make import HERE, PROGRAMS, RANKS, STEP, settings
@@ -68,7 +68,7 @@ def structure(manifest: Path) -> dict[str, Any]:
     data = manifest.with_suffix(".safetensors").read_bytes()
     start = 8 + int.from_bytes(data[:8], "little")
     header = json.loads(data[8:start])
-    meta = json.loads(header.pop("__metadata__")[META])
+    meta = json.loads(header.pop("__metadata__")[METADATA_KEY])
 
     def item(name: str) -> bytes:
         begin, end = header[name]["data_offsets"]
@@ -87,7 +87,7 @@ def structure(manifest: Path) -> dict[str, Any]:
         "nodes": sorted({(int(node.kind), node.kind.name) for node in graph}),
         "data of passes": [_types(node.data, 1) for node in graph if node.kind is nodes.Kind.PASS][:1],
         "generators": [
-            _types(msgspec.msgpack.decode(item(name)), 2) for name in (items[FIRST_RNG], meta["rng"]["cpu"])
+            _types(msgspec.msgpack.decode(item(name)), 2) for name in (items[INITIAL_RNG], meta["rng"]["cpu"])
         ],
     }
 

@@ -2,4 +2,4 @@
 
 from lmres.rendezvous.agent import vault_controller
 
-vault_controller.STATUS_EVERY_S = 0.3
+vault_controller.STATUS_INTERVAL_S = 0.3

@@ -15,9 +15,9 @@ from typing import Any
 from unittest import mock
 
 from lmres.gemini.files.layout import scan
-from lmres.gemini.protocol.inventory import complete_in_files
+from lmres.gemini.protocol.inventory import complete_checkpoints
 from lmres.observer.client import Observer, RunAddress
-from lmres.observer.status import status_of
+from lmres.observer.status import build_status
 from lmres.rendezvous.protocol.records import VaultSummary
 from tests.device.kit import PORTING
 from tests.device.tolerance import CLEAN_SEEDS, deviations
@@ -56,7 +56,7 @@ class Story(Run):
 
             def new_safe_step() -> int | None:
                 time.sleep(0.1)  # each look costs the store more than a look at a file
-                states = [node.state for node in status_of(observer.read(), {}).nodes if node.role == "active"]
+                states = [node.state for node in build_status(observer.read(), {}).nodes if node.role == "active"]
                 step = min(map(_safe_step, states), default=0)
                 return step if step > after else None
 
@@ -104,7 +104,7 @@ class Story(Run):
 
     def in_files(self, directory: str) -> list[int]:
         """Return the steps that all ranks have in files."""
-        return [key.step for key in complete_in_files(scan(directory, self.cluster.run_id).copies)]
+        return [key.step for key in complete_checkpoints(scan(directory, self.cluster.run_id).copies)]
 
     def end(self) -> None:
         """Let the program end. The agents that still live succeed, and the result is that of a run without faults."""

@@ -69,20 +69,20 @@ def test_counters_of_both_versions(tmp_path: Path) -> None:
             "fs/memory/x/memory.oom_control": "oom_kill_disable 0\nunder_oom 0\noom_kill 5\n",
         },
     )
-    assert cgroups.quota_wait_us(new / "cgroup", new / "fs") == 700
+    assert cgroups.cpu_throttled_us(new / "cgroup", new / "fs") == 700
     assert cgroups.oom_kills(new / "cgroup", new / "fs") == 1
     assert cgroups.limit_hits(new / "cgroup", new / "fs") == 6
     assert cgroups.limit_hits(old / "cgroup", old / "fs") == 7
-    assert cgroups.quota_wait_us(old / "cgroup", old / "fs") == 5000
+    assert cgroups.cpu_throttled_us(old / "cgroup", old / "fs") == 5000
     assert cgroups.oom_kills(old / "cgroup", old / "fs") == 5
 
 
 def test_nothing_there_is_nothing_told(tmp_path: Path) -> None:
     missing = tmp_path / "missing"
     assert list(cgroups.memory_groups(missing, tmp_path)) == []
-    assert cgroups.quota_wait_us(missing, tmp_path) is None
+    assert cgroups.cpu_throttled_us(missing, tmp_path) is None
     assert cgroups.oom_kills(missing, tmp_path) is None
     assert cgroups.limit_hits(missing, tmp_path) is None
     write(tmp_path, {"cgroup": "garbage\n::\n0::/../..\n", "bad": "max\n"})
     assert cgroups.oom_kills(tmp_path / "cgroup", tmp_path / "fs") is None
-    assert cgroups.number(tmp_path / "bad") is None
+    assert cgroups.read_counter(tmp_path / "bad") is None

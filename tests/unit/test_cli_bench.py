@@ -16,7 +16,7 @@ Captured = pytest.CaptureFixture[str]
 
 def checked(*argv: str) -> argparse.Namespace:
     arguments = build_parser().parse_args(["bench", *argv])
-    bench.check(arguments)
+    bench.validate_arguments(arguments)
     return arguments
 
 

@@ -14,12 +14,12 @@ import pytest
 
 from lmres.cli import incidents
 from lmres.cli.main import main
-from lmres.cli.requests import checked_reason
+from lmres.cli.requests import validate_reason
 from lmres.cli.run_selection import add_run_options, select_run
 from lmres.cli.status import render_status
-from lmres.cli.text import clean, cut, table
+from lmres.cli.text import format_table, sanitize, truncate
 from lmres.errors import ConfigError, StoreUnavailable
-from lmres.gemini.protocol.pace import IntervalChoice
+from lmres.gemini.protocol.interval import IntervalChoice
 from lmres.observer.client import NoSuchRun, Observer, RunAddress, watch_heartbeats
 from lmres.observer.event_files import read_events
 from lmres.observer.events import choose_run, incidents_of_events
@@ -27,17 +27,17 @@ from lmres.observer.requests import NotEnded, hold_node, stop_run, wait_for_end
 from lmres.observer.run import LeaseEntry, run_policy, run_state
 from lmres.observer.status import LeaseAge
 from lmres.policy.schema import Policy, Recovery
-from lmres.prefix.reports import LocalRun, own_folders
+from lmres.prefix.reports import LocalRun, context_dirs
 from lmres.rendezvous.protocol.plan import ExceptionInfo, Plan, Quarantined, Strike
 from lmres.rendezvous.protocol.records import (
     Done,
     Finished,
     Gone,
-    Hold,
     LastOutput,
+    NodeOverride,
     Ready,
     Refused,
-    Removed,
+    RemovedKeys,
     RunConfig,
     StopRequest,
 )
@@ -59,8 +59,8 @@ def select(*argv: str, local: tuple[LocalRun, ...] = (), **env: str) -> RunAddre
 
 
 def test_a_run_of_this_host_needs_no_options() -> None:
-    runtime, _, temporary = own_folders()
-    here = LocalRun("a:1;b:1;c:1", "here", {"store_type": "etcd"}, own_folders())
+    runtime, _, temporary = context_dirs()
+    here = LocalRun("a:1;b:1;c:1", "here", {"store_type": "etcd"}, context_dirs())
     one, two = (LocalRun("h:1", name, {}, [runtime, "/elsewhere", temporary]) for name in ("one", "two"))
     assert select(local=(one, one)) == RunAddress("h:1", "one")
     assert select(local=(one, here, two)) == select("--rdzv-endpoint=b:1", local=(here,))
@@ -238,7 +238,7 @@ def test_status_says_whether_warm_workers_are_ready(run: Run) -> None:
 
 def test_status_names_agents_that_could_not_join_until_they_have() -> None:
     run = Run("a")
-    run.put(KEYS.of(Refused, "b"), Refused(node_id="b", host=EVIL, reason="--nproc-per-node: b has 1, the run has 2"))
+    run.put(KEYS.key(Refused, "b"), Refused(node_id="b", host=EVIL, reason="--nproc-per-node: b has 1, the run has 2"))
     assert [r.node_id for r in run.status().refused] == ["b"]
     assert mentions(run.text(), "--nproc-per-node", "b has 1", "has 2")
     run.join("b")
@@ -248,7 +248,7 @@ def test_status_names_agents_that_could_not_join_until_they_have() -> None:
 def test_status_shows_only_states_that_are_there(run: Run) -> None:
     for node in "abc":
         run.renews(node, keeping=replace(KEPT, memory_bytes=0, safe_step=None))
-    run.put(KEYS.of(Gone, "c"), Gone(node_id="c", incarnation="c1", how="left", reason="x", by="c"))
+    run.put(KEYS.key(Gone, "c"), Gone(node_id="c", incarnation="c1", how="left", reason="x", by="c"))
     _, _, states = run.text().partition("STATE IN MEMORY")
     assert "\nb" in states and "\nc" not in states and "2 of 2" not in states
 
@@ -282,17 +282,17 @@ def test_states() -> None:
     assert run.status().state == "recovering"
     run.plan(replace(run.settle(), generation=4, from_generation=3, plan_id="g4"))
     ready = Ready(generation=4, node_id="a", incarnation="a1", address="x", master_port=1, restarts_left=0)
-    run.put(KEYS.of(Ready, 4, "a"), ready)
+    run.put(KEYS.key(Ready, 4, "a"), ready)
     value = run.status()
     assert value.state == "recovering" and mentions(value.reason, "ready", ": c")
     assert "no restarts left" in run.text()
-    run.put(KEYS.of(Finished), Finished(outcome="succeeded", exit_code=0, reason="all ended", generation=4))
+    run.put(KEYS.key(Finished), Finished(outcome="succeeded", exit_code=0, reason="all ended", generation=4))
     assert run.status().state == "succeeded"
 
 
 def test_a_run_that_was_stopped() -> None:
     run = Run("a", "b")
-    run.put(KEYS.of(StopRequest), StopRequest(reason="enough"))
+    run.put(KEYS.key(StopRequest), StopRequest(reason="enough"))
     assert run.status().stop_requested == "enough"
     run.settle()
     value = run.status()
@@ -302,14 +302,14 @@ def test_a_run_that_was_stopped() -> None:
 def test_all_done_has_succeeded() -> None:
     run = Run("a", "b")
     for node in "ab":
-        run.put(KEYS.of(Done, 1, node), Done(generation=1, node_id=node, incarnation=f"{node}1"))
+        run.put(KEYS.key(Done, 1, node), Done(generation=1, node_id=node, incarnation=f"{node}1"))
     assert run.status().state == "succeeded"
 
 
 def test_text_of_others_is_cleaned_and_unreadable_records_are_named() -> None:
     run = Run("a", "b", policy="not JSON")
     run.join("c", host=EVIL)
-    run.put(KEYS.of(Gone, "c"), Gone(node_id="c", incarnation="c1", how="left", reason=EVIL, by="c"))
+    run.put(KEYS.key(Gone, "c"), Gone(node_id="c", incarnation="c1", how="left", reason=EVIL, by="c"))
     run.raw(f"{KEYS.reg}member/{EVIL}", "{")
     run.raw(KEYS.lease("a"), EVIL)
     run.fail(replace(CRASH, detail=EVIL, exception=ExceptionInfo(type_name="X", message=EVIL, last_lines=(EVIL,) * 3)))
@@ -328,7 +328,7 @@ def test_absurd_numbers_in_records() -> None:
     run = Run("a", "b")
     config = run.observer.read().view.config
     assert config is not None
-    run.put(KEYS.of(RunConfig), replace(config, local_world_size=10**300, heartbeat_interval_ms=-(10**400)))
+    run.put(KEYS.key(RunConfig), replace(config, local_world_size=10**300, heartbeat_interval_ms=-(10**400)))
     value = run.status()
     assert value.world_size is None and value.nodes[0].ranks == ()
     run.fail(at_ms=10**400)
@@ -389,7 +389,7 @@ def test_an_incident_from_evidence_to_phases(run: Run) -> None:
     run.fail(broken, "secondary", "a", at_ms=1500)
     run.fail(replace(CRASH, output=("killed",)), at_ms=1000)
     run.put(
-        KEYS.of(LastOutput, 1, "a"), LastOutput(generation=1, node_id="a", incarnation="a1", lines=("killed", EVIL))
+        KEYS.key(LastOutput, 1, "a"), LastOutput(generation=1, node_id="a", incarnation="a1", lines=("killed", EVIL))
     )
     pending = run.incidents()[-1]
     assert "last lines of rank 0\n    | evil" in "\n".join(incidents.render_timeline(pending, 100)), "no line twice"
@@ -422,7 +422,7 @@ def test_a_lost_node_and_a_second_strike() -> None:
     run = Run("a", "b", "c", "d")
     run.loses("b", "no heartbeat for 5.0 s")
     run.settle()
-    run.put(KEYS.of(Gone, "b"), Gone(node_id="b", incarnation="b2", how="left", reason="later", by="b"))
+    run.put(KEYS.key(Gone, "b"), Gone(node_id="b", incarnation="b2", how="left", reason="later", by="b"))
     for _ in range(2):
         run.fail(replace(CRASH, node_id="c", incarnation="c1"), reporter="c")
         run.settle()
@@ -437,10 +437,10 @@ def test_a_lost_node_and_a_second_strike() -> None:
     assert [s.node_id for s in struck.quarantined] == ["c"] and struck.quarantined[0].reason
     text = "\n".join(incidents.render_list(run.incidents(), 100))
     assert text.count("\n") == 3 and "node_lost" in text
-    assert [i.id for i in incidents.choose(run.incidents(), "3")] == [3]
-    assert [i.id for i in incidents.choose(run.incidents(), "last")] == [4]
+    assert [i.id for i in incidents.select_incidents(run.incidents(), "3")] == [3]
+    assert [i.id for i in incidents.select_incidents(run.incidents(), "last")] == [4]
     with pytest.raises(ConfigError, match=r"'9'.*2, 3, 4, last"):
-        incidents.choose(run.incidents(), "9")
+        incidents.select_incidents(run.incidents(), "9")
 
 
 def test_incidents_from_the_events_of_several_agents(run: Run, tmp_path: Path, capsys: Captured) -> None:
@@ -529,7 +529,7 @@ def test_drain_without_a_standby_waits_and_can_be_taken_back() -> None:
 def test_drain_of_a_standby_and_of_one_that_is_gone(run: Run) -> None:
     assert "no slot" in run.drain("c").message and run.roles()["c"] == "drained"
     assert run.readmit("c").role == "standby"
-    run.put(KEYS.of(Gone, "c"), Gone(node_id="c", incarnation="c1", how="left", reason="x", by="c"))
+    run.put(KEYS.key(Gone, "c"), Gone(node_id="c", incarnation="c1", how="left", reason="x", by="c"))
     assert "has left" in run.drain("c").message
     run.join("c", "c2")
     assert run.roles()["c"] == "drained"
@@ -578,7 +578,7 @@ def test_drain_of_an_unknown_node_names_the_known_ones() -> None:
 
 def test_a_run_that_is_over_can_not_be_changed() -> None:
     run = Run("a", "b")
-    run.put(KEYS.of(Finished), Finished(outcome="succeeded", exit_code=0, reason="done", generation=1))
+    run.put(KEYS.key(Finished), Finished(outcome="succeeded", exit_code=0, reason="done", generation=1))
     with pytest.raises(NoSuchRun, match="over"):
         run.drain("a")
     assert stop_run(run.observer, "x").over
@@ -609,12 +609,15 @@ def test_a_hold_names_the_newest_plan_even_when_others_write(run: Run) -> None:
     second = replace(run.first_plan(("a", "b"), ("c",)), generation=2, from_generation=1, plan_id="g2")
     meddler = Meddler(
         run,
-        [(KEYS.of(Plan, 2), second), (KEYS.of(Hold, "b"), Hold(node_id="b", kind="readmit", generation=2, reason=""))],
+        [
+            (KEYS.key(Plan, 2), second),
+            (KEYS.key(NodeOverride, "b"), NodeOverride(node_id="b", kind="readmit", generation=2, reason="")),
+        ],
     )
     held = hold_node(Observer(RUN, meddler), "b", "drain", "x")
     assert held.generation == 2 and meddler.writes == 1
-    found = run.observer.read().view.hold("b")
-    assert found == Hold(node_id="b", kind="drain", generation=2, reason="x")
+    found = run.observer.read().view.node_override("b")
+    assert found == NodeOverride(node_id="b", kind="drain", generation=2, reason="x")
 
 
 def test_a_lost_answer_is_read_again(run: Run) -> None:
@@ -624,16 +627,19 @@ def test_a_lost_answer_is_read_again(run: Run) -> None:
 
 
 def test_writing_gives_up_after_some_attempts(run: Run) -> None:
-    others = [(KEYS.of(Hold, "b"), Hold(node_id="b", kind="readmit", generation=1, reason=str(i))) for i in range(99)]
+    others = [
+        (KEYS.key(NodeOverride, "b"), NodeOverride(node_id="b", kind="readmit", generation=1, reason=str(i)))
+        for i in range(99)
+    ]
     with pytest.raises(NoSuchRun, match=r"not change.*'demo'"):
         hold_node(Observer(RUN, Meddler(run, list(others))), "b", "drain", "x")
 
 
 def test_reasons_are_one_line() -> None:
-    assert checked_reason(None, "d") == "d" and checked_reason(" x ", "d") == "x"
+    assert validate_reason(None, "d") == "d" and validate_reason(" x ", "d") == "x"
     for text in ("", "a\nb", "x" * 301, "\x1b"):
         with pytest.raises(ConfigError, match="--reason"):
-            checked_reason(text, "d")
+            validate_reason(text, "d")
 
 
 # -- stop -------------------------------------------------------------------------------------------------------------
@@ -654,7 +660,7 @@ def test_stop_is_idempotent_and_waits_for_the_last_agent(monkeypatch: pytest.Mon
         now += seconds
         if now >= 1 and left:
             node = left.pop()
-            run.put(KEYS.of(Gone, node), Gone(node_id=node, incarnation=f"{node}1", how="left", reason="", by=node))
+            run.put(KEYS.key(Gone, node), Gone(node_id=node, incarnation=f"{node}1", how="left", reason="", by=node))
 
     assert NotEnded.exit_code == 1
     monkeypatch.setattr("lmres.observer.requests.time", SimpleNamespace(monotonic=lambda: now, sleep=sleep))
@@ -674,12 +680,12 @@ def test_bad_waits(text: str, capsys: Captured) -> None:
 
 
 def test_text_is_cleaned_and_fitted() -> None:
-    assert clean("a\tb\ud800\x9b") == "a\\tb\\ud800\\x9b"
-    assert len(clean("x" * 5000)) == 2002 and cut("a\tb\ud800\x9b", 8) == "a\\tb\\u.."
+    assert sanitize("a\tb\ud800\x9b") == "a\\tb\\ud800\\x9b"
+    assert len(sanitize("x" * 5000)) == 2002 and truncate("a\tb\ud800\x9b", 8) == "a\\tb\\u.."
     rows = [["node", "host"], ["n" * 30, "h" * 80], ["n", "h"]]
-    lines = table(rows, width=60, shrink=(1,))
+    lines = format_table(rows, width=60, shrink=(1,))
     assert max(map(len, lines)) == 60 and lines[1].startswith("n" * 30) and lines[1].endswith("..")
-    assert [len(line) for line in table([["x" * 50, "y"]], width=20, shrink=())] == [53]
+    assert [len(line) for line in format_table([["x" * 50, "y"]], width=20, shrink=())] == [53]
 
 
 def test_quarantine_and_strikes_are_shown(run: Run) -> None:
@@ -708,8 +714,8 @@ def test_incidents_says_that_older_ones_were_removed(capsys: Captured, monkeypat
         run.fail(weight="secondary", cause=replace(CRASH, step=run.observer.read().view.generation * 10))
         run.settle()
     followed = run.observer.read_changes(before)
-    run.store.transact(Txn(success=(Delete(key=KEYS.of(Plan, 2)),)), timeout_ms=1)
-    run.put(KEYS.of(Removed), Removed(number=1, generation=3, paths=("ctl/plan/00000002",)))
+    run.store.transact(Txn(success=(Delete(key=KEYS.key(Plan, 2)),)), timeout_ms=1)
+    run.put(KEYS.key(RemovedKeys), RemovedKeys(number=1, generation=3, paths=("ctl/plan/00000002",)))
     assert run.observer.read_changes(followed).view.get(Plan, 2) is None
     monkeypatch.setattr("lmres.observer.client.open_store", lambda *_, **__: run.store.clone())
     command = ["incidents", "--rdzv-endpoint", "127.0.0.1:1", "--rdzv-id", "demo"]

@@ -10,7 +10,13 @@ import pytest
 
 from lmres.errors import ConfigError
 from lmres.system import container
-from lmres.system.container import LEAVE_VARIABLE, STORE_VARIABLE, is_main_process, leave_code, store_ends_with_agent
+from lmres.system.container import (
+    LEAVE_VARIABLE,
+    STORE_VARIABLE,
+    is_main_process,
+    leave_exit_code,
+    store_ends_with_agent,
+)
 
 ASK = f'{sys.executable} -c "import lmres.system.container as c; print(c.store_ends_with_agent({{}}))"'
 
@@ -84,7 +90,7 @@ def test_in_a_process_namespace(first: list[str], script: str, expected: str) ->
 
 def test_the_variables() -> None:
     assert [store_ends_with_agent({STORE_VARIABLE: value}) for value in "01"] == [False, True]
-    assert (leave_code({}), leave_code({LEAVE_VARIABLE: "143"})) == (1, 143)
+    assert (leave_exit_code({}), leave_exit_code({LEAVE_VARIABLE: "143"})) == (1, 143)
     with pytest.raises(ConfigError, match=STORE_VARIABLE):
         store_ends_with_agent({STORE_VARIABLE: "perhaps"})
 
@@ -92,4 +98,4 @@ def test_the_variables() -> None:
 @pytest.mark.parametrize("value", ["0", "256", "-1", "TERM", "²", "1000"])
 def test_a_leave_code_that_is_no_failure_is_refused(value: str) -> None:
     with pytest.raises(ConfigError, match=LEAVE_VARIABLE):
-        leave_code({LEAVE_VARIABLE: value})
+        leave_exit_code({LEAVE_VARIABLE: value})

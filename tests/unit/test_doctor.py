@@ -14,7 +14,7 @@ from lmres.cli.doctor import memory
 from lmres.cli.doctor.host import check_copy_network
 from lmres.cli.doctor.launch import check_frameworks, check_secret
 from lmres.cli.doctor.probes import try_directory
-from lmres.cli.doctor.run import check_bandwidth, check_budgets, check_clocks, check_run, differences
+from lmres.cli.doctor.run import check_bandwidth, check_budgets, check_clocks, check_run, describe_differences
 from lmres.cli.doctor.scheduler import check_pod, check_scheduler, check_slurm
 from lmres.drill.cluster import free_port
 from lmres.observer.client import RunAddress
@@ -94,8 +94,8 @@ def test_a_container_in_a_slurm_job_may_have_no_slurm(monkeypatch: pytest.Monkey
 
 
 def test_hosts_with_another_version_are_named() -> None:
-    assert differences({"a": "1", "b": "1", "c": ""}) == ""
-    assert differences({"a": "1", "b": "2", "c": "1"}) == "1 on a, c; 2 on b"
+    assert describe_differences({"a": "1", "b": "1", "c": ""}) == ""
+    assert describe_differences({"a": "1", "b": "2", "c": "1"}) == "1 on a, c; 2 on b"
 
 
 def test_the_clocks_that_are_farthest_apart_are_named() -> None:

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from lmres.adapters.variables.scopes import is_program
+from lmres.adapters.variables.scopes import is_user_file
 from lmres.drill.cluster import Cluster, ClusterError, GrowingFile, free_port, wait_until
-from lmres.drill.nodes import LETHAL, DrillNodes
+from lmres.drill.nodes import AGENT_KILLING_FAULTS, DrillNodes
 
 
 def test_a_free_port_is_reserved_for_its_server() -> None:
@@ -69,13 +69,13 @@ def test_the_command_has_no_policy_unless_one_is_given(tmp_path: Path) -> None:
 def test_the_default_program_counts_as_the_users_own(tmp_path: Path) -> None:
     """Otherwise its variables would count as those of a library, and its calls would not be fenced."""
     (program,) = Cluster(tmp_path).program
-    assert Path(program).is_file() and is_program(program)
+    assert Path(program).is_file() and is_user_file(program)
 
 
-@pytest.mark.parametrize("kind", sorted(LETHAL))
+@pytest.mark.parametrize("kind", sorted(AGENT_KILLING_FAULTS))
 def test_the_last_agent_is_not_killed(monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
     """The store would end with it, and that is no fault from which a run can recover."""
     last = SimpleNamespace(name="standby" if kind == "kill_standby" else "active")
     monkeypatch.setattr(DrillNodes, "_roles", lambda _: {"a": last, "b": SimpleNamespace(name="gone")})
-    nodes = DrillNodes(cluster=None, prints_steps=True, names=("a", "b"), chance=random.Random(0), observer=None)
-    assert nodes.plant(kind, 1, 1.0) is None
+    nodes = DrillNodes(cluster=None, prints_steps=True, names=("a", "b"), rng=random.Random(0), observer=None)
+    assert nodes.inject(kind, 1, 1.0) is None

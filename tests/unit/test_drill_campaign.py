@@ -8,21 +8,21 @@ from pathlib import Path
 
 import pytest
 
-from lmres.cli.drill import totals, without_waiting
+from lmres.cli.drill import format_totals, override_auto_settings
 from lmres.cli.main import main
 from lmres.drill.campaign import (
-    LEAST_GAP_S,
-    SHIPPED,
+    BUILTIN_CAMPAIGNS,
+    MIN_GAP_S,
     FaultLine,
     RandomFaults,
-    due_faults,
     load_campaign,
     random_faults,
-    replayed,
+    schedule_faults,
+    schedule_from_trace,
 )
-from lmres.drill.conduct import DrillResult, policy_of
-from lmres.drill.faults import KINDS
-from lmres.drill.score import Planted, Rules, StepSeen, score
+from lmres.drill.faults import FAULT_KINDS
+from lmres.drill.runner import DrillResult, drill_policy
+from lmres.drill.score import InjectedFault, ObservedStep, ScoringRules, score_bursts
 from lmres.drill.trace import read_trace
 from lmres.errors import ConfigError
 from lmres.policy.schema import Policy, parse_policy
@@ -32,34 +32,42 @@ HEAD = "schema_version: 1\n"
 
 
 def test_the_checkpoints_of_a_soak_lie_in_its_own_folder(tmp_path: Path) -> None:
-    assert policy_of(load_campaign("soak"), tmp_path).checkpoint.durable.directory == str(tmp_path / "checkpoints")
+    assert drill_policy(load_campaign("soak"), tmp_path).checkpoint.durable.directory == str(tmp_path / "checkpoints")
 
 
 def test_a_start_from_step_0_shows_in_the_totals() -> None:
-    steps = [StepSeen(at_s=n, number=n) for n in range(1, 41)] + [StepSeen(at_s=46 + n, number=n) for n in range(1, 51)]
+    steps = [ObservedStep(at_s=n, number=n) for n in range(1, 41)] + [
+        ObservedStep(at_s=46 + n, number=n) for n in range(1, 51)
+    ]
     events = [
         {"event": "generation_started", "generation": 2, "time": 45},
         {"event": "training_resumed", "generation": 2, "time": 47, "step": 1},
     ]
-    bursts = score([Planted(kind="kill_node", node="a", rank=None, at_s=40.5, burst=1)], events, steps, Rules(ranks=2))
+    bursts = score_bursts(
+        [InjectedFault(kind="kill_node", node="a", rank=None, at_s=40.5, burst=1)], events, steps, ScoringRules(ranks=2)
+    )
     result = DrillResult(bursts=tuple(bursts), steps=tuple(steps), degraded=(), digest=None, problems=())
-    assert totals(result) == "faults: 1; time without a step: 7 s; steps made again: 40 of 50, at most 40 at once"
+    assert (
+        format_totals(result) == "faults: 1; time without a step: 7 s; steps made again: 40 of 50, at most 40 at once"
+    )
 
 
 def test_the_shipped_campaigns() -> None:
-    assert set(SHIPPED) == {"smoke", "full", "soak", "replay"}
-    assert load_campaign("full").kinds == set(KINDS)
-    for name in SHIPPED:
+    assert set(BUILTIN_CAMPAIGNS) == {"smoke", "full", "soak", "replay"}
+    assert load_campaign("full").kinds == set(FAULT_KINDS)
+    for name in BUILTIN_CAMPAIGNS:
         campaign = load_campaign(name)
-        assert next(due_faults(campaign, read_trace())).kinds
+        assert next(schedule_faults(campaign, read_trace())).kinds
 
 
 def test_the_page_lists_every_fault() -> None:
     page = (Path(__file__).parents[2] / "docs" / "drill.md").read_text(encoding="utf-8")
-    for name, kind in KINDS.items():
+    for name, kind in FAULT_KINDS.items():
         (row,) = [line for line in page.splitlines() if line.startswith(f"| `{name}`")]
         assert (
-            kind.text in row and (kind.expected is None or f"`{kind.expected}`" in row) and ("*" in row) == kind.inside
+            kind.description in row
+            and (kind.failure_class is None or f"`{kind.failure_class}`" in row)
+            and ("*" in row) == kind.in_program
         )
 
 
@@ -114,9 +122,9 @@ def test_a_users_policy_is_completed_and_must_fit_the_faults(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     own = load_campaign("smoke").policy
-    assert without_waiting(Policy(), own).detection.hang_timeout_s == own.detection.hang_timeout_s != "auto"
+    assert override_auto_settings(Policy(), own).detection.hang_timeout_s == own.detection.hang_timeout_s != "auto"
     strict = parse_policy(HEAD + "detection: {hang_timeout_s: 60}\n", source="policy")
-    assert without_waiting(strict, own) == strict
+    assert override_auto_settings(strict, own) == strict
     path = tmp_path / "policy.yaml"
     path.write_text(HEAD + "mode: quorum\nquorum: {replica_nodes: 2}\n")
     assert main(["drill", "smoke", "--policy", str(path)]) == 64
@@ -149,11 +157,11 @@ def test_random_faults_repeat_with_their_seed() -> None:
 
 def test_a_trace_is_compressed() -> None:
     """A standby is free for each fault, and the run has time to recover."""
-    found = replayed(read_trace(), seconds=1800, standbys=2)
+    found = schedule_from_trace(read_trace(), duration_s=1800, standbys=2)
     assert len(found) > 50
     assert {kind for due in found for kind in due.kinds} == {"kill_node", "unhealthy", "drain"}
-    assert all(later.at_s - due.at_s >= LEAST_GAP_S for due, later in pairwise(found))
+    assert all(later.at_s - due.at_s >= MIN_GAP_S for due, later in pairwise(found))
     for due in found:
-        out = [o for o in found if o.at_s <= due.at_s < o.at_s + o.back_s]
+        out = [o for o in found if o.at_s <= due.at_s < o.at_s + o.repair_delay_s]
         assert len(out) <= 2
     assert found[-1].at_s <= 1800

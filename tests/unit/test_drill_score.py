@@ -5,15 +5,23 @@ from typing import Any
 
 import pytest
 
-from lmres.drill.score import BurstScore, Planted, Rules, StepSeen, effectiveness, score, step_problems
+from lmres.drill.score import (
+    BurstScore,
+    InjectedFault,
+    ObservedStep,
+    ScoringRules,
+    estimate_effectiveness,
+    score_bursts,
+    step_problems,
+)
 from tests.messages import mentions
 
-THREE = Rules(ranks=3)
+THREE = ScoringRules(ranks=3)
 Event = dict[str, Any]
 
 
-def planted(kind: str, at_s: float = 100, node: str = "b", rank: int | None = 1, burst: int = 0) -> Planted:
-    return Planted(kind=kind, node=node, rank=rank, at_s=at_s, burst=burst)
+def planted(kind: str, at_s: float = 100, node: str = "b", rank: int | None = 1, burst: int = 0) -> InjectedFault:
+    return InjectedFault(kind=kind, node=node, rank=rank, at_s=at_s, burst=burst)
 
 
 def reported(
@@ -39,16 +47,16 @@ def restart(time: float, generation: int, step: int) -> list[Event]:
     ]
 
 
-def steps(first: int, since_s: float, until_s: float, every_s: float = 0.5) -> list[StepSeen]:
+def steps(first: int, since_s: float, until_s: float, every_s: float = 0.5) -> list[ObservedStep]:
     count = int((until_s - since_s) / every_s)
-    return [StepSeen(at_s=since_s + n * every_s, number=first + n) for n in range(count)]
+    return [ObservedStep(at_s=since_s + n * every_s, number=first + n) for n in range(count)]
 
 
 BEGIN = restart(0, 1, 1)
 
 
-def one(fault: Planted, events: list[Event], seen: list[StepSeen], rules: Rules = THREE) -> BurstScore:
-    (found,) = score([fault], [*events, *BEGIN], seen, rules)
+def one(fault: InjectedFault, events: list[Event], seen: list[ObservedStep], rules: ScoringRules = THREE) -> BurstScore:
+    (found,) = score_bursts([fault], [*events, *BEGIN], seen, rules)
     return found
 
 
@@ -117,14 +125,14 @@ def test_a_drained_node_is_no_fault_but_replaced() -> None:
 
 
 def test_a_straggler_that_is_only_reported() -> None:
-    rules = Rules(ranks=3, only_reported=frozenset({"straggler"}))
+    rules = ScoringRules(ranks=3, report_only_classes=frozenset({"straggler"}))
     assert not one(planted("slow"), [], steps(1, 1, 110), rules).recovered
     assert one(planted("slow"), [reported(104, "straggler", ("b", 1))], steps(1, 1, 110), rules).problems == ()
 
 
 def test_two_ranks_can_not_tell_which_one_is_corrupt() -> None:
     events = [reported(101, "silent_corruption"), *restart(101, 2, 190)]
-    assert one(planted("flip_bit"), events, [], Rules(ranks=2)).problems == ()
+    assert one(planted("flip_bit"), events, [], ScoringRules(ranks=2)).problems == ()
     (problem,) = one(planted("flip_bit"), events, []).problems
     assert mentions(problem, "not name", "b")
 
@@ -133,7 +141,7 @@ def test_two_at_once_are_one_burst() -> None:
     """The killed node hides the killed worker, so only the recovery counts, and that no other node is blamed."""
     both = [planted("kill_worker"), planted("kill_node", 100.1, "a", None)]
     events = [*BEGIN, reported(101, "node_lost", ("a", None)), *restart(101, 2, 190)]
-    (found,) = score(both, events, [], THREE)
+    (found,) = score_bursts(both, events, [], THREE)
     assert found.problems == ()
     assert [fault.reported_s is None for fault in found.faults] == [True, False]
 
@@ -142,7 +150,7 @@ def test_each_report_belongs_to_the_fault_before_it() -> None:
     faults = [planted("kill_worker"), planted("kill_node", 120, "a", None, burst=1)]
     events = [*BEGIN, reported(100.2, "process_crash", ("b", 1)), *restart(101, 2, 190)]
     events += [reported(121, "node_lost", ("a", None), generation=2), *restart(121, 3, 230)]
-    first, second = score(faults, events, [], THREE)
+    first, second = score_bursts(faults, events, [], THREE)
     assert first.problems == second.problems == ()
     assert second.faults[0].reported_s == 1
 
@@ -165,15 +173,15 @@ def test_an_agent_that_joins_later_repeats_old_reports() -> None:
 def test_effective_training_time() -> None:
     seen = [*steps(1, 1, 100), *steps(197, 102, 110)]
     events = [*BEGIN, reported(100.2, "process_crash", ("b", 1)), *restart(101, 2, 197)]
-    found = effectiveness(score([planted("kill_worker")], events, seen, THREE), seen, faults_per_day=24)
+    found = estimate_effectiveness(score_bursts([planted("kill_worker")], events, seen, THREE), seen, faults_per_day=24)
     assert found is not None and found.lost_s_per_fault == 2.5 + 2 * 0.5
     assert found.fraction == pytest.approx(1 - 24 * 3.5 / 86_400)
-    assert effectiveness([], seen, 1) is None
+    assert estimate_effectiveness([], seen, 1) is None
 
 
 # -- mode: quorum -----------------------------------------------------------------------------------------------------
 
-REPLICAS = Rules(ranks=3, replica_nodes=1)
+REPLICAS = ScoringRules(ranks=3, replica_nodes=1)
 KILLED = replace(planted("kill_worker"), slot=1)
 CRASH = {**reported(100.2, "process_crash", ("b", 1)), "replica": 1}
 
@@ -205,14 +213,14 @@ def test_a_nan_restarts_all_replicas() -> None:
 def test_each_replica_that_was_hit_must_come_back() -> None:
     both = [KILLED, replace(planted("stop_agent", 100.1, "a", None), slot=0)]
     first, second = [*BEGIN, CRASH, *comeback(101, 2, 202, replica=1)], comeback(105, 3, 210, replica=0)
-    assert not score(both, first, steps(1, 1, 104), REPLICAS)[0].recovered
-    assert not score(both, [*first, second[0]], steps(1, 1, 130), REPLICAS)[0].recovered
-    assert score(both, [*first, *second], steps(1, 1, 108), REPLICAS)[0].problems == ()
+    assert not score_bursts(both, first, steps(1, 1, 104), REPLICAS)[0].recovered
+    assert not score_bursts(both, [*first, second[0]], steps(1, 1, 130), REPLICAS)[0].recovered
+    assert score_bursts(both, [*first, *second], steps(1, 1, 108), REPLICAS)[0].problems == ()
 
 
-def worker(pid: int, first: int, digests: str, late_s: float = 0) -> list[StepSeen]:
+def worker(pid: int, first: int, digests: str, late_s: float = 0) -> list[ObservedStep]:
     """A step each second, with one letter as its digest."""
-    return [StepSeen(at_s=n + late_s, number=n, pid=pid, digest=each) for n, each in enumerate(digests, first)]
+    return [ObservedStep(at_s=n + late_s, number=n, pid=pid, digest=each) for n, each in enumerate(digests, first)]
 
 
 @pytest.mark.parametrize(
@@ -228,6 +236,6 @@ def worker(pid: int, first: int, digests: str, late_s: float = 0) -> list[StepSe
         (worker(1, 1, "abcdef") + worker(2, 1, "ab"), "1 of 2 ranks"),
     ],
 )
-def test_the_steps_of_replicas(seen: list[StepSeen], problem: str | None) -> None:
+def test_the_steps_of_replicas(seen: list[ObservedStep], problem: str | None) -> None:
     found = list(step_problems(seen, [replace(planted("flip_bit", 2.5), pid=9)], ranks=2))
     assert len(found) == (problem is not None) and (problem or "") in "".join(found)

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from lmres.drill.campaign import replayed_kind
-from lmres.drill.outages import DAYS, SERVERS, TracedFault, length_days
+from lmres.drill.campaign import drill_fault_kind
+from lmres.drill.outages import TRACE_DAYS, TRACE_SERVERS, TracedFault, length_days
 from lmres.drill.trace import COLUMNS, parse_trace, read_trace
 from lmres.errors import ConfigError
 
@@ -15,13 +15,13 @@ HEAD = ",".join(COLUMNS)
 
 def test_the_shipped_trace() -> None:
     trace = read_trace()
-    assert len(trace) == 584 and len({outage.node for outage in trace}) == 231 <= SERVERS
+    assert len(trace) == 584 and len({outage.node for outage in trace}) == 231 <= TRACE_SERVERS
     assert [outage.start_days for outage in trace] == sorted(outage.start_days for outage in trace)
-    assert math.floor(length_days(trace)) == DAYS
+    assert math.floor(length_days(trace)) == TRACE_DAYS
 
 
 def test_the_kind_of_a_fault_in_any_letter_case() -> None:
-    assert list(map(replayed_kind, ["CPU", "power supply", "TEST.", "gpu"])) == [
+    assert list(map(drill_fault_kind, ["CPU", "power supply", "TEST.", "gpu"])) == [
         "kill_node",
         "kill_node",
         "drain",

@@ -12,7 +12,7 @@ import jsonschema
 import pytest
 
 from lmres.policy.load import load_policy
-from lmres.system.container import leave_code
+from lmres.system.container import leave_exit_code
 from tests.kubernetes_kit import POD_ENDS, PodEnd, manifests
 from tests.repository import EXAMPLES
 
@@ -83,7 +83,7 @@ def test_what_follows_the_end_of_a_pod(name: str, end: PodEnd) -> None:
 
 def test_a_deleted_pod_does_not_end_the_run() -> None:
     pod, job = pod_and_job(jobset_of("jobset.yaml"))
-    code = leave_code({each["name"]: each.get("value", "") for each in pod["containers"][0]["env"]})
+    code = leave_exit_code({each["name"]: each.get("value", "") for each in pod["containers"][0]["env"]})
     assert job_reaction(job, PodEnd(code, False, "")) == "replaced"
 
 

@@ -10,7 +10,7 @@ from torch.distributed.elastic.rendezvous import RendezvousParameters
 from lmres import assembly
 from lmres.cli.doctor import command
 from lmres.cli.main import main
-from lmres.rendezvous.options import endpoint_of_file
+from lmres.rendezvous.options import file_store_endpoint
 
 
 def test_the_doctor_checks_the_port_that_the_file_stands_for(
@@ -20,7 +20,7 @@ def test_the_doctor_checks_the_port_that_the_file_stands_for(
     monkeypatch.setattr(command, "run_checks", lambda checks: run_checks({"endpoint": checks["endpoint"]}))
     main(["doctor", "--json", "--rdzv-endpoint", file, "--rdzv-conf", "store_type=file"])
     (check,) = json.loads(capsys.readouterr().out)["checks"]
-    assert endpoint_of_file(file) in json.dumps(check)
+    assert file_store_endpoint(file) in json.dumps(check)
 
 
 @pytest.mark.parametrize(

@@ -30,7 +30,7 @@ def meet(client: Handshake, server: Handshake, piece: int = 1000) -> tuple[dict[
 @pytest.mark.parametrize("piece", [1, 7, 1000])
 @pytest.mark.parametrize("secret", [None, SECRET])
 def test_equal_ends_agree_however_the_bytes_arrive(secret: Secret | None, piece: int) -> None:
-    ends = Handshake(VAULT, secret, listens=False), Handshake(VAULT, secret, listens=True)
+    ends = Handshake(VAULT, secret, is_server=False), Handshake(VAULT, secret, is_server=True)
     assert not meet(*ends, piece)[0]
     assert all(end.is_done for end in ends)
 
@@ -48,28 +48,28 @@ def test_equal_ends_agree_however_the_bytes_arrive(secret: Secret | None, piece:
 def test_both_ends_name_the_reason(
     protocol: WireProtocol, theirs: Secret | None, ours: Secret | None, word: str
 ) -> None:
-    ends = Handshake(protocol, theirs, listens=False), Handshake(VAULT, ours, listens=True)
+    ends = Handshake(protocol, theirs, is_server=False), Handshake(VAULT, ours, is_server=True)
     refusals, _ = meet(*ends)
     assert all(word in str(refusals[end]) and not end.is_done for end in ends)
 
 
 @pytest.mark.parametrize("data", [b"G", STORE.preamble, b"LMRES-VAULT abc\r\n\r\n", b"LMRES-VAULT 002    "])
 def test_a_foreign_service_gets_no_answer(data: bytes) -> None:
-    server = Handshake(VAULT, SECRET, listens=True)
+    server = Handshake(VAULT, SECRET, is_server=True)
     with pytest.raises(ForeignService):
         server.feed(data)
     assert server.take_output() == b""
 
 
 def test_a_recorded_proof_has_no_effect() -> None:
-    refusals, recorded = meet(Handshake(VAULT, SECRET, listens=False), Handshake(VAULT, SECRET, listens=True))
+    refusals, recorded = meet(Handshake(VAULT, SECRET, is_server=False), Handshake(VAULT, SECRET, is_server=True))
     assert not refusals
     with pytest.raises(NotTrusted, match="another secret"):
-        Handshake(VAULT, SECRET, listens=True).feed(recorded)
+        Handshake(VAULT, SECRET, is_server=True).feed(recorded)
 
 
 def test_a_proof_for_another_protocol_has_no_effect() -> None:
-    client, server = Handshake(STORE, SECRET, listens=False), Handshake(VAULT, SECRET, listens=True)
+    client, server = Handshake(STORE, SECRET, is_server=False), Handshake(VAULT, SECRET, is_server=True)
     server.feed(client.take_output().replace(STORE.preamble, VAULT.preamble))
     client.feed(server.take_output().replace(VAULT.preamble, STORE.preamble))
     with pytest.raises(NotTrusted, match="another secret"):
@@ -77,8 +77,8 @@ def test_a_proof_for_another_protocol_has_no_effect() -> None:
 
 
 def test_bytes_after_the_handshake_are_returned() -> None:
-    hello = Handshake(VAULT, None, listens=False).take_output()
-    assert Handshake(VAULT, None, listens=True).feed(hello + b"more") == b"more"
+    hello = Handshake(VAULT, None, is_server=False).take_output()
+    assert Handshake(VAULT, None, is_server=True).feed(hello + b"more") == b"more"
 
 
 def test_a_reader_takes_no_byte_after_its_frame() -> None:

@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 
 from lmres.errors import ConfigError, StoreUnavailable
-from lmres.rendezvous.options import is_node_id
+from lmres.rendezvous.options import is_valid_node_id
 from lmres.system import addresses as host
 from lmres.system.addresses import advertised_address, default_node_id, is_local_endpoint, resolve
 
@@ -165,7 +165,7 @@ def test_default_node_ids_are_valid_and_stable(name: str, tmp_path: Path, monkey
 
     monkeypatch.setenv(host.MACHINE_ID_VARIABLE, str(tmp_path / "id"))
     monkeypatch.setattr(socket, "gethostname", lambda: name)
-    assert is_node_id(node_id("m"))
+    assert is_valid_node_id(node_id("m"))
     assert node_id("m") == node_id("m")
     assert node_id("m") != node_id("n")
 
@@ -173,4 +173,4 @@ def test_default_node_ids_are_valid_and_stable(name: str, tmp_path: Path, monkey
 def test_this_host() -> None:
     addresses = host.local_addresses()
     assert addresses and all(host.parse_address(each) is not None and "%" not in each for each in addresses)
-    assert is_node_id(default_node_id())
+    assert is_valid_node_id(default_node_id())

@@ -5,9 +5,9 @@ import contextlib
 import pytest
 
 from lmres.errors import ConfigError
-from lmres.link.named_variables import named_variables
+from lmres.link.referenced_env import referenced_env_variables
 from lmres.prefix.ledger import Ledger
-from lmres.prefix.trainings import Launch
+from lmres.prefix.trainings import HostLaunch
 
 
 @pytest.fixture
@@ -16,7 +16,7 @@ def launch(tmp_path):
 
     def run(command, outcome, *, attempt="", is_explicit=False, digest="d", **inputs):
         names = {"run_id": "t", "digest": digest, "task": "", "group": ["g"], "command": command}
-        described = Launch(is_explicit=is_explicit, inputs=inputs, attempt=attempt, **names)
+        described = HostLaunch(is_explicit=is_explicit, inputs=inputs, attempt=attempt, **names)
         with contextlib.closing(Ledger(tmp_path / "ledger.json")) as ledger:
             run_id = ledger.begin(described, is_exclusive=False)
             if outcome == "closed":
@@ -63,4 +63,8 @@ def test_only_variables_that_can_configure_a_training_are_named(tmp_path):
     source = tmp_path / "train.py"
     source.write_text("""getenv("SEED") env['HF_TOKEN'] "MASTER_PORT" ${oc.env:DATA} $RATE "SLURM_JOB_ID" """)
     names = ("SEED", "HF_TOKEN", "MASTER_PORT", "DATA", "RATE", "SLURM_JOB_ID", "OTHER")
-    assert list(named_variables([str(source), "missing.py"], dict.fromkeys(names, "1"))) == ["DATA", "RATE", "SEED"]
+    assert list(referenced_env_variables([str(source), "missing.py"], dict.fromkeys(names, "1"))) == [
+        "DATA",
+        "RATE",
+        "SEED",
+    ]

@@ -10,11 +10,11 @@ from lmres.scout.hangs.places import MAX_PLACES
 @pytest.mark.parametrize(
     "message",
     [
-        messages.ProgramSaves("/data/\udcff/naïve\n"),
-        messages.Modules(bytes(range(256)) * 100),
-        messages.KeptOpen(frozenset({1, 2})),
-        messages.ReplicasMet(messages.Participation(step=3, sender=1)),
-        messages.UsualPlaces(frozenset(range(2**32 - MAX_PLACES, 2**32))),
+        messages.UserSaveStarted("/data/\udcff/naïve\n"),
+        messages.ImportedModules(bytes(range(256)) * 100),
+        messages.FilesKeptOpen(frozenset({1, 2})),
+        messages.ReplicasReconciled(messages.Participation(step=3, sender=1)),
+        messages.StepCallSites(frozenset(range(2**32 - MAX_PLACES, 2**32))),
         messages.Release(),
     ],
     ids=lambda message: type(message).__name__,
@@ -47,5 +47,5 @@ def test_a_long_text_is_cut_and_not_lost():
 )
 def test_an_invalid_line_is_skipped(line):
     reader = LinkReader()
-    assert reader.feed(line + b"\n" + messages.Seeks().encode()) == [messages.Seeks()]
-    assert reader.junk == 1
+    assert reader.feed(line + b"\n" + messages.SeekStarted().encode()) == [messages.SeekStarted()]
+    assert reader.invalid_lines == 1

@@ -98,6 +98,6 @@ def test_a_heartbeat_ends_with_its_process_on_a_kernel_without_pidfds() -> None:
             subprocess.Popen(command, pass_fds=[listener.fileno()], stdin=subprocess.PIPE) as watched,
             socket.create_connection(listener.getsockname(), timeout=BOUND_S) as watcher,
         ):
-            assert watcher.recv(1) == heartbeat_main.SIGN
+            assert watcher.recv(1) == heartbeat_main.HEARTBEAT_BYTE
             watched.kill()
             assert any(not watcher.recv(100) for _ in range(int(BOUND_S / heartbeat_main.INTERVAL_S)))

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from lmres.system.oom_score import FORK_SERVER, VITAL, set_score, take_back
+from lmres.system.oom_score import CRITICAL_SCORE, FORK_SERVER_SCORE, reset_oom_score, set_oom_score
 
 
 @pytest.fixture
@@ -23,9 +23,9 @@ def score(pid: int) -> int:
 
 
 def test_a_raised_value_can_be_undone_without_privileges(child: int) -> None:
-    set_score(child, FORK_SERVER)
-    assert score(child) == FORK_SERVER
-    take_back(child)
+    set_oom_score(child, FORK_SERVER_SCORE)
+    assert score(child) == FORK_SERVER_SCORE
+    reset_oom_score(child)
     assert score(child) == score(os.getpid())
 
 
@@ -36,11 +36,11 @@ def test_the_value_stays_where_lowering_it_is_not_permitted(child: int, monkeypa
         raise PermissionError(13, "Permission denied")
 
     monkeypatch.setattr(Path, "write_text", refuse)
-    set_score(child, VITAL)
+    set_oom_score(child, CRITICAL_SCORE)
     assert score(child) == before
 
 
 def test_a_process_that_has_ended_is_no_error() -> None:
     process = subprocess.Popen(["true"])
     process.wait()
-    set_score(process.pid, FORK_SERVER)
+    set_oom_score(process.pid, FORK_SERVER_SCORE)

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from lmres.errors import ConfigError
-from lmres.rendezvous.options import encode_run_id, is_node_id, parse_endpoint, parse_store
+from lmres.rendezvous.options import encode_run_id, is_valid_node_id, parse_endpoint, parse_store
 from tests.messages import mentions
 from tests.unit.options_kit import options, refusal
 
@@ -185,5 +185,5 @@ def test_run_keys_are_safe_bounded_and_different() -> None:
 
 
 def test_node_ids() -> None:
-    assert is_node_id("host-1.a_b") and is_node_id("n" * 128)
-    assert not any(map(is_node_id, ["", ".", "..", "a\n", "a/b", "é", "n" * 129]))
+    assert is_valid_node_id("host-1.a_b") and is_valid_node_id("n" * 128)
+    assert not any(map(is_valid_node_id, ["", ".", "..", "a\n", "a/b", "é", "n" * 129]))

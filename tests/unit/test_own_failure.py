@@ -10,9 +10,9 @@ import torch
 
 from lmres.errors import ConfigError, ExitCode, InternalError, ProgramError, StoreLost
 from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo
-from lmres.rendezvous.protocol.planner.fallback import code_for
-from lmres.system.own_failure import failure_of_lmres
-from lmres.system.torch_names import NEWEST, OLDEST
+from lmres.rendezvous.protocol.planner.fallback import exit_code_for
+from lmres.system.internal_errors import find_internal_error
+from lmres.system.torch_support import MAX_TORCH_VERSION, MIN_TORCH_VERSION
 
 
 def raised_in(module: str, line: str, **names: object) -> BaseException:
@@ -31,10 +31,10 @@ def of_program() -> None:
 )
 def test_a_bug_is_ours_only_in_our_code(line: str) -> None:
     error = raised_in("lmres.planted", line)
-    failure = failure_of_lmres(error)
+    failure = find_internal_error(error)
     assert type(failure) is InternalError and failure.__cause__ is error
-    assert failure_of_lmres(raised_in("__main__", line)) is None
-    assert failure_of_lmres(raised_in("lmres_experiments", line)) is None
+    assert find_internal_error(raised_in("__main__", line)) is None
+    assert find_internal_error(raised_in("lmres_experiments", line)) is None
 
 
 @pytest.mark.parametrize(
@@ -54,15 +54,16 @@ def test_a_bug_is_ours_only_in_our_code(line: str) -> None:
     ],
 )
 def test_what_passes_through_our_code_is_not_ours(line: str) -> None:
-    assert failure_of_lmres(raised_in("lmres.planted", line, of_program=of_program)) is None
+    assert find_internal_error(raised_in("lmres.planted", line, of_program=of_program)) is None
 
 
 def test_a_framework_may_wrap_our_failure() -> None:
     line, lost = "raise RuntimeError('the trainer has failed') from cause", StoreLost("away")
     assert (
-        type(failure_of_lmres(raised_in("trainer", line, cause=raised_in("lmres.planted", "{}[1]")))) is InternalError
+        type(find_internal_error(raised_in("trainer", line, cause=raised_in("lmres.planted", "{}[1]"))))
+        is InternalError
     )
-    assert failure_of_lmres(raised_in("trainer", line, cause=lost)) is lost
+    assert find_internal_error(raised_in("trainer", line, cause=lost)) is lost
 
 
 @pytest.mark.parametrize(
@@ -77,10 +78,10 @@ def test_a_framework_may_wrap_our_failure() -> None:
     ],
 )
 def test_a_name_that_torch_lacks_is_named(line: str, name: str) -> None:
-    failure = failure_of_lmres(raised_in("lmres.planted", line))
+    failure = find_internal_error(raised_in("lmres.planted", line))
     assert type(failure) is ConfigError
-    assert all(fact in str(failure) for fact in (name, torch.__version__, OLDEST, NEWEST))
-    assert failure_of_lmres(raised_in("__main__", line)) is None
+    assert all(fact in str(failure) for fact in (name, torch.__version__, MIN_TORCH_VERSION, MAX_TORCH_VERSION))
+    assert find_internal_error(raised_in("__main__", line)) is None
 
 
 def test_torch_calls_our_class_with_a_new_argument(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -89,13 +90,13 @@ def test_torch_calls_our_class_with_a_new_argument(monkeypatch: pytest.MonkeyPat
     monkeypatch.setitem(sys.modules, module.__name__, module)
     our_namesake = {"__name__": "lmres.other"}
     exec("class Planted:\n def __init__(self): ...", our_namesake)
-    failure = failure_of_lmres(raised_in("torch.distributed", "kind(new=1)", kind=module.Planted))
+    failure = find_internal_error(raised_in("torch.distributed", "kind(new=1)", kind=module.Planted))
     assert type(failure) is ConfigError and "'new'" in str(failure)
-    assert failure_of_lmres(raised_in("__main__", "kind(new=1)", kind=module.Planted)) is None
+    assert find_internal_error(raised_in("__main__", "kind(new=1)", kind=module.Planted)) is None
     assert type(failure.__cause__) is TypeError
     namesake = {"__name__": "__main__"}
     exec("class Planted:\n def __init__(self): ...", namesake)
-    assert failure_of_lmres(raised_in("torch.nn", "kind(new=1)", kind=namesake["Planted"])) is None
+    assert find_internal_error(raised_in("torch.nn", "kind(new=1)", kind=namesake["Planted"])) is None
 
 
 @pytest.mark.parametrize(
@@ -111,4 +112,4 @@ def test_torch_calls_our_class_with_a_new_argument(monkeypatch: pytest.MonkeyPat
 def test_the_exit_code_says_whose_failure_it_is(name: str, code: int) -> None:
     exception = ExceptionInfo(type_name=name, message="")
     cause = Cause(failure_class="unknown", node_id="a", incarnation="", host="", detail="", exception=exception)
-    assert code_for(cause, ExitCode.NO_PROGRESS) == code
+    assert exit_code_for(cause, ExitCode.NO_PROGRESS) == code

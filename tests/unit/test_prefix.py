@@ -11,10 +11,10 @@ from torch.distributed.run import get_args_parser, parse_min_max_nnodes
 from lmres.cli.main import main
 from lmres.gemini.files.layout import run_folder
 from lmres.prefix.choice import share_secret
-from lmres.prefix.scheduler import expand
+from lmres.prefix.scheduler import expand_hostlist
 from lmres.rendezvous.options import parse_options, split_conf
-from lmres.rendezvous.workers.task_variables import as_task
-from lmres.rendezvous.workers.warm_fit import LAUNCH_VARIABLES
+from lmres.rendezvous.workers.fork_safety import LAUNCH_VARIABLES
+from lmres.rendezvous.workers.task_variables import with_task_variables
 
 SRUN = "SLURM_JOB_ID=4012 SLURM_STEP_NODELIST=g[08-11] SLURM_NODEID=1 SLURMD_NODENAME=g09 SLURM_TASKS_PER_NODE=1(x4)"
 BATCH = "SLURM_JOB_ID=7 SLURM_JOB_NODELIST=g[1-2] SLURM_PROCID=0 ENVIRONMENT=BATCH SLURM_TASKS_PER_NODE=8(x2)"
@@ -174,7 +174,16 @@ def test_what_is_refused(typed, variables, line, message):
 
 
 def test_the_lists_of_slurm():
-    assert expand("a[09-10,3],b-1.x,r[1-2]n[0-1]") == ("a09", "a10", "a3", "b-1.x", "r1n0", "r1n1", "r2n0", "r2n1")
+    assert expand_hostlist("a[09-10,3],b-1.x,r[1-2]n[0-1]") == (
+        "a09",
+        "a10",
+        "a3",
+        "b-1.x",
+        "r1n0",
+        "r1n1",
+        "r2n0",
+        "r2n1",
+    )
 
 
 def test_all_hosts_get_one_secret(tmp_path):
@@ -188,9 +197,11 @@ def test_all_hosts_get_one_secret(tmp_path):
 def test_a_worker_gets_the_variables_of_its_slot():
     torchs = {"RANK": "5", "LOCAL_RANK": "1", "WORLD_SIZE": "8", "LOCAL_WORLD_SIZE": "4", "GROUP_RANK": "1"}
     torchs |= {"GROUP_WORLD_SIZE": "2", "SLURM_NODEID": "2", "SLURM_CPUS_PER_TASK": "96"}
-    found = as_task(torchs | {"LMRES_SLOT_HOSTS": "a,c"})
+    found = with_task_variables(torchs | {"LMRES_SLOT_HOSTS": "a,c"})
     names = "SLURM_PROCID SLURM_NODEID SLURM_NODELIST SLURM_TASKS_PER_NODE SLURM_CPUS_PER_TASK OMPI_COMM_WORLD_SIZE"
     assert [found[name] for name in names.split()] == ["5", "1", "a,c", "4(x2)", "24", "8"]
     assert found.keys() <= LAUNCH_VARIABLES, "or no worker would start warm"
-    assert as_task(torchs) == torchs
-    assert as_task(torchs | {"WORLD_SIZE": "1", "LMRES_ALONE": "1"}).keys().isdisjoint({"RANK", "LOCAL_RANK"})
+    assert with_task_variables(torchs) == torchs
+    assert (
+        with_task_variables(torchs | {"WORLD_SIZE": "1", "LMRES_ALONE": "1"}).keys().isdisjoint({"RANK", "LOCAL_RANK"})
+    )

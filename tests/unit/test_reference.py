@@ -10,7 +10,7 @@ import pytest
 from lmres.cli.main import main
 from lmres.errors import AGENT_EXITS, ExitCode
 from lmres.rendezvous.event_table import EVENTS
-from lmres.rendezvous.options import KEYS, STORE_KEYS, VARIABLES, WORKER_VARIABLES
+from lmres.rendezvous.options import ENV_VARIABLES, RDZV_CONF_KEYS, STORE_KEYS, WORKER_ENV_VARIABLES
 from tests import reference
 from tests.pages import page_name
 from tests.repository import ROOT
@@ -67,10 +67,10 @@ def test_the_tables_of_options_and_codes_agree_with_the_code() -> None:
     sources = {path: path.read_text(encoding="utf-8") for path in (ROOT / "lmres").rglob("*.py")}
     del sources[ROOT / "lmres" / "rendezvous" / "options.py"]
     used = set(re.findall(r'"([A-Z_]+)"', "".join(sources.values())))
-    assert VARIABLES.keys() | WORKER_VARIABLES.keys() <= used
+    assert ENV_VARIABLES.keys() | WORKER_ENV_VARIABLES.keys() <= used
     given = re.findall(r'"(LMRES_\w+)":', sources[ROOT / "lmres" / "rendezvous" / "agent" / "node.py"])
-    assert given and set(given) <= WORKER_VARIABLES.keys()
-    assert KEYS.keys() >= STORE_KEYS and set(AGENT_EXITS) == set(ExitCode)
+    assert given and set(given) <= WORKER_ENV_VARIABLES.keys()
+    assert RDZV_CONF_KEYS.keys() >= STORE_KEYS and set(AGENT_EXITS) == set(ExitCode)
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ from torch.distributed import run as torchrun
 from torch.distributed.launcher import api
 
 from lmres.errors import ConfigError
-from lmres.rendezvous.torch_agent import TIMEOUT_VARIABLE, given_shutdown_timeout_s
+from lmres.rendezvous.torch_agent import SHUTDOWN_TIMEOUT_VARIABLE, explicit_shutdown_timeout_s
 
 
 class Found(Exception):
@@ -23,13 +23,13 @@ def test_only_a_given_value_counts(
         pytest.skip("this version of torch has no --shutdown-timeout")
 
     def handler(_: object) -> None:
-        raise Found(given_shutdown_timeout_s())
+        raise Found(explicit_shutdown_timeout_s())
 
     monkeypatch.setattr(api.rdzv_registry, "get_rendezvous_handler", handler)
     monkeypatch.setenv("TORCHELASTIC_SIGNALS_TO_HANDLE", "SIGTERM")  # torchrun sets it
-    monkeypatch.delenv(TIMEOUT_VARIABLE, raising=False)
+    monkeypatch.delenv(SHUTDOWN_TIMEOUT_VARIABLE, raising=False)
     if variable is not None:
-        monkeypatch.setenv(TIMEOUT_VARIABLE, variable)
+        monkeypatch.setenv(SHUTDOWN_TIMEOUT_VARIABLE, variable)
     with pytest.raises(Found) as found:
         torchrun.run(torchrun.parse_args([*([] if option is None else [f"--shutdown-timeout={option}"]), "train.py"]))
     assert found.value.args == (expected,)
@@ -37,6 +37,6 @@ def test_only_a_given_value_counts(
 
 @pytest.mark.parametrize("text", ["soon", "-1"])
 def test_a_bad_variable_is_named(monkeypatch: pytest.MonkeyPatch, text: str) -> None:
-    monkeypatch.setenv(TIMEOUT_VARIABLE, text)
-    with pytest.raises(ConfigError, match=TIMEOUT_VARIABLE):
-        given_shutdown_timeout_s()
+    monkeypatch.setenv(SHUTDOWN_TIMEOUT_VARIABLE, text)
+    with pytest.raises(ConfigError, match=SHUTDOWN_TIMEOUT_VARIABLE):
+        explicit_shutdown_timeout_s()

@@ -2,16 +2,16 @@
 
 import pytest
 
-from lmres.system.silence import Silence
+from lmres.system.silence import SilenceTimer
 
 LIMIT_MS, TURN_MS = 5_000, 250
 
 
 def end_of(*spans: tuple[int, int]) -> int | None:
     """Return when the limit ends for an observer that runs only in these spans, and hears nothing."""
-    silence = Silence(limit_ms=LIMIT_MS, turn_ms=TURN_MS, looked_ms=0)
+    silence = SilenceTimer(limit_ms=LIMIT_MS, tick_ms=TURN_MS, last_check_ms=0)
     looks = (at for begin, end in spans for at in range(begin, end + 1, TURN_MS))
-    return next((at for at in looks if silence.is_over(at)), None)
+    return next((at for at in looks if silence.is_expired(at)), None)
 
 
 def test_an_observer_that_runs_ends_at_the_limit() -> None:
@@ -32,7 +32,7 @@ def test_an_observer_that_is_often_late_ends_nevertheless() -> None:
 
 
 def test_only_a_sign_of_the_peer_takes_the_end_back() -> None:
-    silence = Silence(limit_ms=100, turn_ms=TURN_MS, looked_ms=0)
-    assert silence.is_over(100) and silence.is_over(70_000)
-    silence.heard(70_000)
-    assert not silence.is_over(70_099)
+    silence = SilenceTimer(limit_ms=100, tick_ms=TURN_MS, last_check_ms=0)
+    assert silence.is_expired(100) and silence.is_expired(70_000)
+    silence.reset(70_000)
+    assert not silence.is_expired(70_099)

@@ -7,9 +7,9 @@ import pytest
 
 from lmres.cli.main import main
 from lmres.errors import ConfigError
-from lmres.policy.load import load_policy, unavailable
-from lmres.policy.paths import directory, path_or_url
-from lmres.rendezvous.agent.vault_supervisor import aside_directories
+from lmres.policy.load import load_policy, unsupported_reason
+from lmres.policy.paths import path_or_url, resolve_directory
+from lmres.rendezvous.agent.vault_supervisor import set_aside_directories
 
 
 @pytest.fixture(autouse=True)
@@ -30,8 +30,8 @@ def policy_file(text: str) -> str:
 )
 def test_spellings_of_one_url(text: str) -> None:
     policy = load_policy(policy_file(text))
-    assert policy.checkpoint.durable.directory == aside_directories(policy, "x")[0] == "s3://b/ck"
-    assert directory(Path(text), what="x") == "s3://b/ck"
+    assert policy.checkpoint.durable.directory == set_aside_directories(policy, "x")[0] == "s3://b/ck"
+    assert resolve_directory(Path(text), what="x") == "s3://b/ck"
 
 
 @pytest.mark.parametrize(
@@ -67,7 +67,7 @@ def test_a_url_stays_as_it_is(url: str) -> None:
 )
 def test_a_wrong_url_is_explained(text: str, word: str) -> None:
     with pytest.raises(ConfigError, match=word):
-        directory(text, what="x")
+        resolve_directory(text, what="x")
 
 
 @pytest.mark.parametrize(
@@ -88,6 +88,6 @@ def test_a_secret_is_refused_and_not_shown(text: str, capsys: pytest.CaptureFixt
 )
 def test_a_missing_back_end_is_named(url: str, package: str, extra: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, package, None)
-    assert f"pip install 'lmres[{extra}]'" in unavailable(load_policy(policy_file(url)))
+    assert f"pip install 'lmres[{extra}]'" in unsupported_reason(load_policy(policy_file(url)))
     with pytest.raises(ConfigError, match=package):
-        directory(url, what="x")
+        resolve_directory(url, what="x")

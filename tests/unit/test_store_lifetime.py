@@ -2,7 +2,7 @@
 
 import pytest
 
-from lmres.store.tcp.server import Lifetime
+from lmres.store.tcp.server import ServerLifetime
 
 LONG = 10**9
 # What happens, in order: a call with the name of an agent, milliseconds that pass, or whether the server has ended.
@@ -29,12 +29,12 @@ RULES = {
 
 @pytest.mark.parametrize("story", RULES.values(), ids=RULES)
 def test_how_long_the_server_lives(story: list[str | int]) -> None:
-    life = Lifetime(linger_ms=5_000, first_agent_ms=60_000)
+    life = ServerLifetime(linger_ms=5_000, first_agent_ms=60_000)
     for at, item in enumerate(story):
         if isinstance(item, int):
-            life.passed(item)
+            life.advance_time(item)
         elif item in ("lives", "over"):
-            assert life.over == (item == "over"), f"after {story[:at]}"
+            assert life.should_exit == (item == "over"), f"after {story[:at]}"
         else:
             call, agent = item.split()
             getattr(life, call)(agent)

@@ -6,12 +6,12 @@ from pathlib import Path
 import jsonschema
 import pytest
 
-from lmres.cli.drill import chosen
+from lmres.cli.drill import resolve_campaign
 from lmres.cli.main import build_parser, main
 from lmres.drill.campaign import load_campaign
 from lmres.errors import ConfigError
 from lmres.policy.load import load_policy
-from lmres.policy.paths import escaped, local_path
+from lmres.policy.paths import escape_dollars, local_path
 from lmres.policy.schema import Policy, parse_policy, policy_digest, policy_schema, policy_to_dict, policy_to_yaml
 from tests.messages import mentions
 from tests.unit.options_kit import options, refusal
@@ -44,7 +44,7 @@ def with_directory(directory: str) -> Policy:
     ],
 )
 def test_a_path(text: str, path: str) -> None:
-    assert local_path(text, what="x") == path == local_path(escaped(path), what="x")
+    assert local_path(text, what="x") == path == local_path(escape_dollars(path), what="x")
     assert options({"state_dir": text}).state_dir == path
     policy = with_directory(text)
     assert local_path(policy.checkpoint.durable.directory, what="x") == path
@@ -208,7 +208,7 @@ def test_a_drill_does_not_need_the_variable_of_the_webhook() -> None:
     Path("p.yaml").write_text("schema_version: 1\nobserve: {webhook: $UNSET}")
     Path("c.yaml").write_text("schema_version: 1\npolicy: {observe: {webhook: $UNSET}}\nfaults: [{what: kill_worker}]")
     for given in (["smoke", "--policy=p.yaml"], ["c.yaml"]):
-        assert chosen(build_parser().parse_args(["drill", *given])).policy.observe.webhook == "$UNSET"
+        assert resolve_campaign(build_parser().parse_args(["drill", *given])).policy.observe.webhook == "$UNSET"
     with pytest.raises(ConfigError, match="UNSET"):
         load_policy("p.yaml")
 

@@ -3,12 +3,12 @@
 import pytest
 
 from lmres.link.environment import CHECKPOINT_VARIABLE, WATCH_VARIABLE
-from lmres.rendezvous.workers import warm_fit
-from lmres.rendezvous.workers.warm_fit import LAUNCH_VARIABLES, Launch
+from lmres.rendezvous.workers import fork_safety
+from lmres.rendezvous.workers.fork_safety import LAUNCH_VARIABLES, WorkerLaunch
 
 
 def difference(started: dict[str, str], wanted: dict[str, str]) -> str | None:
-    return warm_fit.difference(Launch(args=(), env=started), Launch(args=(), env=wanted))
+    return fork_safety.launch_difference(WorkerLaunch(args=(), env=started), WorkerLaunch(args=(), env=wanted))
 
 
 def test_the_variables_of_a_launch_may_differ() -> None:

@@ -14,12 +14,12 @@ from lmres.cli.main import main
 from lmres.cli.top import render
 from lmres.dashboard.page import build_page
 from lmres.dashboard.server import TOKEN_HEADER, Dashboard, is_address_or_localhost
-from lmres.dashboard.trace import trace_of
+from lmres.dashboard.trace import build_trace
 from lmres.observer.incidents import Incident, incidents_of_run
-from lmres.observer.live import Heartbeats, LiveView, Speed, live_view, without_answer
+from lmres.observer.live import HeartbeatTracker, LiveView, StepRateMeter, live_view, stale_view
 from lmres.observer.requests import hold_node
 from lmres.observer.run import LeaseEntry
-from lmres.observer.status import LeaseAge, status_of
+from lmres.observer.status import LeaseAge, build_status
 from lmres.rendezvous.protocol.records import Lease, Recovered, RunConfig
 from lmres.store.api import DeletePrefix, Txn
 from tests.messages import mentions
@@ -36,7 +36,7 @@ class Shown:
 
     @property
     def view(self) -> LiveView:
-        return live_view("demo", "h:1", status_of(self.run.observer.read(), {}), 9.5, 1)
+        return live_view("demo", "h:1", build_status(self.run.observer.read(), {}), 9.5, 1)
 
     @property
     def incidents(self) -> tuple[Incident, ...]:
@@ -62,10 +62,10 @@ def test_only_changes_are_read_until_the_run_is_another_one() -> None:
     run.join("c")
     newer = observer.read_changes(first)
     assert newer.view is first.view and newer.view.member("c") is not None
-    assert status_of(newer, {}) == status_of(observer.read(), {})
+    assert build_status(newer, {}) == build_status(observer.read(), {})
     config = newer.view.config
     run.store.transact(Txn(success=(DeletePrefix(prefix=KEYS.base),)), timeout_ms=1)
-    run.put(KEYS.of(RunConfig), config)
+    run.put(KEYS.key(RunConfig), config)
     assert observer.read_changes(newer).view.member("a") is None
 
 
@@ -79,7 +79,7 @@ def test_a_wait_ends_with_a_new_plan() -> None:
 
 
 def test_the_speed_of_a_run() -> None:
-    speed = Speed()
+    speed = StepRateMeter()
     assert speed.observe(1, None, 0.0) is None and speed.observe(1, 100, 0.0) is None
     for second in range(1, 31):
         found = speed.observe(1, 100 + 8 * second, float(second))
@@ -87,12 +87,12 @@ def test_the_speed_of_a_run() -> None:
     assert speed.observe(1, 340, 31.0) == pytest.approx(8.0)  # the next report may be late
     assert (speed.observe(1, 340, 60.0) or 9) < 3  # the run hangs
     assert speed.observe(2, 341, 61.0) is None  # it has recovered
-    slow = Speed()
+    slow = StepRateMeter()
     assert [slow.observe(1, step, 60.0 * step) for step in (1, 2, 3)][-1] == pytest.approx(1 / 60)
 
 
 def test_the_age_of_a_heartbeat_is_unknown_after_a_long_gap() -> None:
-    beats = Heartbeats()
+    beats = HeartbeatTracker()
     for now in range(4):
         beats.observe({"a": LeaseEntry(lease=None, revision=now)}, float(now))
     assert beats.ages(["a", "b"], 3.5) == {"a": LeaseAge(moved=True, age_s=0.5), "b": LeaseAge(moved=False, age_s=3.5)}
@@ -102,10 +102,10 @@ def test_the_age_of_a_heartbeat_is_unknown_after_a_long_gap() -> None:
 
 def test_a_store_may_come_back_unless_it_is_gone() -> None:
     view = Shown(Run("a", "b")).view
-    assert without_answer(view, "no answer", silent_s=1.0, gone_s=0.0).problem == ""
-    frozen = without_answer(view, "no answer", silent_s=3600.0, gone_s=0.0)
+    assert stale_view(view, "no answer", silent_s=1.0, gone_s=0.0).problem == ""
+    frozen = stale_view(view, "no answer", silent_s=3600.0, gone_s=0.0)
     assert (frozen.problem, frozen.ended, frozen.status) == ("no answer", False, view.status)
-    assert without_answer(view, "refused", silent_s=12.0, gone_s=11.0).ended
+    assert stale_view(view, "refused", silent_s=12.0, gone_s=11.0).ended
 
 
 # -- the terminal -----------------------------------------------------------------------------------------------------
@@ -129,8 +129,8 @@ def test_top_fits_into_any_terminal_and_shows_hostile_names_harmlessly(width: in
 def test_a_trace_has_a_row_for_each_node_and_the_phases_in_their_order() -> None:
     run = recovered_run()
     phases = {"detect_s": 0.1, "decide_s": 0.2, "stop_s": 0.3, "restore_s": None, "first_step_s": 0.4, "total_s": 1.0}
-    run.put(KEYS.of(Recovered, 2, "b"), Recovered(generation=2, node_id="b", cause="x", phases=phases))
-    events = trace_of("demo", Shown(run).incidents)["traceEvents"]
+    run.put(KEYS.key(Recovered, 2, "b"), Recovered(generation=2, node_id="b", cause="x", phases=phases))
+    events = build_trace("demo", Shown(run).incidents)["traceEvents"]
     rows = {e["args"]["name"]: e["tid"] for e in events if e["name"] == "thread_name"}
     assert sorted(rows) == ["a", "b"]
     whole, *parts = [e for e in events if e["ph"] == "X" and e["tid"] == rows["b"]]
@@ -214,7 +214,7 @@ def test_an_action_needs_the_token(dashboard: Dashboard) -> None:
 
 
 def test_reading_from_elsewhere_needs_the_token(dashboard: Dashboard) -> None:
-    dashboard.may_read_freely = False
+    dashboard.allows_anonymous_reads = False
     assert ask(dashboard, "GET", "/status")[0] == 403
     assert ask(dashboard, "GET", "/status", **{TOKEN_HEADER.replace("-", "_"): dashboard.token})[0] == 200
     page = ask(dashboard, "GET", "/")

@@ -12,7 +12,7 @@ from lmres.policy.load import load_policy
 from lmres.policy.schema import Durable, parse_policy
 from lmres.rendezvous.agent.registration import make_settings
 from lmres.rendezvous.options import AgentOptions, parse_options, split_conf
-from lmres.rendezvous.torch_agent import worker_spec
+from lmres.rendezvous.torch_agent import read_worker_spec
 from lmres.system.addresses import default_node_id
 from tests.messages import mentions
 from tests.samples import member_of
@@ -98,7 +98,7 @@ def test_a_mistake_is_named_as_it_was_written(tmp_path: Path, text: str, words: 
 
 def test_the_keys_in_milliseconds_hold_also_without_a_policy() -> None:
     given = options("lm_resiliency_heartbeat_timeout_ms=900,lm_resiliency_join_timeout_ms=7000")
-    config = make_settings(given, None, worker_spec(None), me=member_of("a"), ends_store=False).config
+    config = make_settings(given, None, read_worker_spec(None), me=member_of("a"), store_exits_with_agent=False).config
     assert (config.heartbeat_timeout_ms, config.heartbeat_interval_ms, given.join_timeout_s) == (900, 300, 7)
 
 
@@ -119,6 +119,6 @@ def test_a_machine_id_that_cannot_be_read_is_refused(tmp_path: Path, monkeypatch
 def test_doctor_allows_for_a_heartbeat_from_the_command_line(tmp_path: Path) -> None:
     file = str(saved(tmp_path, "schema_version = 1"))
     policy = load_policy(file)
-    of_run = options("lm_resiliency_heartbeat_timeout_ms=900").applied_to(policy)
+    of_run = options("lm_resiliency_heartbeat_timeout_ms=900").effective_policy(policy)
     found = [check_same_policy(each, file).status for each in (policy, of_run, replace(of_run, mode="quorum"))]
     assert found == ["ok", "warn", "fail"]

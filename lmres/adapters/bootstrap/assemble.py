@@ -8,30 +8,30 @@ from dataclasses import dataclass
 from lmres.adapters.capture import rng
 from lmres.adapters.frameworks import builtin
 from lmres.adapters.interpose import patches
-from lmres.adapters.interpose.patches import untraced
+from lmres.adapters.interpose.patches import skip_compilation
 from lmres.adapters.program.engine import ProgramEngine, ResumeListener
-from lmres.adapters.program.limits import Limits
-from lmres.adapters.program.loaders.passes import Passes
+from lmres.adapters.program.limits import InternalTimeLimit
+from lmres.adapters.program.loaders.passes import LoaderTracker
 from lmres.adapters.program.outputs import tensorboard
-from lmres.adapters.program.outputs.trackers import Trackers
+from lmres.adapters.program.outputs.trackers import ExperimentTrackers
 from lmres.adapters.program.patches import ForwardPatch, patch_steps
-from lmres.adapters.proof import ranks
-from lmres.adapters.proof.proof import ResumeProof
-from lmres.adapters.proof.step_hashes import StepHashes
 from lmres.adapters.resume.resumer import Failure, Resumer
-from lmres.adapters.runtime import agent_link, graphs
+from lmres.adapters.runtime import agent_link, cuda_graphs
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.snapshots.checkpointer import Checkpointer
 from lmres.adapters.snapshots.contents import ProgramContents
-from lmres.adapters.snapshots.handlers import HandlerChanges
-from lmres.adapters.snapshots.own_checkpoint import OwnCheckpoints
-from lmres.adapters.snapshots.pause import PAUSE_ROUNDS
-from lmres.adapters.snapshots.training_end import TrainingEnd
-from lmres.gemini.client.mapped import Restored
+from lmres.adapters.snapshots.pause import SNAPSHOTS_PER_PAUSE
+from lmres.adapters.snapshots.signal_changes import SignalChangeTracker
+from lmres.adapters.snapshots.training_end import TrainingEndHandler
+from lmres.adapters.snapshots.user_checkpoints import UserCheckpointHooks
+from lmres.adapters.verification import ranks
+from lmres.adapters.verification.step_hashes import StepHashes
+from lmres.adapters.verification.verifier import ResumeVerifier
+from lmres.gemini.client.mapped import RestoredSnapshot
 from lmres.gemini.client.worker import WorkerVault
 from lmres.link.settings import ResumeSettings
 
-LIMIT_S = 30.0
+INTERNAL_CALL_TIMEOUT_S = 30.0
 """The longest that one internal call may block the program. A large state gets more, as in a pause."""
 
 
@@ -42,55 +42,55 @@ class Attachment:
     engine: ProgramEngine
     checkpointer: Checkpointer
     contents: ProgramContents
-    saves: OwnCheckpoints
+    user_checkpoints: UserCheckpointHooks
     hashes: StepHashes
-    proof: ResumeProof
-    end: TrainingEnd
+    verifier: ResumeVerifier
+    training_end: TrainingEndHandler
     resumer: ResumeListener | None = None
 
-    def settle(self, *, is_program_error: bool = False) -> None:
+    def on_crash(self, *, is_program_error: bool = False) -> None:
         """Clean up after the program has failed, and finish the current capture. A capture shows whether the state is
         finite, and that must be known before the failure is reported.
 
         ``is_program_error``: the program itself has raised, and not because a peer or a server has failed.
         """
-        self.end.has_failed = True
+        self.training_end.has_failed = True
         self._stop_seeking()
         self.engine.before_step()
-        if self.engine.is_protected and not graphs.is_recording():
-            self.checkpointer.settle()
+        if self.engine.is_protected and not cuda_graphs.is_recording():
+            self.checkpointer.flush()
             if is_program_error:
-                self.checkpointer.check_numbers_at_end("when the program raises an exception")
+                self.checkpointer.check_numerics_at_end("when the program raises an exception")
 
     def start_at_step(self) -> None:
         """Note that the program starts its loop at the step to resume by itself."""
-        self.checkpointer.is_at_forwards = True
+        self.checkpointer.captures_at_forward = True
         if self.resumer is not None:
-            self.resumer.starts_at_step()
+            self.resumer.on_explicit_start()
 
-    def leave_child(self) -> None:
+    def detach_in_child(self) -> None:
         """Switch protection off in a forked child, which is not the worker."""
         self._stop_seeking()
-        self.engine.step_aside()
-        atexit.unregister(self.engine.ended)
-        atexit.unregister(self.end.at_exit)
+        self.engine.disable()
+        atexit.unregister(self.engine.on_program_end)
+        atexit.unregister(self.training_end.on_exit)
 
     def _stop_seeking(self) -> None:
         if self.resumer is not None and self.engine.resumer is not None:
             self.resumer.stop()
-            self.engine.lead_with(None)
+            self.engine.set_resumer(None)
 
 
 def build(
     settings: ResumeSettings,
     vault: WorkerVault,
-    restored: Restored | None,
-    report: Reporter,
+    restored: RestoredSnapshot | None,
+    reporter: Reporter,
     on_step: Callable[[int], None],
     *,
     on_failure: Callable[[Failure], None],
-    on_aside: Callable[[], None] | None = None,
-    before_bad_end: Callable[[], None] = lambda: None,
+    on_protection_stopped: Callable[[], None] | None = None,
+    before_fault_exit: Callable[[], None] = lambda: None,
 ) -> Attachment:
     """Create and connect the components that protect this worker, and install their patches.
 
@@ -111,54 +111,54 @@ def build(
     builtin.register()
 
     def after_step(step: int) -> None:
-        patches.end_set_up()
+        patches.remove_setup_patches()
         on_step(step)
-        if on_aside is not None and restored is not None:
-            engine.step_aside_at_forward(on_aside)
+        if on_protection_stopped is not None and restored is not None:
+            engine.disable_at_next_forward(on_protection_stopped)
 
     engine = ProgramEngine(
         resume_step=settings.resume_step if restored is not None else 0,
         on_step=after_step,
-        on_problem=report.off,
-        limit=Limits(LIMIT_S, lambda: PAUSE_ROUNDS * vault.round_s),
-        skipped=settings.skipped,
+        on_problem=reporter.report_protection_off,
+        limit=InternalTimeLimit(INTERNAL_CALL_TIMEOUT_S, lambda: SNAPSHOTS_PER_PAUSE * vault.snapshot_timeout_s),
+        skipped_ranges=settings.skipped,
     )
-    for method in (ProgramEngine.forward, ProgramEngine.attempted, ProgramEngine.before_step):
-        untraced(method.__code__, all_below=True)
+    for method in (ProgramEngine.on_forward, ProgramEngine.attempted, ProgramEngine.before_step):
+        skip_compilation(method.__code__, recursive=True)
     forward_patch = ForwardPatch(engine)
     patch_steps(engine)
     tensorboard.install(engine)
-    Trackers(engine)
+    ExperimentTrackers(engine)
 
-    contents = ProgramContents(engine, Passes(engine), rng.pack(rng.get_rng()))
-    tracks_inputs = settings.check_identity and (ranks.own() == 0 or settings.is_of_replica)
-    on_load = contents.inputs.note_load if tracks_inputs else None
-    user_checkpoints = OwnCheckpoints(engine, report, settings.job_began_s, on_load=on_load)
+    contents = ProgramContents(engine, LoaderTracker(engine), rng.pack(rng.get_rng()))
+    tracks_inputs = settings.check_identity and (ranks.env_rank() == 0 or settings.is_of_replica)
+    on_load = contents.inputs.record_load if tracks_inputs else None
+    user_checkpoints = UserCheckpointHooks(engine, reporter, settings.job_began_s, on_load=on_load)
     hashes = StepHashes(vault.step_hashes)
     if tracks_inputs:
-        contents.inputs.watch()
-    verifier = ResumeProof(engine, hashes, settings, report, on_failure)
+        contents.inputs.start()
+    verifier = ResumeVerifier(engine, hashes, settings, reporter, on_failure)
 
     session = agent_link.current()
     signals = session.signals if session else None
-    handlers = HandlerChanges(engine, contents, signals)
+    handlers = SignalChangeTracker(engine, contents, signals)
     checkpointer = Checkpointer(
         engine,
         settings,
         vault,
-        report,
+        reporter,
         contents,
         user_checkpoints,
         hashes,
         verifier,
         handlers,
-        before_bad_end=before_bad_end,
+        before_fault_exit=before_fault_exit,
     )
-    engine.protect_with(checkpointer)
+    engine.set_checkpointer(checkpointer)
     if signals is not None:
         signals.register_program(handlers)
-    training_end = TrainingEnd(engine, checkpointer, contents, report, signals, handlers)
-    engine.end_with(training_end)
+    training_end = TrainingEndHandler(engine, checkpointer, contents, reporter, signals, handlers)
+    engine.set_end_listener(training_end)
 
     attachment = Attachment(engine, checkpointer, contents, user_checkpoints, hashes, verifier, training_end)
     if restored is not None:
@@ -170,18 +170,18 @@ def build(
             hashes,
             settings,
             restored,
-            report,
-            on_arrival=checkpointer.reserve_like,
+            reporter,
+            on_restored=checkpointer.reserve_for,
             fail=on_failure,
         )
-        engine.lead_with(attachment.resumer)
+        engine.set_resumer(attachment.resumer)
 
     for framework in builtin.FRAMEWORKS:
         framework.install(engine, forward_patch)
     if settings.adapter is not None:
-        builtin.add_own(settings.adapter, engine, forward_patch)
+        builtin.add_user_adapter(settings.adapter, engine, forward_patch)
 
-    atexit.register(training_end.at_exit)  # runs after the next one
-    atexit.register(engine.ended)
-    os.register_at_fork(after_in_child=attachment.leave_child)
+    atexit.register(training_end.on_exit)  # runs after the next one
+    atexit.register(engine.on_program_end)
+    os.register_at_fork(after_in_child=attachment.detach_in_child)
     return attachment

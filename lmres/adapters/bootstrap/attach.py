@@ -14,10 +14,10 @@ import os
 import sys
 
 from lmres.adapters.bootstrap import crash
-from lmres.adapters.interpose.imports import put_first, when_imported
-from lmres.adapters.runtime.agent_link import WorkerSession, ask_agent, connect
+from lmres.adapters.interpose.imports import prepend_finder, when_imported
+from lmres.adapters.runtime.agent_link import WorkerSession, connect, request_attach
 from lmres.link import environment as names
-from lmres.system.log_output import say
+from lmres.system.log_output import write_log_line
 
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:
@@ -26,25 +26,25 @@ if TYPE_CHECKING:
 
 ATTACH_VARIABLE = "LMRES_ATTACH"
 """Set by the user for one process: 0 if it does not train, 1 if it does."""
-_OF_AGENT = (names.LINK_VARIABLE, names.CHECKPOINT_VARIABLE, names.WATCH_VARIABLE, names.REPLICA_VARIABLE)
+_AGENT_VARIABLES = (names.LINK_VARIABLE, names.CHECKPOINT_VARIABLE, names.WATCH_VARIABLE, names.REPLICA_VARIABLE)
 
 
-def attach_worker(numbers: str | None) -> None:
+def attach_worker(worker_fds: str | None) -> None:
     """Attach. ``numbers``: the descriptors from the agent; None in a process below a wrapper. Everything that waits in
     here has a time limit."""
     try:
-        attach(numbers)
+        attach(worker_fds)
     except Exception as error:
         _report_failure(error)
 
 
-def attach(numbers: str | None) -> None:
+def attach(worker_fds: str | None) -> None:
     """Connect to the agent, and install the rest when torch is imported. Raises as ``connect`` does."""
     pid = os.getpid()
     initial_override = os.environ.pop(ATTACH_VARIABLE, None)
-    worker_session = _connect(numbers) if numbers is not None else None
+    worker_session = _connect(worker_fds) if worker_fds is not None else None
     if worker_session is not None:
-        put_first(worker_session.import_order)
+        prepend_finder(worker_session.import_order)
 
     is_multiprocessing_child = any(argument.startswith("from multiprocessing.") for argument in sys.orig_argv)
     if is_multiprocessing_child:  # as a data loader's worker is
@@ -53,7 +53,7 @@ def attach(numbers: str | None) -> None:
         return
 
     # The program may change its environment before it imports torch.
-    agent_address, checkpoint_config, watch_config, replica_config = map(os.environ.get, _OF_AGENT)
+    agent_address, checkpoint_config, watch_config, replica_config = map(os.environ.get, _AGENT_VARIABLES)
 
     def on_torch_import(_torch: ModuleType) -> None:
         """Install the rest before the program's code runs."""
@@ -63,9 +63,9 @@ def attach(numbers: str | None) -> None:
         if not _may_train(override, is_worker=worker_session is not None):
             return
 
-        launcher, _ = names.launcher_in(sys.orig_argv)
+        launcher, _ = names.find_launcher(sys.orig_argv)
         if launcher:
-            say(
+            write_log_line(
                 f"lmres: the training runs without protection: a worker started {launcher}, a second launcher."
                 " Start the training script without it"
             )
@@ -73,8 +73,8 @@ def attach(numbers: str | None) -> None:
         session = worker_session
         try:
             if agent_address is not None:
-                session = _claim(agent_address, worker_session)
-            _hide(os.environ)
+                session = _claim_session(agent_address, worker_session)
+            _clear_agent_variables(os.environ)
             if session is not None:
                 from lmres.adapters.bootstrap.install import install
 
@@ -85,68 +85,70 @@ def attach(numbers: str | None) -> None:
     when_imported("torch", on_torch_import, "the program runs without protection")
 
 
-def _connect(numbers: str, *, may_be_helper: bool = False) -> WorkerSession | None:
-    session = connect(numbers, may_be_helper=may_be_helper)
+def _connect(worker_fds: str, *, may_be_helper: bool = False) -> WorkerSession | None:
+    session = connect(worker_fds, may_be_helper=may_be_helper)
     if session is not None:
         crash.install(session)
         session.send_line(b'{"kind": "attached"}\n')  # ``messages.Attached``, whose module would be slow to import
     return session
 
 
-def _may_train(given: str | None, *, is_worker: bool) -> bool:
-    if given in ("0", "1"):
-        return given == "1"
-    if given:
-        say(f"lmres: {ATTACH_VARIABLE} is ignored: found {given!r}, expected 0 or 1")
+def _may_train(override: str | None, *, is_worker: bool) -> bool:
+    if override in ("0", "1"):
+        return override == "1"
+    if override:
+        write_log_line(f"lmres: {ATTACH_VARIABLE} is ignored: found {override!r}, expected 0 or 1")
     if is_worker:
         return True
-    from lmres.adapters.bootstrap.helpers import is_helper
+    from lmres.adapters.bootstrap.helper_detection import is_helper
 
     return not is_helper()
 
 
-def _claim(link: str, own: WorkerSession | None) -> WorkerSession | None:
+def _claim_session(agent_address: str, worker_session: WorkerSession | None) -> WorkerSession | None:
     """Ask to be the attached process. Return its session, or None if another process has that place."""
     try:
-        descriptors = ask_agent(link)
+        descriptors = request_attach(agent_address)
     except ConnectionRefusedError:  # a job that has only inherited the variables, as from sbatch, is not of this run
-        return own
+        return worker_session
     except OSError:
-        if own is None:
+        if worker_session is None:
             raise
-        return own  # for example in a network namespace of its own; it has its descriptors already
+        return worker_session  # for example in a network namespace of its own; it has its descriptors already
 
-    if own is not None or not descriptors:
+    if worker_session is not None or not descriptors:
         for descriptor in descriptors:
             os.close(descriptor)
-        return own if descriptors else None
+        return worker_session if descriptors else None
 
     channel_fd, page_fd, *exit_code_fds = descriptors
     if exit_code_fds:  # else this is the worker itself, after an exec
-        from lmres.adapters.bootstrap.last_words import note_exit_code
+        from lmres.adapters.bootstrap.exit_capture import record_exit_code
 
-        note_exit_code(exit_code_fds[0])
+        record_exit_code(exit_code_fds[0])
     return _connect(f"{channel_fd},{page_fd}", may_be_helper=bool(exit_code_fds))
 
 
-def _hide(env: MutableMapping[str, str]) -> None:
+def _clear_agent_variables(env: MutableMapping[str, str]) -> None:
     """Remove what would make a child attach."""
-    for name in _OF_AGENT:
+    for name in _AGENT_VARIABLES:
         env.pop(name, None)
     names.hide_bootstrap(env)
 
 
 def _report_failure(error: Exception, session: WorkerSession | None = None, *, is_replica: bool = False) -> None:
     """Print why attaching failed, and end the process if it was to continue from a later step, or with others."""
-    from lmres.system.own_failure import as_own
-    from lmres.system.torch_names import describe
+    from lmres.system.internal_errors import as_internal_error
+    from lmres.system.torch_support import explain_error
 
     resume_step = os.environ.get("LMRES_RESUME_STEP", "0")
     if resume_step == "0" and not is_replica:
-        say(f"lmres: the program runs without protection, because attaching failed: {describe(error)}")
+        write_log_line(f"lmres: the program runs without protection, because attaching failed: {explain_error(error)}")
         return
     if is_replica and session is not None:  # no level is left, so the run's exit code must say whose failure it is
-        internal_error = as_own(error)
-        crash.end_worker(session, f"lmres.errors.{type(internal_error).__name__}", str(internal_error))
-    say(f"lmres: the program cannot continue from step {resume_step}, because attaching failed: {describe(error)}")
+        internal_error = as_internal_error(error)
+        crash.fail_worker(session, f"lmres.errors.{type(internal_error).__name__}", str(internal_error))
+    write_log_line(
+        f"lmres: the program cannot continue from step {resume_step}, because attaching failed: {explain_error(error)}"
+    )
     os._exit(1)

@@ -6,7 +6,7 @@ at once and then waits for the plan. While it waits its connections stay open, a
 1. report to the agent (bounded, and before anything that may be slow);
 2. write torch's error file as ``@record`` does, unless it exists;
 3. run the exception hook that would have run without us (it prints the traceback, or does the user's own work);
-4. flush the streams, send ``Holding`` and wait until the agent releases the process.
+4. flush the streams, send ``AwaitingRelease`` and wait until the agent releases the process.
 
 A failure of lmres itself (``own_failure``) is reported and printed as such. Then the interpreter exits with its usual
 exit code. KeyboardInterrupt is not handled here, and SystemExit never arrives. If the user later installs a hook over
@@ -25,7 +25,7 @@ import time
 
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.runtime.agent_link import WorkerSession
-from lmres.system.log_output import say
+from lmres.system.log_output import write_log_line
 
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:
@@ -38,81 +38,83 @@ if TYPE_CHECKING:
     ExceptHook = Callable[[type[BaseException], BaseException, TracebackType | None], object]
 
 ERROR_FILE_VARIABLE = "TORCHELASTIC_ERROR_FILE"
-MESSAGE_CHARS = 4096
+MAX_MESSAGE_CHARS = 4096
 MAX_CAUSES = 8
-LAST_LINES = 20
-LINE_CHARS = 512
-_ours: ExceptHook | None = None
+MAX_TRACEBACK_LINES = 20
+MAX_LINE_CHARS = 512
+_installed_hook: ExceptHook | None = None
 
 
 def install(session: WorkerSession) -> None:
     """Wrap the current ``sys.excepthook``, unless it is ours."""
-    global _ours
+    global _installed_hook
     previous_hook = sys.excepthook
-    if previous_hook is _ours:
+    if previous_hook is _installed_hook:
         return
 
     def excepthook(exc_type: type[BaseException], value: BaseException, trace: TracebackType | None) -> None:
-        if session.crashing or not session.has_page or issubclass(exc_type, (KeyboardInterrupt, SystemExit)):
+        if session.crashing or not session.owns_page or issubclass(exc_type, (KeyboardInterrupt, SystemExit)):
             previous_hook(exc_type, value, trace)
         else:
-            _crashed(session, previous_hook, value, trace)
+            _handle_crash(session, previous_hook, value, trace)
 
-    _ours = excepthook
+    _installed_hook = excepthook
     patches.remove(table.CRASHES)  # it only forgets the one that the program has replaced
-    patches.put(table.CRASHES, sys, "excepthook", excepthook)
+    patches.set_attribute(table.CRASHES, sys, "excepthook", excepthook)
 
 
-def _crashed(session: WorkerSession, previous: ExceptHook, value: BaseException, trace: TracebackType | None) -> None:
+def _handle_crash(
+    session: WorkerSession, previous_hook: ExceptHook, value: BaseException, trace: TracebackType | None
+) -> None:
     import contextlib
 
-    session.note_crash()  # a user's hook may call an older hook of ours
+    session.mark_crashing()  # a user's hook may call an older hook of ours
     monotonic_ms = time.monotonic_ns() // 1_000_000
     dist = sys.modules.get("torch.distributed")
     is_early = session.may_be_helper and not (dist is not None and dist.is_available() and dist.is_initialized())
     with contextlib.suppress(Exception):
         if session.attachment is not None:
-            session.attachment.settle(is_program_error=_is_program_error(value))
+            session.attachment.on_crash(is_program_error=_is_program_error(value))
 
     error = value
     if isinstance(value, OSError) and value.filename == os.environ.get(ERROR_FILE_VARIABLE, ""):
         error = value.__context__ or value  # torch's ``@record`` raises another exception if its folder was removed
     with contextlib.suppress(Exception):
-        from lmres.system.own_failure import failure_of_lmres
+        from lmres.system.internal_errors import find_internal_error
 
-        internal_error = failure_of_lmres(error) or _failure_of_resume(session, error)
+        internal_error = find_internal_error(error) or _as_resume_failure(session, error)
         if internal_error is not None:
             error = internal_error
             value = internal_error
             trace = None
     with contextlib.suppress(Exception):
-        _report(session, error, monotonic_ms, is_early=is_early)
+        _report_crash(session, error, monotonic_ms, is_early=is_early)
 
     exit_request = None
     try:
-        previous(type(value), value, trace)
+        previous_hook(type(value), value, trace)
     except SystemExit as request:  # it sets the exit code
         exit_request = request
     except BaseException as hook_error:  # printed now as the interpreter would, since a waiting process may be killed
         with contextlib.suppress(Exception):
-            say("Error in sys.excepthook:")
+            write_log_line("Error in sys.excepthook:")
             sys.__excepthook__(type(hook_error), hook_error, hook_error.__traceback__)
-            say("\nOriginal exception was:")
+            write_log_line("\nOriginal exception was:")
             sys.__excepthook__(type(value), value, trace)
 
     with contextlib.suppress(Exception):
-        _print_collected()
+        _flush_buffered_stderr()
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(Exception):
             stream.flush()
     if not is_early:
-        session.hold()
+        session.wait_for_release()
     if exit_request is not None:
         raise exit_request
 
 
-def _failure_of_resume(session: WorkerSession, error: BaseException) -> Exception | None:
-    from lmres.system.own_failure import failure_of_resume
+def _as_resume_failure(session: WorkerSession, error: BaseException) -> Exception | None:
+    from lmres.system.internal_errors import find_resume_error
 
     if session.attachment is None:
         return None
@@ -120,7 +122,7 @@ def _failure_of_resume(session: WorkerSession, error: BaseException) -> Exceptio
     is_internal = type(error).__module__.startswith("lmres.adapters.resume.")
     if not engine.resume_step or not (is_internal or _is_program_error(error)):
         return None
-    return failure_of_resume(error, engine.resume_step, is_seeking=engine.phase == "seek")
+    return find_resume_error(error, engine.resume_step, is_seeking=engine.phase == "seek")
 
 
 def _is_program_error(error: BaseException) -> bool:
@@ -137,7 +139,7 @@ def _is_program_error(error: BaseException) -> bool:
     return is_user_exception and not is_outage(type_name, message)
 
 
-def _print_collected() -> None:
+def _flush_buffered_stderr() -> None:
     """Until the first step, the hook of ``init_process_group`` is over ours. It collects what we print, and would show
     it only after the wait, when this process is being stopped."""
     buffer = sys.stderr
@@ -149,7 +151,7 @@ def _print_collected() -> None:
         buffer.truncate(0)
 
 
-def _report(session: WorkerSession, error: BaseException, monotonic_ms: int, *, is_early: bool) -> None:
+def _report_crash(session: WorkerSession, error: BaseException, monotonic_ms: int, *, is_early: bool) -> None:
     """Tell the agent. Write the file of torch's ``record_exception``, but atomically: torch fails on half of one."""
     error_type = type(error)
     error_file = os.environ.get(ERROR_FILE_VARIABLE)
@@ -161,9 +163,11 @@ def _report(session: WorkerSession, error: BaseException, monotonic_ms: int, *, 
         traceback_text = f"{error_type.__name__}: (no traceback: {type(failure).__name__})\n"
 
     type_name = f"{error_type.__module__}.{error_type.__qualname__}"
-    message = _with_outage(_with_device_error(_text(error)), error)
+    message = _append_outage_cause(_append_device_error(_safe_str(error)), error)
     try:
-        session.send(report(session.step, monotonic_ms, type_name, message, traceback_text, is_early=is_early))
+        session.send(
+            build_crash_report(session.step, monotonic_ms, type_name, message, traceback_text, is_early=is_early)
+        )
     finally:
         if error_file and not is_early and not os.path.exists(error_file):  # noqa: PTH110 (a crashing process imports little)
             import json
@@ -171,11 +175,13 @@ def _report(session: WorkerSession, error: BaseException, monotonic_ms: int, *, 
             extra = {"py_callstack": traceback_text, "timestamp": str(int(time.time()))}
             temp_path = f"{error_file}.{os.getpid()}"
             with open(temp_path, "w") as file:
-                json.dump({"message": {"message": f"{error_type.__name__}: {_text(error)}", "extraInfo": extra}}, file)
+                json.dump(
+                    {"message": {"message": f"{error_type.__name__}: {_safe_str(error)}", "extraInfo": extra}}, file
+                )
             os.replace(temp_path, error_file)  # noqa: PTH105
 
 
-def _with_outage(text: str, error: BaseException) -> str:
+def _append_outage_cause(text: str, error: BaseException) -> str:
     """Add the error of a server or a file system that the program has answered with one of its own."""
     from lmres.scout.evidence import is_outage
 
@@ -184,12 +190,12 @@ def _with_outage(text: str, error: BaseException) -> str:
         if cause is None:
             break
         name = type(cause).__name__
-        cause_message = _text(cause)
+        cause_message = _safe_str(cause)
         if is_outage(name, cause_message):
-            if cause is error and len(text) <= MESSAGE_CHARS:
+            if cause is error and len(text) <= MAX_MESSAGE_CHARS:
                 return text
             _, _, last_line = cause_message.strip().rpartition("\n")  # a data loader quotes a whole traceback
-            return f"{text[: MESSAGE_CHARS // 2]}\nCaused by {name}: {last_line[:LINE_CHARS]}"
+            return f"{text[: MAX_MESSAGE_CHARS // 2]}\nCaused by {name}: {last_line[:MAX_LINE_CHARS]}"
 
         if cause.__cause__:
             cause = cause.__cause__
@@ -200,7 +206,7 @@ def _with_outage(text: str, error: BaseException) -> str:
     return text
 
 
-def _with_device_error(text: str) -> str:
+def _append_device_error(text: str) -> str:
     """Add the GPU's own error to that of a library. After a failed assert, cuBLAS only says "execution failed"."""
     cuda = sys.modules.get("torch.cuda")
     is_library_error = "_STATUS_" in text or "ncclUnhandledCudaError" in text
@@ -209,38 +215,40 @@ def _with_device_error(text: str) -> str:
     try:
         cuda.current_stream().query()  # does not wait, and repeats an error that has ruined the context
     except Exception as error:
-        first_line, _, _ = _text(error).partition("\n")
-        return f"{text[: MESSAGE_CHARS // 2]}\nThe device reports: {first_line[:LINE_CHARS]}"
+        first_line, _, _ = _safe_str(error).partition("\n")
+        return f"{text[: MAX_MESSAGE_CHARS // 2]}\nThe device reports: {first_line[:MAX_LINE_CHARS]}"
     return text
 
 
-def end_worker(session: WorkerSession, type_name: str, message: str) -> NoReturn:
+def fail_worker(session: WorkerSession, type_name: str, message: str) -> NoReturn:
     """End this process like a crashed worker: report the error, wait for the plan, exit with code 1."""
     import contextlib
 
     # Of a state that is damaged or lost, the agent knows more: the files, and the step that is used instead.
-    say(f"lmres: {message}", level="debug" if type_name == "lmres.errors.StateError" else "error")
-    session.note_crash()
+    write_log_line(f"lmres: {message}", level="debug" if type_name == "lmres.errors.StateError" else "error")
+    session.mark_crashing()
     with contextlib.suppress(ImportError):
-        session.send(report(session.step, time.monotonic_ns() // 1_000_000, type_name, message, ""))
-    session.hold()
+        session.send(build_crash_report(session.step, time.monotonic_ns() // 1_000_000, type_name, message, ""))
+    session.wait_for_release()
     os._exit(1)
 
 
-def _text(value: BaseException) -> str:
+def _safe_str(value: BaseException) -> str:
     try:
         return str(value)
     except Exception as error:
         return f"(no message: {type(error).__name__})"
 
 
-def report(step: int, monotonic_ms: int, type_name: str, text: str, trace: str, *, is_early: bool = False) -> Crashed:
+def build_crash_report(
+    step: int, monotonic_ms: int, type_name: str, text: str, trace: str, *, is_early: bool = False
+) -> Crashed:
     """Return the message that reports to the agent the exception that ends this worker."""
-    from lmres.link.messages import LINE_BYTES, Crashed
-    from lmres.system.stacks import innermost
+    from lmres.link.messages import MAX_LINE_BYTES, Crashed
+    from lmres.system.stacks import truncate_stack
 
-    lines = tuple(line[:LINE_CHARS] for line in innermost(trace.splitlines(), LAST_LINES))
+    lines = tuple(line[:MAX_LINE_CHARS] for line in truncate_stack(trace.splitlines(), MAX_TRACEBACK_LINES))
     message = Crashed(type_name, text, lines, step, monotonic_ms, is_early)
-    if len(message.encode()) <= LINE_BYTES:
+    if len(message.encode()) <= MAX_LINE_BYTES:
         return message
     return Crashed(type_name, text, (), step, monotonic_ms, is_early)

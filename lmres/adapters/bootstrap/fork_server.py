@@ -34,21 +34,26 @@ import struct
 import sys
 import time
 
-from lmres.adapters.bootstrap.preimport import RANK_READERS, CannotStartWarm, Warmed
+from lmres.adapters.bootstrap.preimport import RANK_READERS, CannotStartWarm, Preimporter
 from lmres.adapters.runtime import agent_link
-from lmres.link.environment import FD_VARIABLE, FDS_VARIABLE, MARK_VARIABLE, TOKEN_VARIABLE
-from lmres.link.modules import MAX_MESSAGE_BYTES, SET, Places, pack
+from lmres.link.environment import (
+    FORK_SERVER_FD_VARIABLE,
+    TOKEN_PLACEHOLDER_VARIABLE,
+    TOKEN_VARIABLE,
+    WORKER_FDS_VARIABLE,
+)
+from lmres.link.modules import ENV_ENTRY_PREFIX, MAX_MESSAGE_BYTES, InstallLocations, pack
 from lmres.system import linux
-from lmres.system.log_output import say
+from lmres.system.log_output import write_log_line
 
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from typing import Any, NoReturn
 
-LENGTH = struct.Struct("!I")
+FRAME_HEADER = struct.Struct("!I")
 """Of a frame. ``lmres.system.framing`` is not imported, because a warm worker must have the modules of a cold one."""
-ADOPTION_S = 10.0
+REPARENT_TIMEOUT_S = 10.0
 """How long a worker waits until it is a child of the agent. Normally that takes less than a millisecond."""
 MAX_OUTPUT_BYTES = 64 * 1024
 _FDS_PER_WORKER = 5
@@ -58,28 +63,28 @@ _STAT_ENV_END = 48
 """Indices of ``env_start`` and ``env_end`` among the fields that follow the command name in ``/proc/PID/stat``."""
 
 
-def stand_by() -> Callable[[], None]:
+def serve() -> Callable[[], None]:
     """Import modules, and fork workers. Returns only in a worker, which then has the environment of a cold one. It
     must call the result when it has attached, just before its program begins."""
     signal_mask = signal.pthread_sigmask(signal.SIG_BLOCK, linux.JOB_SIGNALS)  # a fork does not inherit those that wait
-    channel = socket.socket(fileno=int(os.environ.pop(FD_VARIABLE)))
+    channel = socket.socket(fileno=int(os.environ.pop(FORK_SERVER_FD_VARIABLE)))
     channel.set_inheritable(False)
-    token_placeholder = os.environ.pop(MARK_VARIABLE)
+    token_placeholder = os.environ.pop(TOKEN_PLACEHOLDER_VARIABLE)
     message, descriptors = _receive(channel)
-    output = HeldOutput()
+    output = ImportOutputBuffer()
     sys.modules.pop(linux.__name__)  # a cold worker does not have it yet
     del vars(sys.modules["lmres.system"])["linux"]
 
     try:
-        preimporter = Warmed(Places())
+        preimporter = Preimporter(InstallLocations())
         env_block = _EnvironmentBlock(token_placeholder)
         while True:
             if "modules" in message:
-                preimporter.run(message["modules"])
-                output.check()
+                preimporter.import_modules(message["modules"])
+                output.check_size()
                 gc.collect()
                 gc.freeze()  # a collection in a worker would otherwise copy all memory that it shares with this process
-                _send(channel, {"kind": "ready", "pid": os.getpid(), **preimporter.facts()})
+                _send(channel, {"kind": "ready", "pid": os.getpid(), **preimporter.summary()})
             elif _fork_worker(channel, message["agent"], descriptors):
                 break
             message, descriptors = _receive(channel)
@@ -89,19 +94,19 @@ def stand_by() -> Callable[[], None]:
 
     signal.pthread_sigmask(signal.SIG_SETMASK, signal_mask)
     channel_fd, page_fd, stdout_fd, stderr_fd, _ = descriptors
-    _become(message["env"], [channel_fd, page_fd, stdout_fd, stderr_fd], preimporter, output, env_block)
-    atexit.register(_thaw, os.getpid())
-    if not preimporter.expected():
+    _become_worker(message["env"], [channel_fd, page_fd, stdout_fd, stderr_fd], preimporter, output, env_block)
+    atexit.register(_unfreeze_gc, os.getpid())
+    if not preimporter.expected_variables():
         return lambda: None
     fds = (channel_fd, os.dup(page_fd))  # attaching closes that of the page
-    return lambda: _check_variables(preimporter, message["env"], fds)
+    return lambda: _install_env_check(preimporter, message["env"], fds)
 
 
-def _check_variables(warmed: Warmed, env: dict[str, str], fds: tuple[int, int]) -> None:
+def _install_env_check(preimporter: Preimporter, env: dict[str, str], fds: tuple[int, int]) -> None:
     """Start cold if the program comes to an import with other variables than that import has had here."""
     from lmres.adapters.interpose import patches, table
 
-    pending = warmed.expected()
+    pending = preimporter.expected_variables()
     original_import = builtins.__import__
     worker_pid = os.getpid()
     working_dir = os.getcwd()  # noqa: PTH109
@@ -111,11 +116,13 @@ def _check_variables(warmed: Warmed, env: dict[str, str], fds: tuple[int, int]) 
         pending[:] = [(index, variable, value) for index, variable, value in pending if index >= position]
         mismatched = [variable for variable, value in due.items() if os.environ.get(variable) != value]
         if mismatched:
-            from lmres.link.messages import Modules
+            from lmres.link.messages import ImportedModules
 
             session = agent_link.current()
             if session is not None:
-                session.send(Modules(pack([f"{SET}{variable}=differs" for variable in mismatched])))
+                session.send(
+                    ImportedModules(pack([f"{ENV_ENTRY_PREFIX}{variable}=differs" for variable in mismatched]))
+                )
             os.chdir(working_dir)
             _start_cold(env, fds, f"the program did not set {mismatched[0]} to the same value as in an earlier start")
         if not pending:
@@ -123,23 +130,23 @@ def _check_variables(warmed: Warmed, env: dict[str, str], fds: tuple[int, int]) 
 
     def __import__(name: str, globals: Any = None, locals: Any = None, fromlist: Any = (), level: int = 0) -> object:
         if not level and os.getpid() == worker_pid:
-            position = warmed.places.get(name, 0)
+            position = preimporter.import_positions.get(name, 0)
             if pending:
                 next_index, _, _ = pending[0]
                 if next_index < position and not str((globals or {}).get("__name__")).startswith("lmres."):
                     check_up_to(position)
         return original_import(name, globals, locals, fromlist, level)
 
-    patches.put(table.IMPORTS, builtins, "__import__", __import__)
+    patches.set_attribute(table.IMPORTS, builtins, "__import__", __import__)
 
 
-def _thaw(worker: int) -> None:
+def _unfreeze_gc(worker_pid: int) -> None:
     """Let the last collection free the imported objects, as in a cold worker. Else Triton reports leaks."""
-    if os.getpid() == worker:
+    if os.getpid() == worker_pid:
         gc.unfreeze()
 
 
-def _fork_worker(channel: socket.socket, agent: int, descriptors: list[int]) -> bool:
+def _fork_worker(channel: socket.socket, agent_pid: int, descriptors: list[int]) -> bool:
     """Fork a worker as a child of the agent, not of this process. Return True in the worker, False in this process.
 
     The worker's parent ends at once, so the kernel gives the worker to the agent (``PR_SET_CHILD_SUBREAPER``). The
@@ -159,8 +166,8 @@ def _fork_worker(channel: socket.socket, agent: int, descriptors: list[int]) -> 
     channel.close()
     if os.fork() != 0:
         os._exit(0)
-    deadline_s = time.monotonic() + ADOPTION_S
-    while os.getppid() != agent:
+    deadline_s = time.monotonic() + REPARENT_TIMEOUT_S
+    while os.getppid() != agent_pid:
         if time.monotonic() > deadline_s:
             os._exit(1)
         time.sleep(0.0002)
@@ -170,25 +177,25 @@ def _fork_worker(channel: socket.socket, agent: int, descriptors: list[int]) -> 
     handshake_fd = descriptors[_FDS_PER_WORKER - 1]
     with socket.socket(fileno=handshake_fd) as handshake:
         handshake.sendall(struct.pack("!I", os.getpid()))
-        if handshake.recv(1) != b"+" or os.getppid() != agent:
+        if handshake.recv(1) != b"+" or os.getppid() != agent_pid:
             os._exit(1)
     return True
 
 
-class HeldOutput:
+class ImportOutputBuffer:
     """Store standard output and error in memory until the worker begins, then print them."""
 
     def __init__(self) -> None:
-        self._kept = [linux.memfd_create("lmres-warm") for _ in range(2)]
-        for fd, buffer_fd in enumerate(self._kept, start=1):
+        self._buffer_fds = [linux.memfd_create("lmres-warm") for _ in range(2)]
+        for fd, buffer_fd in enumerate(self._buffer_fds, start=1):
             os.dup2(buffer_fd, fd)
 
-    def check(self) -> None:
+    def check_size(self) -> None:
         """Raise CannotStartWarm if there is more output than can be stored."""
         for stream in (sys.stdout, sys.stderr):
             if stream is not None:
                 stream.flush()
-        size = sum(os.fstat(buffer_fd).st_size for buffer_fd in self._kept)
+        size = sum(os.fstat(buffer_fd).st_size for buffer_fd in self._buffer_fds)
         if size > MAX_OUTPUT_BYTES:
             raise CannotStartWarm(
                 f"the imports print {size} bytes, more than the {MAX_OUTPUT_BYTES} that can be buffered"
@@ -197,7 +204,7 @@ class HeldOutput:
     def connect(self, descriptors: Iterable[int]) -> None:
         """Connect the streams of the worker, print the stored output, and set up ``sys.stdout`` and ``sys.stderr`` as
         the interpreter does for these descriptors."""
-        for fd, worker_fd, buffer_fd in zip((1, 2), descriptors, self._kept):  # noqa: B905
+        for fd, worker_fd, buffer_fd in zip((1, 2), descriptors, self._buffer_fds):  # noqa: B905
             os.dup2(worker_fd, fd)
             os.close(worker_fd)
             data = os.pread(buffer_fd, MAX_OUTPUT_BYTES, 0)
@@ -222,8 +229,8 @@ class _EnvironmentBlock:
     the rest.
     """
 
-    def __init__(self, mark: str) -> None:
-        self._room = f"{MARK_VARIABLE}={mark}".encode()
+    def __init__(self, placeholder: str) -> None:
+        self._placeholder_entry = f"{TOKEN_PLACEHOLDER_VARIABLE}={placeholder}".encode()
         try:
             with open("/proc/self/stat", "rb") as file:
                 _, after_command = file.read().rsplit(b")", 1)
@@ -233,34 +240,44 @@ class _EnvironmentBlock:
 
             with open("/proc/self/mem", "rb") as memory:
                 memory.seek(env_start)
-                offset = memory.read(env_end - env_start).index(self._room + b"\0")
-            self._at = env_start + offset
-            self._write(self._room)
+                offset = memory.read(env_end - env_start).index(self._placeholder_entry + b"\0")
+            self._address = env_start + offset
+            self._write(self._placeholder_entry)
         except (OSError, ValueError, IndexError) as error:
             raise CannotStartWarm(f"the worker's token cannot be written to its environment: {error!r}") from error
 
-    def mark(self, token: str) -> None:
+    def write_token(self, token: str) -> None:
         entry = f"{TOKEN_VARIABLE}={token}".encode()
-        if len(entry) != len(self._room):
-            raise ValueError(f"the token has {len(token)} characters, expected {len(self._room)} with its name")
+        if len(entry) != len(self._placeholder_entry):
+            raise ValueError(
+                f"the token has {len(token)} characters, expected {len(self._placeholder_entry)} with its name"
+            )
         self._write(entry)
 
     def _write(self, text: bytes) -> None:
         with open("/proc/self/mem", "r+b", buffering=0) as memory:
-            memory.seek(self._at)
+            memory.seek(self._address)
             memory.write(text)
 
 
-def _become(env: dict[str, str], fds: list[int], warmed: Warmed, output: HeldOutput, block: _EnvironmentBlock) -> None:
+def _become_worker(
+    env: dict[str, str],
+    fds: list[int],
+    preimporter: Preimporter,
+    output: ImportOutputBuffer,
+    env_block: _EnvironmentBlock,
+) -> None:
     channel_fd, page_fd, *stream_fds = fds
-    env[FDS_VARIABLE] = f"{channel_fd},{page_fd}"
+    env[WORKER_FDS_VARIABLE] = f"{channel_fd},{page_fd}"
     try:
-        block.mark(env[TOKEN_VARIABLE])
+        env_block.write_token(env[TOKEN_VARIABLE])
         output.connect(stream_fds)
-        for name in (__name__, Warmed.__module__):  # a cold worker does not have them
+        for name in (__name__, Preimporter.__module__):  # a cold worker does not have them
             sys.modules.pop(name, None)
         os.environ.clear()
-        os.environ.update({name: value for name, value in (env | warmed.changed).items() if value is not None})
+        os.environ.update(
+            {name: value for name, value in (env | preimporter.changed_variables).items() if value is not None}
+        )
         for name in RANK_READERS.keys() & sys.modules.keys():
             sys.modules[name].rank_zero_only.rank = RANK_READERS[name](sys.modules[name])
         if "numpy.random" in sys.modules:
@@ -273,35 +290,35 @@ def _become(env: dict[str, str], fds: list[int], warmed: Warmed, output: HeldOut
 
 
 def _start_cold(env: dict[str, str], fds: tuple[int, int], reason: str) -> NoReturn:
-    say(f"lmres: warm start failed; starting this worker without preloaded modules: {reason}")
+    write_log_line(f"lmres: warm start failed; starting this worker without preloaded modules: {reason}")
     for fd in fds:
         os.set_inheritable(fd, True)
     channel_fd, page_fd = fds
-    os.execve(sys.orig_argv[0], sys.orig_argv, {**env, FDS_VARIABLE: f"{channel_fd},{page_fd}"})
+    os.execve(sys.orig_argv[0], sys.orig_argv, {**env, WORKER_FDS_VARIABLE: f"{channel_fd},{page_fd}"})
 
 
 def _send(channel: socket.socket, message: dict[str, object]) -> None:
     data = json.dumps(message).encode("ascii")
-    channel.sendall(LENGTH.pack(len(data)) + data)
+    channel.sendall(FRAME_HEADER.pack(len(data)) + data)
 
 
 def _receive(channel: socket.socket) -> tuple[dict[str, Any], list[int]]:
     """Return the next message and its descriptors. Exit if the agent has closed the connection."""
     descriptors: list[int] = []
     data = b""
-    size = LENGTH.size
+    size = FRAME_HEADER.size
     while len(data) < size:
         chunk, received_fds, _flags, _address = socket.recv_fds(channel, min(65536, size - len(data)), _FDS_PER_WORKER)
         if not chunk:
             os._exit(0)
         descriptors += received_fds
         data += chunk
-        if size == LENGTH.size and len(data) == LENGTH.size:
-            (payload_size,) = LENGTH.unpack(data)
+        if size == FRAME_HEADER.size and len(data) == FRAME_HEADER.size:
+            (payload_size,) = FRAME_HEADER.unpack(data)
             size += payload_size
             if size > MAX_MESSAGE_BYTES:
                 os._exit(1)
 
     for fd in descriptors:
         os.set_inheritable(fd, False)
-    return json.loads(data[LENGTH.size :]), descriptors
+    return json.loads(data[FRAME_HEADER.size :]), descriptors

@@ -3,17 +3,17 @@
 An import must leave nothing behind that a new worker would not have. So each import is watched, and one with a side
 effect raises ``CannotStartWarm`` with the name of the module to skip:
 
-1. No code of the program runs early (``Warmed.find_spec``), and the user has no ``sitecustomize``.
+1. No code of the program runs early (``Preimporter.find_spec``), and the user has no ``sitecustomize``.
 2. An import leaves no accelerator open, no child process and no thread, and draws no random numbers.
 3. No import fails, because a failed import would leave half of a package behind.
 
-The environment variables that an import reads are recorded (``EnvironWatch``). The agent decides what they mean.
+The environment variables that an import reads are recorded (``EnvReadTracker``). The agent decides what they mean.
 Where the program has set one between two imports, it is *given* here at the same place. A worker begins without it, and
 sets it itself; ``fork_server`` checks that it does.
 
 A fork of a process that has initialized the GPU's driver cannot use a GPU. ``torch.cuda.is_available()`` and any
 compiled library can call ``cuInit`` without changing ``is_initialized()``, so the driver and the kernel are asked.
-Many packages only ask, while they are imported, whether there is a GPU. ``DeviceCounts`` gets that answer from a
+Many packages only ask, while they are imported, whether there is a GPU. ``DeviceCountProxy`` gets that answer from a
 short-lived child. A package that needs more, such as the compute capability, is imported by each worker.
 """
 
@@ -29,20 +29,20 @@ from importlib.machinery import ModuleSpec, PathFinder
 from typing import Any
 
 from lmres.link.modules import (
-    ALL_NAMES,
-    OWN,
-    READ_BY_LIBRARIES,
-    SET,
-    ImportOrder,
-    Places,
+    ALL_VARIABLES,
+    ENV_ENTRY_PREFIX,
+    LOAD_TIME_ENV_PREFIXES,
+    USER_MODULE_PREFIX,
+    ImportOrderRecorder,
+    InstallLocations,
+    env_name_of,
     file_stamp,
-    imported,
-    variable_of,
+    list_imported_modules,
     without_value,
 )
 
-LISTING = ("tqdm.utils", "networkx.utils.backends", "fsspec.config", "platform")
-"""Modules that list all variables but use only some of ``READ_BY_LIBRARIES``, or pass them to the command ``file``."""
+ENV_LISTING_MODULES = ("tqdm.utils", "networkx.utils.backends", "fsspec.config", "platform")
+"""Modules that list all variables but use only some of ``LOAD_TIME_ENV_PREFIXES``, or pass them to the command ``file``."""
 
 RANK_READERS: dict[str, Callable[[Any], int]] = {
     "lightning.fabric.utilities.rank_zero": lambda module: module._get_rank() or 0,
@@ -50,7 +50,7 @@ RANK_READERS: dict[str, Callable[[Any], int]] = {
     "torchmetrics.utilities.prints": lambda _: int(os.environ.get("LOCAL_RANK", "0")),
 }
 """Modules whose import reads the rank only to set ``rank_zero_only.rank``. Each worker sets that again."""
-OURS = (
+LMRES_MODULES = (
     "xxhash",
     "lmres.gemini.client.worker",
     "lmres.adapters.capture.restore",
@@ -61,7 +61,7 @@ OURS = (
     "lmres.adapters.watch.install",
 )
 """Modules that protection and progress recording import. They do not change torch before the worker attaches."""
-DEVICES = (
+DEVICE_PATH_PREFIXES = (
     "/dev/nvidia",
     "/dev/dxg",
     "/dev/kfd",
@@ -72,11 +72,11 @@ DEVICES = (
     "/dev/hl",
 )
 _CHILD_FAILED = 255
-"""The exit code of a child of ``_in_child`` that has no result."""
-_NO_DRIVER_STATE = (3, 34)  # CUDA_ERROR_NOT_INITIALIZED, CUDA_ERROR_STUB_LIBRARY
-_COUNTERS = (("torch._C", "_cuda_getDeviceCount"), ("torch.cuda", "_device_count_nvml"))
+"""The exit code of a child of ``_run_in_child`` that has no result."""
+_DRIVER_UNINITIALIZED_CODES = (3, 34)  # CUDA_ERROR_NOT_INITIALIZED, CUDA_ERROR_STUB_LIBRARY
+_DEVICE_COUNT_FUNCTIONS = (("torch._C", "_cuda_getDeviceCount"), ("torch.cuda", "_device_count_nvml"))
 """What ``is_available`` and ``device_count`` call. Those two stay as they are, because packages keep references."""
-_VISIBLE = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
+_VISIBLE_DEVICES_VARIABLES = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
 
 
 class CannotStartWarm(BaseException):
@@ -91,46 +91,48 @@ class CannotStartWarm(BaseException):
 def _with_parents(names: Iterable[str]) -> Iterable[str]:
     """Yield each name after its packages, so that the outermost module with a side effect is found first."""
     for name in names:
-        parts = [name] if name.startswith(SET) else name.split(".")
+        parts = [name] if name.startswith(ENV_ENTRY_PREFIX) else name.split(".")
         for count in range(1, len(parts) + 1):
             yield ".".join(parts[:count])
     if "torch" in sys.modules:
-        yield from OURS
+        yield from LMRES_MODULES
 
 
-class Warmed:
+class Preimporter:
     """The imports and their side effects. While they run, it is the first finder in ``sys.meta_path``."""
 
-    def __init__(self, places: Places) -> None:
+    def __init__(self, install_paths: InstallLocations) -> None:
         for name in ("sitecustomize", "usercustomize"):  # these must run before all other imports
             spec = PathFinder.find_spec(name)
             if spec is None:
                 continue
-            ships_with_python = name == "sitecustomize" and (spec.origin or "").startswith(places.library)
+            ships_with_python = name == "sitecustomize" and (spec.origin or "").startswith(
+                install_paths.stdlib_prefixes
+            )
             if not ships_with_python:
                 raise CannotStartWarm(f"this interpreter has its own {name} ({spec.origin})")
 
-        self._places = places
-        self._unfit: CannotStartWarm | None = None
-        self._order = ImportOrder()
-        self._folder = os.getcwd()  # noqa: PTH109
-        self._environ = EnvironWatch()
-        self._counts = DeviceCounts()
-        self.changed: dict[str, str | None] = {}
+        self._install_paths = install_paths
+        self._error: CannotStartWarm | None = None
+        self._order = ImportOrderRecorder()
+        self._working_dir = os.getcwd()  # noqa: PTH109
+        self._environ = EnvReadTracker()
+        self._device_counts = DeviceCountProxy()
+        self.changed_variables: dict[str, str | None] = {}
         """The variables that the imports have changed."""
-        self._given: list[tuple[int, str, str | None]] = []
-        self.places: dict[str, int] = {}
+        self._preset_variables: list[tuple[int, str, str | None]] = []
+        self.import_positions: dict[str, int] = {}
         """For each module outside the standard library, how many variables were given before its import."""
 
-    def run(self, names: Iterable[str]) -> None:
+    def import_modules(self, names: Iterable[str]) -> None:
         """Import ``names``. Raises CannotStartWarm if an import has a side effect that a worker must not have."""
         sys.meta_path.insert(0, self)
-        self._environ.begin()
+        self._environ.install()
         rng_state = _random_state()
         try:
             for name in _with_parents(names):
-                if name.startswith(SET):
-                    self._give(name)
+                if name.startswith(ENV_ENTRY_PREFIX):
+                    self._preset_variable(name)
                     continue
                 if name in sys.modules:
                     continue
@@ -140,23 +142,23 @@ class Warmed:
                 rng_state = _random_state()
                 if any(old is not None and old != new for old, new in zip(previous_rng_state, rng_state, strict=True)):
                     raise CannotStartWarm(f"import {name} draws random numbers", name)
-                _check_leftovers(name)
+                _check_side_effects(name)
         finally:
-            self._environ.end()
-            self._counts.end()
+            self._environ.uninstall()
+            self._device_counts.uninstall()
             sys.meta_path.remove(self)
 
         is_bad_fork = getattr(sys.modules.get("torch.cuda"), "_is_in_bad_fork", None)
-        if is_bad_fork is not None and _in_child(is_bad_fork) != 0:  # only a fork can tell
+        if is_bad_fork is not None and _run_in_child(is_bad_fork) != 0:  # only a fork can tell
             raise CannotStartWarm("an import uses CUDA, which torch cannot re-initialize in a forked worker")
-        if os.getcwd() != self._folder:  # noqa: PTH109
+        if os.getcwd() != self._working_dir:  # noqa: PTH109
             raise CannotStartWarm("an import changed the working directory")
 
-    def _give(self, entry: str) -> None:
-        name = variable_of(entry)
+    def _preset_variable(self, entry: str) -> None:
+        name = env_name_of(entry)
         _, separator, hex_value = entry.partition(":")
-        self._environ.ranks.discard(name)
-        if not separator or name in self.changed:
+        self._environ.rank_variables.discard(name)
+        if not separator or name in self.changed_variables:
             return
 
         if entry.endswith("=:"):
@@ -166,19 +168,19 @@ class Warmed:
         else:
             value = os.fsdecode(bytes.fromhex(hex_value))
             os.environ[name] = value
-        self._given.append((len(self._given), name, value))
-        self._order.note_variables()
+        self._preset_variables.append((len(self._preset_variables), name, value))
+        self._order.record_env_changes()
 
-    def expected(self) -> list[tuple[int, str, str | None]]:
+    def expected_variables(self) -> list[tuple[int, str, str | None]]:
         """Return the place, name and value of the given variables on which the imports depend."""
         return [
             (index, name, value)
-            for index, name, value in self._given
-            if name in self._environ.first or name.startswith(READ_BY_LIBRARIES)
+            for index, name, value in self._preset_variables
+            if name in self._environ.first_readers or name.startswith(LOAD_TIME_ENV_PREFIXES)
         ]
 
     def _import(self, name: str) -> None:
-        self._environ.importing = name
+        self._environ.current_import = name
         entry_count = len(self._order.entries)
         try:
             importlib.import_module(name)
@@ -186,27 +188,27 @@ class Warmed:
             raise
         except BaseException as error:
             is_absent = isinstance(error, ModuleNotFoundError) and f"{name}.".startswith(f"{error.name}.")
-            if not is_absent and name not in OURS:  # the worker imports ours again, and reports the error
+            if not is_absent and name not in LMRES_MODULES:  # the worker imports ours again, and reports the error
                 raise CannotStartWarm(f"import {name}: {error!r}"[:500], name) from error
-        if self._unfit is not None:  # the import caught our exception
-            raise self._unfit
+        if self._error is not None:  # the import caught our exception
+            raise self._error
 
-        self._order.note_variables()
+        self._order.record_env_changes()
         new_entries = list(self._order.entries.values())[entry_count:]
-        for variable in map(variable_of, new_entries):
+        for variable in map(env_name_of, new_entries):
             if any(
-                variable == preset_name for _, preset_name, _ in self._given
+                variable == preset_name for _, preset_name, _ in self._preset_variables
             ):  # a worker would keep the program's value
                 raise CannotStartWarm(f"import {name} changes {variable}, which the program sets", name)
-            self.changed[variable] = self._environ.peek(variable)
+            self.changed_variables[variable] = self._environ.peek(variable)
 
     def find_spec(self, fullname: str, path: object = None, target: object = None) -> ModuleSpec | None:
         """Raise CannotStartWarm if an import would load a module of the program."""
-        self._counts.divert()  # torch may be in the middle of its import
-        self._order.note_variables()
+        self._device_counts.install()  # torch may be in the middle of its import
+        self._order.record_env_changes()
         package, _, _ = fullname.partition(".")
         if package not in sys.stdlib_module_names:
-            self.places[fullname] = len(self._given)
+            self.import_positions[fullname] = len(self._preset_variables)
 
         for finder in list(sys.meta_path):
             find = getattr(finder, "find_spec", None)
@@ -214,17 +216,17 @@ class Warmed:
                 continue
             spec: ModuleSpec | None = find(fullname, path, target)
             if spec is not None:
-                if not self._places.has(spec):
-                    name = self._environ.importing
+                if not self._install_paths.is_installed(spec):
+                    name = self._environ.current_import
                     reason = f"import {name} loads {fullname} from {spec.origin}, which is part of the program"
-                    self._unfit = CannotStartWarm(reason, name)
-                    raise self._unfit
+                    self._error = CannotStartWarm(reason, name)
+                    raise self._error
                 return spec
         return None
 
-    def facts(self) -> dict[str, object]:
+    def summary(self) -> dict[str, object]:
         """Return the facts from which the agent decides whether this process can become a given worker."""
-        paths = {sys.executable, *self._places.site}  # and each package's first file
+        paths = {sys.executable, *self._install_paths.site_dirs}  # and each package's first file
         for name, module in list(sys.modules.items()):
             spec = getattr(module, "__dict__", {}).get("__spec__")
             if "." not in name and spec is not None and spec.has_location and spec.origin:
@@ -234,31 +236,33 @@ class Warmed:
 
         stamps = {path: file_stamp(path) for path in sorted(paths)}
         return {
-            "by": self._environ.first,
+            "by": self._environ.first_readers,
             "set": [without_value(entry) for entry in self._order.entries.values()],
             "files": {path: stamp for path, stamp in stamps.items() if stamp is not None},
-            "tops": sorted({name.partition(".")[0] for name in imported() if not name.startswith(OWN)}),
+            "tops": sorted(
+                {name.partition(".")[0] for name in list_imported_modules() if not name.startswith(USER_MODULE_PREFIX)}
+            ),
             "modules": len(sys.modules),
         }
 
 
-class EnvironWatch:
+class EnvReadTracker:
     """Record which variables are read through ``os.environ``."""
 
     def __init__(self) -> None:
-        self.importing = ""
-        self.first: dict[str, str] = {}
-        """For each variable the module whose import read it first. ``ALL_NAMES`` stands for a listing."""
-        self.ranks = {"RANK", "LOCAL_RANK"}
+        self.current_import = ""
+        self.first_readers: dict[str, str] = {}
+        """For each variable the module whose import read it first. ``ALL_VARIABLES`` stands for a listing."""
+        self.rank_variables = {"RANK", "LOCAL_RANK"}
         """Those of the launch, which the program does not set."""
-        self._plain = {name: vars(type(os.environ))[name] for name in ("__getitem__", "__iter__", "__len__")}
+        self._originals = {name: vars(type(os.environ))[name] for name in ("__getitem__", "__iter__", "__len__")}
 
-    def begin(self) -> None:
-        for name, function in self._plain.items():
-            setattr(type(os.environ), name, self._noting(function))
+    def install(self) -> None:
+        for name, function in self._originals.items():
+            setattr(type(os.environ), name, self._wrap(function))
 
-    def end(self) -> None:
-        for name, function in self._plain.items():
+    def uninstall(self) -> None:
+        for name, function in self._originals.items():
             setattr(type(os.environ), name, function)
 
     def peek(self, name: str) -> str | None:
@@ -266,18 +270,18 @@ class EnvironWatch:
         value = vars(os.environ)["_data"].get(os.fsencode(name))
         return None if value is None else os.fsdecode(value)
 
-    def _noting(self, plain: Callable[..., object]) -> Callable[..., object]:
+    def _wrap(self, original: Callable[..., object]) -> Callable[..., object]:
         def wrapper(env: object, *keys: object) -> object:
-            key = keys[0] if keys else ALL_NAMES
+            key = keys[0] if keys else ALL_VARIABLES
             name = os.fsdecode(key) if isinstance(key, (str, bytes)) else repr(key)
-            if name not in self.first:
+            if name not in self.first_readers:
                 reader = sys._getframe()
                 while reader.f_back and reader.f_globals.get("__name__") in (__name__, "os", "collections.abc"):
                     reader = reader.f_back
                 module = reader.f_globals.get("__name__")
-                if module not in LISTING and not (module in RANK_READERS and name in self.ranks):
-                    self.first[name] = self.importing
-            return plain(env, *keys)
+                if module not in ENV_LISTING_MODULES and not (module in RANK_READERS and name in self.rank_variables):
+                    self.first_readers[name] = self.current_import
+            return original(env, *keys)
 
         return wrapper
 
@@ -297,19 +301,19 @@ def _random_state() -> list[object]:
     return [numpy_state, torch_state]
 
 
-def _check_leftovers(name: str) -> None:
-    if (driver_use := _driver_in_use()) is not None:
+def _check_side_effects(name: str) -> None:
+    if (driver_use := _describe_driver_use()) is not None:
         raise CannotStartWarm(f"import {name} {driver_use}", name)
-    if threading.active_count() == 1 and _threads() > 1:
-        _in_child(lambda: 0)  # libraries that support forks end their idle threads before one: OpenBLAS does
-    if threading.active_count() > 1 or _threads() > 1:
+    if threading.active_count() == 1 and _thread_count() > 1:
+        _run_in_child(lambda: 0)  # libraries that support forks end their idle threads before one: OpenBLAS does
+    if threading.active_count() > 1 or _thread_count() > 1:
         raise CannotStartWarm(f"import {name} starts a thread", name)
     with open(f"/proc/self/task/{os.getpid()}/children") as file:
         if file.read().strip():
             raise CannotStartWarm(f"import {name} starts a process", name)
 
 
-def _threads() -> int:
+def _thread_count() -> int:
     """Return the number of threads, without those that a library starts again after a fork."""
     count = 0
     for thread in os.listdir("/proc/self/task"):  # noqa: PTH208
@@ -319,55 +323,55 @@ def _threads() -> int:
     return count
 
 
-def _driver_in_use() -> str | None:
+def _describe_driver_use() -> str | None:
     """Return how this process uses an accelerator, as the rest of a sentence. None: it does not."""
     cuda = sys.modules.get("torch.cuda")
     if cuda is not None and cuda.is_initialized():
         return "initializes CUDA"
     with contextlib.suppress(OSError):  # the driver is not loaded
         driver = ctypes.CDLL("libcuda.so.1", mode=os.RTLD_NOLOAD)
-        if driver.cuCtxGetCurrent(ctypes.byref(ctypes.c_void_p())) not in _NO_DRIVER_STATE:
+        if driver.cuCtxGetCurrent(ctypes.byref(ctypes.c_void_p())) not in _DRIVER_UNINITIALIZED_CODES:
             return "initializes the CUDA driver"
     for fd in os.listdir("/proc/self/fd"):  # noqa: PTH208
         with contextlib.suppress(OSError):
             target = os.readlink(f"/proc/self/fd/{fd}")  # noqa: PTH115
-            if target.startswith(DEVICES):
+            if target.startswith(DEVICE_PATH_PREFIXES):
                 return f"opens {target}"
     return None
 
 
-class DeviceCounts:
+class DeviceCountProxy:
     """Let torch count the GPUs in a child process, between ``divert`` and ``end``."""
 
     def __init__(self) -> None:
         self._originals: dict[tuple[str, str], Callable[[], int]] = {}
         self._counts: dict[tuple[str | None, ...], int | None] = {}
 
-    def divert(self) -> None:
+    def install(self) -> None:
         """Replace those of torch's functions that exist by now."""
-        for module, name in _COUNTERS:
+        for module, name in _DEVICE_COUNT_FUNCTIONS:
             original = getattr(sys.modules.get(module), "__dict__", {}).get(name)
             if original is not None and (module, name) not in self._originals:
                 self._originals[module, name] = original
-                setattr(sys.modules[module], name, self._diverted(module, name, original))
+                setattr(sys.modules[module], name, self._wrap(module, name, original))
 
-    def end(self) -> None:
+    def uninstall(self) -> None:
         for (module, name), original in self._originals.items():
             installed = getattr(sys.modules.get(module), name, None)
             if getattr(installed, "counts", None) is self:
                 setattr(sys.modules[module], name, original)
         self._originals = {}
 
-    def _diverted(self, module: str, name: str, original: Callable[[], int]) -> Callable[[], int]:
+    def _wrap(self, module: str, name: str, original: Callable[[], int]) -> Callable[[], int]:
         server_pid = os.getpid()
 
         def count() -> int:
             if os.getpid() != server_pid:
                 return original()
             # The import now depends on these variables, so it must be seen to read them.
-            key = (module, name, *map(os.environ.get, _VISIBLE))
+            key = (module, name, *map(os.environ.get, _VISIBLE_DEVICES_VARIABLES))
             if key not in self._counts:
-                self._counts[key] = _in_child(original)
+                self._counts[key] = _run_in_child(original)
             # A wrong "no GPU" would stay in every warm worker, so it is not taken from the child.
             return self._counts[key] or original()
 
@@ -375,7 +379,7 @@ class DeviceCounts:
         return count
 
 
-def _in_child(function: Callable[[], int]) -> int | None:
+def _run_in_child(function: Callable[[], int]) -> int | None:
     """Return what the function returns in a fork; None if it fails or returns a number outside of 0 to 254."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)  # Python warns of the idle threads of a BLAS library

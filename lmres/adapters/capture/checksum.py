@@ -15,10 +15,10 @@ from collections.abc import Sequence
 import torch
 import xxhash
 
-from lmres.adapters.capture.tensors import as_bytes, bits, bytes_of, memory_of
+from lmres.adapters.capture.tensors import as_byte_tensor, as_bytes, view_as_bits, writable_view
 
-_ODD = (0x2545F4914F6CDD1D, 0x5851F42D4C957F2D, 0x369DEA0F31A53F85)
-_LOW_HALF = 0xFFFFFFFF
+_MIX_CONSTANTS = (0x2545F4914F6CDD1D, 0x5851F42D4C957F2D, 0x369DEA0F31A53F85)
+_LOW_32_BITS = 0xFFFFFFFF
 
 
 def on_host(tensors: Sequence[torch.Tensor]) -> str:
@@ -26,24 +26,24 @@ def on_host(tensors: Sequence[torch.Tensor]) -> str:
     hasher = xxhash.xxh3_128()
     for tensor in tensors:
         if tensor.numel():
-            hasher.update(memory_of(bytes_of(tensor)))
+            hasher.update(writable_view(as_byte_tensor(tensor)))
     return hasher.hexdigest()
 
 
 def on_device(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     """Return one int64 for each of these tensors of one device, at least one. The work is only queued."""
-    return torch.stack([_number(tensor) for tensor in tensors])
+    return torch.stack([_hash_tensor(tensor) for tensor in tensors])
 
 
-def text(host: str, fetched: Sequence[torch.Tensor]) -> str:
+def combine(host_digest: str, device_checksums: Sequence[torch.Tensor]) -> str:
     """Return the checksum of a whole part, from ``on_host`` and the fetched results of ``on_device``."""
-    if fetched:
-        return xxhash.xxh3_128_hexdigest(b"".join([host.encode(), *map(as_bytes, fetched)]))
-    return host
+    if device_checksums:
+        return xxhash.xxh3_128_hexdigest(b"".join([host_digest.encode(), *map(as_bytes, device_checksums)]))
+    return host_digest
 
 
-def _number(tensor: torch.Tensor) -> torch.Tensor:
-    values = bits(tensor)
+def _hash_tensor(tensor: torch.Tensor) -> torch.Tensor:
+    values = view_as_bits(tensor)
     memory_order = sorted(range(values.dim()), key=values.stride, reverse=True)
     values = values.permute(memory_order).reshape(-1)
 
@@ -53,8 +53,8 @@ def _number(tensor: torch.Tensor) -> torch.Tensor:
     remainder = values[rows * width :]
     sums = torch.cat([table.sum(0, dtype=values.dtype), table.sum(1, dtype=values.dtype), remainder]).long()
 
-    sums.add_(torch.arange(1, len(sums) + 1, device=sums.device), alpha=_ODD[0])
-    low_mask = torch.full((), _LOW_HALF, dtype=torch.int64, device=sums.device)
-    for factor in _ODD[1:]:
+    sums.add_(torch.arange(1, len(sums) + 1, device=sums.device), alpha=_MIX_CONSTANTS[0])
+    low_mask = torch.full((), _LOW_32_BITS, dtype=torch.int64, device=sums.device)
+    for factor in _MIX_CONSTANTS[1:]:
         sums.bitwise_xor_((sums >> 32).bitwise_and_(low_mask)).mul_(factor)
     return sums.bitwise_xor_((sums >> 32).bitwise_and_(low_mask)).sum()

@@ -22,20 +22,20 @@ from operator import is_
 import torch
 
 from lmres.adapters.capture import program, subclasses
-from lmres.adapters.capture.arriving import Guess, any_bits
+from lmres.adapters.capture.async_reads import DeviceAssumption, read_any_bits
 from lmres.adapters.capture.program import class_name
 from lmres.adapters.capture.rng import devices_in_use, get_rng, pack
-from lmres.adapters.capture.state import FORMAT, CollectedState, Item, ItemNote, TrainingState
-from lmres.adapters.capture.subclasses import first_part, wrapper_in
-from lmres.adapters.capture.tensors import core, is_zero, quiet, spec_of
-from lmres.adapters.capture.values import Json, Path, encode, spelled
-from lmres.adapters.runtime.interrupts import pass_on
+from lmres.adapters.capture.state import FORMAT, CollectedState, ItemMetadata, TensorItem, TrainingState
+from lmres.adapters.capture.subclasses import primary_tensor, wrapper_subclass_of
+from lmres.adapters.capture.tensors import is_zero, plain_tensor_ops, shard_spec_of, unexpand
+from lmres.adapters.capture.values import Json, ValuePath, encode, format_path
+from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.errors import CaptureError, UnsupportedState
 
 SCALER_VALUES = ("_init_scale", "_init_growth_tracker", "_growth_factor", "_backoff_factor", "_growth_interval")
 SCALER_TENSORS = ("_scale", "_growth_tracker")
-_STEADY = (type(None), bool, str, torch.Tensor)
-MASKS: set[int] = set()
+_CACHEABLE_TYPES = (type(None), bool, str, torch.Tensor)
+MASKED_PARAMETER_IDS: set[int] = set()
 """The ids of parameters with non-finite values that the program trains with. Snapshots do not check them."""
 
 
@@ -51,15 +51,19 @@ class Collector:
     """
 
     def __init__(self) -> None:
-        self._fixed: _Fixed | None = None
-        self._found: list[weakref.ref[object]] = []
+        self._cached_items: _StaticItems | None = None
+        self._device_tensor_refs: list[weakref.ref[object]] = []
         self._expects_zeros = True
 
-    def forget(self) -> None:
-        self._fixed = None
+    def clear_cache(self) -> None:
+        self._cached_items = None
 
     def collect(
-        self, state: TrainingState, guesses: list[Guess] | None = None, *, are_spent: bool = False
+        self,
+        state: TrainingState,
+        assumptions: list[DeviceAssumption] | None = None,
+        *,
+        discard_gradients: bool = False,
     ) -> CollectedState:
         """Return a training state as items and meta data.
 
@@ -70,41 +74,45 @@ class Collector:
         ``are_spent``: the program is about to drop its gradients, so they count as zero.
         """
         try:
-            with quiet():
-                static_items = self._fixed  # ``forget`` may be called at any moment
-                if static_items is None or not static_items.holders.are_unchanged(state):
+            with plain_tensor_ops():
+                static_items = self._cached_items  # ``forget`` may be called at any moment
+                if static_items is None or not static_items.guard.is_valid(state):
                     static_items = None
-                    self._fixed = None
-                    static_items = _Fixed(state)
+                    self._cached_items = None
+                    static_items = _StaticItems(state)
 
                     # A weak reference to a parameter would keep ``Module.to`` from swapping it.
-                    on_device = (tensor for tensor, source in static_items.holders.sources if source.is_cuda)
+                    on_device = (tensor for tensor, source in static_items.guard.sources if source.is_cuda)
                     tensors = [tensor for tensor in on_device if not isinstance(tensor, torch.nn.Parameter)]
-                    previous_refs = self._found
-                    self._found = list(map(weakref.ref, tensors))
-                    if not tensors or _are(previous_refs, tensors):
-                        self._fixed = static_items
+                    previous_refs = self._device_tensor_refs
+                    self._device_tensor_refs = list(map(weakref.ref, tensors))
+                    if not tensors or _refer_to(previous_refs, tensors):
+                        self._cached_items = static_items
 
-                are_zero = None if are_spent else lambda gradients: self._are_zero(gradients, guesses)
-                return _Changing(state, static_items, are_zero).collected()
+                are_zero = (
+                    None if discard_gradients else lambda gradients: self._are_gradients_zero(gradients, assumptions)
+                )
+                return _StateBuilder(state, static_items, are_zero).build()
         except CaptureError:
             raise
         except Exception as error:
             message = f"the training state cannot be captured: {type(error).__name__}: {error}"
             raise CaptureError(message) from error
 
-    def _are_zero(self, gradients: list[torch.Tensor], guesses: list[Guess] | None) -> bool:
+    def _are_gradients_zero(self, gradients: list[torch.Tensor], assumptions: list[DeviceAssumption] | None) -> bool:
         """Return whether these gradients on a device are all zero. A program leaves them so at each boundary or at
         none, as a rule. So after one wrong guess they are always copied."""
         if not self._expects_zeros:
             return False
-        guess = Guess(readings=any_bits(gradients), confirms=is_zero, on_wrong=self._expect_values)
-        if guesses is None:
-            return guess.settle()
-        guesses.append(guess)
+        guess = DeviceAssumption(
+            readings=read_any_bits(gradients), confirms=is_zero, on_violation=self._stop_expecting_zeros
+        )
+        if assumptions is None:
+            return guess.verify()
+        assumptions.append(guess)
         return True
 
-    def _expect_values(self) -> None:
+    def _stop_expecting_zeros(self) -> None:
         self._expects_zeros = False
 
 
@@ -113,34 +121,34 @@ def collect(state: TrainingState) -> CollectedState:
     return Collector().collect(state)
 
 
-class _Items:
+class _ItemTable:
     """Builds a list of items in which each memory and each name occurs once."""
 
-    def __init__(self, before: _Items | None = None) -> None:
-        self.items: list[Item] = []
-        self.notes: dict[str, ItemNote] = {}
+    def __init__(self, base: _ItemTable | None = None) -> None:
+        self.items: list[TensorItem] = []
+        self.metadata: dict[str, ItemMetadata] = {}
         self.sources: list[tuple[torch.Tensor, torch.Tensor]] = []
         self.has_subclasses = False
         self._by_memory: dict[Hashable, str] = {}
         self._names: set[str] = set()
-        if before is not None:
-            self._by_memory = dict(before._by_memory)
-            self._names = set(before._names)
+        if base is not None:
+            self._by_memory = dict(base._by_memory)
+            self._names = set(base._names)
 
-    def put(
+    def add_tensor(
         self,
         name: str,
         tensor: torch.Tensor,
         where: str,
         *,
-        parameter: bool = False,
-        parts: Sequence[torch.Tensor] = (),
+        is_parameter: bool = False,
+        device_rows: Sequence[torch.Tensor] = (),
         is_mask: bool = False,
     ) -> str:
         """Return the name of the item with this tensor's memory. Create the item if there is none."""
-        source = first_part(tensor, where)
+        source = primary_tensor(tensor, where)
         self.sources.append((tensor, source))
-        view = core(source)
+        view = unexpand(source)
         shape = view.shape
         stride = view.stride()
         if view.numel():
@@ -157,9 +165,9 @@ class _Items:
         if memory_key is not None:
             self._by_memory[memory_key] = name
 
-        note: ItemNote = {}
+        note: ItemMetadata = {}
         if type(tensor) not in (torch.Tensor, torch.nn.Parameter):
-            spec = spec_of(tensor)
+            spec = shard_spec_of(tensor)
             if spec is not None:
                 note["shard"] = spec
         if not view.is_contiguous():
@@ -167,58 +175,64 @@ class _Items:
         if view.is_cuda:
             note["device"] = "cuda"
 
-        self.items.append(Item(name=name, tensor=view, parameter=parameter, parts=parts, is_mask=is_mask))
-        if (wrapper := wrapper_in(tensor)) is not None:
+        self.items.append(
+            TensorItem(name=name, tensor=view, is_parameter=is_parameter, device_rows=device_rows, is_mask=is_mask)
+        )
+        if (wrapper := wrapper_subclass_of(tensor)) is not None:
             self.has_subclasses = True
-            note["wrapper"] = subclasses.describe(wrapper, lambda key, inner: self.put(f"{name}.{key}", inner, where))
+            note["wrapper"] = subclasses.describe(
+                wrapper, lambda key, inner: self.add_tensor(f"{name}.{key}", inner, where)
+            )
         if note:
-            self.notes[name] = note
+            self.metadata[name] = note
         return name
 
-    def value(self, prefix: str, value: object, path: Path, *, with_objects: bool = False) -> Json:
+    def encode_value(self, prefix: str, value: object, path: ValuePath, *, with_objects: bool = False) -> Json:
         """Return a value as JSON. Its tensors become items with names that begin with the prefix."""
         depth = len(path)
 
-        def put(tensor: torch.Tensor, tensor_path: Path) -> str:
+        def put(tensor: torch.Tensor, tensor_path: ValuePath) -> str:
             name = ".".join([prefix, *map(str, tensor_path[depth:])])
-            return self.put(name, tensor, spelled(tensor_path))
+            return self.add_tensor(name, tensor, format_path(tensor_path))
 
         return encode(value, path, put, with_objects=with_objects)
 
 
-class _Holders:
+class _CacheGuard:
     """The objects that hold the fixed items, as they were when these were found. ``steady``: the optimizers' states."""
 
-    def __init__(self, state: TrainingState, steady: list[dict[str, object]], *found: _Items) -> None:
-        self.sources = [pair for items in found for pair in items.sources]
-        self._has_subclasses = any(items.has_subclasses for items in found)
+    def __init__(self, state: TrainingState, optimizer_states: list[dict[str, object]], *tables: _ItemTable) -> None:
+        self.sources = [pair for items in tables for pair in items.sources]
+        self._has_subclasses = any(items.has_subclasses for items in tables)
         self._roots = list(map(weakref.ref, state.roots))
         self._optimizers = list(map(weakref.ref, state.optimizers))
         root_ids = set(map(id, state.roots))
-        self._inner = [module for root in state.roots for _, module in program.walk(root) if id(module) not in root_ids]
-        self._steady = steady
+        self._submodules = [
+            module for root in state.roots for _, module in program.walk_modules(root) if id(module) not in root_ids
+        ]
+        self._optimizer_states = optimizer_states
 
-        self._kept = self._held(state)  # they are kept alive, so that no id is reused
-        self._ids = list(map(id, self._kept))
-        self._locals = [source for _, source in self.sources]
+        self._keep_alive = self._guarded_objects(state)  # they are kept alive, so that no id is reused
+        self._ids = list(map(id, self._keep_alive))
+        self._local_tensors = [source for _, source in self.sources]
         self._sharded = [(tensor, source) for tensor, source in self.sources if tensor is not source]
-        self._places = self._memory()
+        self._cached_memory_keys = self._memory_keys()
 
-    def are_unchanged(self, state: TrainingState) -> bool:
+    def is_valid(self, state: TrainingState) -> bool:
         """Return whether the same objects still hold the same tensors, at the same addresses."""
         return (
             not self._has_subclasses  # anything may change inside them
-            and _are(self._roots, state.roots)
-            and _are(self._optimizers, state.optimizers)
-            and list(map(id, self._held(state))) == self._ids
+            and _refer_to(self._roots, state.roots)
+            and _refer_to(self._optimizers, state.optimizers)
+            and list(map(id, self._guarded_objects(state))) == self._ids
             and all(tensor._local_tensor is source for tensor, source in self._sharded)
-            and self._memory() == self._places
+            and self._memory_keys() == self._cached_memory_keys
         )
 
-    def _held(self, state: TrainingState) -> list[object]:
+    def _guarded_objects(self, state: TrainingState) -> list[object]:
         """Return all objects whose replacement would change the items."""
         objects: list[object] = []
-        for module in [*state.roots, *self._inner]:
+        for module in [*state.roots, *self._submodules]:
             objects += module._parameters.values()
             objects += module._buffers.values()
             objects += module._modules.values()
@@ -228,93 +242,97 @@ class _Holders:
                 objects.append(None)
             objects += optimizer.state.keys()
             objects += optimizer.state.values()
-        for parameter_state in self._steady:
+        for parameter_state in self._optimizer_states:
             objects += parameter_state.values()
         return objects
 
-    def _memory(self) -> list[Hashable]:
-        return [(tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.dtype) for tensor in self._locals]
+    def _memory_keys(self) -> list[Hashable]:
+        return [(tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.dtype) for tensor in self._local_tensors]
 
 
-class _Fixed:
+class _StaticItems:
     """The items of modules and optimizers, which later steps reuse while their ``holders`` are unchanged."""
 
     def __init__(self, state: TrainingState) -> None:
-        self.shared = _Items()
-        self.buffers = _Items()
+        self.shared = _ItemTable()
+        self.buffers = _ItemTable()
         self.parameters: list[tuple[str, torch.Tensor]] = []
-        self.changing: list[list[tuple[int, int, torch.Tensor]]] = []
+        self.dynamic_states: list[list[tuple[int, int, torch.Tensor]]] = []
         """For each optimizer, the parameters whose state has numbers in it: group, position and tensor."""
-        self.others: list[dict[object, object]] = []
+        self.global_states: list[dict[object, object]] = []
         """For each optimizer, the state that belongs to no parameter."""
         self._by_parameter: dict[int, str] = {}
-        self._steady: list[dict[str, object]] = []
+        self._cacheable_states: list[dict[str, object]] = []
 
         shards = program.sharded_parameters(state.roots)
-        self.roots = [self._root(index, root, shards) for index, root in enumerate(state.roots)]
-        self.state_dicts = list(map(program.model_names, state.roots))
+        self.roots = [self._add_model(index, root, shards) for index, root in enumerate(state.roots)]
+        self.state_dicts = list(map(program.describe_state_dict, state.roots))
 
         optimizers = list(enumerate(state.optimizers))
-        groups = [self._groups(index, optimizer) for index, optimizer in optimizers]  # before any state
+        groups = [self._add_param_groups(index, optimizer) for index, optimizer in optimizers]  # before any state
         self.optimizers = [
-            {"class": class_name(optimizer), "groups": groups[index], "state": self._states(index, optimizer)}
+            {
+                "class": class_name(optimizer),
+                "groups": groups[index],
+                "state": self._add_optimizer_state(index, optimizer),
+            }
             for index, optimizer in optimizers
         ]
 
         self.items = tuple(self.shared.items)
-        self.notes = self.shared.notes | self.buffers.notes
-        self.with_extra_state = [
+        self.metadata = self.shared.metadata | self.buffers.metadata
+        self.extra_state_modules = [
             (index, prefix, weakref.ref(module))
             for index, root in enumerate(state.roots)
-            for prefix, module in program.with_extra_state(root).items()
+            for prefix, module in program.modules_with_extra_state(root).items()
         ]
-        self.holders = _Holders(state, self._steady, self.shared, self.buffers)
+        self.guard = _CacheGuard(state, self._cacheable_states, self.shared, self.buffers)
 
-    def _parameter(self, name: str, tensor: torch.Tensor, where: str) -> str:
+    def _add_parameter(self, name: str, tensor: torch.Tensor, where: str) -> str:
         if id(tensor) not in self._by_parameter:
-            is_checked = id(tensor) not in MASKS
+            is_checked = id(tensor) not in MASKED_PARAMETER_IDS
             is_mask = tensor.requires_grad and not is_checked
-            item = self.shared.put(name, tensor, where, parameter=is_checked, is_mask=is_mask)
+            item = self.shared.add_tensor(name, tensor, where, is_parameter=is_checked, is_mask=is_mask)
             self._by_parameter[id(tensor)] = item
             self.parameters.append((item, tensor))
         return self._by_parameter[id(tensor)]
 
-    def _root(self, index: int, root: torch.nn.Module, shards: dict[int, torch.Tensor]) -> Json:
+    def _add_model(self, index: int, root: torch.nn.Module, shards: dict[int, torch.Tensor]) -> Json:
         parameters = []
         buffers = []
         named_parameters, named_buffers = program.named_tensors(root, shards)
         for name, tensor in named_parameters.items():
-            item = self._parameter(f"r{index}.p.{name}", tensor, f"parameter '{name}' of model {index}")
+            item = self._add_parameter(f"r{index}.p.{name}", tensor, f"parameter '{name}' of model {index}")
             parameters.append([name, item])
         for name, tensor in named_buffers.items():
-            item = self.buffers.put(f"r{index}.b.{name}", tensor, f"buffer '{name}' of model {index}")
+            item = self.buffers.add_tensor(f"r{index}.b.{name}", tensor, f"buffer '{name}' of model {index}")
             buffers.append([name, item])
         return {"class": class_name(root), "parameters": parameters, "buffers": buffers}
 
-    def _groups(self, index: int, optimizer: torch.optim.Optimizer) -> list[list[str]]:
+    def _add_param_groups(self, index: int, optimizer: torch.optim.Optimizer) -> list[list[str]]:
         names_by_group: list[list[str]] = [[] for _ in optimizer.param_groups]
-        for group, position, tensor in _stepped(optimizer):
+        for group, position, tensor in _enumerate_parameters(optimizer):
             where = f"parameter {position} of group {group} of optimizer {index}"
-            names_by_group[group].append(self._parameter(f"o{index}.g{group}.p{position}", tensor, where))
+            names_by_group[group].append(self._add_parameter(f"o{index}.g{group}.p{position}", tensor, where))
         return names_by_group
 
-    def _states(self, index: int, optimizer: torch.optim.Optimizer) -> Json:
+    def _add_optimizer_state(self, index: int, optimizer: torch.optim.Optimizer) -> Json:
         """Return the optimizer state that has only tensors. State with numbers in it is collected each time."""
-        where = _name_of(index, optimizer)
+        where = _optimizer_label(index, optimizer)
         static_states: list[Json] = []
         dynamic_states = []
         parameter_ids = set()
-        for group, position, tensor in _stepped(optimizer):
+        for group, position, tensor in _enumerate_parameters(optimizer):
             values = optimizer.state.get(tensor)
             parameter_ids.add(id(tensor))
             if not values:
                 continue
-            if type(values) is dict and all(isinstance(value, _STEADY) for value in values.values()):
+            if type(values) is dict and all(isinstance(value, _CACHEABLE_TYPES) for value in values.values()):
                 path = (where, f"group {group}", f"state of '{self._by_parameter[id(tensor)]}'")
                 static_states.append(
-                    [group, position, self.shared.value(f"o{index}.g{group}.{position}", values, path)]
+                    [group, position, self.shared.encode_value(f"o{index}.g{group}.{position}", values, path)]
                 )
-                self._steady.append(values)
+                self._cacheable_states.append(values)
             else:
                 dynamic_states.append((group, position, tensor))
 
@@ -328,17 +346,17 @@ class _Fixed:
                     f"{where} has state for a tensor of shape {list(key.shape)} that is not in its param_groups"
                 )
 
-        self.changing.append(dynamic_states)
-        self.others.append(global_state)
+        self.dynamic_states.append(dynamic_states)
+        self.global_states.append(global_state)
         return static_states
 
 
-def _are(references: Sequence[weakref.ref[object]], objects: Sequence[object]) -> bool:
+def _refer_to(references: Sequence[weakref.ref[object]], objects: Sequence[object]) -> bool:
     """Return whether these are references to exactly these objects."""
     return len(references) == len(objects) and all(map(is_, [reference() for reference in references], objects))
 
 
-def _stepped(optimizer: torch.optim.Optimizer) -> list[tuple[int, int, torch.Tensor]]:
+def _enumerate_parameters(optimizer: torch.optim.Optimizer) -> list[tuple[int, int, torch.Tensor]]:
     """Return each parameter with its group and its position."""
     groups = enumerate(optimizer.param_groups)
     return [
@@ -348,60 +366,74 @@ def _stepped(optimizer: torch.optim.Optimizer) -> list[tuple[int, int, torch.Ten
     ]
 
 
-def _name_of(index: int, optimizer: torch.optim.Optimizer) -> str:
+def _optimizer_label(index: int, optimizer: torch.optim.Optimizer) -> str:
     return f"optimizer {index} ({class_name(optimizer)})"
 
 
-class _Changing:
+class _StateBuilder:
     """Collects one state: the fixed items, and everything else as it is now. Without ``are_zero`` all dense
     gradients count as zero."""
 
     def __init__(
-        self, state: TrainingState, fixed: _Fixed, are_zero: Callable[[list[torch.Tensor]], bool] | None
+        self, state: TrainingState, static_items: _StaticItems, are_zero: Callable[[list[torch.Tensor]], bool] | None
     ) -> None:
         self._are_zero = are_zero
         self._state = state
-        self._fixed = fixed
-        self._shared = _Items(fixed.shared)
-        self._own = _Items(fixed.buffers)
-        self._own._by_memory |= fixed.shared._by_memory
+        self._static_items = static_items
+        self._shared = _ItemTable(static_items.shared)
+        self._rank_local = _ItemTable(static_items.buffers)
+        self._rank_local._by_memory |= static_items.shared._by_memory
 
-    def collected(self) -> CollectedState:
+    def build(self) -> CollectedState:
         state = self._state
-        static = self._fixed
+        static = self._static_items
         meta: dict[str, object] = {
             "format": FORMAT,
             "torch": str(torch.__version__),
             "roots": static.roots,
             "optimizers": static.optimizers,
-            "items": static.notes,
+            "items": static.metadata,
             "state_dicts": static.state_dicts,
         }
 
         optimizers = list(enumerate(state.optimizers))
-        meta["settings"] = [self._settings(index, optimizer) for index, optimizer in optimizers]
-        meta["changing"] = [self._changing(index, optimizer) for index, optimizer in optimizers]
+        meta["settings"] = [self._encode_hyperparameters(index, optimizer) for index, optimizer in optimizers]
+        meta["changing"] = [self._encode_dynamic_states(index, optimizer) for index, optimizer in optimizers]
         meta["others"] = [
-            self._shared.value(f"o{index}.others", static.others[index], (_name_of(index, optimizer), "state"))
+            self._shared.encode_value(
+                f"o{index}.others", static.global_states[index], (_optimizer_label(index, optimizer), "state")
+            )
             for index, optimizer in optimizers
         ]
 
-        meta["grads"] = self._gradients()
-        meta["schedulers"] = [self._scheduler(index, scheduler) for index, scheduler in enumerate(state.schedulers)]
-        meta["scalers"] = [self._scaler(index, scaler) for index, scaler in enumerate(state.scalers)]
+        meta["grads"] = self._encode_gradients()
+        meta["schedulers"] = [
+            self._encode_scheduler(index, scheduler) for index, scheduler in enumerate(state.schedulers)
+        ]
+        meta["scalers"] = [self._encode_scaler(index, scaler) for index, scaler in enumerate(state.scalers)]
         meta["generators"] = [
-            [generator.device.type, self._own.put(f"g{index}", generator.get_state(), f"generator {index}")]
+            [
+                generator.device.type,
+                self._rank_local.add_tensor(f"g{index}", generator.get_state(), f"generator {index}"),
+            ]
             for index, generator in enumerate(state.generators)
         ]
 
         meta["extra_tensors"] = [
-            [name, self._own.put(f"x.{name}", tensor, f"extra tensor '{name}'", parts=state.parts.get(name, ()))]
+            [
+                name,
+                self._rank_local.add_tensor(
+                    f"x.{name}", tensor, f"extra tensor '{name}'", device_rows=state.device_rows.get(name, ())
+                ),
+            ]
             for name, tensor in state.extra_tensors.items()
         ]
-        meta["states"] = [[name, self._added(name, user_state)] for name, user_state in state.states.items()]
+        meta["states"] = [
+            [name, self._encode_user_state(name, user_state)] for name, user_state in state.states.items()
+        ]
         meta["extra_states"] = [
-            self._extra_state(root_index, prefix, module_ref())
-            for root_index, prefix, module_ref in static.with_extra_state
+            self._encode_extra_state(root_index, prefix, module_ref())
+            for root_index, prefix, module_ref in static.extra_state_modules
         ]
         try:
             json.dumps(state.extra, allow_nan=False)
@@ -409,36 +441,36 @@ class _Changing:
             raise CaptureError(f"the extra values are not valid JSON: {error}") from error
         meta["extra"] = state.extra
 
-        meta["rng"] = self._rng()
-        meta["changing_items"] = self._shared.notes | self._own.notes
+        meta["rng"] = self._encode_rng()
+        meta["changing_items"] = self._shared.metadata | self._rank_local.metadata
         shared = static.items + tuple(self._shared.items)
-        rank_local = (*static.buffers.items, *self._own.items)
+        rank_local = (*static.buffers.items, *self._rank_local.items)
         return CollectedState(meta=meta, shared=shared, own=rank_local)
 
-    def _settings(self, index: int, optimizer: torch.optim.Optimizer) -> Json:
+    def _encode_hyperparameters(self, index: int, optimizer: torch.optim.Optimizer) -> Json:
         encoded_groups = []
         for group, param_group in enumerate(optimizer.param_groups):
             values = {
                 key: value for key, value in param_group.items() if key != "params" and not program.is_code(value)
             }
-            path = (_name_of(index, optimizer), f"group {group}")
-            encoded_groups.append(self._own.value(f"o{index}.g{group}", values, path))
+            path = (_optimizer_label(index, optimizer), f"group {group}")
+            encoded_groups.append(self._rank_local.encode_value(f"o{index}.g{group}", values, path))
         return encoded_groups
 
-    def _changing(self, index: int, optimizer: torch.optim.Optimizer) -> Json:
+    def _encode_dynamic_states(self, index: int, optimizer: torch.optim.Optimizer) -> Json:
         encoded_states = []
-        for group, position, tensor in self._fixed.changing[index]:
-            path = (_name_of(index, optimizer), f"group {group}", f"state of parameter {position}")
-            value = self._shared.value(
+        for group, position, tensor in self._static_items.dynamic_states[index]:
+            path = (_optimizer_label(index, optimizer), f"group {group}", f"state of parameter {position}")
+            value = self._shared.encode_value(
                 f"o{index}.g{group}.{position}", optimizer.state[tensor], path, with_objects=True
             )
             encoded_states.append([group, position, value])
         return encoded_states
 
-    def _gradients(self) -> Json:
+    def _encode_gradients(self) -> Json:
         gradients: dict[str, Json] = {}
         on_device: list[tuple[str, torch.Tensor, str]] = []
-        for item, tensor in self._fixed.parameters:
+        for item, tensor in self._static_items.parameters:
             if not tensor.is_leaf:
                 continue
             gradient = tensor.grad
@@ -447,34 +479,34 @@ class _Changing:
 
             where = f"the gradient of '{item}'"
             if gradient.layout is torch.sparse_coo:  # of an embedding
-                indices = self._own.put(f"grad.{item}.indices", gradient._indices(), where)
-                values = self._own.put(f"grad.{item}.values", gradient._values(), where)
+                indices = self._rank_local.add_tensor(f"grad.{item}.indices", gradient._indices(), where)
+                values = self._rank_local.add_tensor(f"grad.{item}.values", gradient._values(), where)
                 gradients[item] = [indices, values, gradient.is_coalesced()]
                 continue
 
             # None means a zero gradient with the same layout as its parameter.
             gradients[item] = None
-            has_same_layout = spec_of(gradient) == spec_of(tensor) and wrapper_in(gradient) is None
-            local_gradient = first_part(gradient, where)
+            has_same_layout = shard_spec_of(gradient) == shard_spec_of(tensor) and wrapper_subclass_of(gradient) is None
+            local_gradient = primary_tensor(gradient, where)
             if has_same_layout and self._are_zero is None:
                 continue
             if has_same_layout and local_gradient.is_cuda:
                 on_device.append((item, gradient, where))
             elif not has_same_layout or not is_zero(local_gradient):
-                gradients[item] = self._own.put(f"grad.{item}", gradient, where)
+                gradients[item] = self._rank_local.add_tensor(f"grad.{item}", gradient, where)
 
-        device_gradients = [first_part(gradient, where) for _, gradient, where in on_device]
+        device_gradients = [primary_tensor(gradient, where) for _, gradient, where in on_device]
         if device_gradients and self._are_zero and not self._are_zero(device_gradients):
             for item, gradient, where in on_device:
-                gradients[item] = self._own.put(f"grad.{item}", gradient, where)
+                gradients[item] = self._rank_local.add_tensor(f"grad.{item}", gradient, where)
         return gradients
 
-    def _scheduler(self, index: int, scheduler: torch.optim.lr_scheduler.LRScheduler) -> Json:
+    def _encode_scheduler(self, index: int, scheduler: torch.optim.lr_scheduler.LRScheduler) -> Json:
         label = f"scheduler {index} ({class_name(scheduler)})"
         state = program.without_code(scheduler.state_dict())
-        return {"class": class_name(scheduler), "state": self._own.value(f"s{index}", state, (label,))}
+        return {"class": class_name(scheduler), "state": self._rank_local.encode_value(f"s{index}", state, (label,))}
 
-    def _scaler(self, index: int, scaler: torch.amp.GradScaler) -> Json:
+    def _encode_scaler(self, index: int, scaler: torch.amp.GradScaler) -> Json:
         label = f"gradient scaler {index}"
         for optimizer_state in getattr(scaler, "_per_optimizer_states", {}).values():
             stage = getattr(optimizer_state.get("stage"), "name", "READY")
@@ -482,44 +514,51 @@ class _Changing:
                 raise CaptureError(f"{label} is between 'unscale_' and 'update' ({stage}); capture after 'update'")
         values = {key: getattr(scaler, key, None) for key in (*SCALER_VALUES, *SCALER_TENSORS)}
         values["_enabled"] = scaler.is_enabled()
-        return {"class": class_name(scaler), "state": self._own.value(f"a{index}", values, (label,))}
+        return {"class": class_name(scaler), "state": self._rank_local.encode_value(f"a{index}", values, (label,))}
 
-    def _added(self, name: str, added: object) -> Json:
+    def _encode_user_state(self, name: str, user_state: object) -> Json:
         where = f"state '{name}'"
-        if isinstance(added, torch.Tensor):
-            return self._own.value(f"u.{name}", added, (where,))
+        if isinstance(user_state, torch.Tensor):
+            return self._rank_local.encode_value(f"u.{name}", user_state, (where,))
 
-        state_dict: Callable[[], object] | None = getattr(added, "state_dict", None)
-        if not callable(state_dict) or not callable(getattr(added, "load_state_dict", None)):
+        state_dict: Callable[[], object] | None = getattr(user_state, "state_dict", None)
+        if not callable(state_dict) or not callable(getattr(user_state, "load_state_dict", None)):
             raise UnsupportedState(
-                f"{where} is a {class_name(added)}; add a tensor, or an object with state_dict and load_state_dict"
+                f"{where} is a {class_name(user_state)}; add a tensor, or an object with state_dict and load_state_dict"
             )
-        return self._own.value(f"u.{name}", state_dict(), (where,))
+        return self._rank_local.encode_value(f"u.{name}", state_dict(), (where,))
 
-    def _extra_state(self, index: int, prefix: str, module: torch.nn.Module) -> Json:
+    def _encode_extra_state(self, index: int, prefix: str, module: torch.nn.Module) -> Json:
         """Return the root, the prefix, the value, and why there is none."""
         where = f"the extra state of '{prefix[:-1]}' in model {index}"
         try:
             value = module.get_extra_state()
-            return [index, prefix, self._own.value(f"r{index}.e.{prefix}_extra_state", value, (where,)), ""]
+            return [
+                index,
+                prefix,
+                self._rank_local.encode_value(f"r{index}.e.{prefix}_extra_state", value, (where,)),
+                "",
+            ]
         except Exception as error:  # the weights matter more
-            pass_on(error)
+            reraise_if_from_signal(error)
             if isinstance(error, CaptureError):
                 reason = str(error)
             else:
                 reason = f"{where}: {error!r:.200}"
             return [index, prefix, None, reason]
 
-    def _rng(self) -> Json:
+    def _encode_rng(self) -> Json:
         state = get_rng()
         _, _, numpy_state = state
         if isinstance(numpy_state, dict):
             raise CaptureError("NumPy's global generator cannot be captured: only the type MT19937 is supported")
 
         packed = torch.frombuffer(bytearray(pack(state)), dtype=torch.uint8)
-        devices = devices_in_use(item.tensor for item in self._fixed.items)
+        devices = devices_in_use(item.tensor for item in self._static_items.items)
         cuda_states = [(index, torch.cuda.default_generators[index].get_state()) for index in devices]
         return {
-            "cpu": self._own.put("rng.cpu", packed, "rng"),
-            "cuda": [[index, self._own.put(f"rng.cuda{index}", value, "rng")] for index, value in cuda_states],
+            "cpu": self._rank_local.add_tensor("rng.cpu", packed, "rng"),
+            "cuda": [
+                [index, self._rank_local.add_tensor(f"rng.cuda{index}", value, "rng")] for index, value in cuda_states
+            ],
         }

@@ -31,25 +31,27 @@ import torch
 
 from lmres.adapters.capture import checksum
 from lmres.adapters.capture.copy_cuda import DeviceChecks, DeviceCopy
-from lmres.adapters.capture.fingerprint import sample_of, spread
+from lmres.adapters.capture.fingerprint import pick_evenly, strided_sample
 from lmres.adapters.capture.layout import Layout
-from lmres.adapters.capture.pins import Pins, Place, place_of
-from lmres.adapters.capture.state import CollectedState, Duties, Item, ItemCopy
-from lmres.adapters.capture.tensors import bits, is_finite, quiet
-from lmres.adapters.runtime import graphs
+from lmres.adapters.capture.pinning import MemoryPinner, MemoryRegion, region_of
+from lmres.adapters.capture.state import CollectedState, CopyOptions, ItemCopy, TensorItem
+from lmres.adapters.capture.tensors import is_finite, plain_tensor_ops, view_as_bits
+from lmres.adapters.runtime import cuda_graphs
 from lmres.errors import CaptureError
 
 FULL_CHECK_EVERY = 64
-FULL_CHECK_S = 3600.0
-MAX_MEMORIES = 8
+FULL_CHECK_INTERVAL_S = 3600.0
+MAX_CACHED_BUFFERS = 8
 """Of so many memories the tensors are kept."""
 MAX_MASK_BYTES = 16 << 20
 """Larger masked parameters are not duplicated, since the program may need the memory."""
 MAX_VECTOR_BYTES = 64 << 10
 """Biases and other vectors up to this size are compared completely in each copy on the host. Programs mask or clamp
 single elements of them through ``.data``, which a sample would miss."""
-UNTRACKED = "changed during the copy, in a way that torch does not track (such as '.data'), before the optimizer step"
-_Views: TypeAlias = dict[Place, tuple[object, list[torch.Tensor]]]
+UNTRACKED_CHANGE = (
+    "changed during the copy, in a way that torch does not track (such as '.data'), before the optimizer step"
+)
+_ViewCache: TypeAlias = dict[MemoryRegion, tuple[object, list[torch.Tensor]]]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,11 +67,11 @@ class CopyResult:
         checksum: Of the shared part, if it was requested.
     """
 
-    torn: str
+    torn_reason: str
     finite: bool
     all_finite: bool
     blocking_ms: float
-    beside_s: float = 0.0
+    background_cpu_s: float = 0.0
     checksum: str = ""
 
 
@@ -78,15 +80,15 @@ class Copier:
 
     def __init__(self, *, blocking: bool = False) -> None:
         self.blocking = blocking
-        self._copies = 0
-        self._checked_s = 0.0
-        self._views: _Views = {}
+        self._copy_count = 0
+        self._last_full_check_s = 0.0
+        self._view_cache: _ViewCache = {}
         # One for each device. The class is looked up late, because a program may replace it after this.
-        self._stream = functools.cache(lambda device: torch.cuda.Stream(device))  # noqa: PLW0108
-        self._pins: Pins | None = None
-        self._kept: Sequence[memoryview] = ()
+        self._stream_for = functools.cache(lambda device: torch.cuda.Stream(device))  # noqa: PLW0108
+        self._pinner: MemoryPinner | None = None
+        self._buffers: Sequence[memoryview] = ()
         self._pending: PendingCopy | None = None
-        self.thread = ThreadPoolExecutor(1, thread_name_prefix="lmres-capture")
+        self.executor = ThreadPoolExecutor(1, thread_name_prefix="lmres-capture")
 
     def start(
         self,
@@ -112,17 +114,19 @@ class Copier:
                 f" {layout.shared_bytes} and {layout.own_bytes}"
             )
 
-        is_check_due = self._copies % FULL_CHECK_EVERY == 0 or start_s >= self._checked_s + FULL_CHECK_S
+        is_check_due = (
+            self._copy_count % FULL_CHECK_EVERY == 0 or start_s >= self._last_full_check_s + FULL_CHECK_INTERVAL_S
+        )
         full_check = is_check_due and not self.blocking
-        self._copies += 1
+        self._copy_count += 1
         if is_check_due:
-            self._checked_s = start_s
-        options = Duties(
-            stores_shared=stores_shared, checksum=wants_checksum or not stores_shared, full_check=full_check
+            self._last_full_check_s = start_s
+        options = CopyOptions(
+            stores_shared=stores_shared, computes_checksum=wants_checksum or not stores_shared, full_check=full_check
         )
 
         try:
-            with quiet():
+            with plain_tensor_ops():
                 pending = self._begin(collected, layout, shared, own, options)
                 self._pending = pending
                 pending.launch()
@@ -132,89 +136,93 @@ class Copier:
         return pending
 
     def _begin(
-        self, collected: CollectedState, layout: Layout, shared: memoryview, own: memoryview, duties: Duties
+        self, collected: CollectedState, layout: Layout, shared: memoryview, own: memoryview, options: CopyOptions
     ) -> PendingCopy:
         """Copy what may change at any moment, and return the rest of the work."""
         own[: len(layout.header)] = layout.header
-        own_views = self._views_of(own, collected.own, layout.own_offsets)
+        own_views = self._buffer_views(own, collected.own, layout.own_offsets)
 
-        items = tuple(map(_steady, collected.shared))
+        items = tuple(map(_clone_if_masked, collected.shared))
         offsets = layout.shared_offsets
-        if duties.stores_shared:
-            views = self._views_of(shared, items, offsets)
+        if options.stores_shared:
+            views = self._buffer_views(shared, items, offsets)
         else:
             views = [item.tensor for item in items]
 
         order: Sequence[int] = range(len(items))
-        if duties.checksum:
+        if options.computes_checksum:
             order = sorted(order, key=offsets.__getitem__)
-        deferred = ((items[index], views[index]) for index in order if not items[index].is_fleeting)
-        deferred_on_host, deferred_by_device = _by_device(deferred)
+        deferred = ((items[index], views[index]) for index in order if not items[index].is_volatile)
+        deferred_on_host, deferred_by_device = _group_by_device(deferred)
 
-        volatile = [(item, view) for item, view in zip(items, views, strict=True) if item.is_fleeting]
-        immediate_on_host, immediate_by_device = _by_device([*zip(collected.own, own_views, strict=True), *volatile])
+        volatile = [(item, view) for item, view in zip(items, views, strict=True) if item.is_volatile]
+        immediate_on_host, immediate_by_device = _group_by_device(
+            [*zip(collected.own, own_views, strict=True), *volatile]
+        )
         if volatile:
-            items = tuple(item for item in items if not item.is_fleeting)
+            items = tuple(item for item in items if not item.is_volatile)
 
-        pins = {device: self._pinned(device, own, shared) for device in deferred_by_device | immediate_by_device}
+        pins = {device: self._pin(device, own, shared) for device in deferred_by_device | immediate_by_device}
         device_copies = [
             DeviceCopy(
-                self._stream(device),
+                self._stream_for(device),
                 pins[device],
                 own=immediate_by_device.get(device, ()),
                 shared=deferred_by_device.get(device, ()),
-                duties=duties,
+                options=options,
             )
             for device in pins
         ]
         _copy([view for _, view in immediate_on_host], [item.tensor for item, _ in immediate_on_host])
-        return PendingCopy(self, items, deferred_on_host, device_copies, duties)
+        return PendingCopy(self, items, deferred_on_host, device_copies, options)
 
     def prepare_for(self, collected: CollectedState) -> None:
         """Note whether the state is on a device. If so, ``keep`` pins memories before their first copy."""
         for item in (*collected.shared, *collected.own):
             if item.tensor.is_cuda:
-                self._pinned(item.tensor.device)
+                self._pin(item.tensor.device)
                 return
 
-    def _pinned(self, device: torch.device, *memories: memoryview) -> Pins:
-        if self._pins is None:
-            self._pins = Pins(device)
-            self._kept = ()
-            graphs.before.append(self._wait_for_threads)
-        self._pins.add(memories)
-        return self._pins
+    def _pin(self, device: torch.device, *buffers: memoryview) -> MemoryPinner:
+        if self._pinner is None:
+            self._pinner = MemoryPinner(device)
+            self._buffers = ()
+            cuda_graphs.before_recording.append(self._wait_for_threads)
+        self._pinner.add(buffers)
+        return self._pinner
 
-    def keeps(self, memories: Sequence[memoryview]) -> bool:
+    def has_buffers(self, buffers: Sequence[memoryview]) -> bool:
         """Return whether ``keep`` has nothing to do."""
-        return len(memories) == len(self._kept) and all(map(is_, memories, self._kept))
+        return len(buffers) == len(self._buffers) and all(map(is_, buffers, self._buffers))
 
-    def keep(self, memories: Sequence[memoryview]) -> None:
+    def set_buffers(self, buffers: Sequence[memoryview]) -> None:
         """Note that these are all memories that later copies will use: pin them now, and release the others. No copy
         may be in progress."""
-        self._kept = memories
-        regions = [place_of(buffer) for buffer in memories if buffer.nbytes]
-        self._views = {region: views for region, views in self._views.items() if region in regions}
-        if self._pins is not None:
-            self._pins.keep(regions)
-            self._pins.add(memories)
+        self._buffers = buffers
+        regions = [region_of(buffer) for buffer in buffers if buffer.nbytes]
+        self._view_cache = {region: views for region, views in self._view_cache.items() if region in regions}
+        if self._pinner is not None:
+            self._pinner.unpin_except(regions)
+            self._pinner.add(buffers)
 
     def _wait_for_threads(self) -> None:
         if self._pending is not None:
             self._pending.join()
-        self.thread.submit(int).result()
-        if self._pins is not None:
-            self._pins.wait()
+        self.executor.submit(int).result()
+        if self._pinner is not None:
+            self._pinner.wait()
 
-    def _views_of(self, memory: memoryview, items: Sequence[Item], offsets: Sequence[int]) -> list[torch.Tensor]:
+    def _buffer_views(
+        self, buffer: memoryview, items: Sequence[TensorItem], offsets: Sequence[int]
+    ) -> list[torch.Tensor]:
         """Return a tensor over the memory for each item. They are kept, since there are few memories, and creating them
         takes longer than a small copy."""
-        if not memory.nbytes:
+        if not buffer.nbytes:
             return [torch.empty_like(item.tensor) for item in items]
 
-        flat = torch.frombuffer(memory, dtype=torch.uint8)
+        flat = torch.frombuffer(buffer, dtype=torch.uint8)
         region = (flat.data_ptr(), flat.numel())
-        cached = self._views.get(region)
+        cached = self._view_cache.get(region)
         tensors = [item.tensor for item in items]
         specs = [
             (offset, tensor.dtype, tensor.shape, tensor.device) for offset, tensor in zip(offsets, tensors, strict=True)
@@ -231,39 +239,39 @@ class Copier:
             size = tensor.element_size()
             if dtype not in by_dtype:
                 by_dtype[dtype] = flat[: flat.numel() // size * size].view(dtype)
-            views.append(by_dtype[dtype].as_strided(tensor.shape, contiguous(tensor.shape), offset // size))
+            views.append(by_dtype[dtype].as_strided(tensor.shape, contiguous_strides(tensor.shape), offset // size))
 
-        if cached is None and len(self._views) >= MAX_MEMORIES:
-            oldest = next(iter(self._views))
-            del self._views[oldest]
-        self._views[region] = (specs, views)
+        if cached is None and len(self._view_cache) >= MAX_CACHED_BUFFERS:
+            oldest = next(iter(self._view_cache))
+            del self._view_cache[oldest]
+        self._view_cache[region] = (specs, views)
         return views
 
     def abandon(self) -> None:
         """Let an unfinished copy end in the background. Until it has, ``start`` refuses another."""
         if self._pending is not None and not self._pending.finished:
-            self.thread.submit(self._pending.let_go)
+            self.executor.submit(self._pending.release)
 
-    def forget(self) -> None:
+    def release_buffers(self) -> None:
         """Drop all references to the memories, which is needed before they can be unmapped."""
-        self.forget_soon()
+        self.release_buffers_async()
         self._wait_for_threads()
 
-    def forget_soon(self) -> None:
+    def release_buffers_async(self) -> None:
         """Let the threads drop all references to the memories, as soon as they have ended their copies."""
         pending = self._pending
         self._pending = None
-        self._views = {}
-        self._kept = ()
+        self._view_cache = {}
+        self._buffers = ()
 
         released = None
         if pending is not None:
-            released = self.thread.submit(pending.let_go)
-        if self._pins is not None:
-            self._pins.keep((), after=released)
+            released = self.executor.submit(pending.release)
+        if self._pinner is not None:
+            self._pinner.unpin_except((), after=released)
 
 
-def _steady(item: Item) -> Item:
+def _clone_if_masked(item: TensorItem) -> TensorItem:
     """Return a masked parameter as a duplicate. Programs renew masks through ``.data``, which would race with the copy
     unnoticed, and make the snapshots of equal replicas differ."""
     if item.is_mask and item.tensor.nbytes <= MAX_MASK_BYTES:
@@ -271,12 +279,12 @@ def _steady(item: Item) -> Item:
     return item
 
 
-def _by_device(copies: Iterable[ItemCopy]) -> tuple[list[ItemCopy], dict[torch.device, list[ItemCopy]]]:
+def _group_by_device(copies: Iterable[ItemCopy]) -> tuple[list[ItemCopy], dict[torch.device, list[ItemCopy]]]:
     """Return the copies from the host, and those from each device."""
     host_copies: list[ItemCopy] = []
     device_copies: dict[torch.device, list[ItemCopy]] = {}
     for item, view in copies:
-        source = item.parts[0] if item.parts else item.tensor
+        source = item.device_rows[0] if item.device_rows else item.tensor
         if source.is_cuda:
             device_copies.setdefault(source.device, []).append((item, view))
         else:
@@ -284,7 +292,7 @@ def _by_device(copies: Iterable[ItemCopy]) -> tuple[list[ItemCopy], dict[torch.d
     return host_copies, device_copies
 
 
-def contiguous(shape: Sequence[int]) -> tuple[int, ...]:
+def contiguous_strides(shape: Sequence[int]) -> tuple[int, ...]:
     strides = []
     stride = 1
     for size in reversed(shape):
@@ -293,9 +301,9 @@ def contiguous(shape: Sequence[int]) -> tuple[int, ...]:
     return tuple(reversed(strides))
 
 
-def _copy(into: list[torch.Tensor], tensors: list[torch.Tensor]) -> None:
-    if into:
-        torch._foreach_copy_(into, tensors)
+def _copy(targets: list[torch.Tensor], sources: list[torch.Tensor]) -> None:
+    if targets:
+        torch._foreach_copy_(targets, sources)
 
 
 @dataclass(eq=False)
@@ -303,95 +311,97 @@ class PendingCopy:
     """A copy in progress. Call ``before_step`` before the parameters may change, and then ``finish``."""
 
     _copier: Copier
-    _items: Sequence[Item]
-    _here: list[ItemCopy]
-    _devices: list[DeviceCopy]
-    _duties: Duties
+    _items: Sequence[TensorItem]
+    _host_copies: list[ItemCopy]
+    _device_copies: list[DeviceCopy]
+    _options: CopyOptions
 
     def __post_init__(self) -> None:
         self._checksum = ""
         self._sample: list[torch.Tensor] = []
         self._values_at_start: object = None
         self._versions = _versions([item.tensor for item in self._items])
-        self._thread: Future[None] | None = None
-        self._hurry = threading.Event()
+        self._future: Future[None] | None = None
+        self._stop_pacing = threading.Event()
         self._error: BaseException | None = None
         self._finite = True
         self._all_finite = True
-        self._torn: str | None = None
+        self._torn_reason: str | None = None
         self.blocking_s = 0.0
-        self._beside_s = 0.0
+        self._background_cpu_s = 0.0
         self.finished = False
 
     def launch(self) -> None:
         blocking = self._copier.blocking
         if blocking:
-            self._copy_here()
+            self._copy_host_tensors()
         else:
-            parameters = [item.tensor for item, _ in self._here if item.parameter and item.tensor.numel()]
-            self._sample = [bits(sample_of(tensor)) for tensor in spread(parameters)]
+            parameters = [item.tensor for item, _ in self._host_copies if item.is_parameter and item.tensor.numel()]
+            self._sample = [view_as_bits(strided_sample(tensor)) for tensor in pick_evenly(parameters)]
             self._values_at_start = self._read_values()
-        self._thread = self._copier.thread.submit(self._run, copies=not blocking)
+        self._future = self._copier.executor.submit(self._run, copies=not blocking)
         if blocking:
             self.before_step()
 
     def _read_values(self) -> object:
         """Return something that changes with the sources on the host. It is read before the thread starts, because a
         comparison with the copy would miss a change that has come before the thread."""
-        if self._duties.full_check:
-            return checksum.on_host([item.tensor for item, _ in self._here])
-        parameters = (item.tensor for item, _ in self._here if item.parameter)
+        if self._options.full_check:
+            return checksum.on_host([item.tensor for item, _ in self._host_copies])
+        parameters = (item.tensor for item, _ in self._host_copies if item.is_parameter)
         vectors = [tensor for tensor in parameters if tensor.dim() == 1 and tensor.nbytes <= MAX_VECTOR_BYTES]
         return checksum.on_host(vectors), [sample.tolist() for sample in self._sample]
 
-    def _copy_here(self) -> None:
-        if self._duties.stores_shared:
-            _copy([view for _, view in self._here], [item.tensor for item, _ in self._here])
+    def _copy_host_tensors(self) -> None:
+        if self._options.stores_shared:
+            _copy([view for _, view in self._host_copies], [item.tensor for item, _ in self._host_copies])
 
     def _run(self, *, copies: bool) -> None:
         """Copy in the thread. ``copies``: also the tensors that are not on a device."""
         start_s = time.thread_time()
-        with quiet():
-            for device in self._devices:
-                device.queue(self._hurry)
+        with plain_tensor_ops():
+            for device in self._device_copies:
+                device.enqueue(self._stop_pacing)
             if copies:
-                self._copy_here()
-            if self._duties.checksum:
-                self._checksum = checksum.on_host([view for _, view in self._here])
-            self._finite = all(is_finite(view) for item, view in self._here if item.parameter)
-            self._all_finite = self._finite and all(is_finite(view) for item, view in self._here if not item.parameter)
-        self._beside_s = time.thread_time() - start_s
+                self._copy_host_tensors()
+            if self._options.computes_checksum:
+                self._checksum = checksum.on_host([view for _, view in self._host_copies])
+            self._finite = all(is_finite(view) for item, view in self._host_copies if item.is_parameter)
+            self._all_finite = self._finite and all(
+                is_finite(view) for item, view in self._host_copies if not item.is_parameter
+            )
+        self._background_cpu_s = time.thread_time() - start_s
 
     @property
     def done(self) -> bool:
         """Return whether ``finish`` would return without waiting."""
-        if self._thread is not None and not self._thread.done():
+        if self._future is not None and not self._future.done():
             return False
-        return all(device.done for device in self._devices)
+        return all(device.done for device in self._device_copies)
 
     @property
     def can_finish_early(self) -> bool:
         """Return whether it is ``done``, and need not stay open until the step. One from the host stays open, so that a
         resume has a step to repeat: only there do equal weights prove it."""
-        if not self._devices and not self._copier.blocking:
+        if not self._device_copies and not self._copier.blocking:
             return False
-        return not self._duties.full_check and self.done
+        return not self._options.full_check and self.done
 
     def before_step(self) -> None:
         """Check the copy, and return when the parameters may change. On CUDA the stream waits, not this thread."""
-        if self._torn is not None:
+        if self._torn_reason is not None:
             return
 
         start_s = time.perf_counter()
         self.join()
         try:
-            with quiet():
-                for device in self._devices:
-                    device.hold_back()
-                self._torn = self._check()
+            with plain_tensor_ops():
+                for device in self._device_copies:
+                    device.block_current_stream()
+                self._torn_reason = self._detect_torn_copy()
         except RuntimeError as error:
             self._error = error
-            self._torn = str(error)
+            self._torn_reason = str(error)
 
         self._items = ()  # the step may replace these tensors, and need their memory
         self._sample = []
@@ -402,39 +412,39 @@ class PendingCopy:
         self.before_step()
         checks: list[DeviceChecks] = []
         try:
-            with quiet():
-                checks = [device.finish() for device in self._devices]
+            with plain_tensor_ops():
+                checks = [device.finish() for device in self._device_copies]
         except RuntimeError as error:
             self._error = self._error or error
-        self.let_go()
+        self.release()
         if self._error is not None:
             raise CaptureError(f"the state could not be copied: {self._error}") from self._error
 
-        torn_reason = self._torn or ""
-        if not torn_reason and not all(check.same for check in checks):
-            torn_reason = f"a tensor on a device {UNTRACKED}"
+        torn_reason = self._torn_reason or ""
+        if not torn_reason and not all(check.is_unchanged for check in checks):
+            torn_reason = f"a tensor on a device {UNTRACKED_CHANGE}"
         if torn_reason:
             self._copier.blocking = True
 
         finite = self._finite and all(check.parameters_finite for check in checks)
         checksums = [part for check in checks for part in check.checksums]
         return CopyResult(
-            torn=torn_reason,
+            torn_reason=torn_reason,
             finite=finite,
             all_finite=finite and self._all_finite and all(check.others_finite for check in checks),
             blocking_ms=self.blocking_s * 1000 + sum(check.waited_ms for check in checks),
-            beside_s=self._beside_s,
-            checksum=checksum.text(self._checksum, checksums) if self._duties.checksum else "",
+            background_cpu_s=self._background_cpu_s,
+            checksum=checksum.combine(self._checksum, checksums) if self._options.computes_checksum else "",
         )
 
-    def let_go(self) -> None:
+    def release(self) -> None:
         """Wait for the thread and the devices, and drop all references to the tensors."""
         self.join()
         self.finished = True
-        devices = self._devices
-        self._devices = []
+        devices = self._device_copies
+        self._device_copies = []
         self._items = ()
-        self._here = []
+        self._host_copies = []
         self._sample = []
 
         try:
@@ -445,26 +455,26 @@ class PendingCopy:
 
     def join(self) -> None:
         """Wait for the thread, which no longer waits for a device."""
-        self._hurry.set()
-        if self._thread is not None:
-            self._error = self._error or self._thread.exception()
+        self._stop_pacing.set()
+        if self._future is not None:
+            self._error = self._error or self._future.exception()
 
-    def _check(self) -> str:
+    def _detect_torn_copy(self) -> str:
         versions = _versions([item.tensor for item in self._items])
         if versions != self._versions:
             changed = next(index for index, version in enumerate(versions) if version != self._versions[index])
             return f"'{self._items[changed].name}' changed during the copy, before the optimizer step"
         if self._values_at_start is not None and self._read_values() != self._values_at_start:
-            return f"a tensor {UNTRACKED}"
+            return f"a tensor {UNTRACKED_CHANGE}"
 
-        if self._duties.full_check and self._error is None:  # a change may have been undone again
-            if not self._duties.stores_shared:
+        if self._options.full_check and self._error is None:  # a change may have been undone again
+            if not self._options.stores_shared:
                 if self._checksum == self._values_at_start:
                     return ""
-                return f"a tensor {UNTRACKED}"
-            for item, view in self._here:
-                if not torch.equal(bits(item.tensor), bits(view)):
-                    return f"'{item.name}' {UNTRACKED}"
+                return f"a tensor {UNTRACKED_CHANGE}"
+            for item, view in self._host_copies:
+                if not torch.equal(view_as_bits(item.tensor), view_as_bits(view)):
+                    return f"'{item.name}' {UNTRACKED_CHANGE}"
         return ""
 
 

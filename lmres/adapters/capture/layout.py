@@ -23,19 +23,26 @@ import msgspec
 import torch
 import xxhash
 
-from lmres.adapters.capture.state import CollectedState, Item
-from lmres.adapters.capture.tensors import DTYPES, FORMAT_NAMES, NAMES, bytes_of, quiet, without_replica
+from lmres.adapters.capture.state import CollectedState, TensorItem
+from lmres.adapters.capture.tensors import (
+    DTYPE_NAMES,
+    DTYPES,
+    SAFETENSORS_CODES,
+    as_byte_tensor,
+    plain_tensor_ops,
+    without_replica_axes,
+)
 from lmres.adapters.capture.transfer import to_host
 from lmres.adapters.capture.upgrade import upgrade, upgrade_header
 from lmres.errors import CaptureError
 
 ALIGNMENT = 64
-HEADER_STEP = 4096
-PADDING = "lmres.padding"
-META = "lmres"
+HEADER_ALIGNMENT = 4096
+PADDING_NAME = "lmres.padding"
+METADATA_KEY = "lmres"
 MAX_HEADER_BYTES = 1 << 30
 
-_FROM_FORMAT = {code: name for name, code in FORMAT_NAMES.items()}
+_DTYPE_NAME_BY_CODE = {code: name for name, code in SAFETENSORS_CODES.items()}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,16 +65,16 @@ def plan_layout(collected: CollectedState) -> Layout:
     """Return the positions of all items."""
     entries: dict[str, object] = {}
     types: dict[str, object] = {}
-    with quiet():
-        own_offsets, end = _place(collected.own, 0, entries, types)
+    with plain_tensor_ops():
+        own_offsets, end = _assign_offsets(collected.own, 0, entries, types)
         shared_start = end + -end % ALIGNMENT
         if shared_start > end:
-            entries[PADDING] = {"dtype": "U8", "shape": [shared_start - end], "data_offsets": [end, shared_start]}
-        shared_offsets, end = _place(collected.shared, shared_start, entries, types)
+            entries[PADDING_NAME] = {"dtype": "U8", "shape": [shared_start - end], "data_offsets": [end, shared_start]}
+        shared_offsets, end = _assign_offsets(collected.shared, shared_start, entries, types)
 
     meta = msgspec.json.encode({**collected.meta, "types": types}).decode()
-    body = msgspec.json.encode({"__metadata__": {META: meta}, **entries})
-    header_bytes = -(-(len(body) + 8) // HEADER_STEP) * HEADER_STEP
+    body = msgspec.json.encode({"__metadata__": {METADATA_KEY: meta}, **entries})
+    header_bytes = -(-(len(body) + 8) // HEADER_ALIGNMENT) * HEADER_ALIGNMENT
     if header_bytes > MAX_HEADER_BYTES:
         raise CaptureError(f"the snapshot header needs {len(body)} bytes, but the limit is {MAX_HEADER_BYTES}")
 
@@ -81,8 +88,8 @@ def plan_layout(collected: CollectedState) -> Layout:
     )
 
 
-def _place(
-    items: Sequence[Item], at: int, entries: dict[str, object], types: dict[str, object]
+def _assign_offsets(
+    items: Sequence[TensorItem], offset: int, entries: dict[str, object], types: dict[str, object]
 ) -> tuple[list[int], int]:
     """Describe the items in ``entries``, from the offset ``at`` on. Return the offset of each one, and the end."""
     offsets = [0] * len(items)
@@ -90,36 +97,40 @@ def _place(
     for index in widest_first:
         item = items[index]
         size = item.tensor.numel() * item.tensor.element_size()
-        dtype_name = NAMES[item.tensor.dtype]
+        dtype_name = DTYPE_NAMES[item.tensor.dtype]
         shape = list(item.tensor.shape)
-        if dtype_name not in FORMAT_NAMES:
+        if dtype_name not in SAFETENSORS_CODES:
             types[item.name] = {"dtype": dtype_name, "shape": shape}
             dtype_name = "uint8"
             shape = [size]
-        entries[item.name] = {"dtype": FORMAT_NAMES[dtype_name], "shape": shape, "data_offsets": [at, at + size]}
-        offsets[index] = at
-        at += size
-    return offsets, at
+        entries[item.name] = {
+            "dtype": SAFETENSORS_CODES[dtype_name],
+            "shape": shape,
+            "data_offsets": [offset, offset + size],
+        }
+        offsets[index] = offset
+        offset += size
+    return offsets, offset
 
 
-def in_pieces(collected: CollectedState, layout: Layout) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
+def to_byte_tensors(collected: CollectedState, layout: Layout) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
     """Return the own and the shared part as tensors of bytes that follow one another. They are the program's memory, so
     they must be used before it continues."""
-    with quiet():
+    with plain_tensor_ops():
         local_pieces = [torch.frombuffer(bytearray(layout.header), dtype=torch.uint8)]
-        local_pieces += _in_order(collected.own, layout.own_offsets)
+        local_pieces += _bytes_in_layout_order(collected.own, layout.own_offsets)
         padding = layout.own_bytes - sum(piece.numel() for piece in local_pieces)
         local_pieces.append(torch.zeros(padding, dtype=torch.uint8))
-        return local_pieces, _in_order(collected.shared, layout.shared_offsets)
+        return local_pieces, _bytes_in_layout_order(collected.shared, layout.shared_offsets)
 
 
-def _in_order(items: Sequence[Item], offsets: Sequence[int]) -> list[torch.Tensor]:
+def _bytes_in_layout_order(items: Sequence[TensorItem], offsets: Sequence[int]) -> list[torch.Tensor]:
     pieces = []
     for index in sorted(range(len(items)), key=offsets.__getitem__):
         tensor = items[index].tensor
         if not tensor.is_contiguous():
             tensor = to_host(tensor)
-        pieces.append(bytes_of(tensor))
+        pieces.append(as_byte_tensor(tensor))
     return pieces
 
 
@@ -171,7 +182,7 @@ def read(own: memoryview, shared: memoryview, *, own_only: bool = False) -> Load
         raise CaptureError(f"the saved state cannot be read: {error!r}") from error
 
 
-class Placed(NamedTuple):
+class HeaderEntry(NamedTuple):
     """An item in a header. ``begin`` and ``end`` count bytes from the end of the header."""
 
     dtype: torch.dtype
@@ -180,13 +191,13 @@ class Placed(NamedTuple):
     end: int
 
 
-def parse_header(text: bytes | bytearray) -> tuple[dict[str, Any], dict[str, Placed]]:
+def parse_header(text: bytes | bytearray) -> tuple[dict[str, Any], dict[str, HeaderEntry]]:
     """Return the meta data, with the notes of its own format, and the items. Raises CaptureError for a newer format."""
     header = json.loads(text)
-    meta = json.loads(header.pop("__metadata__")[META])
+    meta = json.loads(header.pop("__metadata__")[METADATA_KEY])
     upgrade_header(meta)
     true_types = meta.pop("types")
-    header.pop(PADDING, None)
+    header.pop(PADDING_NAME, None)
 
     items = {}
     for name, entry in header.items():
@@ -196,9 +207,9 @@ def parse_header(text: bytes | bytearray) -> tuple[dict[str, Any], dict[str, Pla
             dtype = DTYPES[true_type["dtype"]]
             shape = true_type["shape"]
         else:
-            dtype = DTYPES[_FROM_FORMAT[entry["dtype"]]]
+            dtype = DTYPES[_DTYPE_NAME_BY_CODE[entry["dtype"]]]
             shape = entry["shape"]
-        items[name] = Placed(dtype, shape, begin, end)
+        items[name] = HeaderEntry(dtype, shape, begin, end)
     return meta, items
 
 
@@ -211,12 +222,12 @@ def _as_tensor(memory: memoryview) -> torch.Tensor:
         return torch.frombuffer(memory, dtype=torch.uint8)
 
 
-def equals(collected: CollectedState, machine: str) -> str:
+def replica_signature(collected: CollectedState, machine: str) -> str:
     """Return a text that is the same on ranks that may have the same shared part: by layout and kind of machine."""
     items = []
     for item in collected.shared:
         note = collected.meta["items"].get(item.name)
         if note is not None and "shard" in note:
-            note = {**note, "shard": without_replica(note["shard"])}
-        items.append((item.name, NAMES[item.tensor.dtype], list(item.tensor.shape), note))
+            note = {**note, "shard": without_replica_axes(note["shard"])}
+        items.append((item.name, DTYPE_NAMES[item.tensor.dtype], list(item.tensor.shape), note))
     return xxhash.xxh3_64_hexdigest(msgspec.json.encode((items, machine)))

@@ -9,19 +9,19 @@ import msgspec
 import torch
 from torch.nn import Module
 
-from lmres.adapters.capture.state import ModelNames
+from lmres.adapters.capture.state import StateDictInfo
 from lmres.adapters.capture.values import Json
-from lmres.adapters.runtime.interrupts import pass_on
+from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.spi.registry import framework_of, model_files
 
 Tensors = dict[str, torch.Tensor]
-_CODE = (types.FunctionType, types.MethodType, types.BuiltinFunctionType, types.MethodWrapperType, partial, type)
-WRAPPED = ("_orig_mod", "_checkpoint_wrapped_module", "_forward_module", "_original_module")
+_CODE_TYPES = (types.FunctionType, types.MethodType, types.BuiltinFunctionType, types.MethodWrapperType, partial, type)
+WRAPPED_MODULE_NAMES = ("_orig_mod", "_checkpoint_wrapped_module", "_forward_module", "_original_module")
 """What ``torch.compile``, activation checkpointing and Lightning Fabric call the module that they wrap."""
-_OWN_STATE = ("state_dict", "_save_to_state_dict", "get_extra_state")
+_STATE_DICT_METHODS = ("state_dict", "_save_to_state_dict", "get_extra_state")
 
 
-def walk(root: Module) -> Iterator[tuple[str, Module]]:
+def walk_modules(root: Module) -> Iterator[tuple[str, Module]]:
     """Return every module of a tree once, with its dotted prefix. Does not call methods that frameworks replace."""
     seen = set()
     stack = [("", root)]
@@ -38,7 +38,7 @@ def walk(root: Module) -> Iterator[tuple[str, Module]]:
 
 def sharded_parameters(roots: Iterable[Module]) -> dict[int, torch.Tensor]:
     """Return the shards of parameters that are gathered at the moment, by the id of the gathered parameter."""
-    modules = (module for root in roots for _, module in walk(root))
+    modules = (module for root in roots for _, module in walk_modules(root))
     return {id(gathered): shard for module in modules for gathered, shard in framework_of(module).shards(module)}
 
 
@@ -46,7 +46,7 @@ def named_tensors(root: Module, shards: Mapping[int, torch.Tensor]) -> tuple[Ten
     """Return the parameters and the buffers by name, tied ones under each. ``shards``: see ``sharded_parameters``."""
     parameters = Tensors()
     buffers = Tensors()
-    for prefix, module in walk(root):
+    for prefix, module in walk_modules(root):
         for name, tensor in module._parameters.items():
             if tensor is not None:
                 parameters[prefix + name] = shards.get(id(tensor), tensor)
@@ -56,10 +56,10 @@ def named_tensors(root: Module, shards: Mapping[int, torch.Tensor]) -> tuple[Ten
     return parameters, buffers
 
 
-def with_extra_state(root: Module) -> dict[str, Module]:
+def modules_with_extra_state(root: Module) -> dict[str, Module]:
     """Return the modules that load an extra state with their ``state_dict``, by prefix."""
     default = Module.set_extra_state
-    return {prefix: module for prefix, module in walk(root) if type(module).set_extra_state is not default}
+    return {prefix: module for prefix, module in walk_modules(root) if type(module).set_extra_state is not default}
 
 
 def class_name(value: object) -> str:
@@ -69,8 +69,8 @@ def class_name(value: object) -> str:
 def is_code(value: Any) -> bool:
     """Return whether a value is a function, class or optimizer, or a list that contains a function or class."""
     if isinstance(value, (list, tuple)):
-        return any(isinstance(element, _CODE) for element in value)
-    return isinstance(value, (*_CODE, torch.optim.Optimizer))
+        return any(isinstance(element, _CODE_TYPES) for element in value)
+    return isinstance(value, (*_CODE_TYPES, torch.optim.Optimizer))
 
 
 def without_code(state: Any) -> Any:
@@ -82,21 +82,21 @@ def without_code(state: Any) -> Any:
     return state
 
 
-def model_names(root: Module) -> Json:
-    """Return the ``ModelNames`` of a model, so that an export needs no code of the program. They go into every header.
+def describe_state_dict(root: Module) -> Json:
+    """Return the ``StateDictInfo`` of a model, so that an export needs no code of the program. They go into every header.
 
     ``state_dict`` itself is never called: its hooks may run collectives, or change the model.
     """
     transient: list[str] = []
-    names = ModelNames(class_name(root), transient=transient)
+    names = StateDictInfo(class_name(root), transient=transient)
     prefixes: dict[int, str] = {}
     custom_classes: dict[str, None] = {}
     try:
-        names.aliases = list(_aliases(root, "", prefixes))
-        for prefix, module in walk(root):
-            if _wraps(module):
+        names.aliases = list(_find_aliases(root, "", prefixes))
+        for prefix, module in walk_modules(root):
+            if _is_wrapper(module):
                 names.wrapped.append(f"{prefix}module.")
-            elif _has_own_state(module):
+            elif _customizes_state_dict(module):
                 custom_classes[class_name(module)] = None
             transient += sorted(prefix + name for name in module._non_persistent_buffers_set)
             for name, tensor in (*module._parameters.items(), *module._buffers.items()):
@@ -107,17 +107,17 @@ def model_names(root: Module) -> Json:
             names.remarks.append(
                 f"code of {', '.join(custom_classes)} changes the state_dict, and the export does not run it"
             )
-        names.kind = _inner_class(root)
+        names.kind = _unwrapped_class_name(root)
         names.files = {prefixes[id(module)]: files for module, files in model_files(root)}
     except Exception as error:  # only an export needs it, so the snapshot is still taken
-        pass_on(error)
+        reraise_if_from_signal(error)
         names.remarks.append(f"the export may lack tensor names or the model configuration: {error!r:.200}")
 
     encoded: Json = msgspec.to_builtins(names)
     return encoded
 
 
-def _aliases(module: Module, prefix: str, seen: dict[int, str]) -> Iterator[list[str]]:
+def _find_aliases(module: Module, prefix: str, seen: dict[int, str]) -> Iterator[list[str]]:
     """Yield them in the order of ``walk``, so those inside a module come before a second name of it."""
     seen[id(module)] = prefix
     for name, child in module._modules.items():
@@ -126,19 +126,19 @@ def _aliases(module: Module, prefix: str, seen: dict[int, str]) -> Iterator[list
         if id(child) in seen:
             yield [f"{prefix}{name}.", seen[id(child)]]
         else:
-            yield from _aliases(child, f"{prefix}{name}.", seen)
+            yield from _find_aliases(child, f"{prefix}{name}.", seen)
 
 
-def _inner_class(module: Module) -> str:
-    if _wraps(module):
-        return _inner_class(module._modules["module"])
-    for name in WRAPPED:
+def _unwrapped_class_name(module: Module) -> str:
+    if _is_wrapper(module):
+        return _unwrapped_class_name(module._modules["module"])
+    for name in WRAPPED_MODULE_NAMES:
         if name in module._modules:
-            return _inner_class(module._modules[name])
+            return _unwrapped_class_name(module._modules[name])
     return framework_of(module).class_of(module).__name__
 
 
-def _wraps(module: Module) -> bool:
+def _is_wrapper(module: Module) -> bool:
     """Return whether the child ``module`` is the program's model, or another wrapper of it."""
     if "module" not in module._modules:
         return False
@@ -148,10 +148,10 @@ def _wraps(module: Module) -> bool:
     return delegates_state_dict or framework_of(module).inner(module) is not module
 
 
-def _has_own_state(module: Module) -> bool:
-    if isinstance(module, torch.jit.ScriptModule) or any(name in module._modules for name in WRAPPED):
+def _customizes_state_dict(module: Module) -> bool:
+    if isinstance(module, torch.jit.ScriptModule) or any(name in module._modules for name in WRAPPED_MODULE_NAMES):
         return False
     if module._state_dict_hooks:
         return True
     cls = type(module)
-    return any(getattr(cls, method) is not getattr(Module, method) for method in _OWN_STATE)
+    return any(getattr(cls, method) is not getattr(Module, method) for method in _STATE_DICT_METHODS)

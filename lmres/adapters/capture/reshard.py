@@ -21,17 +21,25 @@ from dataclasses import dataclass, replace
 import torch
 
 from lmres.adapters.capture.layout import LoadedSnapshot
-from lmres.adapters.capture.shards import Box, Grid, held_box, overlap, ranks_with, shape_of, within
-from lmres.adapters.capture.state import ItemNote, ShardSpec
+from lmres.adapters.capture.shards import (
+    Box,
+    ShardGrid,
+    local_box,
+    overlap,
+    overlapping_ranks,
+    relative_index,
+    shape_of,
+)
+from lmres.adapters.capture.state import ItemMetadata, ShardSpec
 from lmres.adapters.capture.stored import StoredItem, StoredStep
-from lmres.adapters.capture.subclasses import first_part
-from lmres.adapters.capture.tensors import REPLICATE, spec_of
+from lmres.adapters.capture.subclasses import primary_tensor
+from lmres.adapters.capture.tensors import REPLICATE, shard_spec_of
 from lmres.errors import CaptureError, ReshardRefused
-from lmres.gemini.protocol.inventory import Copy, Key, donor_of
+from lmres.gemini.protocol.inventory import SnapshotInfo, SnapshotKey, donor_rank
 from lmres.gemini.reading import StepSource
-from lmres.system.words import counted
+from lmres.system.formatting import pluralize
 
-_OWN_SHARDS = {
+_CUSTOM_SHARDING_FRAMEWORKS = {
     "ZeroRedundancyOptimizer": "ZeroRedundancyOptimizer",
     "FullyShardedDataParallel": "FSDP1",
     "DeepSpeedEngine": "DeepSpeed",
@@ -39,9 +47,9 @@ _OWN_SHARDS = {
     "Megatron's random generators": "Megatron",
 }
 """Classes and added states by which frameworks are known whose shards do not tell their place."""
-_GRADIENT = "grad."
+_GRADIENT_PREFIX = "grad."
 _MODEL_AND_OPTIMIZER_PREFIXES = ("r", "o")
-_FIRST_WITH_GRAPH = 5
+_FIRST_FORMAT_WITH_GRAPH = 5
 """The format from which the donor's graph says which variables are restored."""
 
 
@@ -53,70 +61,70 @@ class Resharding:
         source: StepSource,
         donor: LoadedSnapshot,
         rank: int,
-        count: int,
+        world_size: int,
         on_progress: Callable[[], None] = lambda: None,
     ) -> None:
         """Check the old layout for this ``rank`` of ``count``. Raises ReshardRefused, and what the source raises.
 
         ``source`` reads the snapshots of all old ranks. ``on_progress`` is called after each read.
         """
-        self.old_count = source.copy(0).world_size
-        self.count = count
-        self.shares_donor = donor_of(rank, self.old_count) != rank
+        self.old_world_size = source.snapshot_info(0).world_size
+        self.world_size = world_size
+        self.shares_donor = donor_rank(rank, self.old_world_size) != rank
         """The donor's random numbers and data belong to another rank."""
-        self._source = _Reporting(source, on_progress)
+        self._source = _ProgressReportingSource(source, on_progress)
         # To check a digest means to read a whole part. That is done only for the parts whose tensors are used.
-        self._survey = StoredStep(self._source)
-        self._stored = StoredStep(self._source)
-        self._lacking: set[str] = set()
-        self._notes: dict[str, ItemNote] = donor.meta["items"] | donor.meta["changing_items"]
+        self._layout_reader = StoredStep(self._source)
+        self._shard_reader = StoredStep(self._source)
+        self._missing_in_donor: set[str] = set()
+        self._item_metadata: dict[str, ItemMetadata] = donor.meta["items"] | donor.meta["changing_items"]
 
         classes = (entry["class"] for entry in (*donor.meta["roots"], *donor.meta["optimizers"]))
         for name in (*classes, *dict(donor.meta["states"])):
-            if name in _OWN_SHARDS:
-                raise self.refusal(f"{_OWN_SHARDS[name]} keeps shards that are not DTensors")
+            if name in _CUSTOM_SHARDING_FRAMEWORKS:
+                raise self.refusal(f"{_CUSTOM_SHARDING_FRAMEWORKS[name]} keeps shards that are not DTensors")
 
-        self._divisors = [divisor for divisor in range(1, self.old_count) if self.old_count % divisor == 0]
+        self._divisors = [divisor for divisor in range(1, self.old_world_size) if self.old_world_size % divisor == 0]
         self.loaded = donor
-        with self._refusing():
+        with self._refuse_on_error():
             self._check_layout(rank)
-            self.loaded = self._completed(donor)
+            self.loaded = self._add_missing_items(donor)
 
     # -- messages
 
     @property
-    def change(self) -> str:
-        return f"the number of ranks changed from {self.old_count} to {self.count}"
+    def change_text(self) -> str:
+        return f"the number of ranks changed from {self.old_world_size} to {self.world_size}"
 
-    def meaning(self, batch: tuple[int, int] | None = None) -> str:
+    def summary(self, batch_sizes: tuple[int, int] | None = None) -> str:
         """Return the message for the user. ``batch``: the samples in one batch of all loaders, then and now, if the
         ranks divide one order of the samples among themselves. How many batches make a step is not known here."""
-        if batch is None:
+        if batch_sizes is None:
             effect_on_data = (
                 "The global batch changes with the number of ranks, unless the program adapts its batch size or its"
                 " gradient accumulation. Samples of this epoch may be repeated or left out"
             )
         else:
-            old_samples, new_samples = batch
+            old_samples, new_samples = batch_sizes
             effect_on_data = (
                 f"The data loaders' batch size, summed over all ranks, was {old_samples} samples and is now"
                 f" {new_samples}; the global batch is that times the number of gradient accumulation steps. The epoch"
                 " continues with its unused samples, to within one batch"
             )
         step = self._source.key.step
-        return f"{self.change} after step {step}. Model and optimizer state are preserved. {effect_on_data}"
+        return f"{self.change_text} after step {step}. Model and optimizer state are preserved. {effect_on_data}"
 
-    def refusal(self, why: str) -> ReshardRefused:
+    def refusal(self, reason: str) -> ReshardRefused:
         return ReshardRefused(
-            f"{self.change}, and the state of step {self._source.key.step} cannot be resharded: {why}. Start the job"
-            f" with {counted(self.old_count, 'rank')}, or use another checkpoint directory to start over"
+            f"{self.change_text}, and the state of step {self._source.key.step} cannot be resharded: {reason}. Start the job"
+            f" with {pluralize(self.old_world_size, 'rank')}, or use another checkpoint directory to start over"
         )
 
     @contextlib.contextmanager
-    def _refusing(self) -> Iterator[None]:
+    def _refuse_on_error(self) -> Iterator[None]:
         """Refuse the state after a CaptureError, unless damaged bytes have caused it."""
         try:
-            with self._survey.checked():
+            with self._layout_reader.verify_on_error():
                 yield
         except CaptureError as error:
             raise self.refusal(str(error)) from error
@@ -126,17 +134,17 @@ class Resharding:
     def _check_layout(self, rank: int) -> None:
         """Raise CaptureError unless this rank's share of the old ranks had the tensors of rank 0, and the same bytes
         as others with the same box. The last old rank shows most layouts that do not fit, so each rank looks at it."""
-        assigned_ranks = range(rank, self.old_count, self.count)
-        ranks_to_check = dict.fromkeys((self.old_count - 1, *assigned_ranks))
+        assigned_ranks = range(rank, self.old_world_size, self.world_size)
+        ranks_to_check = dict.fromkeys((self.old_world_size - 1, *assigned_ranks))
         differing_ranks = [old_rank for old_rank in ranks_to_check if not self._are_replicas(0, old_rank)]
-        if not differing_ranks and not any("shard" in note for note in self._notes.values()):
+        if not differing_ranks and not any("shard" in note for note in self._item_metadata.values()):
             return
         if differing_ranks and not any(entry.spec for entry in self._shared_entries(0).values()):
             raise CaptureError(
                 f"ranks 0 and {differing_ranks[0]} had different parameters or optimizer state, and none is a DTensor"
             )
 
-        entries = functools.cache(self._alike_entries)
+        entries = functools.cache(self._validated_entries)
         for old_rank in (0, *differing_ranks):
             for item, entry in entries(old_rank).items():
                 box = entry.box  # raises if it is none, as with ``Partial``
@@ -146,43 +154,45 @@ class Resharding:
                 if entry.spec is None:
                     candidates = [old_rank - 1]
                 else:
-                    candidates = self._candidates(item, entry.spec, box)
+                    candidates = self._candidate_ranks(item, entry.spec, box)
                 replica_rank = next(candidate for candidate in candidates if entries(candidate)[item].box == box)
-                self._compare(item, replica_rank, old_rank)
+                self._check_equal(item, replica_rank, old_rank)
 
-    def _compare(self, item: str, one: int, other: int) -> None:
-        digest = functools.partial(self._survey.digest, item=item, is_checked=False)
-        if self._are_replicas(one, other) or digest(one) == digest(other):
+    def _check_equal(self, item: str, rank: int, other_rank: int) -> None:
+        digest = functools.partial(self._layout_reader.digest, item=item, is_checked=False)
+        if self._are_replicas(rank, other_rank) or digest(rank) == digest(other_rank):
             return
-        for old_rank in (one, other):  # so that their digests are checked before the refusal
+        for old_rank in (rank, other_rank):  # so that their digests are checked before the refusal
             digest(old_rank, is_checked=True)
         raise CaptureError(
-            f"ranks {one} and {other} had different values in '{item}', which is not sharded between them"
+            f"ranks {rank} and {other_rank} had different values in '{item}', which is not sharded between them"
         )
 
-    def _are_replicas(self, one: int, other: int) -> bool:
-        return self._source.copy(one).shared == self._source.copy(other).shared
+    def _are_replicas(self, rank: int, other_rank: int) -> bool:
+        return self._source.snapshot_info(rank).shared == self._source.snapshot_info(other_rank).shared
 
-    def _alike_entries(self, old: int) -> dict[str, StoredItem]:
+    def _validated_entries(self, old_rank: int) -> dict[str, StoredItem]:
         """Return the shared entries, parameters first. Raises CaptureError unless rank 0 had the same tensors."""
         expected = self._shared_entries(0)
-        entries = self._shared_entries(old)
+        entries = self._shared_entries(old_rank)
         items = sorted(expected.keys() | entries.keys(), reverse=True)
         for item in items:
             if item not in expected or item not in entries or expected[item].layout != entries[item].layout:
-                raise CaptureError(f"ranks 0 and {old} had different tensors, as with pipeline parallelism ('{item}')")
+                raise CaptureError(
+                    f"ranks 0 and {old_rank} had different tensors, as with pipeline parallelism ('{item}')"
+                )
         return {item: entries[item] for item in items}
 
-    def _candidates(self, item: str, spec: ShardSpec | None, box: Box) -> Iterator[int]:
+    def _candidate_ranks(self, item: str, spec: ShardSpec | None, box: Box) -> Iterator[int]:
         """Yield all old ranks, and first those that have a part of the box if their mesh was numbered as usual.
 
         A header has only its own coordinate. In such a mesh, the stride of each axis divides the number of ranks.
         """
         if spec is not None:
             strides = self._infer_rank_strides(item, spec)
-            grid = Grid(tuple(spec["shape"]), tuple(spec["placements"]), tuple(spec["mesh"]), strides)
-            yield from (old_rank for old_rank in ranks_with(grid, box) if old_rank < self.old_count)
-        yield from range(self.old_count)
+            grid = ShardGrid(tuple(spec["shape"]), tuple(spec["placements"]), tuple(spec["mesh"]), strides)
+            yield from (old_rank for old_rank in overlapping_ranks(grid, box) if old_rank < self.old_world_size)
+        yield from range(self.old_world_size)
 
     def _infer_rank_strides(self, item: str, spec: ShardSpec) -> tuple[int, ...]:
         """Return the rank stride of each axis of the old mesh, or 0 if the axis is not sharded or was not found."""
@@ -192,7 +202,7 @@ class Resharding:
         for old_rank in self._divisors:
             if len(strides) == len(sizes):
                 break
-            entry = self._survey.header(old_rank).entries.get(item)
+            entry = self._layout_reader.header(old_rank).entries.get(item)
             if entry is None or entry.spec is None:
                 continue
             coordinate = entry.spec["coordinate"]
@@ -200,8 +210,8 @@ class Resharding:
                 strides.setdefault(coordinate.index(1), old_rank)
         return tuple(strides.get(axis, 0) for axis in range(len(sizes)))
 
-    def _shared_entries(self, old: int) -> dict[str, StoredItem]:
-        entries = self._survey.header(old).entries
+    def _shared_entries(self, old_rank: int) -> dict[str, StoredItem]:
+        entries = self._layout_reader.header(old_rank).entries
         # An entry without bytes may count as shared only because it lies at the end of the own part.
         return {
             item: entry
@@ -209,7 +219,7 @@ class Resharding:
             if entry.part == "shared" and item.startswith(_MODEL_AND_OPTIMIZER_PREFIXES)
         }
 
-    def _completed(self, donor: LoadedSnapshot) -> LoadedSnapshot:
+    def _add_missing_items(self, donor: LoadedSnapshot) -> LoadedSnapshot:
         """Return the snapshot with the sharded items that only other ranks may have. A rank leaves out a gradient that
         is zero. In old formats it also left out a variable that never changes, as in an empty shard."""
         meta = dict(donor.meta)
@@ -218,12 +228,12 @@ class Resharding:
         notes = {}
         for name, item in meta["grads"].items():
             if item is None and self._spec(name) is not None:
-                tensors[_GRADIENT + name] = torch.empty(0, dtype=tensors[name].dtype)
-                notes[_GRADIENT + name] = self._notes[name]
+                tensors[_GRADIENT_PREFIX + name] = torch.empty(0, dtype=tensors[name].dtype)
+                notes[_GRADIENT_PREFIX + name] = self._item_metadata[name]
 
-        is_sharded = any("shard" in note for note in self._notes.values())
-        if is_sharded and self._survey.header(0).meta["format"] < _FIRST_WITH_GRAPH:
-            for header in map(self._survey.header, range(self.old_count)):
+        is_sharded = any("shard" in note for note in self._item_metadata.values())
+        if is_sharded and self._layout_reader.header(0).meta["format"] < _FIRST_FORMAT_WITH_GRAPH:
+            for header in map(self._layout_reader.header, range(self.old_world_size)):
                 for name, item in header.meta["extra_tensors"]:
                     entry = header.entries[item]
                     if entry.spec is not None and name not in extra and item not in tensors:
@@ -231,115 +241,119 @@ class Resharding:
                         tensors[item] = torch.empty(0, dtype=entry.dtype)
                         notes[item] = {"shard": entry.spec}
 
-        self._lacking = set(notes)
-        self._notes = self._notes | notes
+        self._missing_in_donor = set(notes)
+        self._item_metadata = self._item_metadata | notes
         meta |= {"extra_tensors": list(extra.items()), "changing_items": meta["changing_items"] | notes}
         return replace(donor, meta=meta, tensors=tensors)
 
     # -- the new layout
 
-    def fits(self, item: str, place: torch.Tensor) -> bool:
-        """Return whether ``part_for`` can fill this tensor, or the donor's item does."""
-        if self.loaded.tensors[item].dtype != place.dtype or self._whole_shape(item) != tuple(place.shape):
+    def can_fill(self, item: str, target: torch.Tensor) -> bool:
+        """Return whether ``read_shard`` can fill this tensor, or the donor's item does."""
+        if self.loaded.tensors[item].dtype != target.dtype or self._global_shape(item) != tuple(target.shape):
             return False
         try:
-            box = held_box(place.shape, spec_of(place))
+            box = local_box(target.shape, shard_spec_of(target))
             if box is None:
                 return False
-            return self._in_donor(item, box) or self._holders(item, box) is not None
+            return self._donor_contains(item, box) or self._find_holders(item, box) is not None
         except CaptureError:  # it is a partial sum
             return False
 
-    def is_like_parameter(self, item: str) -> bool:
+    def has_shard_shape(self, item: str) -> bool:
         """Return whether this is a plain tensor with the shape of what the donor held of a sharded parameter."""
-        shapes = (self.loaded.tensors[name].shape for name in self._parameters() if self._spec(name) is not None)
+        shapes = (self.loaded.tensors[name].shape for name in self._parameter_items() if self._spec(name) is not None)
         return self._spec(item) is None and self.loaded.tensors[item].shape in shapes
 
-    def has_donors_boxes(self, parameters: Iterable[torch.Tensor]) -> bool:
+    def has_same_shards_as_donor(self, parameters: Iterable[torch.Tensor]) -> bool:
         """Return whether this rank holds what its donor held, as when HSDP gets more or fewer replicas."""
         with contextlib.suppress(CaptureError):
-            donor_boxes = {held_box(self._whole_shape(item), self._spec(item)) for item in self._parameters()}
-            return donor_boxes == {held_box(parameter.shape, spec_of(parameter)) for parameter in parameters}
+            donor_boxes = {local_box(self._global_shape(item), self._spec(item)) for item in self._parameter_items()}
+            return donor_boxes == {local_box(parameter.shape, shard_spec_of(parameter)) for parameter in parameters}
         return False
 
-    def gradient_of(self, item: str, parameter: torch.Tensor) -> str | None:
+    def find_gradient_item(self, item: str, parameter: torch.Tensor) -> str | None:
         """Return the item of a gradient that was zero on the donor. None if this rank's part of it was zero too."""
-        name = _GRADIENT + item
-        if name not in self._lacking or self._whole_shape(item) != tuple(parameter.shape):
+        name = _GRADIENT_PREFIX + item
+        if name not in self._missing_in_donor or self._global_shape(item) != tuple(parameter.shape):
             return None
 
-        with self._refusing():
-            box = held_box(parameter.shape, spec_of(parameter))
+        with self._refuse_on_error():
+            box = local_box(parameter.shape, shard_spec_of(parameter))
             if box is None:
                 return None
-            holders = self._holders(item, box) or {}
-            if any(name in self._survey.header(old_rank).entries for old_rank in holders):
+            holders = self._find_holders(item, box) or {}
+            if any(name in self._layout_reader.header(old_rank).entries for old_rank in holders):
                 return name
             return None
 
-    def part_for(self, item: str, like: torch.Tensor, *, is_near: bool) -> tuple[torch.Tensor, ShardSpec | None] | None:
+    def read_shard(
+        self, item: str, template: torch.Tensor, *, is_reference: bool
+    ) -> tuple[torch.Tensor, ShardSpec | None] | None:
         """Return what this rank holds of an item that is laid out ``like`` this tensor, with its ``spec_of``. None: the
         donor's item stays. ``is_near``: the tensor is only the item's parameter, and may have another shape."""
         saved_spec = self._spec(item)
-        spec = spec_of(like)
-        shape = self._whole_shape(item)
+        spec = shard_spec_of(template)
+        shape = self._global_shape(item)
         if saved_spec is None and spec is None:
             return None
 
-        has_same_shape = shape == tuple(like.shape)
+        has_same_shape = shape == tuple(template.shape)
         if not has_same_shape:
-            if not is_near or saved_spec is None:
+            if not is_reference or saved_spec is None:
                 return None
             if spec is not None:
                 if len(spec["mesh"]) != len(saved_spec["mesh"]):
                     return None
                 spec = {**spec, "shape": list(shape), "placements": saved_spec["placements"]}
 
-        with self._refusing():
-            box = held_box(shape, spec)
+        with self._refuse_on_error():
+            box = local_box(shape, spec)
             if box is None:
                 return None
             if not all(box):
-                empty_shape = first_part(like, item).shape if has_same_shape else shape_of(box)
+                empty_shape = primary_tensor(template, item).shape if has_same_shape else shape_of(box)
                 return torch.empty(empty_shape, dtype=self.loaded.tensors[item].dtype, device="cpu"), spec
             return self._read(item, box), spec
 
     def finish(self) -> None:
         """Raise StateError if a shard that was read differs from the one that was captured."""
-        self._stored.finish()
+        self._shard_reader.finish()
 
     def _read(self, item: str, box: Box) -> torch.Tensor:
-        if self._in_donor(item, box):
-            donor_box = held_box(self._whole_shape(item), self._spec(item))
+        if self._donor_contains(item, box):
+            donor_box = local_box(self._global_shape(item), self._spec(item))
             assert donor_box is not None
-            return self.loaded.tensors[item][(*within(box, donor_box), ...)].contiguous()
+            return self.loaded.tensors[item][(*relative_index(box, donor_box), ...)].contiguous()
 
-        is_gradient = item.startswith(_GRADIENT)
-        holders = self._holders(item.removeprefix(_GRADIENT), box)
+        is_gradient = item.startswith(_GRADIENT_PREFIX)
+        holders = self._find_holders(item.removeprefix(_GRADIENT_PREFIX), box)
         if holders is None:
             raise CaptureError(f"some shards of '{item}' were not captured")
         stored_boxes = {
-            old_rank: sub_box for old_rank, sub_box in holders.items() if item in self._survey.header(old_rank).entries
+            old_rank: sub_box
+            for old_rank, sub_box in holders.items()
+            if item in self._layout_reader.header(old_rank).entries
         }
         if not is_gradient or len(stored_boxes) == len(holders):
-            return self._stored.read(item, box, holders)
+            return self._shard_reader.read(item, box, holders)
 
-        stored_dtypes = (self._survey.header(old_rank).entries[item].dtype for old_rank in stored_boxes)
+        stored_dtypes = (self._layout_reader.header(old_rank).entries[item].dtype for old_rank in stored_boxes)
         dtype = next(stored_dtypes, self.loaded.tensors[item].dtype)
         joined = torch.zeros(shape_of(box), dtype=dtype, device="cpu")
         for old_rank, sub_box in stored_boxes.items():  # on the other ranks it was zero
-            joined[within(sub_box, box)] = self._stored.read(item, sub_box, [old_rank])
+            joined[relative_index(sub_box, box)] = self._shard_reader.read(item, sub_box, [old_rank])
         return joined
 
-    def _holders(self, item: str, box: Box) -> dict[int, Box] | None:
+    def _find_holders(self, item: str, box: Box) -> dict[int, Box] | None:
         """Return the old ranks whose shards make up the box, each with its part of it. None if they do not."""
         rank_by_box: dict[Box, int] = {}
         missing_elements = math.prod(shape_of(box))
-        for old_rank in self._candidates(item, self._spec(item), box):
+        for old_rank in self._candidate_ranks(item, self._spec(item), box):
             if not missing_elements:
                 break
-            entry = self._survey.header(old_rank).entries.get(item)
-            if entry is None or entry.whole_shape != self._whole_shape(item):
+            entry = self._layout_reader.header(old_rank).entries.get(item)
+            if entry is None or entry.global_shape != self._global_shape(item):
                 continue
             shard_box = entry.box
             if shard_box is None:
@@ -353,19 +367,19 @@ class Resharding:
             return None
         return {old_rank: sub_box for sub_box, old_rank in rank_by_box.items()}
 
-    def _in_donor(self, item: str, box: Box) -> bool:
-        if item in self._lacking:
+    def _donor_contains(self, item: str, box: Box) -> bool:
+        if item in self._missing_in_donor:
             return False
-        donor_box = held_box(self._whole_shape(item), self._spec(item))
+        donor_box = local_box(self._global_shape(item), self._spec(item))
         return donor_box is not None and overlap(donor_box, box) == box
 
-    def _parameters(self) -> list[str]:
+    def _parameter_items(self) -> list[str]:
         return [item for root in self.loaded.meta["roots"] for _, item in root["parameters"]]
 
     def _spec(self, item: str) -> ShardSpec | None:
-        return self._notes.get(item, {}).get("shard")
+        return self._item_metadata.get(item, {}).get("shard")
 
-    def _whole_shape(self, item: str) -> tuple[int, ...]:
+    def _global_shape(self, item: str) -> tuple[int, ...]:
         spec = self._spec(item)
         if spec is None:
             return tuple(self.loaded.tensors[item].shape)
@@ -373,23 +387,23 @@ class Resharding:
 
 
 @dataclass(frozen=True, slots=True)
-class _Reporting:
+class _ProgressReportingSource:
     """A ``StepSource`` that reports each read, so that a long restore is not taken for a hang."""
 
     source: StepSource
     on_progress: Callable[[], None]
 
     @property
-    def key(self) -> Key:
+    def key(self) -> SnapshotKey:
         return self.source.key
 
-    def copy(self, rank: int) -> Copy:
+    def snapshot_info(self, rank: int) -> SnapshotInfo:
         self.on_progress()
-        return self.source.copy(rank)
+        return self.source.snapshot_info(rank)
 
     def read(self, rank: int, part: str, offset: int, into: memoryview) -> None:
         self.source.read(rank, part, offset, into)
         self.on_progress()
 
-    def file_of(self, rank: int, part: str) -> str:
-        return self.source.file_of(rank, part)
+    def file_path(self, rank: int, part: str) -> str:
+        return self.source.file_path(rank, part)

@@ -25,25 +25,32 @@ import torch
 
 from lmres.adapters.capture import program, subclasses
 from lmres.adapters.capture.collect import SCALER_TENSORS, SCALER_VALUES
-from lmres.adapters.capture.copy import contiguous
+from lmres.adapters.capture.copy import contiguous_strides
 from lmres.adapters.capture.layout import LoadedSnapshot
 from lmres.adapters.capture.program import class_name
 from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.capture.rng import devices_in_use, set_rng, unpack
-from lmres.adapters.capture.state import ItemNote, ShardSpec, TrainingState
-from lmres.adapters.capture.subclasses import first_part, wrapper_in
-from lmres.adapters.capture.tensors import as_bytes, core, dtensor_class, quiet, spec_of, without_replica
+from lmres.adapters.capture.state import ItemMetadata, ShardSpec, TrainingState
+from lmres.adapters.capture.subclasses import primary_tensor, wrapper_subclass_of
+from lmres.adapters.capture.tensors import (
+    as_bytes,
+    dtensor_class,
+    plain_tensor_ops,
+    shard_spec_of,
+    unexpand,
+    without_replica_axes,
+)
 from lmres.adapters.capture.transfer import copy_all
 from lmres.adapters.capture.values import decode
-from lmres.adapters.runtime.interrupts import pass_on
+from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.spi.registry import framework_of
 from lmres.errors import CaptureError
-from lmres.system.words import first_few
+from lmres.system.formatting import join_truncated
 
-IN_PART = "the state is restored only in part"
+PARTIAL_RESTORE = "the state is restored only in part"
 MAX_DIFFERENCES = 4
-OUT_OF_MEMORY = (MemoryError, torch.OutOfMemoryError)
-_WRAPPERS = re.compile(r"\b(module|_orig_mod|_checkpoint_wrapped_module)\.")
+OUT_OF_MEMORY_ERRORS = (MemoryError, torch.OutOfMemoryError)
+_WRAPPER_PREFIX = re.compile(r"\b(module|_orig_mod|_checkpoint_wrapped_module)\.")
 
 
 class Misfit(CaptureError):
@@ -73,8 +80,8 @@ def apply(
         VaultError: The shards cannot be read. Nothing was changed.
         CaptureError: An object of the program has rejected its own state. The program must not continue.
     """
-    with quiet():
-        plan = _Restore(state, loaded, left_out, resharding)
+    with plain_tensor_ops():
+        plan = _RestorePlan(state, loaded, left_out, resharding)
         plan.prepare()
         if plan.differences:
             summary = "; ".join(plan.differences[:MAX_DIFFERENCES])
@@ -90,52 +97,54 @@ def apply(
         plan.copy(before_copy)
 
     # These are methods of the program and of torch, so they do not run in ``quiet``.
-    for action in (*plan.then, plan.set_rng, plan.wait_for_devices):
+    for action in (*plan.actions, plan.set_rng, plan.wait_for_devices):
         try:
             with torch.no_grad():
                 action()
         except Exception as error:
-            pass_on(error)
-            message = f"{IN_PART}: {type(error).__name__}: {error}"
-            if left_out is None or isinstance(error, OUT_OF_MEMORY):
+            reraise_if_from_signal(error)
+            message = f"{PARTIAL_RESTORE}: {type(error).__name__}: {error}"
+            if left_out is None or isinstance(error, OUT_OF_MEMORY_ERRORS):
                 raise CaptureError(message) from error
             left_out.append(message)
-    return tuple(plan.notes)
+    return tuple(plan.warnings)
 
 
-def with_code(state: object, current: object) -> Any:
+def merge_functions(state: object, current: object) -> Any:
     """Return a scheduler's captured state with the functions that ``current`` has, which are not captured."""
     if type(state) is dict and isinstance(current, Mapping):
-        merged = {key: with_code(value, current.get(key)) for key, value in state.items()}
+        merged = {key: merge_functions(value, current.get(key)) for key, value in state.items()}
         return merged | {key: value for key, value in current.items() if key not in state and program.is_code(value)}
     if type(state) is list and isinstance(current, (list, tuple)) and len(state) == len(current):
-        return [with_code(saved_item, current_item) for saved_item, current_item in zip(state, current, strict=True)]
+        return [
+            merge_functions(saved_item, current_item) for saved_item, current_item in zip(state, current, strict=True)
+        ]
     return state
 
 
 @dataclass
-class _Restore:
+class _RestorePlan:
     """One restore: ``prepare`` plans the copies and the further acts (``then``), or finds ``differences``."""
 
     _state: TrainingState
     _loaded: LoadedSnapshot
-    _left_out: list[str] | None
+    _skipped: list[str] | None
     _resharding: Resharding | None
 
     def __post_init__(self) -> None:
-        self._fitted: set[str] = set()
+        self._resharded_items: set[str] = set()
         self._newly_sharded: set[int] = set()
         self._tensors = dict(self._loaded.tensors)
         self._meta = self._loaded.meta
-        self._notes_of: dict[str, ItemNote] = self._meta["items"] | self._meta["changing_items"]
-        self._into: list[torch.Tensor] = []
-        self._from: list[torch.Tensor] = []
-        self._targets: dict[Hashable, str] = {}
-        self._made: dict[tuple[str, torch.device | None], torch.Tensor] = {}
+        self._item_metadata: dict[str, ItemMetadata] = self._meta["items"] | self._meta["changing_items"]
+        self._copy_targets: list[torch.Tensor] = []
+        self._copy_sources: list[torch.Tensor] = []
+        self._item_by_memory: dict[Hashable, str] = {}
+        self._created: dict[tuple[str, torch.device | None], torch.Tensor] = {}
         self._parameters: dict[str, dict[int, torch.Tensor]] = {}  # by item and id
         self.differences: list[str] = []
-        self.notes: list[str] = []
-        self.then: list[Callable[[], object]] = []
+        self.warnings: list[str] = []
+        self.actions: list[Callable[[], object]] = []
 
     def prepare(self) -> None:
         state = self._state
@@ -151,42 +160,44 @@ class _Restore:
 
         shards = program.sharded_parameters(state.roots)
         for index, root in enumerate(state.roots):
-            self._root(index, root, shards)
+            self._plan_model(index, root, shards)
         for index, scheduler in enumerate(state.schedulers):
-            with self._optional():
-                self._scheduler(index, scheduler, meta["schedulers"][index])
+            with self._skip_on_mismatch():
+                self._plan_scheduler(index, scheduler, meta["schedulers"][index])
 
         for index, optimizer in enumerate(state.optimizers):
             # It may hold parameters of higher precision, which would replace those of the model at the next step.
             optimized_items = chain(*meta["optimizers"][index]["groups"])
             has_master_weights = any(item not in self._parameters for item in optimized_items)
-            with self._optional(unless=has_master_weights or self._resharding is not None):
-                self._optimizer(index, optimizer)
-        self._gradients()
+            with self._skip_on_mismatch(unless=has_master_weights or self._resharding is not None):
+                self._plan_optimizer(index, optimizer)
+        self._plan_gradients()
 
         for index, scaler in enumerate(state.scalers):
-            with self._optional():
-                self._scaler(index, scaler, meta["scalers"][index])
+            with self._skip_on_mismatch():
+                self._plan_scaler(index, scaler, meta["scalers"][index])
         for index, generator in enumerate(state.generators):
-            with self._optional():
-                self._generator(index, generator, meta["generators"][index])
+            with self._skip_on_mismatch():
+                self._plan_generator(index, generator, meta["generators"][index])
 
-        self._match("extra tensors", "extra tensor", dict(meta["extra_tensors"]), state.extra_tensors)
+        self._plan_named_tensors("extra tensors", "extra tensor", dict(meta["extra_tensors"]), state.extra_tensors)
         saved_states = dict(meta["states"])
         if set(saved_states) != set(state.states):
-            self._differs(
+            self._record_optional_mismatch(
                 f"the added states differ: the snapshot has {_list_names(saved_states)}, but the"
                 f" program has {_list_names(state.states)}"
             )
         for name in state.states:
             if name in saved_states:
-                with self._optional():
-                    self._added(name, state.states[name], saved_states[name])
-        self._extra_states()
+                with self._skip_on_mismatch():
+                    self._plan_user_state(name, state.states[name], saved_states[name])
+        self._plan_extra_states()
 
         device_count = torch.cuda.device_count() if torch.cuda.is_available() else 0
         if any(index >= device_count for index, _ in self._cuda_generators()):
-            self._differs(f"the snapshot has RNG states for more CUDA devices than the {device_count} available here")
+            self._record_optional_mismatch(
+                f"the snapshot has RNG states for more CUDA devices than the {device_count} available here"
+            )
 
     def _cuda_generators(self) -> list[tuple[int, str]]:
         """Return the item for the generator of each device. This rank may have another device than it had before."""
@@ -200,42 +211,46 @@ class _Restore:
 
     def wait_for_devices(self) -> None:
         """Wait for the devices of the tensors. The current one may be another, on which this would create a context."""
-        for device in {tensor.device for tensor in self._into if tensor.is_cuda}:
+        for device in {tensor.device for tensor in self._copy_targets if tensor.is_cuda}:
             torch.cuda.synchronize(device)
 
     @contextlib.contextmanager
-    def _optional(self, *, unless: bool = False) -> Iterator[None]:
+    def _skip_on_mismatch(self, *, unless: bool = False) -> Iterator[None]:
         """Leave out the part that is prepared meanwhile if it does not fit, where that is allowed."""
         num_differences = len(self.differences)
-        num_copies = len(self._into)
-        num_actions = len(self.then)
+        num_copies = len(self._copy_targets)
+        num_actions = len(self.actions)
         yield
-        if not unless and self._left_out is not None and len(self.differences) > num_differences:
-            self._left_out.append(f"{self.differences[num_differences]}, so it is not restored")
+        if not unless and self._skipped is not None and len(self.differences) > num_differences:
+            self._skipped.append(f"{self.differences[num_differences]}, so it is not restored")
             del self.differences[num_differences:]
-            del self._into[num_copies:]
-            del self._from[num_copies:]
-            del self.then[num_actions:]
+            del self._copy_targets[num_copies:]
+            del self._copy_sources[num_copies:]
+            del self.actions[num_actions:]
 
-    def _differs(self, text: str) -> None:
+    def _record_optional_mismatch(self, text: str) -> None:
         """Note a difference in a part that may be left out."""
-        if self._left_out is None:
+        if self._skipped is None:
             self.differences.append(text)
         else:
-            self._left_out.append(text)
+            self._skipped.append(text)
 
-    def copy(self, before: Callable[[Sequence[torch.Tensor]], None]) -> None:
-        before(self._into)
+    def copy(self, before_copy: Callable[[Sequence[torch.Tensor]], None]) -> None:
+        before_copy(self._copy_targets)
         self.wait_for_devices()
         for is_inference in (True, False):
-            indices = [index for index, target in enumerate(self._into) if target.is_inference() is is_inference]
+            indices = [
+                index for index, target in enumerate(self._copy_targets) if target.is_inference() is is_inference
+            ]
             with torch.inference_mode() if is_inference else contextlib.nullcontext():
-                copy_all([self._into[index] for index in indices], [self._from[index] for index in indices])
+                copy_all(
+                    [self._copy_targets[index] for index in indices], [self._copy_sources[index] for index in indices]
+                )
 
         for root in self._state.roots:
-            for _, module in program.walk(root):
+            for _, module in program.walk_modules(root):
                 # Gathered parameters would be used instead of the restored shards.
-                self.then.append(partial(framework_of(module).release, module))
+                self.actions.append(partial(framework_of(module).release, module))
 
     def set_rng(self) -> None:
         """Restore the random generators of the process."""
@@ -255,112 +270,114 @@ class _Restore:
         placements = ", ".join(spec["placements"])
         return f"{text} of {spec['shape']} as ({placements}) on mesh {spec['mesh']} at {spec['coordinate']}"
 
-    def _fit(self, item: str, into: object, near: torch.Tensor | None = None) -> None:
+    def _reshard_item(self, item: str, target: object, reference: torch.Tensor | None = None) -> None:
         """Replace an item of another number of ranks by the part that this rank holds now. ``into``: the tensor in its
         place. ``near``: its parameter. If neither shows that part, the item stays, and does not fit later."""
-        if self._resharding is None or item in self._fitted:
+        if self._resharding is None or item in self._resharded_items:
             return
 
-        note = self._notes_of.get(item, {})
-        if isinstance(into, torch.Tensor):
-            template = into
-        elif near is not None and ("shard" in note or id(near) in self._newly_sharded):
-            template = near
+        note = self._item_metadata.get(item, {})
+        if isinstance(target, torch.Tensor):
+            template = target
+        elif reference is not None and ("shard" in note or id(reference) in self._newly_sharded):
+            template = reference
         else:
             return
 
-        resharded = self._resharding.part_for(item, template, is_near=template is not into)
+        resharded = self._resharding.read_shard(item, template, is_reference=template is not target)
         if resharded is None:
             return
-        self._fitted.add(item)
+        self._resharded_items.add(item)
         self._tensors[item], spec = resharded
 
-        new_note: ItemNote = {}
+        new_note: ItemMetadata = {}
         if "device" in note:
             new_note["device"] = note["device"]
         if spec is not None:
             new_note["shard"] = spec
             if "shard" not in note:
                 self._newly_sharded.add(id(template))
-        self._notes_of[item] = new_note
+        self._item_metadata[item] = new_note
 
-    def _pair(self, item: str, tensor: torch.Tensor, where: str) -> None:
+    def _plan_tensor(self, item: str, tensor: torch.Tensor, where: str) -> None:
         """Plan to copy an item into an existing tensor, or note how they differ."""
-        self._fit(item, tensor)
+        self._reshard_item(item, tensor)
         source = self._tensors[item]
-        saved_spec = self._notes_of.get(item, {}).get("shard")
+        saved_spec = self._item_metadata.get(item, {}).get("shard")
         try:
-            target = core(first_part(tensor, where))
+            target = unexpand(primary_tensor(tensor, where))
         except CaptureError as error:
             self.differences.append(str(error))
             return
 
-        current_spec = spec_of(tensor)
+        current_spec = shard_spec_of(tensor)
         is_same_type = source.shape == target.shape and source.dtype == target.dtype
-        if not is_same_type or without_replica(saved_spec) != without_replica(current_spec):
+        if not is_same_type or without_replica_axes(saved_spec) != without_replica_axes(current_spec):
             saved_text = self._describe(source, saved_spec)
             current_text = self._describe(target, current_spec)
             self.differences.append(f"{where} was captured as {saved_text}, but here it is {current_text}")
             return
 
-        self._copy_later(item, target, where)
-        self._pair_inner(item, tensor, where)
+        self._plan_copy(item, target, where)
+        self._plan_inner_tensors(item, tensor, where)
 
-    def _pair_inner(self, item: str, tensor: torch.Tensor, where: str) -> None:
+    def _plan_inner_tensors(self, item: str, tensor: torch.Tensor, where: str) -> None:
         """Plan the same for the further tensors inside a subclass. It may not have made all of them yet."""
-        note = self._notes_of.get(item, {}).get("wrapper")
-        wrapper = wrapper_in(tensor)
-        if mismatch := subclasses.misfit(note, tensor):
+        note = self._item_metadata.get(item, {}).get("wrapper")
+        wrapper = wrapper_subclass_of(tensor)
+        if mismatch := subclasses.describe_mismatch(note, tensor):
             self.differences.append(f"{where} {mismatch}")
         elif note is not None and wrapper is not None:
             for name, inner_item in note["inner"][1:]:
-                get_tensor = self._getter(first_part(tensor, where))
+                get_tensor = self._tensor_getter(primary_tensor(tensor, where))
                 current = getattr(wrapper, name, None)
                 value = get_tensor(inner_item, current)
                 if value is not current:
-                    self.then.append(partial(setattr, wrapper, name, value))
+                    self.actions.append(partial(setattr, wrapper, name, value))
 
-    def _copy_later(self, item: str, into: torch.Tensor, where: str) -> None:
-        if into.numel():
-            owner = self._targets.setdefault(_memory(into), item)
+    def _plan_copy(self, item: str, target: torch.Tensor, where: str) -> None:
+        if target.numel():
+            owner = self._item_by_memory.setdefault(_memory_key(target), item)
             if owner != item:
                 self.differences.append(
                     f"{where} shares its memory with '{owner}' here, but was a separate tensor before"
                 )
-        self._into.append(into)
-        self._from.append(self._tensors[item])
+        self._copy_targets.append(target)
+        self._copy_sources.append(self._tensors[item])
 
-    def _match(self, plural: str, what: str, captured: Mapping[str, str], here: Mapping[str, torch.Tensor]) -> None:
+    def _plan_named_tensors(
+        self, plural: str, singular: str, captured: Mapping[str, str], current: Mapping[str, torch.Tensor]
+    ) -> None:
         """Pair captured items with the tensors of the same name, and note names that only one side has."""
-        is_required = what == "parameter"
-        report = self.differences.append if is_required else self._differs
-        missing = [name for name in captured if name not in here]
-        unexpected = [name for name in here if name not in captured]
+        is_required = singular == "parameter"
+        report = self.differences.append if is_required else self._record_optional_mismatch
+        missing = [name for name in captured if name not in current]
+        unexpected = [name for name in current if name not in captured]
         if missing:
             report(f"{plural} that were captured, but are missing here: {_list_names(missing)}")
         if unexpected:
             report(f"{plural} that are here, but were not captured: {_list_names(unexpected)}")
 
         for name, item in captured.items():
-            if name in here:
-                with self._optional(unless=is_required):
-                    self._pair(item, here[name], f"{what} '{name}'")
+            if name in current:
+                with self._skip_on_mismatch(unless=is_required):
+                    self._plan_tensor(item, current[name], f"{singular} '{name}'")
 
-    def _make(self, item: str, near: torch.Tensor | None) -> torch.Tensor:
+    def _create_tensor(self, item: str, reference: torch.Tensor | None) -> torch.Tensor:
         """Return a new tensor with an item's values and strides, on the device of ``near`` if it came from one."""
         source = self._tensors[item]
-        note = self._notes_of.get(item, {})
+        note = self._item_metadata.get(item, {})
         device = torch.device("cpu")
         if "device" in note:
-            if near is not None:
-                device = near.device
+            if reference is not None:
+                device = reference.device
             else:
                 device = torch.device("cuda", torch.cuda.current_device())
 
-        stride = note.get("stride", contiguous(source.shape))
+        stride = note.get("stride", contiguous_strides(source.shape))
         # Elements that overlap or have gaps between them cannot be created in the same way.
         if not torch.ops.aten.is_non_overlapping_and_dense(torch.empty_strided(source.shape, stride, device="meta")):
-            stride = contiguous(source.shape)
+            stride = contiguous_strides(source.shape)
         tensor = torch.empty_strided(source.shape, stride, dtype=source.dtype, device=device)
         copy_all([tensor], [source])
 
@@ -371,8 +388,8 @@ class _Restore:
                 if inner_item is None:
                     inner_tensors[name] = tensor
                 else:
-                    inner_tensors[name] = self._make(inner_item, tensor)
-            wrapped = subclasses.made_of(wrapper, inner_tensors)
+                    inner_tensors[name] = self._create_tensor(inner_item, tensor)
+            wrapped = subclasses.rebuild(wrapper, inner_tensors)
             if wrapped is None:
                 self.differences.append(f"'{item}' was captured as a {wrapper['class']}, which cannot be created here")
             else:
@@ -381,85 +398,97 @@ class _Restore:
         shard = note.get("shard")
         if shard is None:
             return tensor
-        return self._shard(tensor, shard, near, item)
+        return self._to_dtensor(tensor, shard, reference, item)
 
-    def _shard(self, made: torch.Tensor, shard: ShardSpec, near: torch.Tensor | None, item: str) -> torch.Tensor:
+    def _to_dtensor(
+        self, local_tensor: torch.Tensor, shard: ShardSpec, reference: torch.Tensor | None, item: str
+    ) -> torch.Tensor:
         """Return a DTensor around a new shard, on the mesh of ``near``."""
         dtensor_cls = dtensor_class()
-        current_spec = None if near is None else spec_of(near)
+        current_spec = None if reference is None else shard_spec_of(reference)
         spec_on_mesh: ShardSpec | None = None
         if current_spec is not None:
             spec_on_mesh = {**shard, "mesh": current_spec["mesh"], "coordinate": current_spec["coordinate"]}
-        if dtensor_cls is None or near is None or without_replica(spec_on_mesh) != without_replica(shard):
+        if (
+            dtensor_cls is None
+            or reference is None
+            or without_replica_axes(spec_on_mesh) != without_replica_axes(shard)
+        ):
             self.differences.append(f"'{item}' was captured as a shard on mesh {shard['mesh']}, which is missing here")
-            return made
+            return local_tensor
 
-        if without_replica(shard) == without_replica(current_spec):
-            placements = near.placements
-            stride = near.stride()
+        if without_replica_axes(shard) == without_replica_axes(current_spec):
+            placements = reference.placements
+            stride = reference.stride()
         else:
-            placements = _placements(shard["placements"])
-            stride = contiguous(shard["shape"])
+            placements = _parse_placements(shard["placements"])
+            stride = contiguous_strides(shard["shape"])
         if placements is None:
             names = ", ".join(shard["placements"])
             self.differences.append(f"'{item}' was captured with placements ({names}), which cannot be created here")
-            return made
+            return local_tensor
 
         shape = torch.Size(shard["shape"])
-        return dtensor_cls.from_local(made, near.device_mesh, placements, run_check=False, shape=shape, stride=stride)
+        return dtensor_cls.from_local(
+            local_tensor, reference.device_mesh, placements, run_check=False, shape=shape, stride=stride
+        )
 
-    def _getter(self, near: torch.Tensor | None, *, in_place: bool = True) -> Callable[[str, object], torch.Tensor]:
+    def _tensor_getter(
+        self, reference: torch.Tensor | None, *, in_place: bool = True
+    ) -> Callable[[str, object], torch.Tensor]:
         def get(item: str, target: object) -> torch.Tensor:
-            self._fit(item, target, near)
+            self._reshard_item(item, target, reference)
             source = self._tensors[item]
-            note = self._notes_of.get(item, {})
+            note = self._item_metadata.get(item, {})
             shard = note.get("shard")
             if not in_place:
-                if near is None and isinstance(target, torch.Tensor) and shard:
-                    return self._make(item, target)
-                return self._make(item, near)
+                if reference is None and isinstance(target, torch.Tensor) and shard:
+                    return self._create_tensor(item, target)
+                return self._create_tensor(item, reference)
 
-            if isinstance(target, torch.Tensor) and without_replica(spec_of(target)) == without_replica(shard):
+            if isinstance(target, torch.Tensor) and without_replica_axes(shard_spec_of(target)) == without_replica_axes(
+                shard
+            ):
                 where = f"'{item}'"
-                local_tensor = core(first_part(target, where))
-                mismatch = subclasses.misfit(note.get("wrapper"), target)
+                local_tensor = unexpand(primary_tensor(target, where))
+                mismatch = subclasses.describe_mismatch(note.get("wrapper"), target)
                 if local_tensor.shape == source.shape and local_tensor.dtype == source.dtype and not mismatch:
-                    self._copy_later(item, local_tensor, where)
-                    self._pair_inner(item, target, where)
+                    self._plan_copy(item, local_tensor, where)
+                    self._plan_inner_tensors(item, target, where)
                     return target
 
             # References to one tensor stay references to one tensor.
-            key = (item, None if near is None else near.device)
-            if key not in self._made:
-                self._made[key] = self._make(item, near)
-            return self._made[key]
+            key = (item, None if reference is None else reference.device)
+            if key not in self._created:
+                self._created[key] = self._create_tensor(item, reference)
+            return self._created[key]
 
         return get
 
     # ---- the parts of a state
 
-    def _root(self, index: int, root: torch.nn.Module, shards: Mapping[int, torch.Tensor]) -> None:
+    def _plan_model(self, index: int, root: torch.nn.Module, shards: Mapping[int, torch.Tensor]) -> None:
         captured = self._meta["roots"][index]
         parameters, buffers = program.named_tensors(root, shards)
         parameter_items = dict(captured["parameters"])
         buffer_items = dict(captured["buffers"])
-        is_tolerant = self._left_out is not None or self._resharding is not None
+        is_tolerant = self._skipped is not None or self._resharding is not None
         if is_tolerant and parameter_items.keys() != parameters.keys():  # the model may be wrapped in another way
-            parameter_items = _renamed(parameter_items, parameters)
-            buffer_items = _renamed(buffer_items, buffers)
+            parameter_items = _remap_names(parameter_items, parameters)
+            buffer_items = _remap_names(buffer_items, buffers)
 
-        self._match(f"parameters of model {index}", "parameter", parameter_items, parameters)
-        self._match(f"buffers of model {index}", "buffer", buffer_items, buffers)
+        self._plan_named_tensors(f"parameters of model {index}", "parameter", parameter_items, parameters)
+        self._plan_named_tensors(f"buffers of model {index}", "buffer", buffer_items, buffers)
         for name, parameter in parameters.items():
             if name in parameter_items:
                 self._parameters.setdefault(parameter_items[name], {})[id(parameter)] = parameter
 
-    def _optimizer(self, index: int, optimizer: torch.optim.Optimizer) -> None:
+    def _plan_optimizer(self, index: int, optimizer: torch.optim.Optimizer) -> None:
         label = f"optimizer {index}"
         meta = self._meta
         captured = meta["optimizers"][index]
         groups = captured["groups"]
-        if not self._is_of_class(label, optimizer, captured["class"]):
+        if not self._check_class(label, optimizer, captured["class"]):
             return
         saved_sizes = [len(items) for items in groups]
         current_sizes = [len(group["params"]) for group in optimizer.param_groups]
@@ -475,11 +504,13 @@ class _Restore:
         }
         for group_index, (items, param_group) in enumerate(zip(groups, optimizer.param_groups, strict=True)):
             first_parameter = param_group["params"][0] if param_group["params"] else None
-            hyperparameters = decode(meta["settings"][index][group_index], self._getter(first_parameter), param_group)
+            hyperparameters = decode(
+                meta["settings"][index][group_index], self._tensor_getter(first_parameter), param_group
+            )
             unsaved_keys = [key for key in param_group if key not in hyperparameters and key != "params"]
             if unsaved_keys:
                 text = ", ".join(f"{key}={param_group[key]!r}" for key in unsaved_keys)
-                self.notes.append(
+                self.warnings.append(
                     f"{label}, group {group_index}: settings that were not captured keep their values: {text}"
                 )
 
@@ -493,27 +524,27 @@ class _Restore:
                 if saved_state is None:
                     restored = None
                 else:
-                    restored = decode(saved_state, self._getter(tensor), current_state)
-                self.then.append(partial(_set_state, optimizer, tensor, restored))
-            self.then.append(partial(param_group.update, hyperparameters))
+                    restored = decode(saved_state, self._tensor_getter(tensor), current_state)
+                self.actions.append(partial(_set_optimizer_state, optimizer, tensor, restored))
+            self.actions.append(partial(param_group.update, hyperparameters))
 
-        global_state = decode(meta["others"][index], self._getter(None), dict(optimizer.state))
-        self.then.append(lambda: optimizer.state.update(global_state))
+        global_state = decode(meta["others"][index], self._tensor_getter(None), dict(optimizer.state))
+        self.actions.append(lambda: optimizer.state.update(global_state))
 
     def _plan_optimizer_parameter(self, item: str, tensor: torch.Tensor, where: str) -> bool:
         """Plan to restore a parameter that is not matched to its item yet. Return False if it is the wrong tensor."""
         if item in self._parameters:
             # It may be another view of the memory that the item is copied to.
-            memory_key = _memory(core(first_part(tensor, where)))
-            if self._targets.get(memory_key) != item:
+            memory_key = _memory_key(unexpand(primary_tensor(tensor, where)))
+            if self._item_by_memory.get(memory_key) != item:
                 self.differences.append(f"{where} should be '{item}', but is a different tensor")
                 return False
 
-        self._pair(item, tensor, where)
+        self._plan_tensor(item, tensor, where)
         self._parameters.setdefault(item, {})[id(tensor)] = tensor
         return True
 
-    def _gradients(self) -> None:
+    def _plan_gradients(self) -> None:
         for item, parameters in self._parameters.items():
             for parameter in parameters.values():
                 if parameter.is_leaf:
@@ -524,47 +555,53 @@ class _Restore:
         current = parameter.grad
         source = grads.get(item)
         if item in grads and source is None and self._resharding is not None:
-            source = self._resharding.gradient_of(item, parameter)
+            source = self._resharding.find_gradient_item(item, parameter)
 
         if isinstance(source, list):
             indices_item, values_item, is_coalesced = source
-            get_tensor = self._getter(parameter)
+            get_tensor = self._tensor_getter(parameter)
             indices = get_tensor(indices_item, None)
             values = get_tensor(values_item, None)
-            self.then.append(partial(_set_sparse, parameter, indices, values, is_coalesced))
+            self.actions.append(partial(_set_sparse_gradient, parameter, indices, values, is_coalesced))
             return
 
         if item not in grads:
             gradient = None
         elif source is not None:
-            gradient = self._getter(parameter)(source, current)
-        elif current is not None and current.layout is torch.strided and spec_of(current) == spec_of(parameter):
+            gradient = self._tensor_getter(parameter)(source, current)
+        elif (
+            current is not None
+            and current.layout is torch.strided
+            and shard_spec_of(current) == shard_spec_of(parameter)
+        ):
             gradient = current
-            self.then.append(first_part(current, "gradient").zero_)
+            self.actions.append(primary_tensor(current, "gradient").zero_)
         else:
-            gradient = torch.zeros_like(first_part(parameter, "parameter"))
-            spec = spec_of(parameter)
+            gradient = torch.zeros_like(primary_tensor(parameter, "parameter"))
+            spec = shard_spec_of(parameter)
             if spec is not None:
-                gradient = self._shard(gradient, spec, parameter, item)
-        self.then.append(partial(setattr, parameter, "grad", gradient))
+                gradient = self._to_dtensor(gradient, spec, parameter, item)
+        self.actions.append(partial(setattr, parameter, "grad", gradient))
 
-    def _is_of_class(self, what: str, thing: object, captured: str) -> bool:
-        if captured != class_name(thing):
-            self.differences.append(f"{what} was captured as {captured}, but here it is {class_name(thing)}")
-        return captured == class_name(thing)
+    def _check_class(self, label: str, instance: object, captured: str) -> bool:
+        if captured != class_name(instance):
+            self.differences.append(f"{label} was captured as {captured}, but here it is {class_name(instance)}")
+        return captured == class_name(instance)
 
-    def _scheduler(self, index: int, scheduler: torch.optim.lr_scheduler.LRScheduler, captured: dict[str, Any]) -> None:
-        if self._is_of_class(f"scheduler {index}", scheduler, captured["class"]):
-            restored = decode(captured["state"], self._getter(None, in_place=False))
-            self.then.append(lambda: scheduler.load_state_dict(with_code(restored, scheduler.state_dict())))
+    def _plan_scheduler(
+        self, index: int, scheduler: torch.optim.lr_scheduler.LRScheduler, captured: dict[str, Any]
+    ) -> None:
+        if self._check_class(f"scheduler {index}", scheduler, captured["class"]):
+            restored = decode(captured["state"], self._tensor_getter(None, in_place=False))
+            self.actions.append(lambda: scheduler.load_state_dict(merge_functions(restored, scheduler.state_dict())))
 
-    def _scaler(self, index: int, scaler: torch.amp.GradScaler, captured: dict[str, Any]) -> None:
+    def _plan_scaler(self, index: int, scaler: torch.amp.GradScaler, captured: dict[str, Any]) -> None:
         current = {key: getattr(scaler, key, None) for key in SCALER_TENSORS}
         reference = current["_scale"]
         if reference is None and scaler.is_enabled():
             reference = torch.empty((), device=getattr(scaler, "_device", "cuda"))
 
-        values = decode(captured["state"], self._getter(reference), current)
+        values = decode(captured["state"], self._tensor_getter(reference), current)
         if set(values) != {"_enabled", *SCALER_TENSORS, *SCALER_VALUES}:
             self.differences.append(f"gradient scaler {index} was captured with unexpected fields: {sorted(values)}")
         elif values.pop("_enabled") != scaler.is_enabled():
@@ -573,9 +610,11 @@ class _Restore:
                 f"gradient scaler {index} was captured with enabled={not enabled}, but here it has enabled={enabled}"
             )
         else:
-            self.then += [partial(setattr, scaler, key, value) for key, value in values.items() if hasattr(scaler, key)]
+            self.actions += [
+                partial(setattr, scaler, key, value) for key, value in values.items() if hasattr(scaler, key)
+            ]
 
-    def _generator(self, index: int, generator: torch.Generator, captured: list[str]) -> None:
+    def _plan_generator(self, index: int, generator: torch.Generator, captured: list[str]) -> None:
         saved_device, item = captured
         current_device = generator.device.type
         if saved_device != current_device:
@@ -590,73 +629,83 @@ class _Restore:
         except RuntimeError as error:
             self.differences.append(f"random generator {index} has no valid state in the snapshot: {error}")
             return
-        self.then.append(lambda: generator.set_state(rng_state))
+        self.actions.append(lambda: generator.set_state(rng_state))
 
-    def _extra_states(self) -> None:
+    def _plan_extra_states(self) -> None:
         if not self._meta["extra_states"]:
             return
 
         modules_by_root = []
         for root in self._state.roots:
-            modules = program.with_extra_state(root)
-            by_unwrapped_prefix = {unwrapped(prefix): module for prefix, module in modules.items()}
+            modules = program.modules_with_extra_state(root)
+            by_unwrapped_prefix = {strip_wrapper_prefixes(prefix): module for prefix, module in modules.items()}
             modules_by_root.append(by_unwrapped_prefix | modules)
 
         for index, prefix, value, capture_error in self._meta["extra_states"]:
             modules = modules_by_root[index]
-            module = modules.get(prefix, modules.get(unwrapped(prefix)))
+            module = modules.get(prefix, modules.get(strip_wrapper_prefixes(prefix)))
             if capture_error:
-                self._differs(capture_error)
+                self._record_optional_mismatch(capture_error)
             elif module is None:
-                self._differs(f"the extra state of '{prefix[:-1]}' was captured, but no such module can load it here")
+                self._record_optional_mismatch(
+                    f"the extra state of '{prefix[:-1]}' was captured, but no such module can load it here"
+                )
             else:
-                self.then.append(partial(module.set_extra_state, decode(value, self._getter(None, in_place=False))))
+                self.actions.append(
+                    partial(module.set_extra_state, decode(value, self._tensor_getter(None, in_place=False)))
+                )
 
-    def _added(self, name: str, added: Any, value: object) -> None:
-        if isinstance(value, dict) and "tensor" in value and isinstance(added, torch.Tensor):
-            self._pair(value["tensor"], added, f"state '{name}'")
-        elif isinstance(added, torch.Tensor) or not callable(getattr(added, "load_state_dict", None)):
+    def _plan_user_state(self, name: str, user_state: Any, value: object) -> None:
+        if isinstance(value, dict) and "tensor" in value and isinstance(user_state, torch.Tensor):
+            self._plan_tensor(value["tensor"], user_state, f"state '{name}'")
+        elif isinstance(user_state, torch.Tensor) or not callable(getattr(user_state, "load_state_dict", None)):
             self.differences.append(
                 f"state '{name}' was captured from another kind of object, and cannot be loaded into a"
-                f" {class_name(added)}"
+                f" {class_name(user_state)}"
             )
-        elif isinstance(added, torch.nn.Module) and any(parameter.is_cuda for parameter in added.parameters()):
+        elif isinstance(user_state, torch.nn.Module) and any(
+            parameter.is_cuda for parameter in user_state.parameters()
+        ):
             # In place, as its ``load_state_dict`` works: the device may have no room for a second copy.
-            self.then.append(partial(added.load_state_dict, decode(value, self._getter(None), added.state_dict())))
+            self.actions.append(
+                partial(user_state.load_state_dict, decode(value, self._tensor_getter(None), user_state.state_dict()))
+            )
         else:
             items: dict[str, torch.Tensor] = {}
             decode(value, lambda item, _: items.setdefault(item, self._tensors[item]))
             # Only the object's present tensors show the mesh of a shard. Without shards it is not asked for them.
-            has_shards = any("shard" in self._notes_of.get(item, {}) for item in items)
-            if self._resharding is not None and isinstance(added, torch.nn.Module):
+            has_shards = any("shard" in self._item_metadata.get(item, {}) for item in items)
+            if self._resharding is not None and isinstance(user_state, torch.nn.Module):
                 has_shards = True  # it may have them now
-            current = added.state_dict() if has_shards else None
-            restored = decode(value, self._getter(None, in_place=False), current)
-            self.then.append(partial(added.load_state_dict, restored))
+            current = user_state.state_dict() if has_shards else None
+            restored = decode(value, self._tensor_getter(None, in_place=False), current)
+            self.actions.append(partial(user_state.load_state_dict, restored))
 
 
-def _renamed(items: Mapping[str, str], here: Iterable[str]) -> dict[str, str]:
+def _remap_names(items: Mapping[str, str], current_names: Iterable[str]) -> dict[str, str]:
     """Return the items by the names that they have here, if those differ only in the names of wrappers."""
-    names = {unwrapped(name): name for name in here}
-    return {names.get(unwrapped(name), name): item for name, item in items.items()}
+    names = {strip_wrapper_prefixes(name): name for name in current_names}
+    return {names.get(strip_wrapper_prefixes(name), name): item for name, item in items.items()}
 
 
-def unwrapped(name: str) -> str:
+def strip_wrapper_prefixes(name: str) -> str:
     """Return the name of a parameter without those of the wrappers around its model."""
-    return _WRAPPERS.sub("", name)
+    return _WRAPPER_PREFIX.sub("", name)
 
 
-def _memory(tensor: torch.Tensor) -> Hashable:
+def _memory_key(tensor: torch.Tensor) -> Hashable:
     return tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.dtype, tensor.device
 
 
-def _set_sparse(parameter: torch.Tensor, indices: torch.Tensor, values: torch.Tensor, coalesced: bool) -> None:
+def _set_sparse_gradient(parameter: torch.Tensor, indices: torch.Tensor, values: torch.Tensor, coalesced: bool) -> None:
     parameter.grad = torch.sparse_coo_tensor(
         indices, values, parameter.shape, is_coalesced=coalesced, check_invariants=True
     )
 
 
-def _set_state(optimizer: torch.optim.Optimizer, parameter: torch.Tensor, values: dict[str, object] | None) -> None:
+def _set_optimizer_state(
+    optimizer: torch.optim.Optimizer, parameter: torch.Tensor, values: dict[str, object] | None
+) -> None:
     if values is None:
         optimizer.state.pop(parameter, None)
     elif isinstance(current := optimizer.state.get(parameter), dict):
@@ -667,10 +716,10 @@ def _set_state(optimizer: torch.optim.Optimizer, parameter: torch.Tensor, values
 
 
 def _list_names(names: Iterable[str]) -> str:
-    return first_few((f"'{name}'" for name in names), MAX_DIFFERENCES)
+    return join_truncated((f"'{name}'" for name in names), MAX_DIFFERENCES)
 
 
-def _placements(names: Sequence[str]) -> list[object] | None:
+def _parse_placements(names: Sequence[str]) -> list[object] | None:
     from torch.distributed.tensor import Replicate, Shard
 
     placements: list[object] = []

@@ -14,7 +14,7 @@ import msgspec
 import torch
 
 from lmres.adapters.capture.tensors import as_bytes
-from lmres.adapters.capture.upgrade import repacked
+from lmres.adapters.capture.upgrade import upgrade_packed_rng
 from lmres.adapters.capture.values import decode, encode
 
 RngState = tuple[torch.Tensor, tuple[Any, ...], Any]
@@ -44,7 +44,7 @@ def devices_in_use(tensors: Iterable[torch.Tensor]) -> list[int]:
 
 
 @contextlib.contextmanager
-def kept_rng() -> Iterator[None]:
+def preserve_rng() -> Iterator[None]:
     """Restore the generators at the end of the ``with`` block, also those of CUDA devices."""
     host_state = get_rng()
     if torch.cuda.is_initialized():
@@ -70,7 +70,7 @@ def pack(state: RngState) -> bytes:
 
 def unpack(data: bytes) -> RngState:
     """Return the state that ``pack`` has packed, in any release. Raises MsgspecError if the data is damaged."""
-    data = repacked(data)
+    data = upgrade_packed_rng(data)
     torch_bytes, version, words, gauss, packed = msgspec.msgpack.decode(
         data, type=tuple[bytes, int, bytes, float | None, Any]
     )
@@ -92,7 +92,7 @@ def is_generator(value: Any) -> bool:
     return isinstance(value, (torch.Generator, random.Random, *numpy_classes))
 
 
-def state_of(generator: Any) -> Any:
+def get_generator_state(generator: Any) -> Any:
     """Return the state of a generator of ``random`` or NumPy that the program has made, as JSON."""
     if isinstance(generator, random.Random):
         state: Any = generator.getstate()
@@ -103,8 +103,8 @@ def state_of(generator: Any) -> Any:
     return encode(state, ("a random generator",))
 
 
-def set_state_of(generator: Any, captured: Any) -> None:
-    """Restore the state that ``state_of`` has returned."""
+def set_generator_state(generator: Any, captured: Any) -> None:
+    """Restore the state that ``get_generator_state`` has returned."""
     state = decode(captured)
     if isinstance(generator, random.Random):
         generator.setstate(state)

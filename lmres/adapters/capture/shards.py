@@ -1,4 +1,4 @@
-"""Compute which box of the whole tensor a shard is, from what ``tensors.spec_of`` has noted.
+"""Compute which box of the whole tensor a shard is, from what ``tensors.shard_spec_of`` has noted.
 
 DTensor splits a dimension as ``torch.chunk`` does: into pieces of the size rounded up, so the last ones may be short or
 empty. Dimensions of the mesh split in their order. A strided shard (FSDP2 over tensor parallelism) is the exception: it
@@ -17,10 +17,10 @@ from lmres.errors import CaptureError
 
 Box: TypeAlias = tuple[range, ...]
 """The indices in each dimension of the whole tensor."""
-_SHARD = re.compile(r"S\((?P<dim>\d+)\)|_S\((?P<strided_dim>\d+), (?P<split_factor>\d+)\)")
+_SHARD_PATTERN = re.compile(r"S\((?P<dim>\d+)\)|_S\((?P<strided_dim>\d+), (?P<split_factor>\d+)\)")
 
 
-def whole_box(shape: Sequence[int]) -> Box:
+def full_box(shape: Sequence[int]) -> Box:
     return tuple(map(range, shape))
 
 
@@ -28,20 +28,20 @@ def shape_of(box: Box) -> tuple[int, ...]:
     return tuple(map(len, box))
 
 
-def overlap(one: Box, other: Box) -> Box:
+def overlap(box: Box, other: Box) -> Box:
     """Return the common part, which may have no element."""
-    return tuple(range(max(a.start, b.start), min(a.stop, b.stop)) for a, b in zip(one, other, strict=True))
+    return tuple(range(max(a.start, b.start), min(a.stop, b.stop)) for a, b in zip(box, other, strict=True))
 
 
-def within(box: Box, outer: Box) -> tuple[slice, ...]:
+def relative_index(box: Box, outer: Box) -> tuple[slice, ...]:
     """Return the index of ``box`` in a tensor that holds ``outer``."""
     return tuple(slice(a.start - b.start, a.stop - b.start) for a, b in zip(box, outer, strict=True))
 
 
-def held_box(shape: Sequence[int], spec: ShardSpec | None) -> Box | None:
+def local_box(shape: Sequence[int], spec: ShardSpec | None) -> Box | None:
     """Return the box of a shard, or all of a plain tensor of this shape."""
     if spec is None:
-        return whole_box(shape)
+        return full_box(shape)
     return box_of(spec)
 
 
@@ -57,7 +57,7 @@ def box_of(spec: ShardSpec) -> Box | None:
     for axis, placement in reversed(list(enumerate(spec["placements"]))):
         if placement == "R":
             continue
-        match = _SHARD.fullmatch(placement)
+        match = _SHARD_PATTERN.fullmatch(placement)
         if match is None:
             raise _unsupported_placements(spec)
 
@@ -68,7 +68,7 @@ def box_of(spec: ShardSpec) -> Box | None:
             raise _unsupported_placements(spec)
         axes.insert(chunk_counts.index(split_factor), axis)
 
-    box = list(whole_box(spec["shape"]))
+    box = list(full_box(spec["shape"]))
     for dim, axes in axes_by_dim.items():
         for axis in axes:
             chunk_size = -(-len(box[dim]) // mesh[axis])
@@ -81,7 +81,7 @@ def _unsupported_placements(spec: ShardSpec) -> CaptureError:
     return CaptureError(f"shards with the placements ({', '.join(spec['placements'])}) cannot be joined")
 
 
-class Grid(NamedTuple):
+class ShardGrid(NamedTuple):
     """A sharded tensor. ``strides``: by how much the rank grows along each axis of the mesh; 0 leaves an axis out."""
 
     shape: tuple[int, ...]
@@ -91,13 +91,13 @@ class Grid(NamedTuple):
 
 
 @functools.lru_cache(1024)  # a model has many tensors, but few shapes
-def ranks_with(grid: Grid, box: Box) -> tuple[int, ...]:
+def overlapping_ranks(grid: ShardGrid, box: Box) -> tuple[int, ...]:
     """Return the ranks whose shards overlap the box. Raises what ``box_of`` does."""
-    return tuple(rank for rank, shard_box in _boxes(grid) if all(overlap(shard_box, box)))
+    return tuple(rank for rank, shard_box in _boxes_by_rank(grid) if all(overlap(shard_box, box)))
 
 
 @functools.lru_cache(64)
-def _boxes(grid: Grid) -> list[tuple[int, Box]]:
+def _boxes_by_rank(grid: ShardGrid) -> list[tuple[int, Box]]:
     rank_boxes = []
     axes = (range(size if stride else 1) for size, stride in zip(grid.mesh, grid.strides, strict=True))
     for coordinate in itertools.product(*axes):

@@ -23,7 +23,7 @@ class TrainingState:
         extra_tensors: The program's own tensors, such as moving averages and meters.
         extra: Any JSON value.
         states: What the program has added: tensors, or objects with ``state_dict`` and ``load_state_dict``.
-        parts: For some extra tensors, their rows on a device (see ``Item``).
+        parts: For some extra tensors, their rows on a device (see ``TensorItem``).
     """
 
     roots: tuple[torch.nn.Module, ...] = ()
@@ -34,23 +34,23 @@ class TrainingState:
     extra_tensors: Mapping[str, torch.Tensor] = field(default_factory=dict)
     extra: object = None
     states: Mapping[str, object] = field(default_factory=dict)
-    parts: Mapping[str, Sequence[torch.Tensor]] = field(default_factory=dict)
+    device_rows: Mapping[str, Sequence[torch.Tensor]] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Item:
+class TensorItem:
     """One tensor to copy: the local shard, without repeated elements. ``parameter``: its values must stay finite.
 
     An own item may have ``parts``, its rows on a device. Then its tensor gives only shape and type.
-    ``is_fleeting``: a shared item that may change at any moment, so it is copied like an own one, and is not checked.
+    ``is_volatile``: a shared item that may change at any moment, so it is copied like an own one, and is not checked.
     ``is_mask``: a trained parameter with non-finite values, which the program may write again before each forward.
     """
 
     name: str
     tensor: torch.Tensor
-    parameter: bool = False
-    parts: Sequence[torch.Tensor] = ()
-    is_fleeting: bool = False
+    is_parameter: bool = False
+    device_rows: Sequence[torch.Tensor] = ()
+    is_volatile: bool = False
     is_mask: bool = False
 
 
@@ -63,7 +63,7 @@ class ShardSpec(TypedDict):
     coordinate: Sequence[int]
 
 
-class ItemNote(TypedDict, total=False):
+class ItemMetadata(TypedDict, total=False):
     """What is unusual about an item. ``wrapper``: see ``subclasses``."""
 
     shard: ShardSpec
@@ -72,7 +72,7 @@ class ItemNote(TypedDict, total=False):
     wrapper: dict[str, Any]
 
 
-class ModelNames(msgspec.Struct):
+class StateDictInfo(msgspec.Struct):
     """How the ``state_dict`` of a model differs from its items. A prefix is the path of a module, with a final dot.
 
     Attributes:
@@ -80,7 +80,7 @@ class ModelNames(msgspec.Struct):
         wrapped: Prefixes that end with the ``module.`` of a wrapper such as DDP. A program may use that name too.
         aliases: For each module that is registered a second time: that prefix, and the first one.
         transient: Buffers that are not persistent. None in a snapshot that is too old to know.
-        shapes: Of the tensors that repeat their memory (``tensors.core``).
+        shapes: Of the tensors that repeat their memory (``tensors.unexpand``).
         files: By prefix, the texts that a framework needs beside the weights of that module, by their file names.
         remarks: Sentences about what an export may lack.
     """
@@ -94,16 +94,16 @@ class ModelNames(msgspec.Struct):
     remarks: list[str] = []
 
 
-ItemCopy: TypeAlias = tuple[Item, torch.Tensor]
+ItemCopy: TypeAlias = tuple[TensorItem, torch.Tensor]
 """An item, and the tensor in the vault's memory that it is copied to; its own tensor if it is not stored."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Duties:
+class CopyOptions:
     """What one copy does with the shared part: store it, compute its checksum, look for changes through ``.data``."""
 
     stores_shared: bool
-    checksum: bool
+    computes_checksum: bool
     full_check: bool
 
 
@@ -116,5 +116,5 @@ class CollectedState:
     """
 
     meta: dict[str, Any]
-    shared: tuple[Item, ...]
-    own: tuple[Item, ...]
+    shared: tuple[TensorItem, ...]
+    own: tuple[TensorItem, ...]

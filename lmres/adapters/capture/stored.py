@@ -15,14 +15,14 @@ import torch
 import xxhash
 
 from lmres.adapters.capture.layout import parse_header
-from lmres.adapters.capture.shards import Box, held_box, overlap, shape_of, whole_box, within
+from lmres.adapters.capture.shards import Box, full_box, local_box, overlap, relative_index, shape_of
 from lmres.adapters.capture.state import ShardSpec
-from lmres.adapters.capture.tensors import memory_of, quiet
+from lmres.adapters.capture.tensors import plain_tensor_ops, writable_view
 from lmres.adapters.capture.values import Json
 from lmres.errors import CaptureError, VaultError
 from lmres.gemini.reading import CheckedReader, StepSource
 
-_LEAST_SLAB_BYTES = 1 << 20
+_MIN_READ_BUFFER_BYTES = 1 << 20
 RootMeta = TypedDict("RootMeta", {"class": str, "parameters": list[list[str]], "buffers": list[list[str]]})
 """A model, with pairs of a name and its item."""
 ParameterStates = list[tuple[int, int, Json]]
@@ -47,7 +47,7 @@ class StoredMeta(TypedDict):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoredItem:
-    """One item in the snapshot of one rank. ``shape``: of what is stored. ``spec``: see ``tensors.spec_of``.
+    """One item in the snapshot of one rank. ``shape``: of what is stored. ``spec``: see ``tensors.shard_spec_of``.
     ``packed_by``: the tensor class that alone can give the values of these bytes."""
 
     dtype: torch.dtype
@@ -62,7 +62,7 @@ class StoredItem:
         return int(math.prod(self.shape) * self.dtype.itemsize)
 
     @property
-    def whole_shape(self) -> tuple[int, ...]:
+    def global_shape(self) -> tuple[int, ...]:
         if self.spec is None:
             return self.shape
         return tuple(self.spec["shape"])
@@ -73,12 +73,12 @@ class StoredItem:
         sharding = None
         if self.spec is not None:
             sharding = (self.spec["placements"], self.spec["mesh"])
-        return self.dtype, self.whole_shape, sharding
+        return self.dtype, self.global_shape, sharding
 
     @property
     def box(self) -> Box | None:
         """See ``shards.box_of``."""
-        return held_box(self.shape, self.spec)
+        return local_box(self.shape, self.spec)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -99,19 +99,19 @@ class StoredStep:
         self.source = source
         self._reader = CheckedReader(source)
         self._headers: dict[int, StoredHeader] = {}
-        self._equal: dict[str, Any] = {}
+        self._interned: dict[str, Any] = {}
 
     @property
     def ranks(self) -> range:
         any_rank = next(iter(self._headers), 0)
-        return range(self.source.copy(any_rank).world_size)
+        return range(self.source.snapshot_info(any_rank).world_size)
 
     def finish(self) -> None:
         """See ``CheckedReader.finish``."""
         self._reader.finish()
 
     @contextlib.contextmanager
-    def checked(self) -> Iterator[None]:
+    def verify_on_error(self) -> Iterator[None]:
         """If the block fails because of what it has read, raise StateError instead if those bytes were damaged."""
         try:
             yield
@@ -123,7 +123,7 @@ class StoredStep:
 
     def header(self, rank: int) -> StoredHeader:
         if rank not in self._headers:
-            with self.checked():
+            with self.verify_on_error():
                 try:
                     self._headers[rank] = self._read_header(rank)
                 except (KeyError, TypeError, ValueError, AttributeError) as error:
@@ -136,7 +136,7 @@ class StoredStep:
         Each shard comes from the first of ``ranks`` that has it, and later ranks are not looked at. A tensor that is no
         DTensor counts as whole.
         """
-        with quiet(), self.checked():
+        with plain_tensor_ops(), self.verify_on_error():
             if ranks is None:
                 ranks = self.ranks
 
@@ -155,7 +155,7 @@ class StoredStep:
                     raise CaptureError(f"'{item}' is packed by {entry.packed_by}, so lmres cannot join or convert it")
 
                 if box is None:
-                    box = whole_box(entry.whole_shape)
+                    box = full_box(entry.global_shape)
                 if first_entry is None or target is None:
                     first_entry = entry
                     target = torch.empty(shape_of(box), dtype=entry.dtype, device="cpu")
@@ -168,7 +168,9 @@ class StoredStep:
 
                 common = overlap(shard_box, box)
                 if shard_box not in copied_boxes and all(common):
-                    self._copy(rank, entry, within(common, shard_box), target[(*within(common, box), ...)])
+                    self._read_into(
+                        rank, entry, relative_index(common, shard_box), target[(*relative_index(common, box), ...)]
+                    )
                     copied_boxes.add(shard_box)
                     copied_elements += math.prod(shape_of(common))
                 if copied_elements == target.numel():
@@ -180,14 +182,14 @@ class StoredStep:
         read = self._reader.read if is_checked else self.source.read
         entry = self.header(rank).entries[item]
         hasher = xxhash.xxh3_128()
-        buffer = memoryview(bytearray(min(entry.nbytes, _slab_bytes(entry))))
-        for offset in range(0, entry.nbytes, _slab_bytes(entry)):
+        buffer = memoryview(bytearray(min(entry.nbytes, _read_buffer_bytes(entry))))
+        for offset in range(0, entry.nbytes, _read_buffer_bytes(entry)):
             chunk = buffer[: entry.nbytes - offset]
             read(rank, entry.part, entry.offset + offset, chunk)
             hasher.update(chunk)
         return hasher.hexdigest()
 
-    def _copy(self, rank: int, entry: StoredItem, index: tuple[slice, ...], into: torch.Tensor) -> None:
+    def _read_into(self, rank: int, entry: StoredItem, index: tuple[slice, ...], target: torch.Tensor) -> None:
         """Copy a part of a shard. Only whole rows follow one another in the snapshot."""
         if index:
             rows = index[0]
@@ -196,21 +198,21 @@ class StoredStep:
             rows = slice(0, 1)
             row_bytes = entry.nbytes
 
-        if into.is_contiguous() and into.nbytes == (rows.stop - rows.start) * row_bytes:
-            self._reader.read(rank, entry.part, entry.offset + rows.start * row_bytes, memory_of(into))
+        if target.is_contiguous() and target.nbytes == (rows.stop - rows.start) * row_bytes:
+            self._reader.read(rank, entry.part, entry.offset + rows.start * row_bytes, writable_view(target))
             return
 
-        rows_per_chunk = max(1, _slab_bytes(entry) // row_bytes)
-        buffer = torch.empty((min(rows_per_chunk, len(into)), *entry.shape[1:]), dtype=entry.dtype, device="cpu")
-        for row in range(0, len(into), rows_per_chunk):
-            chunk = buffer[: len(into) - row]
-            self._reader.read(rank, entry.part, entry.offset + (rows.start + row) * row_bytes, memory_of(chunk))
+        rows_per_chunk = max(1, _read_buffer_bytes(entry) // row_bytes)
+        buffer = torch.empty((min(rows_per_chunk, len(target)), *entry.shape[1:]), dtype=entry.dtype, device="cpu")
+        for row in range(0, len(target), rows_per_chunk):
+            chunk = buffer[: len(target) - row]
+            self._reader.read(rank, entry.part, entry.offset + (rows.start + row) * row_bytes, writable_view(chunk))
             # Torch cannot copy all types. So the bytes of an element are one more dimension.
             source = chunk[(slice(None), *index[1:])].unsqueeze(-1).view(torch.uint8)
-            into[row : row + rows_per_chunk].unsqueeze(-1).view(torch.uint8).copy_(source)
+            target[row : row + rows_per_chunk].unsqueeze(-1).view(torch.uint8).copy_(source)
 
     def _read_header(self, rank: int) -> StoredHeader:
-        own_bytes = self.source.copy(rank).own.length
+        own_bytes = self.source.snapshot_info(rank).own.length
         length_prefix = bytearray(8)
         self._reader.read(rank, "own", 0, memoryview(length_prefix))
         length = 8 + int.from_bytes(length_prefix, "little")
@@ -237,7 +239,7 @@ class StoredStep:
                 shape=tuple(header_entry.shape),
                 part=part,
                 offset=offset,
-                spec=self._once(note.get("shard")),
+                spec=self._intern(note.get("shard")),
                 packed_by=wrapper["class"] if wrapper and wrapper["is_packed"] else "",
             )
             entries[sys.intern(name)] = entry
@@ -245,15 +247,15 @@ class StoredStep:
             if entry.nbytes != stored_bytes:
                 raise ValueError(f"'{name}' has {stored_bytes} bytes, which does not fit its shape")
 
-        interned_meta: Any = {key: self._once(meta[key]) for key in StoredMeta.__annotations__ if key in meta}
+        interned_meta: Any = {key: self._intern(meta[key]) for key in StoredMeta.__annotations__ if key in meta}
         return StoredHeader(meta=interned_meta, entries=entries)
 
-    def _once(self, value: Any) -> Any:
+    def _intern(self, value: Any) -> Any:
         if not value:
             return value
         digest = xxhash.xxh3_128_hexdigest(json.dumps(value).encode())
-        return self._equal.setdefault(digest, value)
+        return self._interned.setdefault(digest, value)
 
 
-def _slab_bytes(entry: StoredItem) -> int:
-    return max(_LEAST_SLAB_BYTES, entry.nbytes // 4)
+def _read_buffer_bytes(entry: StoredItem) -> int:
+    return max(_MIN_READ_BUFFER_BYTES, entry.nbytes // 4)

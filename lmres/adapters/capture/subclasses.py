@@ -15,56 +15,56 @@ from typing import Any
 
 import torch
 
-from lmres.adapters.capture.tensors import dtensor_class, local
+from lmres.adapters.capture.tensors import dtensor_class, to_local
 from lmres.adapters.capture.values import Json, decode, encode
 from lmres.errors import CaptureError, UnsupportedState
 from lmres.system.classes import subclasses
 
 
-def wrapper_in(tensor: torch.Tensor) -> Any:
+def wrapper_subclass_of(tensor: torch.Tensor) -> Any:
     """Return the tensor of such a subclass that this is, or that is its shard. None if there is none."""
     cls = type(tensor)
     if not hasattr(cls, "__tensor_flatten__") or cls.__name__ == "AsyncCollectiveTensor":
         return None
     if issubclass(cls, dtensor_class() or ()):
-        return wrapper_in(tensor._local_tensor)
+        return wrapper_subclass_of(tensor._local_tensor)
     return tensor
 
 
-def inner_of(wrapper: torch.Tensor) -> dict[str, Any]:
+def inner_tensors(wrapper: torch.Tensor) -> dict[str, Any]:
     names, _ = wrapper.__tensor_flatten__()
     return {name: getattr(wrapper, name) for name in names}
 
 
-def first_part(tensor: torch.Tensor, where: str) -> torch.Tensor:
+def primary_tensor(tensor: torch.Tensor, where: str) -> torch.Tensor:
     """Return ``local(tensor)``, or the plain tensor that stands for a subclass. Raises CaptureError."""
-    wrapper = wrapper_in(tensor)
+    wrapper = wrapper_subclass_of(tensor)
     if wrapper is None:
-        return local(tensor, where)
+        return to_local(tensor, where)
 
-    inner = inner_of(wrapper)
+    inner = inner_tensors(wrapper)
     first = next(iter(inner.values()), tensor)
-    if inner and wrapper_in(first) is not None:
+    if inner and wrapper_subclass_of(first) is not None:
         raise UnsupportedState(
-            f"{where} is a {_label(type(wrapper))} around another tensor subclass; nested subclasses cannot be captured"
+            f"{where} is a {_qualified_name(type(wrapper))} around another tensor subclass; nested subclasses cannot be captured"
         )
-    return local(first, where)
+    return to_local(first, where)
 
 
-def describe(wrapper: torch.Tensor, put: Callable[[str, torch.Tensor], str]) -> dict[str, Any]:
+def describe(wrapper: torch.Tensor, add_tensor: Callable[[str, torch.Tensor], str]) -> dict[str, Any]:
     """Return the note. ``put`` stores a further inner tensor, and returns its item."""
-    (first_name, _), *remaining = inner_of(wrapper).items()
+    (first_name, _), *remaining = inner_tensors(wrapper).items()
     return {
-        "class": _label(type(wrapper)),
+        "class": _qualified_name(type(wrapper)),
         "shape": list(wrapper.shape),
         "stride": list(wrapper.stride()),
-        "inner": [[first_name, None], *([name, put(name, tensor)] for name, tensor in remaining)],
-        "context": _context(wrapper),
+        "inner": [[first_name, None], *([name, add_tensor(name, tensor)] for name, tensor in remaining)],
+        "context": _encode_context(wrapper),
         "is_packed": _is_packed(wrapper),
     }
 
 
-def _context(wrapper: torch.Tensor) -> list[Json]:
+def _encode_context(wrapper: torch.Tensor) -> list[Json]:
     try:
         _, context = wrapper.__tensor_flatten__()
         return [encode(context, ())]
@@ -73,37 +73,41 @@ def _context(wrapper: torch.Tensor) -> list[Json]:
 
 
 def _is_packed(wrapper: torch.Tensor) -> bool:
-    first, *others = inner_of(wrapper).values()
+    first, *others = inner_tensors(wrapper).values()
     return bool(others or first.shape != wrapper.shape or first.dtype != wrapper.dtype)
 
 
-def misfit(note: Mapping[str, Any] | None, tensor: torch.Tensor) -> str:
+def describe_mismatch(metadata: Mapping[str, Any] | None, tensor: torch.Tensor) -> str:
     """Return why the item with this note cannot be copied into a tensor; empty if it can."""
-    wrapper = wrapper_in(tensor)
-    saved_class = note["class"] if note else "plain tensor"
-    current_class = "plain tensor" if wrapper is None else _label(type(wrapper))
+    wrapper = wrapper_subclass_of(tensor)
+    saved_class = metadata["class"] if metadata else "plain tensor"
+    current_class = "plain tensor" if wrapper is None else _qualified_name(type(wrapper))
     if saved_class != current_class:
-        is_packed = (note is not None and note["is_packed"]) or (wrapper is not None and _is_packed(wrapper))
+        is_packed = (metadata is not None and metadata["is_packed"]) or (wrapper is not None and _is_packed(wrapper))
         if not is_packed:
             return ""
         return f"was captured as a {saved_class}, but here it is a {current_class}"
 
-    if note is not None:
-        context = _context(wrapper)
-        if note["context"] != context:
-            return f"was captured with the settings {note['context']}, but here it has {context}"
+    if metadata is not None:
+        context = _encode_context(wrapper)
+        if metadata["context"] != context:
+            return f"was captured with the settings {metadata['context']}, but here it has {context}"
     return ""
 
 
-def made_of(note: Mapping[str, Any], inner: dict[str, torch.Tensor]) -> torch.Tensor | None:
+def rebuild(metadata: Mapping[str, Any], inner: dict[str, torch.Tensor]) -> torch.Tensor | None:
     """Return a new tensor. None if that is not possible: nothing is imported for it."""
-    cls: Any = next((subclass for subclass in subclasses(torch.Tensor) if _label(subclass) == note["class"]), None)
-    if cls is None or not note["context"]:
+    cls: Any = next(
+        (subclass for subclass in subclasses(torch.Tensor) if _qualified_name(subclass) == metadata["class"]), None
+    )
+    if cls is None or not metadata["context"]:
         return None
-    context = decode(note["context"][0], lambda *_: torch.empty(0))
-    tensor: torch.Tensor = cls.__tensor_unflatten__(inner, context, torch.Size(note["shape"]), tuple(note["stride"]))
+    context = decode(metadata["context"][0], lambda *_: torch.empty(0))
+    tensor: torch.Tensor = cls.__tensor_unflatten__(
+        inner, context, torch.Size(metadata["shape"]), tuple(metadata["stride"])
+    )
     return tensor
 
 
-def _label(kind: type) -> str:
-    return f"{kind.__module__}.{kind.__qualname__}"
+def _qualified_name(cls: type) -> str:
+    return f"{cls.__module__}.{cls.__qualname__}"

@@ -22,7 +22,7 @@ from lmres.adapters.capture.state import ShardSpec
 from lmres.errors import CaptureError, UnsupportedState
 
 # The types that safetensors supports since 0.4. Others are stored as bytes, with their true type in the meta data.
-FORMAT_NAMES = {
+SAFETENSORS_CODES = {
     "float64": "F64",
     "float32": "F32",
     "float16": "F16",
@@ -39,11 +39,18 @@ FORMAT_NAMES = {
     "float8_e4m3fn": "F8_E4M3",
     "float8_e5m2": "F8_E5M2",
 }
-AS_BYTES = ("complex32", "complex64", "complex128", "float8_e4m3fnuz", "float8_e5m2fnuz", "float8_e8m0fnu")
+DTYPES_STORED_AS_BYTES = (
+    "complex32",
+    "complex64",
+    "complex128",
+    "float8_e4m3fnuz",
+    "float8_e5m2fnuz",
+    "float8_e8m0fnu",
+)
 DTYPES: dict[str, torch.dtype] = {
-    name: getattr(torch, name) for name in (*FORMAT_NAMES, *AS_BYTES) if hasattr(torch, name)
+    name: getattr(torch, name) for name in (*SAFETENSORS_CODES, *DTYPES_STORED_AS_BYTES) if hasattr(torch, name)
 }
-NAMES = {dtype: name for name, dtype in DTYPES.items()}
+DTYPE_NAMES = {dtype: name for name, dtype in DTYPES.items()}
 REPLICATE = "R"
 """The text of torch's ``Replicate``."""
 SAME_SIZE_INTEGER = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
@@ -58,7 +65,7 @@ _READ_ONLY = 0x100
 
 
 @contextlib.contextmanager
-def quiet() -> Iterator[None]:
+def plain_tensor_ops() -> Iterator[None]:
     """Run operations without gradients, tensor subclasses and torch modes, so that the program does not notice."""
     with torch._C.DisableTorchFunction(), torch.no_grad():
         if not torch._C._len_torch_dispatch_stack():  # the usual case, and much faster
@@ -75,10 +82,10 @@ def scalar(tensor: torch.Tensor) -> Any:
 
 def as_bytes(tensor: torch.Tensor) -> bytes:
     """Return a copy of ``borrowed(tensor)``."""
-    return borrowed(tensor).tobytes()
+    return readonly_view(tensor).tobytes()
 
 
-def borrowed(tensor: torch.Tensor) -> memoryview:
+def readonly_view(tensor: torch.Tensor) -> memoryview:
     """Return the memory of a contiguous tensor on the CPU, to read while the tensor lives. Works without NumPy."""
     if not tensor.numel():
         return memoryview(b"")
@@ -86,7 +93,7 @@ def borrowed(tensor: torch.Tensor) -> memoryview:
     return view
 
 
-def memory_of(tensor: torch.Tensor) -> memoryview:
+def writable_view(tensor: torch.Tensor) -> memoryview:
     """Return the memory of a contiguous tensor on the CPU, as a writable view that keeps it. Works without NumPy."""
     memory = (ctypes.c_ubyte * tensor.nbytes).from_address(_address(tensor))
     memory.tensor = tensor
@@ -99,9 +106,9 @@ def _address(tensor: torch.Tensor) -> int:
     return int(tensor.data_ptr())
 
 
-def bytes_of(tensor: torch.Tensor) -> torch.Tensor:
+def as_byte_tensor(tensor: torch.Tensor) -> torch.Tensor:
     """Return the contents as a flat tensor of bytes: the same memory, unless the tensor is not contiguous."""
-    dense = bits(tensor).contiguous()
+    dense = view_as_bits(tensor).contiguous()
     return dense.as_strided((dense.numel(),), (1,)).view(torch.uint8)  # ``view`` keeps any stride of a single element
 
 
@@ -111,25 +118,25 @@ def dtensor_class() -> type[torch.Tensor] | None:
     return getattr(module, "DTensor", None)
 
 
-_plain: dict[type, bool] = {torch.Tensor: True, torch.nn.Parameter: True}
+_is_plain_class: dict[type, bool] = {torch.Tensor: True, torch.nn.Parameter: True}
 """Whether tensors of a class behave like ``torch.Tensor``, as in a subclass that only adds attributes."""
 
 
-def local(tensor: torch.Tensor, where: str) -> torch.Tensor:
+def to_local(tensor: torch.Tensor, where: str) -> torch.Tensor:
     """Return the part of a tensor that this process holds. Raises CaptureError if it cannot be captured exactly."""
     cls = type(tensor)
-    is_plain = _plain.get(cls)
+    is_plain = _is_plain_class.get(cls)
     if is_plain is None:
         if issubclass(cls, torch.nn.parameter.UninitializedTensorMixin):
             raise CaptureError(f"{where} has no size yet ({cls.__name__}): run one forward first")
         dtensor_cls = dtensor_class()
         if dtensor_cls is not None and issubclass(cls, dtensor_cls):
-            return local(tensor._local_tensor, where)
+            return to_local(tensor._local_tensor, where)
         if cls.__name__ == "AsyncCollectiveTensor":  # the output of a parallel layer
-            return local(tensor.trigger_wait(), where)
+            return to_local(tensor.trigger_wait(), where)
         function = getattr(cls.__torch_function__, "__func__", cls.__torch_function__)
         is_plain = function in _PLAIN_FUNCTION and cls.__torch_dispatch__ is _PLAIN_DISPATCH
-        _plain[cls] = is_plain
+        _is_plain_class[cls] = is_plain
 
     if not is_plain:
         raise UnsupportedState(
@@ -138,7 +145,7 @@ def local(tensor: torch.Tensor, where: str) -> torch.Tensor:
         )
     if tensor.layout is not torch.strided:
         raise UnsupportedState(f"{where} is sparse ({tensor.layout}); only dense tensors can be captured")
-    if tensor.dtype not in NAMES:
+    if tensor.dtype not in DTYPE_NAMES:
         raise UnsupportedState(f"{where} has the type {tensor.dtype}, which cannot be captured")
     if tensor.device.type not in ("cpu", "cuda"):
         raise CaptureError(f"{where} is on the device '{tensor.device}'; only tensors on cpu and cuda can be captured")
@@ -163,7 +170,7 @@ def is_freed(tensor: torch.Tensor) -> bool:
     return bool(tensor.numel() > 0 and not storage.nbytes())
 
 
-def core(tensor: torch.Tensor) -> torch.Tensor:
+def unexpand(tensor: torch.Tensor) -> torch.Tensor:
     """Return the tensor without repeated elements: a dimension with stride 0 gets size 1."""
     if tensor.is_contiguous() or 0 not in tensor.stride():
         return tensor
@@ -173,7 +180,7 @@ def core(tensor: torch.Tensor) -> torch.Tensor:
     return tensor
 
 
-def bits(tensor: torch.Tensor) -> torch.Tensor:
+def view_as_bits(tensor: torch.Tensor) -> torch.Tensor:
     """Return the same memory as integers, so that a comparison distinguishes -0.0 from 0.0, and NaN equals itself."""
     tensor = tensor.resolve_conj().resolve_neg()
     if tensor.is_complex():
@@ -181,7 +188,7 @@ def bits(tensor: torch.Tensor) -> torch.Tensor:
     return tensor.view(SAME_SIZE_INTEGER[tensor.element_size()])
 
 
-def stored(tensor: torch.Tensor) -> torch.Tensor:
+def raw_real_view(tensor: torch.Tensor) -> torch.Tensor:
     """Return the real numbers in a tensor's memory, without a copy. Those of a lazy negation have the other sign."""
     if tensor.is_conj():
         tensor = tensor.conj()
@@ -192,7 +199,7 @@ def stored(tensor: torch.Tensor) -> torch.Tensor:
     return tensor
 
 
-def extremes(tensor: torch.Tensor) -> torch.Tensor:
+def float8_extremes(tensor: torch.Tensor) -> torch.Tensor:
     """Return three values of a float8 tensor, as float32. If any of its values is not finite, one of these is not.
 
     torch cannot reduce these types. But each spells infinity and NaN with the highest bits of a sign, or with 0x80."""
@@ -209,7 +216,7 @@ def is_finite(tensor: torch.Tensor) -> bool:
     if tensor.is_complex():
         tensor = torch.view_as_real(tensor)
     if tensor.element_size() == 1:
-        tensor = extremes(tensor)
+        tensor = float8_extremes(tensor)
 
     if math.isfinite(scalar(tensor.sum())):
         return True
@@ -220,14 +227,14 @@ def is_zero(tensor: torch.Tensor) -> bool:
     """Return whether every element is +0."""
     if tensor.numel() == 0:
         return True
-    integers = bits(tensor)
+    integers = view_as_bits(tensor)
     sample = integers[tuple(slice(None, None, size // 32 | 1) for size in integers.shape)]
     if scalar(sample.any()):  # so most gradients need not be read completely
         return False
     return not scalar(integers.any())
 
 
-def spec_of(tensor: torch.Tensor) -> ShardSpec | None:
+def shard_spec_of(tensor: torch.Tensor) -> ShardSpec | None:
     """Return where a shard belongs, as JSON; None for a plain tensor."""
     dtensor_cls = dtensor_class()
     if dtensor_cls is None or not isinstance(tensor, dtensor_cls):
@@ -241,8 +248,8 @@ def spec_of(tensor: torch.Tensor) -> ShardSpec | None:
     }
 
 
-def without_replica(spec: ShardSpec | None) -> ShardSpec | None:
-    """Return what ``spec_of`` does, without the coordinates that only tell replicas of the same shard apart."""
+def without_replica_axes(spec: ShardSpec | None) -> ShardSpec | None:
+    """Return what ``shard_spec_of`` does, without the coordinates that only tell replicas of the same shard apart."""
     if spec is None or len(spec["coordinate"]) != len(spec["placements"]):
         return spec  # not a shard, or this rank is not in the mesh
     axes = zip(spec["coordinate"], spec["placements"], strict=True)

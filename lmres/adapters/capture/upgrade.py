@@ -6,7 +6,7 @@ format release     differs from the next line in
 1      ``f634b89`` the packing of random generators and of plain values; fewer notes, and fewer of the program's tensors
 1      ``c543680`` no notes about the set-up
 2      0.2.0       its log
-3      0.4.0       no description of the models' ``state_dict`` (``ModelNames``)
+3      0.4.0       no description of the models' ``state_dict`` (``StateDictInfo``)
 4                  values and tensors by path, at a forward; no graph of the variables, and no route to the loop
 5                  no extra state of modules, and no tensor subclasses (``subclasses``)
 6                  the parts of Grain's iterators, not their states
@@ -33,26 +33,32 @@ import msgspec
 import torch
 
 from lmres.adapters.capture.program import Tensors
-from lmres.adapters.capture.state import FORMAT, ModelNames
+from lmres.adapters.capture.state import FORMAT, StateDictInfo
 from lmres.adapters.capture.tensors import as_bytes
 from lmres.adapters.capture.values import encode
 from lmres.errors import CaptureError
 
 GENERATORS = "states of the generators"
-FIRST_VALUES = "values when the loop began"
-FIRST_SAMPLES = "samples of tensors when the loop began"
-_FIRST_RNG = "generators at the first start"
-_STILL_LEARNED = ("time", "highest step in ", "processes that wrote to", "version of Lightning's log", "rows of ")
+BASELINE_VALUES = "values when the loop began"
+BASELINE_SAMPLES = "samples of tensors when the loop began"
+_INITIAL_RNG = "generators at the first start"
+_RETAINED_KEY_PREFIXES = (
+    "time",
+    "highest step in ",
+    "processes that wrote to",
+    "version of Lightning's log",
+    "rows of ",
+)
 """How those keys of ``learned`` begin that are still read."""
 _SETUP = "settings of the set-up"
-_PACKED = b"\x95"
+_MSGPACK_PREFIX = b"\x95"
 """MessagePack's list of five. The first release began with the size of torch's state, which is an even number."""
-_FIRST_HEADER = struct.Struct("<III?d?iBd")
+_V1_RNG_HEADER = struct.Struct("<III?d?iBd")
 _IN_USE = 1 << 62
 _NOT_IN_USE = -2
 """Steps of the last use, for objects of which it is not known."""
-_WRAPPERS = dict.fromkeys(("DistributedDataParallel", "DataParallel", "DeepSpeedEngine"), "module.")
-_WRAPPERS["OptimizedModule"] = "_orig_mod.module."
+_WRAPPER_PREFIXES = dict.fromkeys(("DistributedDataParallel", "DataParallel", "DeepSpeedEngine"), "module.")
+_WRAPPER_PREFIXES["OptimizedModule"] = "_orig_mod.module."
 """Before format 4 only the outermost class is known. What ``torch.compile`` wraps counts as DDP if it looks so."""
 
 
@@ -68,13 +74,13 @@ def upgrade_header(meta: dict[str, Any]) -> None:
     if meta["format"] < 4:
         meta["state_dicts"] = []
         for root in meta["roots"]:
-            prefix = _WRAPPERS.get(root["class"])
+            prefix = _WRAPPER_PREFIXES.get(root["class"])
             names = [name for name, _ in (*root["parameters"], *root["buffers"])]
             if prefix and all(name.startswith(prefix) for name in names):
                 wrapped = [prefix]
             else:
                 wrapped = []
-            meta["state_dicts"].append(msgspec.to_builtins(ModelNames(root["class"], wrapped)))
+            meta["state_dicts"].append(msgspec.to_builtins(StateDictInfo(root["class"], wrapped)))
 
 
 def upgrade(meta: dict[str, Any], tensors: Tensors) -> None:
@@ -82,21 +88,21 @@ def upgrade(meta: dict[str, Any], tensors: Tensors) -> None:
     if meta["format"] == 1:
         if "cpu" not in meta["rng"]:
             _pack_generators(meta, tensors)
-            _rewrite_notes(meta, tensors)
-        if FIRST_VALUES in dict(meta["extra_tensors"]):  # ``lmres.enable`` stores no notes
+            _upgrade_v1_notes(meta, tensors)
+        if BASELINE_VALUES in dict(meta["extra_tensors"]):  # ``lmres.enable`` stores no notes
             _set_note(meta, tensors, _SETUP, b'{"built":{},"numbers":{},"shapes":""}')
-    if meta["format"] < 5 and FIRST_VALUES in dict(meta["extra_tensors"]):
-        _add_notes(meta, tensors)
+    if meta["format"] < 5 and BASELINE_VALUES in dict(meta["extra_tensors"]):
+        _upgrade_v4_notes(meta, tensors)
     meta["format"] = FORMAT
 
 
-def repacked(data: bytes) -> bytes:
+def upgrade_packed_rng(data: bytes) -> bytes:
     """Return the packed random generators of any release as ``rng.pack`` packs them."""
-    if data.startswith(_PACKED) or len(data) < _FIRST_HEADER.size:
+    if data.startswith(_MSGPACK_PREFIX) or len(data) < _V1_RNG_HEADER.size:
         return data
 
-    torch_size, version, num_words, has_gauss, gauss, has_numpy, *numpy_scalars = _FIRST_HEADER.unpack_from(data)
-    body = data[_FIRST_HEADER.size :]
+    torch_size, version, num_words, has_gauss, gauss, has_numpy, *numpy_scalars = _V1_RNG_HEADER.unpack_from(data)
+    body = data[_V1_RNG_HEADER.size :]
     python_end = torch_size + 4 * num_words
     if not has_gauss:
         gauss = None
@@ -119,31 +125,33 @@ def _pack_generators(meta: dict[str, Any], tensors: Tensors) -> None:
         numpy_state = (as_bytes(tensors[key_item]), *scalars)
 
     packed = as_bytes(tensors[old_rng["torch"]]), version, as_bytes(tensors[words_item]), gauss, numpy_state
-    tensors["rng.cpu"] = _tensor(msgspec.msgpack.encode(packed))
+    tensors["rng.cpu"] = _bytes_to_tensor(msgspec.msgpack.encode(packed))
     meta["rng"] = {"cpu": "rng.cpu", "cuda": old_rng["cuda"]}
 
 
-def _rewrite_notes(meta: dict[str, Any], tensors: Tensors) -> None:
+def _upgrade_v1_notes(meta: dict[str, Any], tensors: Tensors) -> None:
     notes = json.loads(meta["extra"])
     items = dict(meta["extra_tensors"])
-    baseline = json.loads(as_bytes(tensors[items[FIRST_VALUES]]))
-    generators = _split(as_bytes(tensors[items[GENERATORS]]), notes.pop("initial_rng"), notes.pop("loaders"))
+    baseline = json.loads(as_bytes(tensors[items[BASELINE_VALUES]]))
+    generators = _split_rng_states(as_bytes(tensors[items[GENERATORS]]), notes.pop("initial_rng"), notes.pop("loaders"))
     _set_note(meta, tensors, GENERATORS, msgspec.msgpack.encode(generators))
-    baseline = {path: _value(encoded) for path, encoded in baseline.items()}
-    _set_note(meta, tensors, FIRST_VALUES, json.dumps(baseline).encode())
-    _set_note(meta, tensors, FIRST_SAMPLES, b"{}")
+    baseline = {path: _upgrade_value(encoded) for path, encoded in baseline.items()}
+    _set_note(meta, tensors, BASELINE_VALUES, json.dumps(baseline).encode())
+    _set_note(meta, tensors, BASELINE_SAMPLES, b"{}")
 
     other_kinds = ("optimizers", "schedulers", "scalers")
     notes |= {
-        "changed": {path: _value(encoded) for path, encoded in notes["changed"].items()},
-        "python_generators": {path: _generator(state) for path, state in notes["python_generators"].items()},
+        "changed": {path: _upgrade_value(encoded) for path, encoded in notes["changed"].items()},
+        "python_generators": {
+            path: _upgrade_generator_state(state) for path, state in notes["python_generators"].items()
+        },
         "offsets": {},
         "first_generators": {},
         "started_at": 0,
         "learned": {},
         "lost_times": [],
         "living": {
-            "roots": _roots(meta["roots"]),
+            "roots": _infer_root_usage(meta["roots"]),
             **{kind: [(index + 1, _IN_USE) for index in range(len(meta[kind]))] for kind in other_kinds},
         },
         "may_lack_tensors": True,
@@ -151,21 +159,21 @@ def _rewrite_notes(meta: dict[str, Any], tensors: Tensors) -> None:
     meta["extra"] = json.dumps(notes)
 
 
-def _split(data: bytes, initial: int, iterators: list[list[int]]) -> tuple[bytes, dict[int, Any]]:
+def _split_rng_states(data: bytes, initial_bytes: int, iterators: list[list[int]]) -> tuple[bytes, dict[int, Any]]:
     """Return the generators of the first start, and the notes of the iterators. Their loader, their number of batches
     and their place are not known, which is noted as 0."""
-    offset = initial
+    offset = initial_bytes
     notes = {}
     for number, delivered, *sizes in iterators:
         states = []
         for size in sizes:
-            states.append(repacked(data[offset : offset + size]))
+            states.append(upgrade_packed_rng(data[offset : offset + size]))
             offset += size
         notes[number] = delivered, states, 0, 0, 0
-    return repacked(data[:initial]), notes
+    return upgrade_packed_rng(data[:initial_bytes]), notes
 
 
-def _roots(roots: list[dict[str, Any]]) -> list[tuple[int, int]]:
+def _infer_root_usage(roots: list[dict[str, Any]]) -> list[tuple[int, int]]:
     """Return number and last use of each root. A part of an earlier root counted as a root too; now it has none."""
     usages = []
     count = 0
@@ -182,8 +190,8 @@ def _roots(roots: list[dict[str, Any]]) -> list[tuple[int, int]]:
     return usages
 
 
-def _value(spelled: Any) -> Any:
-    match spelled:
+def _upgrade_value(encoded: Any) -> Any:
+    match encoded:
         case {"f": text}:
             return float.fromhex(text)
         case {"c": [real, imag]}:
@@ -192,19 +200,19 @@ def _value(spelled: Any) -> Any:
             return items
         case {"i": text}:
             return int(text, 16)
-    return spelled
+    return encoded
 
 
-def _generator(spelled: dict[str, Any]) -> Any:
-    """Return the state of a generator that the program has made, as ``rng.state_of`` does."""
-    ((kind, state),) = spelled.items()
+def _upgrade_generator_state(encoded: dict[str, Any]) -> Any:
+    """Return the state of a generator that the program has made, as ``rng.get_generator_state`` does."""
+    ((kind, state),) = encoded.items()
     if kind == "python":
         version, words, gauss = state
         return {"tuple": [version, {"tuple": words}, gauss]}
-    return _of_numpy(state)
+    return _upgrade_numpy_state(state)
 
 
-def _of_numpy(state: Any) -> Any:
+def _upgrade_numpy_state(state: Any) -> Any:
     match state:
         case {"array": values, "dtype": dtype}:
             import numpy
@@ -213,19 +221,19 @@ def _of_numpy(state: Any) -> Any:
         case {"int": text}:
             return int(text, 16)
         case dict():
-            return {"dict": [[key, _of_numpy(value)] for key, value in state.items()]}
+            return {"dict": [[key, _upgrade_numpy_state(value)] for key, value in state.items()]}
     return state
 
 
 # -- from format 4 to 5 ------------------------------------------------------------------------------------------------
 
 
-def _add_notes(meta: dict[str, Any], tensors: Tensors) -> None:
+def _upgrade_v4_notes(meta: dict[str, Any], tensors: Tensors) -> None:
     notes = json.loads(meta["extra"])
     items = dict(meta["extra_tensors"])
     setup = json.loads(as_bytes(tensors[items[_SETUP]]))
     initial_rng, *_ = msgspec.msgpack.decode(as_bytes(tensors[items[GENERATORS]]))
-    _set_note(meta, tensors, _FIRST_RNG, initial_rng)
+    _set_note(meta, tensors, _INITIAL_RNG, initial_rng)
 
     last_used_steps: dict[str, list[int]] = {}
     for kind, usages in notes["living"].items():
@@ -240,7 +248,7 @@ def _add_notes(meta: dict[str, Any], tensors: Tensors) -> None:
 
     notes |= {
         "set_up": setup | {"life": notes["life"], "generators": notes["first_generators"], "files": []},
-        "learned": {key: value for key, value in notes["learned"].items() if key.startswith(_STILL_LEARNED)},
+        "learned": {key: value for key, value in notes["learned"].items() if key.startswith(_RETAINED_KEY_PREFIXES)},
         "used": last_used_steps,
         "is_in_loop": True,
         "unsought": (
@@ -257,9 +265,9 @@ def _add_notes(meta: dict[str, Any], tensors: Tensors) -> None:
 def _set_note(meta: dict[str, Any], tensors: Tensors, name: str, data: bytes) -> None:
     items = dict(meta["extra_tensors"])
     item = items.setdefault(name, f"x.{name}")
-    tensors[item] = _tensor(data)
+    tensors[item] = _bytes_to_tensor(data)
     meta["extra_tensors"] = list(map(list, items.items()))
 
 
-def _tensor(data: bytes) -> torch.Tensor:
+def _bytes_to_tensor(data: bytes) -> torch.Tensor:
     return torch.frombuffer(bytearray(data), dtype=torch.uint8)

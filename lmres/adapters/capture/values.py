@@ -32,32 +32,34 @@ from lmres.adapters.capture.tensors import DTYPES
 from lmres.errors import CaptureError
 
 Json: TypeAlias = "bool | int | float | str | Sequence[Json] | Mapping[str, Json] | None"
-Path = tuple[object, ...]
-Put = Callable[[torch.Tensor, Path], str]
-Get = Callable[[str, object], torch.Tensor]
+ValuePath = tuple[object, ...]
+PutTensor = Callable[[torch.Tensor, ValuePath], str]
+GetTensor = Callable[[str, object], torch.Tensor]
 
 MAX_DEPTH = 64
-_AS_IS = (type(None), bool, int, str)
-_SEQUENCES: dict[type, str] = {tuple: "tuple", frozenset: "frozenset", set: "set", torch.Size: "size"}
-_MAPPINGS: dict[type, str] = {dict: "dict", OrderedDict: "ordered", Counter: "counter"}
-_MAKE = {name: cls for cls, name in (_SEQUENCES | _MAPPINGS).items()}
-_FROM_TEXT = {"float": float, "bytes": bytes.fromhex, "bytearray": bytearray.fromhex, "device": torch.device}
+_JSON_SCALARS = (type(None), bool, int, str)
+_SEQUENCE_TAGS: dict[type, str] = {tuple: "tuple", frozenset: "frozenset", set: "set", torch.Size: "size"}
+_MAPPING_TAGS: dict[type, str] = {dict: "dict", OrderedDict: "ordered", Counter: "counter"}
+_CONTAINER_BY_TAG = {name: cls for cls, name in (_SEQUENCE_TAGS | _MAPPING_TAGS).items()}
+_PARSER_BY_TAG = {"float": float, "bytes": bytes.fromhex, "bytearray": bytearray.fromhex, "device": torch.device}
 _NUMPY_KINDS = "biufc"
 
 
-def spelled(path: Path) -> str:
+def format_path(path: ValuePath) -> str:
     """Return a path as text for messages."""
     return ": ".join(str(part) for part in path)
 
 
-def _no_tensor(*_: object) -> NoReturn:
+def _reject_tensor(*_: object) -> NoReturn:
     raise TypeError("the state holds a tensor, where only plain values are expected")
 
 
-def encode(value: Any, path: Path, put: Put = _no_tensor, depth: int = 0, *, with_objects: bool = False) -> Json:
+def encode(
+    value: Any, path: ValuePath, put: PutTensor = _reject_tensor, depth: int = 0, *, with_objects: bool = False
+) -> Json:
     """Return a value as JSON. ``put`` stores a tensor and returns the name of its item."""
     cls: type = type(value)
-    if cls in _AS_IS:
+    if cls in _JSON_SCALARS:
         plain: Json = value
         return plain
     if isinstance(value, torch.Tensor):
@@ -66,7 +68,7 @@ def encode(value: Any, path: Path, put: Put = _no_tensor, depth: int = 0, *, wit
         return value if math.isfinite(value) else {"float": repr(value)}
 
     if depth >= MAX_DEPTH:
-        raise CaptureError(f"{spelled(path)} is nested deeper than {MAX_DEPTH} levels, or contains itself")
+        raise CaptureError(f"{format_path(path)} is nested deeper than {MAX_DEPTH} levels, or contains itself")
     encode_child = functools.partial(encode, put=put, depth=depth + 1, with_objects=with_objects)
     if isinstance(value, (list, tuple, set, frozenset, deque)):
         children: Iterable[object] = value
@@ -78,11 +80,11 @@ def encode(value: Any, path: Path, put: Put = _no_tensor, depth: int = 0, *, wit
             return encoded
         if isinstance(value, deque):
             return {"deque": [value.maxlen, encoded]}
-        if cls in _SEQUENCES:
-            return {_SEQUENCES[cls]: encoded}
-    if cls in _MAPPINGS:
+        if cls in _SEQUENCE_TAGS:
+            return {_SEQUENCE_TAGS[cls]: encoded}
+    if cls in _MAPPING_TAGS:
         pairs = [[encode_child(key, (*path, "key")), encode_child(child, (*path, key))] for key, child in value.items()]
-        return {_MAPPINGS[cls]: pairs}
+        return {_MAPPING_TAGS[cls]: pairs}
 
     if cls is bytes:
         return {"bytes": value.hex()}
@@ -94,7 +96,7 @@ def encode(value: Any, path: Path, put: Put = _no_tensor, depth: int = 0, *, wit
         return {"dtype": str(value).removeprefix("torch.")}
     if isinstance(value, torch.device):
         return {"device": str(value)}
-    if with_objects and depth and _plain_class(cls.__module__, cls.__qualname__) is cls:
+    if with_objects and depth and _find_plain_class(cls.__module__, cls.__qualname__) is cls:
         return {"object": [cls.__module__, cls.__qualname__, encode_child(vars(value), path)]}
 
     numpy = sys.modules.get("numpy")
@@ -102,12 +104,12 @@ def encode(value: Any, path: Path, put: Put = _no_tensor, depth: int = 0, *, wit
         shape = list(value.shape) if cls is numpy.ndarray else None
         return {"numpy": [value.dtype.str, shape, value.tobytes().hex()]}
     raise CaptureError(
-        f"{spelled(path)} is a {cls.__module__}.{cls.__qualname__}: only tensors, numbers, text, None and "
+        f"{format_path(path)} is a {cls.__module__}.{cls.__qualname__}: only tensors, numbers, text, None and "
         "lists, tuples, sets and dictionaries of those can be captured"
     )
 
 
-def _plain_class(module: str, name: str) -> Any:
+def _find_plain_class(module: str, name: str) -> Any:
     """Return an imported class whose objects are nothing but their attributes, so that making one runs no code."""
     package = module.partition(".")[0]
     if package in sys.stdlib_module_names or package in ("torch", "lmres"):
@@ -120,7 +122,7 @@ def _plain_class(module: str, name: str) -> Any:
     return cls
 
 
-def decode(value: Any, get: Get = _no_tensor, into: object = None) -> Any:
+def decode(value: Any, get: GetTensor = _reject_tensor, into: object = None) -> Any:
     """Return the original value. ``get(item, into)`` provides a tensor; ``into`` is the object now in its place."""
     if isinstance(value, list):
         current_by_index = dict(enumerate(into)) if isinstance(into, (list, tuple)) else {}
@@ -132,17 +134,17 @@ def decode(value: Any, get: Get = _no_tensor, into: object = None) -> Any:
     match kind:
         case "tensor":
             return get(body, into)
-        case _ if kind in _FROM_TEXT:
-            return _FROM_TEXT[kind](body)
+        case _ if kind in _PARSER_BY_TAG:
+            return _PARSER_BY_TAG[kind](body)
         case "tuple":
             return tuple(decode(body, get, into))
         case "set" | "frozenset" | "size":
-            return _MAKE[kind](decode(body, get))
+            return _CONTAINER_BY_TAG[kind](decode(body, get))
         case "dict" | "ordered" | "counter":
             keys = [decode(key, get) for key, _ in body]
             current: dict[object, object] = into if isinstance(into, dict) else {}
             items = {key: decode(child, get, current.get(key)) for key, (_, child) in zip(keys, body, strict=True)}
-            return _MAKE[kind](items)
+            return _CONTAINER_BY_TAG[kind](items)
         case "deque":
             maxlen, elements = body
             return deque(decode(elements, get), maxlen=maxlen)
@@ -154,7 +156,7 @@ def decode(value: Any, get: Get = _no_tensor, into: object = None) -> Any:
             return getattr(torch, body)
         case "object":
             module_name, class_name, attributes = body
-            cls = _plain_class(module_name, class_name)
+            cls = _find_plain_class(module_name, class_name)
             if cls is None:
                 raise CaptureError(
                     f"the saved state has a {class_name} of the module {module_name}, which is not imported"

@@ -12,7 +12,7 @@ Rules:
 6. A store that is slow or absent does not hold up the training. A step that finds it so is not saved.
 7. A URL cannot be locked. The program that starts last owns it, and an earlier one then removes no more steps.
 8. A step of another number of ranks is resharded (``capture.reshard``), and its history is continued.
-9. What replicas have in common is written once (``SharedParts``).
+9. What replicas have in common is written once (``SharedPartDeduplicator``).
 """
 
 import contextlib
@@ -37,86 +37,94 @@ from lmres.adapters.capture.layout import LoadedSnapshot, read
 from lmres.adapters.capture.reshard import Resharding
 from lmres.errors import CaptureError, ConfigError, DurableError, LmresError, ReshardRefused, StateError
 from lmres.gemini.files import layout, mount, write
-from lmres.gemini.files.damage import Damage, DamagedFile, explain, skipped
-from lmres.gemini.files.job import ENABLED, SnapshotToWrite, WriteJob
-from lmres.gemini.files.place import Place, Url
-from lmres.gemini.files.storage import storage_of
-from lmres.gemini.memory import Segment, digest_of
-from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart, complete_in_files, donor_of, sharing_ranks
+from lmres.gemini.files.damage import Damage, DamagedFile, describe_damage, describe_skipped_steps
+from lmres.gemini.files.job import STANDALONE, SnapshotToWrite, WriteJob
+from lmres.gemini.files.storage import open_storage
+from lmres.gemini.files.storage_path import StoragePath, Url
+from lmres.gemini.memory import Segment, compute_digest
+from lmres.gemini.protocol.inventory import (
+    PART_NAMES,
+    SnapshotInfo,
+    SnapshotKey,
+    StatePart,
+    complete_checkpoints,
+    donor_rank,
+    shared_part_writers,
+)
 from lmres.gemini.protocol.retention import Retention
-from lmres.gemini.reading import FilesSource
+from lmres.gemini.reading import CheckpointSource
 from lmres.gemini.wire.loop import lower_priority
-from lmres.system.sockets import in_thread
-from lmres.system.words import counted
+from lmres.system.formatting import pluralize
+from lmres.system.sockets import run_in_daemon_thread
 
 T = TypeVar("T")
-RUN = "enable"
+RUN_ID = "enable"
 LOCK_NAME = ".lock"
-LOCK_S = 100.0
+LOCK_TIMEOUT_S = 100.0
 """A file server may keep the lock of a dead host for 90 s."""
-ANSWER_S = 300.0
+STORAGE_TIMEOUT_S = 300.0
 """How long the directory may take to answer. The other ranks wait meanwhile, by default for 600 s at least."""
-_SLOW_S = 5.0
-_AGAIN_S = 1.0
-_ANEW = "or use another directory to start from scratch"
+_WARN_AFTER_S = 5.0
+_RETRY_INTERVAL_S = 1.0
+_START_OVER_HINT = "or use another directory to start from scratch"
 RETENTION = Retention()
-WRITING_SHARE = 0.1
+MAX_WRITE_FRACTION = 0.1
 """The most of the time that a rank may spend on writing."""
-TURN_S = 5.0
-TURN_BYTES_PER_S = 10 << 20
-"""A store counts as slow if a state takes longer than ``TURN_S``, and its size at this rate."""
+SLOW_WRITE_BASE_S = 5.0
+SLOW_WRITE_BYTES_PER_S = 10 << 20
+"""A store counts as slow if a state takes longer than ``SLOW_WRITE_BASE_S``, and its size at this rate."""
 _FAILED_WRITE_S = 1.0
-RESERVE_ROOM = 1.25
-LEAST_BYTES = 64 << 10
+RESERVE_HEADROOM = 1.25
+MIN_DEDUP_BYTES = 64 << 10
 """A smaller part is written sooner than it is waited for."""
-BEGIN_S = 2.0
+WRITER_START_TIMEOUT_S = 2.0
 """A writer that has not begun by then is not saving this step."""
-_LEAST_PAUSE_S = 0.005
+_MIN_POLL_S = 0.005
 
 
 @functools.cache
-def say(text: str) -> None:
+def log_once(text: str) -> None:
     """Print a message once."""
     sys.stderr.write(f"lmres: {text}\n")
 
 
-class FoundState(NamedTuple):
+class RankCheckpoint(NamedTuple):
     """The state of this rank. With ``resharding`` it is that of its donor, one of another number of ranks."""
 
     loaded: LoadedSnapshot
     resharding: Resharding | None
 
 
-def _topology(ranks: int) -> str:
+def _topology(world_size: int) -> str:
     """Return the shape of the group as it is stored in the manifests."""
-    return "1 rank" if ranks == 1 else f"{ranks} ranks"
+    return "1 rank" if world_size == 1 else f"{world_size} ranks"
 
 
-def complete(copies: Sequence[Copy]) -> list[Key]:
+def complete_keys(copies: Sequence[SnapshotInfo]) -> list[SnapshotKey]:
     """Return the steps that all ranks have saved, newest first."""
-    return sorted(complete_in_files(copies), reverse=True)
+    return sorted(complete_checkpoints(copies), reverse=True)
 
 
-def interval(*, write_s: float, step_s: float) -> int:
+def checkpoint_interval(*, write_s: float, step_s: float) -> int:
     """Return how many steps lie between two saved ones: the smallest power of two that leaves enough time to write."""
-    write_budget_per_step_s = WRITING_SHARE * max(step_s, 1e-6)
+    write_budget_per_step_s = MAX_WRITE_FRACTION * max(step_s, 1e-6)
     min_steps = max(write_s, 1e-6) / write_budget_per_step_s
     return 1 << max(0, math.ceil(math.log2(min_steps)))
 
 
-def _in_time(directory: Place, work: Callable[[], T]) -> T:
+def _run_with_timeout(directory: StoragePath, work: Callable[[], T]) -> T:
     """Return the result of work in a directory that may never answer. Raises TimeoutError then."""
-    future = in_thread(work)
-    if not wait([future], min(_SLOW_S, ANSWER_S)).done:
-        say(f"waiting up to {ANSWER_S:g} s for {directory} to respond")
-    if not wait([future], max(ANSWER_S - _SLOW_S, 0)).done:
-        raise TimeoutError(errno.ETIMEDOUT, f"no response within {ANSWER_S:g} s")
+    future = run_in_daemon_thread(work)
+    if not wait([future], min(_WARN_AFTER_S, STORAGE_TIMEOUT_S)).done:
+        log_once(f"waiting up to {STORAGE_TIMEOUT_S:g} s for {directory} to respond")
+    if not wait([future], max(STORAGE_TIMEOUT_S - _WARN_AFTER_S, 0)).done:
+        raise TimeoutError(errno.ETIMEDOUT, f"no response within {STORAGE_TIMEOUT_S:g} s")
     return future.result()
 
 
-def _patiently(directory: Url, work: Callable[[], T]) -> T:
-    """Return the result of work in a store. After a failure that may pass, repeat it for ``ANSWER_S`` at most."""
-    deadline_s = time.monotonic() + ANSWER_S
+def _run_with_retries(directory: Url, work: Callable[[], T]) -> T:
+    """Return the result of work in a store. After a failure that may pass, repeat it for ``STORAGE_TIMEOUT_S`` at most."""
+    deadline_s = time.monotonic() + STORAGE_TIMEOUT_S
     failures: list[OSError] = []
 
     def retry() -> T:
@@ -127,57 +135,57 @@ def _patiently(directory: Url, work: Callable[[], T]) -> T:
                 if isinstance(error, (PermissionError, FileNotFoundError)) or time.monotonic() > deadline_s:
                     raise
                 if not failures:
-                    say(f"failed to access {directory}: {error}; retrying, because it may hold a checkpoint")
+                    log_once(f"failed to access {directory}: {error}; retrying, because it may hold a checkpoint")
                 failures.append(error)
-            time.sleep(_AGAIN_S)
+            time.sleep(_RETRY_INTERVAL_S)
 
     try:
-        return _in_time(directory, retry)
+        return _run_with_timeout(directory, retry)
     except TimeoutError as error:
         if failures:
             raise failures[-1] from None
         raise error from None
 
 
-class Ranks:
+class RankCollectives:
     """The ranks of the run. Every method must be called on all of them. ``device``: where the model is."""
 
     def __init__(self, device: torch.device) -> None:
         self.rank = 0
-        self.count = 1
+        self.world_size = 1
         self._device = device
         if dist.is_available() and dist.is_initialized():
             self.rank = dist.get_rank()
-            self.count = dist.get_world_size()
+            self.world_size = dist.get_world_size()
         elif int(os.environ.get("WORLD_SIZE") or 1) > 1:
             raise ConfigError(
                 f"this program has {os.environ['WORLD_SIZE']} ranks (WORLD_SIZE), and they must agree on the step to"
                 " restore: call torch.distributed.init_process_group before lmres.enable"
             )
 
-    def gather(self, mine: T) -> list[T]:
+    def all_gather(self, value: T) -> list[T]:
         """Return the values of all ranks."""
-        if self.count == 1:
-            return [mine]
-        values: list[Any] = [None] * self.count
+        if self.world_size == 1:
+            return [value]
+        values: list[Any] = [None] * self.world_size
         device_context = torch.cuda.device(self._device) if self._device.type == "cuda" else contextlib.nullcontext()
         with device_context:
-            dist.all_gather_object(values, mine)
+            dist.all_gather_object(values, value)
         return values
 
-    def first(self, read: Callable[[], T]) -> T:
+    def from_rank0(self, read: Callable[[], T]) -> T:
         """Return what rank 0 reads."""
         value = read() if self.rank == 0 else None
-        return self.gather(value)[0]  # type: ignore[return-value]
+        return self.all_gather(value)[0]  # type: ignore[return-value]
 
-    def agree(self, problem: str) -> None:
+    def raise_if_any(self, problem: str) -> None:
         """Raise ConfigError on all ranks if one of them has a problem."""
-        problems = [f"rank {rank}: {text}" for rank, text in enumerate(self.gather(problem)) if text]
+        problems = [f"rank {rank}: {text}" for rank, text in enumerate(self.all_gather(problem)) if text]
         if problems:
             raise ConfigError(problems[0])
 
 
-class SharedParts:
+class SharedPartDeduplicator:
     """Lets replicas write their shared part once, without a message. ``beginnings``: by rank, equal on replicas.
 
     Ranks that began with the same parameters are taken for replicas, and the lowest is their *writer*. It keeps a
@@ -185,97 +193,97 @@ class SharedParts:
     leaves out its shared part only if the writer's manifest has the same digest. Otherwise it writes all parts.
     """
 
-    def __init__(self, directory: Place, rank: int, beginnings: Sequence[Hashable]) -> None:
-        writer_by_rank = sharing_ranks(dict(enumerate(beginnings)))
+    def __init__(self, directory: StoragePath, rank: int, replica_keys: Sequence[Hashable]) -> None:
+        writer_by_rank = shared_part_writers(dict(enumerate(replica_keys)))
         self._directory = directory
         self._rank = rank
-        self._writer = writer_by_rank.get(rank)
+        self._writer_rank = writer_by_rank.get(rank)
         self._is_writer = rank in writer_by_rank.values()
 
     @contextlib.contextmanager
-    def writing(self, key: Key, shared_bytes: int) -> Iterator[None]:
+    def announce_write(self, key: SnapshotKey, shared_bytes: int) -> Iterator[None]:
         """Let the replicas of this rank wait meanwhile."""
-        marker = self._mark(key, self._rank)
+        marker = self._marker_path(key, self._rank)
         has_marker = False
-        if self._is_writer and shared_bytes >= LEAST_BYTES:
+        if self._is_writer and shared_bytes >= MIN_DEDUP_BYTES:
             with contextlib.suppress(DurableError):  # the write of the state reports it
-                write.mark(self._directory, RUN, key, marker.name)
+                write.write_marker(self._directory, RUN_ID, key, marker.name)
                 has_marker = True
         try:
             yield
         finally:
             if has_marker:
-                storage_of(marker).remove(marker)
+                open_storage(marker).remove(marker)
 
-    def writer_of(self, copy: Copy, within_s: float) -> int | None:
+    def find_writer(self, copy: SnapshotInfo, timeout_s: float) -> int | None:
         """Return the rank whose files have the shared part of this snapshot. None: this rank must write it."""
-        if self._writer is None or copy.shared.length < LEAST_BYTES:
+        if self._writer_rank is None or copy.shared.length < MIN_DEDUP_BYTES:
             return None
-        writer_copy = self._wait_for(copy.key, self._writer, within_s)
+        writer_copy = self._wait_for_writer(copy.key, self._writer_rank, timeout_s)
         if writer_copy is None:
             return None
         if writer_copy.shared != copy.shared:
-            self._writer = None  # as with ZeRO or local SGD: waiting would only delay each step's files
-        return self._writer
+            self._writer_rank = None  # as with ZeRO or local SGD: waiting would only delay each step's files
+        return self._writer_rank
 
-    def _wait_for(self, key: Key, writer: int, within_s: float) -> Copy | None:
+    def _wait_for_writer(self, key: SnapshotKey, writer: int, timeout_s: float) -> SnapshotInfo | None:
         start_s = time.monotonic()
         has_started = False
         while not hasattr(sys, "last_value"):  # else an exception has ended the program, and the writer may be dead
-            if _exists(self._mark(key, writer)):
+            if _exists(self._marker_path(key, writer)):
                 has_started = True
             else:
-                scan = layout.scan(self._directory, RUN, [writer], key)
+                scan = layout.scan(self._directory, RUN_ID, [writer], key)
                 if scan.copies or scan.unlisted or has_started:
                     return next(iter(scan.copies), None)
 
             waited_s = time.monotonic() - start_s
-            limit_s = within_s if has_started else BEGIN_S
+            limit_s = timeout_s if has_started else WRITER_START_TIMEOUT_S
             if waited_s > limit_s:
                 break
-            time.sleep(max(waited_s / 8, _LEAST_PAUSE_S))
+            time.sleep(max(waited_s / 8, _MIN_POLL_S))
         return None
 
-    def _mark(self, key: Key, rank: int) -> Place:
-        return layout.step_folder(layout.run_folder(self._directory, RUN), key) / f".writing-{rank:06d}"
+    def _marker_path(self, key: SnapshotKey, rank: int) -> StoragePath:
+        return layout.step_folder(layout.run_folder(self._directory, RUN_ID), key) / f".writing-{rank:06d}"
 
 
-def _exists(path: Place) -> bool:
+def _exists(path: StoragePath) -> bool:
     try:
         if isinstance(path, Path):  # NFS remembers that a name was missing, until its folder is opened
             for folder in (path.parent.parent, path.parent):
                 os.close(os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
-        storage_of(path).look(path)
+        open_storage(path).look(path)
     except OSError:
         return False
     return True
 
 
-class StateFiles:
+class CheckpointFiles:
     """Reads and writes the states of this rank."""
 
-    def __init__(self, directory: Place, ranks: Ranks) -> None:
+    def __init__(self, directory: StoragePath, ranks: RankCollectives) -> None:
         """Raises ConfigError if the directory cannot be used."""
         self.write_s = 0.0
         """How long a state takes: the shorter of the last two, so that one bad moment does not stretch the interval."""
-        self.starts = 0
+        self.resume_count = 0
         """How often the run has continued from a saved step."""
         self.ranks = ranks
-        self._history = 1
+        self._lineage = 1
         self._directory = directory
-        self._folder = layout.run_folder(directory, RUN)
-        self._memory: dict[str, Segment] = {}
+        self._folder = layout.run_folder(directory, RUN_ID)
+        self._buffers: dict[str, Segment] = {}
         self._lengths: dict[str, int] = {}
-        self._thread = ThreadPoolExecutor(1, "lmres-files", initializer=lower_priority)
-        self._writing: Future[None] | None = None
-        self._problem = ""
-        self._mark = ""
-        self._last_written = -1
-        self._took_s = math.inf
-        self._turn_ends_s = 0.0
-        self._asked_s = -math.inf
-        self._listed: Sequence[Copy] = ()
-        self._shared = SharedParts(directory, ranks.rank, ())
+        self._executor = ThreadPoolExecutor(1, "lmres-files", initializer=lower_priority)
+        self._write_future: Future[None] | None = None
+        self._last_error = ""
+        self._owner_token = ""
+        self._last_written_step = -1
+        self._last_duration_s = math.inf
+        self._write_deadline_s = 0.0
+        self._last_request_s = -math.inf
+        self._known_copies: Sequence[SnapshotInfo] = ()
+        self._deduplicator = SharedPartDeduplicator(directory, ranks.rank, ())
 
         self._check_directory()
         if isinstance(directory, Url):
@@ -297,7 +305,7 @@ class StateFiles:
                 if isinstance(folder, Url):
                     token = self._claim_url(folder)
                 else:
-                    token = _in_time(self._directory, lambda: self._claim_folder(folder))
+                    token = _run_with_timeout(self._directory, lambda: self._claim_folder(folder))
             except BlockingIOError:
                 problem = (
                     f"another program is saving checkpoints in {self._directory}: give each program its own directory"
@@ -305,31 +313,33 @@ class StateFiles:
             except OSError as error:
                 if error.errno not in (errno.ENOSPC, errno.EDQUOT):  # a full disk does not keep a program from training
                     problem = f"cannot save checkpoints in {self._directory}: {error.strerror or error}"
-        self.ranks.agree(problem)
+        self.ranks.raise_if_any(problem)
 
-        self._mark = self.ranks.first(lambda: token)
-        if self._mark and self.ranks.rank:
+        self._owner_token = self.ranks.from_rank0(lambda: token)
+        if self._owner_token and self.ranks.rank:
             try:
                 if isinstance(folder, Url):
-                    visible_token = _patiently(folder, self._read_mark)
+                    visible_token = _run_with_retries(folder, self._read_owner_token)
                 else:
-                    visible_token = self._read_mark()
-                if visible_token != self._mark:
+                    visible_token = self._read_owner_token()
+                if visible_token != self._owner_token:
                     problem = f"{self._directory} is not the same directory as on rank 0: all ranks must share it"
             except OSError as error:
                 problem = f"{self._directory} cannot be read, and all ranks must share it: {error.strerror or error}"
-        self.ranks.agree(problem)
+        self.ranks.raise_if_any(problem)
 
     def _claim_url(self, folder: Url) -> str:
         """Write a new mark and return it; none if the store takes no file at present. A full one may not say so."""
         token = secrets.token_hex(16)
-        _patiently(folder, lambda: storage_of(folder).list(folder))  # first: a write may create a mistyped bucket
+        _run_with_retries(
+            folder, lambda: open_storage(folder).list(folder)
+        )  # first: a write may create a mistyped bucket
         try:
-            storage_of(folder).put(folder / LOCK_NAME, token.encode())
+            open_storage(folder).put(folder / LOCK_NAME, token.encode())
         except PermissionError:
             raise
         except OSError as error:
-            self._report(error)
+            self._record_error(error)
             return ""
         return token
 
@@ -340,14 +350,14 @@ class StateFiles:
         try:
             if mount.probe(folder).renames:
                 self._lock = (folder / LOCK_NAME).open("a")
-                self._wait_for(lambda: fcntl.lockf(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB))
+                self._acquire_lock(lambda: fcntl.lockf(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB))
                 self._lock.truncate(0)
                 self._lock.write(token)
                 self._lock.flush()
                 mount.sync(self._lock.fileno())
                 return token
         except OSError as error:
-            if error.errno not in mount.NOT_OFFERED:
+            if error.errno not in mount.UNSUPPORTED_ERRNOS:
                 raise
 
         # A file in a mounted bucket cannot be changed, and others see it only when it is closed. So the lock is on the
@@ -357,40 +367,42 @@ class StateFiles:
         cleanup.callback(os.close, folder_fd)
         os.register_at_fork(after_in_child=cleanup.close)  # a loader's process that outlives this one must not keep it
         try:
-            self._wait_for(lambda: fcntl.flock(folder_fd, fcntl.LOCK_EX | fcntl.LOCK_NB))
+            self._acquire_lock(lambda: fcntl.flock(folder_fd, fcntl.LOCK_EX | fcntl.LOCK_NB))
         except OSError as error:
-            if error.errno not in mount.NOT_OFFERED:
+            if error.errno not in mount.UNSUPPORTED_ERRNOS:
                 raise
 
-        say(f"{self._directory} cannot be locked across hosts: make sure that no other program saves checkpoints there")
+        log_once(
+            f"{self._directory} cannot be locked across hosts: make sure that no other program saves checkpoints there"
+        )
         (folder / LOCK_NAME).unlink(missing_ok=True)
-        mount.create(folder / LOCK_NAME, token.encode())
+        mount.create_file(folder / LOCK_NAME, token.encode())
         return token
 
-    def _wait_for(self, lock: Callable[[], None]) -> None:
-        deadline_s = time.monotonic() + LOCK_S
+    def _acquire_lock(self, try_lock: Callable[[], None]) -> None:
+        deadline_s = time.monotonic() + LOCK_TIMEOUT_S
         while True:
             try:
-                return lock()
+                return try_lock()
             except BlockingIOError:
                 if time.monotonic() > deadline_s:
                     raise
-                say(
+                log_once(
                     f"another program is saving checkpoints in {self._directory}:"
-                    f" waiting up to {LOCK_S:g} s for it to exit"
+                    f" waiting up to {LOCK_TIMEOUT_S:g} s for it to exit"
                 )
                 time.sleep(0.1)
 
-    def _read_mark(self) -> str:
+    def _read_owner_token(self) -> str:
         """Return the mark in the lock's file, or nothing if there is no such file. Raises OSError."""
         try:
-            return storage_of(self._folder).read_small(self._folder / LOCK_NAME).decode(errors="replace")
+            return open_storage(self._folder).read_small(self._folder / LOCK_NAME).decode(errors="replace")
         except FileNotFoundError:
             return ""
 
     # -- restoring
 
-    def load(self, put: Callable[[FoundState], None]) -> int:
+    def load(self, apply: Callable[[RankCheckpoint], None]) -> int:
         """Call ``put`` with this rank's state of the newest step that all ranks can restore, and return that step. If
         no step is complete, return 0.
 
@@ -398,52 +410,52 @@ class StateFiles:
         can be restored, and if files cannot be read.
         """
         ranks = self.ranks
-        scan = ranks.first(self._list)
+        scan = ranks.from_rank0(self._scan)
         if scan.unlisted:
             raise ConfigError(f"{scan.unlisted}. It may hold a checkpoint: restart the program once it is readable")
         if scan.unreadable:
-            raise ConfigError(f"{scan.unreadable}, {_ANEW}")
+            raise ConfigError(f"{scan.unreadable}, {_START_OVER_HINT}")
 
         copies = scan.copies
-        self._listed = copies
+        self._known_copies = copies
         foreign_topology = next((copy.topology for copy in copies if copy.topology != _topology(copy.world_size)), None)
         if foreign_topology is not None:
             raise ConfigError(
                 f"{self._directory} holds a checkpoint of {foreign_topology} that lmres.enable did not write"
-                f" (this program has {counted(ranks.count, 'rank')}): use another directory"
+                f" (this program has {pluralize(ranks.world_size, 'rank')}): use another directory"
             )
 
-        self.starts = max((copy.origin for copy in copies), default=0)
-        self._history = self.starts + 1
-        donors = {copy.key: copy for copy in copies if copy.rank == donor_of(ranks.rank, copy.world_size)}
+        self.resume_count = max((copy.origin for copy in copies), default=0)
+        self._lineage = self.resume_count + 1
+        donors = {copy.key: copy for copy in copies if copy.rank == donor_rank(ranks.rank, copy.world_size)}
         failures: list[Damage] = []
         restored = None
-        for key in complete(copies):
-            damage = self._restore(donors[key], put)
+        for key in complete_keys(copies):
+            damage = self._restore(donors[key], apply)
             if damage is None:
                 restored = donors[key]
                 break
             failures.append(damage)
         if restored is None and failures:
-            raise ConfigError(f"{explain(failures, 'No older step can be restored')}, {_ANEW}")
+            raise ConfigError(f"{describe_damage(failures, 'No older step can be restored')}, {_START_OVER_HINT}")
         if restored is None and scan.damaged:
-            raise ConfigError(f"No step can be restored: {scan.damaged}, {_ANEW}")
+            raise ConfigError(f"No step can be restored: {scan.damaged}, {_START_OVER_HINT}")
 
         step = 0 if restored is None else restored.step
         if ranks.rank == 0:
-            for line in skipped([*failures, *scan.damage], step):
-                say(line)
+            for line in describe_skipped_steps([*failures, *scan.damage], step):
+                log_once(line)
         if restored is not None:
-            self._history = restored.root
+            self._lineage = restored.lineage
             if ranks.rank == 0:
-                layout.discard_after(self._directory, RUN, restored)
-            ranks.gather(None)  # no rank writes before that
+                layout.discard_after(self._directory, RUN_ID, restored)
+            ranks.all_gather(None)  # no rank writes before that
         return step
 
-    def _restore(self, copy: Copy, put: Callable[[FoundState], None]) -> Damage | None:
+    def _restore(self, copy: SnapshotInfo, apply: Callable[[RankCheckpoint], None]) -> Damage | None:
         """Return the damage that any rank has found. Raises ConfigError if the step fails but may be intact."""
-        loaded: list[FoundState] = []
-        stages: list[Callable[[], None]] = [lambda: loaded.append(self._read(copy)), lambda: put(loaded[0])]
+        loaded: list[RankCheckpoint] = []
+        stages: list[Callable[[], None]] = [lambda: loaded.append(self._read(copy)), lambda: apply(loaded[0])]
         for stage in stages:  # no rank changes its model before all have read
             local_damage = None
             refusal = ""
@@ -463,174 +475,180 @@ class StateFiles:
                         remedy = "Run the program that wrote it"
                     else:
                         remedy = "Make it readable, use the lmres version that wrote it"
-                    refusal = f"{local_damage}. No other step is tried. {remedy}, {_ANEW}"
+                    refusal = f"{local_damage}. No other step is tried. {remedy}, {_START_OVER_HINT}"
 
-            self.ranks.agree(refusal)
-            damage = next(filter(None, self.ranks.gather(local_damage)), None)
+            self.ranks.raise_if_any(refusal)
+            damage = next(filter(None, self.ranks.all_gather(local_damage)), None)
             if damage:
                 return damage
         return None
 
-    def _list(self) -> layout.Scanned:
-        """Read the directory, again and again if that fails, for ``ANSWER_S`` at most."""
-        deadline_s = time.monotonic() + ANSWER_S
-        scan = layout.Scanned(unlisted=f"{self._directory} did not respond within {ANSWER_S:g} s")
+    def _scan(self) -> layout.ScanResult:
+        """Read the directory, again and again if that fails, for ``STORAGE_TIMEOUT_S`` at most."""
+        deadline_s = time.monotonic() + STORAGE_TIMEOUT_S
+        scan = layout.ScanResult(unlisted=f"{self._directory} did not respond within {STORAGE_TIMEOUT_S:g} s")
 
         def scan_until_listed() -> None:
             nonlocal scan
             while True:
-                scan = layout.scan(self._directory, RUN)
+                scan = layout.scan(self._directory, RUN_ID)
                 if not scan.unlisted or time.monotonic() >= deadline_s:
                     return
-                time.sleep(_AGAIN_S)
+                time.sleep(_RETRY_INTERVAL_S)
 
         with contextlib.suppress(TimeoutError):  # ``scan`` says so
-            _in_time(self._directory, scan_until_listed)
+            _run_with_timeout(self._directory, scan_until_listed)
         return scan
 
-    def _read(self, copy: Copy) -> FoundState:
-        parts = self.memory(copy.shared.length, copy.own.length)
-        replicas = (other for other in (copy, *self._listed) if other.key == copy.key and other.shared == copy.shared)
+    def _read(self, copy: SnapshotInfo) -> RankCheckpoint:
+        parts = self.get_buffers(copy.shared.length, copy.own.length)
+        replicas = (
+            other for other in (copy, *self._known_copies) if other.key == copy.key and other.shared == copy.shared
+        )
         shared_holder = next(replica for replica in replicas if "shared" in replica.has)
-        layout.read_part(self._directory, RUN, shared_holder, "shared", parts["shared"])
-        layout.read_part(self._directory, RUN, copy, "own", parts["own"])
+        layout.read_part(self._directory, RUN_ID, shared_holder, "shared", parts["shared"])
+        layout.read_part(self._directory, RUN_ID, copy, "own", parts["own"])
 
         loaded = read(parts["own"][: copy.own.length], parts["shared"][: copy.shared.length])
-        if copy.world_size == self.ranks.count:
-            return FoundState(loaded, None)
-        source = FilesSource(self._directory, RUN, copy.key, known=self._listed)
-        resharding = Resharding(source, loaded, self.ranks.rank, self.ranks.count)
-        return FoundState(resharding.loaded, resharding)
+        if copy.world_size == self.ranks.world_size:
+            return RankCheckpoint(loaded, None)
+        source = CheckpointSource(self._directory, RUN_ID, copy.key, known_snapshots=self._known_copies)
+        resharding = Resharding(source, loaded, self.ranks.rank, self.ranks.world_size)
+        return RankCheckpoint(resharding.loaded, resharding)
 
     # -- writing
 
-    def find_replicas(self, beginning: Hashable) -> None:
+    def find_replicas(self, replica_key: Hashable) -> None:
         """Call it on all ranks, with a value that is equal on replicas."""
-        self._shared = SharedParts(self._directory, self.ranks.rank, self.ranks.gather(beginning))
+        self._deduplicator = SharedPartDeduplicator(
+            self._directory, self.ranks.rank, self.ranks.all_gather(replica_key)
+        )
 
     @property
     def is_writing(self) -> bool:
-        return self._writing is not None and not self._writing.done()
+        return self._write_future is not None and not self._write_future.done()
 
     def wait(self) -> None:
         """Wait until the last state is written."""
-        if self._writing is not None:
-            self._writing.result()
+        if self._write_future is not None:
+            self._write_future.result()
 
-    def takes_request(self) -> bool:
+    def admit_request(self) -> bool:
         """Return whether a step that the program asks for can be saved.
 
         If it asks more often than a slow store writes, each rank would save other steps. Then the interval decides.
         """
-        previous_request_s = self._asked_s
-        self._asked_s = time.monotonic()
-        if isinstance(self._directory, Url) and self.write_s > max(self._turn_s, self._asked_s - previous_request_s):
-            self._say_slow()
+        previous_request_s = self._last_request_s
+        self._last_request_s = time.monotonic()
+        if isinstance(self._directory, Url) and self.write_s > max(
+            self._slow_write_s, self._last_request_s - previous_request_s
+        ):
+            self._warn_slow()
             return False
         return True
 
-    def wait_for_turn(self) -> bool:
+    def wait_until_writable(self) -> bool:
         """Wait until the last state is written. Return False instead if a store is slow or has failed."""
-        if isinstance(self._directory, Url) and self._writing is not None:
-            remaining_s = 0 if self._problem else max(self._turn_ends_s - time.monotonic(), 0)
-            if not wait([self._writing], remaining_s).done:
-                self._say_slow()
+        if isinstance(self._directory, Url) and self._write_future is not None:
+            remaining_s = 0 if self._last_error else max(self._write_deadline_s - time.monotonic(), 0)
+            if not wait([self._write_future], remaining_s).done:
+                self._warn_slow()
                 return False
         self.wait()
         return True
 
     @property
-    def _turn_s(self) -> float:
-        return TURN_S + sum(self._lengths.values()) / TURN_BYTES_PER_S
+    def _slow_write_s(self) -> float:
+        return SLOW_WRITE_BASE_S + sum(self._lengths.values()) / SLOW_WRITE_BYTES_PER_S
 
-    def _say_slow(self) -> None:
-        if not self._problem:
-            say(f"{self._directory} is too slow to save each step that checkpoint() asks for; training continues")
+    def _warn_slow(self) -> None:
+        if not self._last_error:
+            log_once(f"{self._directory} is too slow to save each step that checkpoint() asks for; training continues")
 
-    def memory(
-        self, shared: int, own: int, before_growing: Callable[[int], None] | None = None
+    def get_buffers(
+        self, shared_bytes: int, local_bytes: int, before_growing: Callable[[int], None] | None = None
     ) -> dict[str, memoryview]:
         """Return memory for parts of these lengths, or more. ``before_growing`` gets their sum. Raises VaultError."""
-        lengths = {"shared": shared, "own": own}
-        if not self._memory or any(self._memory[name].capacity < length for name, length in lengths.items()):
+        lengths = {"shared": shared_bytes, "own": local_bytes}
+        if not self._buffers or any(self._buffers[name].capacity < length for name, length in lengths.items()):
             if before_growing is not None:
-                before_growing(shared + own)
-            for segment in self._memory.values():
+                before_growing(shared_bytes + local_bytes)
+            for segment in self._buffers.values():
                 segment.close()
-            self._memory = {name: Segment(int(RESERVE_ROOM * length)) for name, length in lengths.items()}
+            self._buffers = {name: Segment(int(RESERVE_HEADROOM * length)) for name, length in lengths.items()}
         self._lengths = lengths
-        return {name: segment.view() for name, segment in self._memory.items()}
+        return {name: segment.view() for name, segment in self._buffers.items()}
 
     def write(self, step: int) -> None:
         """Write the state that is in the memory, in the background."""
-        self._turn_ends_s = time.monotonic() + self._turn_s
-        self._writing = self._thread.submit(self._write, step)
+        self._write_deadline_s = time.monotonic() + self._slow_write_s
+        self._write_future = self._executor.submit(self._write, step)
 
     def _write(self, step: int) -> None:
         start_s = time.monotonic()
         try:
-            with self._shared.writing(Key(step, self.starts + 1), self._lengths["shared"]):
+            with self._deduplicator.announce_write(SnapshotKey(step, self.resume_count + 1), self._lengths["shared"]):
                 self._write_files(step)
                 # Replicas wait for this too, so that their interval is not the shorter one.
-                if self.ranks.rank == 0 and self._may_remove():
-                    layout.prune_history(self._directory, RUN, self._history, RETENTION)
+                if self.ranks.rank == 0 and self._may_prune():
+                    layout.prune_lineage(self._directory, RUN_ID, self._lineage, RETENTION)
         except Exception as error:
-            self._report(error)
+            self._record_error(error)
             # The time until a store is given up says nothing about a write, and the next try must not wait for it.
             self.write_s = max(self.write_s, min(time.monotonic() - start_s, _FAILED_WRITE_S))
             return
 
-        if self._problem:
-            say(f"saved the checkpoint of step {step}; checkpointing works again")
-        previous_duration_s = self._took_s
-        self._took_s = time.monotonic() - start_s
-        self.write_s = min(previous_duration_s, self._took_s)
-        self._problem = ""
+        if self._last_error:
+            log_once(f"saved the checkpoint of step {step}; checkpointing works again")
+        previous_duration_s = self._last_duration_s
+        self._last_duration_s = time.monotonic() - start_s
+        self.write_s = min(previous_duration_s, self._last_duration_s)
+        self._last_error = ""
 
     def _write_files(self, step: int) -> None:
         parts = {}
         for name, length in self._lengths.items():
-            with self._memory[name].view(0, length) as view:
-                parts[name] = StatePart(digest=digest_of(view), length=length)
-        copy = Copy(
+            with self._buffers[name].view(0, length) as view:
+                parts[name] = StatePart(digest=compute_digest(view), length=length)
+        copy = SnapshotInfo(
             rank=self.ranks.rank,
             step=step,
-            origin=self.starts + 1,
+            origin=self.resume_count + 1,
             shared=parts["shared"],
             own=parts["own"],
             has=PART_NAMES,
             place="durable",
             finite=True,
             trust="unverified",
-            topology=_topology(self.ranks.count),
-            history=self._history,
+            topology=_topology(self.ranks.world_size),
+            history=self._lineage,
         )
 
-        fds = {name: segment.fd for name, segment in self._memory.items()}
-        writer = self._shared.writer_of(copy, self._turn_s)
+        fds = {name: segment.fd for name, segment in self._buffers.items()}
+        writer = self._deduplicator.find_writer(copy, self._slow_write_s)
         if writer is not None:
-            copy = copy.for_files([copy.rank])
-        if isinstance(self._folder, Url) and step == self._last_written:  # again, after an outer loop's round
+            copy = copy.for_checkpoint([copy.rank])
+        if isinstance(self._folder, Url) and step == self._last_written_step:  # again, after an outer loop's round
             manifest = layout.step_folder(self._folder, copy.key) / layout.manifest_name(copy.rank)
-            storage_of(manifest).remove(manifest)  # it must not stand beside other bytes
-        self._last_written = step
+            open_storage(manifest).remove(manifest)  # it must not stand beside other bytes
+        self._last_written_step = step
         to_write = [SnapshotToWrite(copy, fds, writer)]
         job = WriteJob(
-            ENABLED, self._directory, RUN, copy.key, to_write, retention=RETENTION, may_remove=self._may_remove
+            STANDALONE, self._directory, RUN_ID, copy.key, to_write, retention=RETENTION, may_prune=self._may_prune
         )
         job.run()
 
-    def _report(self, error: Exception) -> None:
-        if not self._problem:
-            say(f"failed to save a checkpoint: {error}; training continues, and saving is retried at a later step")
-        self._problem = str(error)
+    def _record_error(self, error: Exception) -> None:
+        if not self._last_error:
+            log_once(f"failed to save a checkpoint: {error}; training continues, and saving is retried at a later step")
+        self._last_error = str(error)
 
-    def _may_remove(self) -> bool:
+    def _may_prune(self) -> bool:
         """Return whether old steps may be removed: no other program has claimed the URL since this one."""
-        if isinstance(self._folder, Url) and self._mark:
+        if isinstance(self._folder, Url) and self._owner_token:
             with contextlib.suppress(OSError):  # a store that cannot be read loses no step either
-                if self._read_mark() not in ("", self._mark):
-                    say(
+                if self._read_owner_token() not in ("", self._owner_token):
+                    log_once(
                         f"another program is now also saving checkpoints in {self._directory}:"
                         " give each program its own directory"
                     )

@@ -22,24 +22,24 @@ from lmres.adapters.capture.copy import Copier, PendingCopy
 from lmres.adapters.capture.fingerprint import fingerprint
 from lmres.adapters.capture.layout import plan_layout
 from lmres.adapters.capture.state import CollectedState, TrainingState
-from lmres.adapters.enabled.files import FoundState, Ranks, StateFiles, interval, say
+from lmres.adapters.enabled.files import CheckpointFiles, RankCheckpoint, RankCollectives, checkpoint_interval, log_once
 from lmres.adapters.frameworks import builtin
 from lmres.adapters.interpose import patches, table
-from lmres.adapters.interpose.patches import untraced
-from lmres.adapters.interpose.tracing import OnEvent, Tracing
+from lmres.adapters.interpose.patches import skip_compilation
+from lmres.adapters.interpose.tracing import TraceHandler, Tracing
 from lmres.adapters.numbers.inspection import has_nan
-from lmres.adapters.program import generators
+from lmres.adapters.program import rng_seeds
 from lmres.adapters.runtime import agent_link as attached
-from lmres.adapters.runtime.interrupts import pass_on
-from lmres.adapters.session import Session, check_addable
+from lmres.adapters.runtime.interrupts import reraise_if_from_signal
+from lmres.adapters.session import Session, validate_state
 from lmres.errors import CaptureError
-from lmres.gemini.files.place import place_of
-from lmres.gemini.memory import MemoryRefused, host_room
-from lmres.gemini.protocol.inventory import donor_of
+from lmres.gemini.files.storage_path import to_storage_path
+from lmres.gemini.memory import MemoryRefused, measure_headroom
+from lmres.gemini.protocol.inventory import donor_rank
 from lmres.policy import paths
 
 T = TypeVar("T")
-_KINDS = ("roots", "optimizers", "schedulers", "scalers", "generators", "extra_tensors", "states")
+_STATE_FIELDS = ("roots", "optimizers", "schedulers", "scalers", "generators", "extra_tensors", "states")
 MEMORY_FRACTION = 0.5
 """Of the host's free memory."""
 
@@ -50,8 +50,8 @@ def enable(
     directory: str | os.PathLike[str],
 ) -> Session:
     """See ``lmres.enable``."""
-    models = _all_of(torch.nn.Module, "model", model)
-    optimizers = list(_all_of(torch.optim.Optimizer, "optimizer", optimizer))
+    models = _as_tuple(torch.nn.Module, "model", model)
+    optimizers = list(_as_tuple(torch.optim.Optimizer, "optimizer", optimizer))
     for index in range(len(optimizers)):
         while not hasattr(optimizers[index], "_optimizer_step_pre_hooks"):  # Accelerate's wrapper has no hooks
             optimizers[index] = optimizers[index].optimizer
@@ -63,24 +63,24 @@ def enable(
     if Session.enabled is not None:
         raise ValueError("lmres.enable was already called: pass all models and optimizers in one call")
 
-    location = place_of(paths.directory(directory, what="lmres.enable: directory"))
+    location = to_storage_path(paths.resolve_directory(directory, what="lmres.enable: directory"))
     builtin.register()
     parameters = (parameter for module in models for parameter in module.parameters())
     device = next(parameters, torch.empty(0)).device
-    session = EnabledSession(models, optimizers, StateFiles(location, Ranks(device)))
+    session = EnabledSession(models, optimizers, CheckpointFiles(location, RankCollectives(device)))
     Session.enabled = session
     os.register_at_fork(after_in_child=session.detach)
     return session
 
 
-def _all_of(kind: type[T], name: str, given: object) -> tuple[T, ...]:
+def _as_tuple(item_type: type[T], name: str, value: object) -> tuple[T, ...]:
     items: tuple[T, ...] = ()
-    if isinstance(given, kind):
-        items = (given,)
-    elif isinstance(given, (list, tuple)):
-        items = tuple(given)
-    if not items or not all(isinstance(item, kind) for item in items):
-        raise TypeError(f"{name}: expected {kind.__name__} or a list of them, found {given!r:.80}")
+    if isinstance(value, item_type):
+        items = (value,)
+    elif isinstance(value, (list, tuple)):
+        items = tuple(value)
+    if not items or not all(isinstance(item, item_type) for item in items):
+        raise TypeError(f"{name}: expected {item_type.__name__} or a list of them, found {value!r:.80}")
     return items
 
 
@@ -94,12 +94,12 @@ def _with_shared_gradients(snapshot: CollectedState, *, is_ddp: bool) -> Collect
     item_metadata = snapshot.meta["changing_items"]
     gradient_names = {item for item in snapshot.meta["grads"].values() if isinstance(item, str)}
     shared_names = {name for name in gradient_names if is_ddp or "shard" in item_metadata.get(name, ())}
-    gradients = (replace(item, is_fleeting=True) for item in snapshot.own if item.name in shared_names)
+    gradients = (replace(item, is_volatile=True) for item in snapshot.own if item.name in shared_names)
     rank_local = tuple(item for item in snapshot.own if item.name not in shared_names)
     return replace(snapshot, shared=(*snapshot.shared, *gradients), own=rank_local)
 
 
-def watch_round(tracing: Tracing, ended: Callable[[], None]) -> None:
+def trace_iteration_end(tracing: Tracing, on_iteration_end: Callable[[], None]) -> None:
     """Follow each loop around the current call until its next round begins, and call ``ended`` when this one ends.
 
     A state is exact only if it is captured between two rounds. Before that moment a schedule may not have advanced yet.
@@ -116,7 +116,7 @@ def watch_round(tracing: Tracing, ended: Callable[[], None]) -> None:
     and not at all in the last round. It is not called after ``break`` either.
     """
 
-    def trace_frame(frame: FrameType) -> tuple[OnEvent, bool] | None:
+    def trace_frame(frame: FrameType) -> tuple[TraceHandler, bool] | None:
         package, _, _ = str(frame.f_globals.get("__name__")).partition(".")
         if package in ("torch", "lmres"):
             return None
@@ -132,7 +132,7 @@ def watch_round(tracing: Tracing, ended: Callable[[], None]) -> None:
             if is_after_call:
                 return
             if was_after_call:
-                ended()
+                on_iteration_end()
             else:
                 tracing.stop()
 
@@ -145,26 +145,26 @@ class EnabledSession(Session):
     """The session of a program that saves its state by itself."""
 
     def __init__(
-        self, models: Sequence[torch.nn.Module], optimizers: Sequence[torch.optim.Optimizer], files: StateFiles
+        self, models: Sequence[torch.nn.Module], optimizers: Sequence[torch.optim.Optimizer], files: CheckpointFiles
     ) -> None:
         """Restore the newest state. Raises ConfigError."""
         self._state = TrainingState(roots=tuple(models), optimizers=tuple(optimizers))
-        self._added: dict[str, object] = {}
+        self._added_states: dict[str, object] = {}
         self._files = files
         self._is_ddp = all(_contains_ddp(model) for model in models)
         self._tracing = Tracing()
         self._collector = Collector()
         self._copier = Copier()
-        self._capture_now = False
-        self._has_ended = False
+        self._is_capture_requested = False
+        self._has_iteration_ended = False
         self._pending: PendingCopy | None = None
-        self._found: FoundState | None = None
-        self._own: list[Callable[[], object]] = []
+        self._restored: RankCheckpoint | None = None
+        self._rng_resets: list[Callable[[], object]] = []
         """What sets the random generators that are not restored."""
 
         self._resume_step = self._restore()
         self._step = self._resume_step
-        if files.ranks.count > 1:
+        if files.ranks.world_size > 1:
             try:
                 replica_key = fingerprint(models)
             except CaptureError:  # the first capture reports it
@@ -173,52 +173,52 @@ class EnabledSession(Session):
 
         self._last_capture_step = self._step
         self._last_capture_s = time.monotonic()
-        self._is_on = True
-        self._install(optimizers)
+        self._is_enabled = True
+        self._install_hooks(optimizers)
 
     def _restore(self) -> int:
         ranks = self._files.ranks
-        initial_rng_states = generators.states({})
+        initial_rng_states = rng_seeds.collect_states({})
 
-        def apply_checkpoint(checkpoint: FoundState) -> None:
-            self._found = checkpoint
-            self._put(self._state)
+        def apply_checkpoint(checkpoint: RankCheckpoint) -> None:
+            self._restored = checkpoint
+            self._apply_restored(self._state)
 
         step = self._files.load(apply_checkpoint)
-        if self._found is None:
+        if self._restored is None:
             return 0
 
         if ranks.rank == 0:
-            say(f"restored the checkpoint of step {step}")
-        resharding = self._found.resharding
-        if resharding is not None and resharding.count > resharding.old_count:
+            log_once(f"restored the checkpoint of step {step}")
+        resharding = self._restored.resharding
+        if resharding is not None and resharding.world_size > resharding.old_world_size:
             # An added rank must not repeat the numbers of its donor, unless the program has seeded both alike.
-            local_digests = generators.digests(initial_rng_states)
-            donor_digests = ranks.gather(local_digests)[donor_of(ranks.rank, resharding.old_count)]
-            self._own = [
+            local_digests = rng_seeds.state_digests(initial_rng_states)
+            donor_digests = ranks.all_gather(local_digests)[donor_rank(ranks.rank, resharding.old_world_size)]
+            self._rng_resets = [
                 reset_rng
                 for name, (_, reset_rng) in initial_rng_states.items()
-                if not generators.began_alike(name, local_digests, donor_digests)
+                if not rng_seeds.has_same_seed(name, local_digests, donor_digests)
             ]
-            for reset_rng in self._own:
+            for reset_rng in self._rng_resets:
                 reset_rng()
         if resharding is not None and ranks.rank == 0:
-            say(f"{resharding.meaning()}. The learning rate is not scaled, and follows its schedule")
+            log_once(f"{resharding.summary()}. The learning rate is not scaled, and follows its schedule")
         return step
 
-    def _put(self, state: TrainingState) -> None:
+    def _apply_restored(self, state: TrainingState) -> None:
         """Restore the objects in ``state``, and the random generators. Raises what ``restore.apply`` does."""
-        assert self._found is not None
-        loaded, resharding = self._found
-        selected_meta = {kind: loaded.meta[kind] if getattr(state, kind) else [] for kind in _KINDS}
+        assert self._restored is not None
+        loaded, resharding = self._restored
+        selected_meta = {kind: loaded.meta[kind] if getattr(state, kind) else [] for kind in _STATE_FIELDS}
         selected_meta["states"] = [(name, value) for name, value in loaded.meta["states"] if name in state.states]
         selected = replace(loaded, meta={**loaded.meta, **selected_meta})
         for warning in restore.apply(state, selected, resharding=resharding):
-            say(warning)
-        for reset_rng in self._own:
+            log_once(warning)
+        for reset_rng in self._rng_resets:
             reset_rng()
 
-    def _install(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
+    def _install_hooks(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
         """Install the hooks. The last optimizer counts the steps."""
         last_optimizer = optimizers[-1]
         for optimizer in optimizers:
@@ -233,9 +233,9 @@ class EnabledSession(Session):
                 self._after_step()  # the scaler has skipped this step, but the program's loop counts it
             return result
 
-        patches.put(table.SKIPPED_STEPS, torch.amp.GradScaler, "step", patches.layer(original, step))
+        patches.set_attribute(table.SKIPPED_STEPS, torch.amp.GradScaler, "step", patches.as_wrapper(original, step))
         for hook in (EnabledSession._before_step, EnabledSession._after_step):
-            untraced(hook.__code__, all_below=True)
+            skip_compilation(hook.__code__, recursive=True)
             hook._torchdynamo_disable = True  # type: ignore[union-attr]  # also if the step itself is compiled
 
     # -- for the program
@@ -251,11 +251,11 @@ class EnabledSession(Session):
     @property
     def generation(self) -> int:
         """How often the program has continued from a saved state."""
-        return self._files.starts
+        return self._files.resume_count
 
     @property
     def protected(self) -> bool:
-        return self._is_on
+        return self._is_enabled
 
     def mark_progress(self) -> None:
         worker = attached.current()
@@ -263,110 +263,112 @@ class EnabledSession(Session):
             worker.mark_progress()
 
     def add_state(self, name: str, obj: Any) -> None:
-        check_addable(name, obj)
-        if self._added.setdefault(name, obj) is not obj:
+        validate_state(name, obj)
+        if self._added_states.setdefault(name, obj) is not obj:
             raise ValueError(f"add_state({name!r}): this name is already used for another object")
-        if self._found is None:
+        if self._restored is None:
             return
-        if name in dict(self._found.loaded.meta["states"]):
-            self._put(TrainingState(states={name: obj}))
+        if name in dict(self._restored.loaded.meta["states"]):
+            self._apply_restored(TrainingState(states={name: obj}))
         else:
-            say(f"the checkpoint of step {self._resume_step} has no {name!r}, so this object is not restored")
+            log_once(f"the checkpoint of step {self._resume_step} has no {name!r}, so this object is not restored")
 
     def checkpoint(self) -> None:
         """Save the state after the next optimizer step, at the end of its round. Call this in the same step on all
         ranks."""
-        self._capture_now = True
+        self._is_capture_requested = True
 
     def detach(self) -> None:
         """Detach a forked child: it does not train."""
-        self._is_on = False
+        self._is_enabled = False
         Session.enabled = None
         self._tracing.stop()
 
     # -- capturing
 
-    def _guarded(self, work: Callable[[], None]) -> None:
+    def _run_guarded(self, work: Callable[[], None]) -> None:
         """Run our own code. If it fails, no more states are saved, but training continues."""
-        if not self._is_on:
+        if not self._is_enabled:
             return
         try:
             work()
         except Exception as error:
-            pass_on(error)
-            self._is_on = False
+            reraise_if_from_signal(error)
+            self._is_enabled = False
             self._tracing.stop()
-            say(f"checkpointing failed: {error}; training continues, but no more checkpoints will be saved")
+            log_once(f"checkpointing failed: {error}; training continues, but no more checkpoints will be saved")
 
     def _after_step(self, *_: object) -> None:
         self._step += 1
-        self._guarded(self._watch_if_due)
+        self._run_guarded(self._trace_if_due)
 
-    def _watch_if_due(self) -> None:
-        if self._capture_now:
-            self._capture_now = self._files.takes_request()
-        if not self._capture_now:
+    def _trace_if_due(self) -> None:
+        if self._is_capture_requested:
+            self._is_capture_requested = self._files.admit_request()
+        if not self._is_capture_requested:
             if self._pending is not None or self._files.is_writing:
                 return
             step_s = (time.monotonic() - self._last_capture_s) / (self._step - self._last_capture_step)
-            if self._step % interval(write_s=self._files.write_s, step_s=step_s):
+            if self._step % checkpoint_interval(write_s=self._files.write_s, step_s=step_s):
                 return
 
-        self._has_ended = False
-        watch_round(self._tracing, lambda: self._guarded(self._capture))
+        self._has_iteration_ended = False
+        trace_iteration_end(self._tracing, lambda: self._run_guarded(self._capture))
 
     def _capture(self) -> None:
         """Begin to copy the state. If an outer loop has ended its round too, begin again."""
-        self._has_ended = True
-        self._found = None  # its memory is used again
+        self._has_iteration_ended = True
+        self._restored = None  # its memory is used again
         if self._pending is not None:
             self._pending.finish()
             self._pending = None
-        if not self._files.wait_for_turn():
-            self._capture_now = False
+        if not self._files.wait_until_writable():
+            self._is_capture_requested = False
             return
 
-        snapshot = self._collector.collect(replace(self._state, states=self._added))
+        snapshot = self._collector.collect(replace(self._state, states=self._added_states))
         snapshot = _with_shared_gradients(snapshot, is_ddp=self._is_ddp)
         layout = plan_layout(snapshot)
-        memory = self._files.memory(layout.shared_bytes, layout.own_bytes, before_growing=self._make_room)
+        memory = self._files.get_buffers(
+            layout.shared_bytes, layout.own_bytes, before_growing=self._before_buffer_growth
+        )
         self._pending = self._copier.start(snapshot, layout, shared=memory["shared"], own=memory["own"])
         self._last_capture_step = self._step
         self._last_capture_s = time.monotonic()
-        if self._capture_now:  # the program may end its loop now
-            self._capture_now = False
-            self._hand_over(waits=True)
+        if self._is_capture_requested:  # the program may end its loop now
+            self._is_capture_requested = False
+            self._finish_capture(block=True)
 
-    def _make_room(self, size: int) -> None:
-        self._copier.forget()
-        budget = host_room(0, MEMORY_FRACTION)
+    def _before_buffer_growth(self, size: int) -> None:
+        self._copier.release_buffers()
+        budget = measure_headroom(0, MEMORY_FRACTION)
         if not budget.fits(size):
             raise MemoryRefused(
                 f"a copy of the state needs {size} bytes of memory, and only {budget.limit} may be used"
             )
 
     def _before_step(self, optimizer: object, *_: object) -> None:
-        self._guarded(self._hand_over)
-        if optimizer is self._state.optimizers[-1] and self._tracing.is_on:
+        self._run_guarded(self._finish_capture)
+        if optimizer is self._state.optimizers[-1] and self._tracing.is_active:
             self._tracing.stop()
-            if not self._has_ended:
-                say(
+            if not self._has_iteration_ended:
+                log_once(
                     "no checkpoint is saved: optimizer.step() must be called in a for or while loop"
                     " whose body starts on its own line"
                 )
 
-    def _hand_over(self, *, waits: bool = False) -> None:
+    def _finish_capture(self, *, block: bool = False) -> None:
         """Wait until the parameters may change, or for the whole copy. If the copy is finished, let it be written."""
         pending = self._pending
         if pending is None:
             return
         pending.before_step()
-        if not waits and not pending.done:  # a copy from a device may end later
+        if not block and not pending.done:  # a copy from a device may end later
             return
 
         self._pending = None
         copy_result = pending.finish()
         if not copy_result.finite and has_nan(self._state.roots):  # infinity alone may be a mask
-            say("a parameter is NaN; skipping checkpoints while the model contains NaN")
-        elif not copy_result.torn:
+            log_once("a parameter is NaN; skipping checkpoints while the model contains NaN")
+        elif not copy_result.torn_reason:
             self._files.write(self._last_capture_step)

@@ -15,8 +15,8 @@ from torch.nn import Module
 
 from lmres.adapters.frameworks.ddp import Ddp
 from lmres.adapters.interpose import patches, table
+from lmres.adapters.spi.compatibility import AdapterCompatibility, require_parameters
 from lmres.adapters.spi.engine import Engine, Forwards
-from lmres.adapters.spi.fit import Fit, taking
 from lmres.adapters.spi.framework import Framework, Running, objects_on_stack
 
 
@@ -45,18 +45,18 @@ class Accelerate(Framework):
                     model.require_backward_grad_sync = True
 
     def install(self, engine: Engine, forwards: Forwards) -> None:
-        self.after_import(engine, "accelerate.accelerator", lambda module: _count_saves(engine, self.fit, module))
+        self.after_import(engine, "accelerate.accelerator", lambda module: _patch_save_state(engine, self.fit, module))
 
 
-def _count_saves(engine: Engine, fit: Fit, module: ModuleType) -> None:
-    original = taking(module.Accelerator.save_state, "output_dir")
+def _patch_save_state(engine: Engine, compatibility: AdapterCompatibility, module: ModuleType) -> None:
+    original = require_parameters(module.Accelerator.save_state, "output_dir")
 
     @patches.replacing(table.ACCELERATE, module.Accelerator, "save_state")
     def save_state(self: Any, output_dir: Any = None, *args: object, **kwargs: object) -> object:
         if not engine.outside():
             return original(self, output_dir, *args, **kwargs)
 
-        with fit.tried():
+        with compatibility.tried():
             project = self.project_configuration
             folder = output_dir
             if project.automatic_checkpoint_naming:

@@ -34,10 +34,10 @@ def register() -> None:
     registry.add(*FRAMEWORKS)
 
 
-def add_own(name: str, engine: Engine, forwards: Forwards) -> None:
+def add_user_adapter(name: str, engine: Engine, forwards: Forwards) -> None:
     """Put the adapter ``package.module:Class`` before the built-in ones. If that fails, protection ends."""
     try:
-        with _program_path():
+        with _program_dir_on_path():
             adapter_class = pkgutil.resolve_name(name)
         if not (isinstance(adapter_class, type) and issubclass(adapter_class, Framework)):
             raise TypeError("it is not a subclass of lmres.adapters.frameworks.interface.Framework")
@@ -49,7 +49,7 @@ def add_own(name: str, engine: Engine, forwards: Forwards) -> None:
 
 
 @contextlib.contextmanager
-def _program_path() -> Iterator[None]:
+def _program_dir_on_path() -> Iterator[None]:
     """Add the folder that Python will add to ``sys.path`` for the program, unless it has done so or will not."""
     program = sys.argv[0]
     if program == "-m":

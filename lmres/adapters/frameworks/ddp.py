@@ -30,16 +30,16 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from lmres.adapters.spi.framework import Framework
-from lmres.system.torch_names import NEWEST, OLDEST
+from lmres.system.torch_support import MAX_TORCH_VERSION, MIN_TORCH_VERSION
 
-_known = weakref.WeakKeyDictionary[DistributedDataParallel, list[list[int]]]()
+_order_cache = weakref.WeakKeyDictionary[DistributedDataParallel, list[list[int]]]()
 """The orders of modules that have rebuilt their buckets. They do not change again."""
 
 
 class Ddp(Framework):
     name = "ddp"
     packages: ClassVar = {"torch": "torch"}
-    versions = (OLDEST, NEWEST)
+    versions = (MIN_TORCH_VERSION, MAX_TORCH_VERSION)
 
     def manages(self, module: Module) -> bool:
         return isinstance(module, DistributedDataParallel)
@@ -64,7 +64,7 @@ class Ddp(Framework):
         order = bucket_order(module)
         if order is not None:
             return [order, True]
-        return [coming_bucket_order(module), False]
+        return [pending_bucket_order(module), False]
 
     def restore_internals(self, module: Module, state: Any) -> None:
         order, is_agreed = state
@@ -79,10 +79,10 @@ class Ddp(Framework):
 def bucket_order(ddp: DistributedDataParallel) -> list[list[int]] | None:
     """Return the order of the buckets; None if DDP has not rebuilt them yet, or never will. Do not change it."""
     if not getattr(ddp, "_has_rebuilt_buckets", False):
-        _known.pop(ddp, None)
+        _order_cache.pop(ddp, None)
         return None
 
-    if ddp not in _known:
+    if ddp not in _order_cache:
         buckets = [bucket.parameters() for bucket in _buckets(ddp)]
         reduced_ids = {id(parameter) for bucket in buckets for parameter in bucket}
         # The program may have changed ``requires_grad`` since DDP chose its parameters.
@@ -91,27 +91,27 @@ def bucket_order(ddp: DistributedDataParallel) -> list[list[int]] | None:
         if not reduced_ids or len(indices) < len(reduced_ids):
             return None
         bucket_indices = [[indices[id(parameter)] for parameter in bucket] for bucket in buckets]
-        _known[ddp] = _with_graph(ddp, bucket_indices)
-    return _known[ddp]
+        _order_cache[ddp] = _with_static_graph(ddp, bucket_indices)
+    return _order_cache[ddp]
 
 
-def coming_bucket_order(ddp: DistributedDataParallel) -> list[list[int]] | None:
+def pending_bucket_order(ddp: DistributedDataParallel) -> list[list[int]] | None:
     """Return the order that this rank will propose in its next forward; None if that forward rebuilds nothing.
 
     Only the proposal of the group's first rank counts, so restore it with ``is_agreed=False``. Makes no collective.
     """
-    if getattr(ddp, "_has_rebuilt_buckets", True) or not _rebuilds(ddp):
+    if getattr(ddp, "_has_rebuilt_buckets", True) or not _can_rebuild_buckets(ddp):
         return None
     broadcasts: list[list[int]] = []
 
     def record_broadcast(tensor: torch.Tensor) -> None:
         broadcasts.append(tensor.tolist())
         if len(broadcasts) % 2 == 0:
-            raise _Interrupt
+            raise _AbortRebuild
 
-    with _answered(ddp, record_broadcast), _OnHost():
+    with _intercept_collectives(ddp, record_broadcast), _ForceCpuMode():
         for _ in range(2):  # with DDP_SET_LAST_BUCKET_CAP, each call reverses what the reducer has noted
-            with contextlib.suppress(_Interrupt):
+            with contextlib.suppress(_AbortRebuild):
                 ddp.reducer._rebuild_buckets()
     if not broadcasts:
         return None
@@ -119,7 +119,7 @@ def coming_bucket_order(ddp: DistributedDataParallel) -> list[list[int]] | None:
     if ddp.static_graph:
         ddp.logger.set_runtime_stats_and_log()  # otherwise only the next forward logs the last backward
     indices, sizes = broadcasts[:2]
-    return _with_graph(ddp, _split(indices, sizes))
+    return _with_static_graph(ddp, _split_into_buckets(indices, sizes))
 
 
 def restore_bucket_order(ddp: DistributedDataParallel, order: list[list[int]], *, is_agreed: bool = True) -> None:
@@ -130,7 +130,7 @@ def restore_bucket_order(ddp: DistributedDataParallel, order: list[list[int]], *
     """
     buckets = list(itertools.takewhile(bool, order))
     graph_rows = order[len(buckets) + 1 :]
-    if not _rebuilds(ddp):
+    if not _can_rebuild_buckets(ddp):
         raise ValueError("the snapshot has a DDP bucket order, but this DDP module never rebuilds its buckets")
 
     num_parameters = len(ddp.reducer.get_backward_stats())
@@ -143,7 +143,7 @@ def restore_bucket_order(ddp: DistributedDataParallel, order: list[list[int]], *
         sizes = [len(bucket) for bucket in buckets] + [0] * (num_parameters - len(buckets))
         rows = torch.tensor([list(itertools.chain(*buckets)), sizes], device=ddp.device)
         dist.broadcast(rows, group=ddp.process_group, group_src=0)
-        buckets = _split(*rows.tolist())
+        buckets = _split_into_buckets(*rows.tolist())
     order = [*buckets, [], *graph_rows] if graph_rows else buckets
     if bucket_order(ddp) == order:
         return
@@ -152,17 +152,17 @@ def restore_bucket_order(ddp: DistributedDataParallel, order: list[list[int]], *
         ddp.reducer._reset_state()  # the set-up may have made a forward without its backward
     elif graph_rows and not ddp._static_graph_delay_allreduce_enqueued:
         with _without_comm_hook(ddp):
-            _teach_graph(ddp, *graph_rows)
+            _restore_static_graph(ddp, *graph_rows)
 
     # The reducer makes two broadcasts: the parameter indices followed by the bucket count, then the bucket sizes.
     indices = [*itertools.chain(*buckets), len(buckets)]
     sizes = [len(bucket) for bucket in buckets]
     broadcasts = iter((indices, sizes))
-    with _answered(ddp, lambda tensor: tensor.copy_(torch.tensor(next(broadcasts), device="cpu"))):
+    with _intercept_collectives(ddp, lambda tensor: tensor.copy_(torch.tensor(next(broadcasts), device="cpu"))):
         ddp.reducer._push_all_rebuilt_params()
         if ddp.reducer._rebuild_buckets():
             ddp._has_rebuilt_buckets = True
-            _known[ddp] = order
+            _order_cache[ddp] = order
 
 
 def move_gradients_into_buckets(ddp: DistributedDataParallel) -> None:
@@ -186,16 +186,16 @@ def move_gradients_into_buckets(ddp: DistributedDataParallel) -> None:
             parameter.grad = view.copy_(parameter.grad.detach())
 
 
-def _rebuilds(ddp: DistributedDataParallel) -> bool:
+def _can_rebuild_buckets(ddp: DistributedDataParallel) -> bool:
     return hasattr(ddp, "reducer") and (ddp.static_graph or not ddp.find_unused_parameters)
 
 
-def _split(indices: list[int], sizes: list[int]) -> list[list[int]]:
+def _split_into_buckets(indices: list[int], sizes: list[int]) -> list[list[int]]:
     remaining = iter(indices)
     return [list(itertools.islice(remaining, size)) for size in sizes if size]
 
 
-def _with_graph(ddp: DistributedDataParallel, buckets: list[list[int]]) -> list[list[int]]:
+def _with_static_graph(ddp: DistributedDataParallel, buckets: list[list[int]]) -> list[list[int]]:
     """Add what the reducer of a static graph has learned. Only its log says how often each gradient was ready."""
     if not ddp.static_graph:
         return buckets
@@ -209,7 +209,7 @@ def _with_graph(ddp: DistributedDataParallel, buckets: list[list[int]]) -> list[
     return [*buckets, [], ready_counts, used_map]
 
 
-def _teach_graph(ddp: DistributedDataParallel, counts: list[int], users: list[int]) -> None:
+def _restore_static_graph(ddp: DistributedDataParallel, ready_counts: list[int], used_map: list[int]) -> None:
     """Take the reducer through its first backward, which has a collective of its own and allows no ``no_sync``."""
     saved_gradients = [(parameter, parameter.grad) for parameter in ddp._module_parameters]
     for parameter, _ in saved_gradients:
@@ -220,13 +220,13 @@ def _teach_graph(ddp: DistributedDataParallel, counts: list[int], users: list[in
 
     def fill_used_map(tensor: torch.Tensor) -> None:
         if tensor.dtype == torch.int32:  # the map of used parameters; the others are buckets
-            tensor.copy_(torch.tensor(users, device="cpu"))
+            tensor.copy_(torch.tensor(used_map, device="cpu"))
 
     try:
-        with _answered(ddp, fill_used_map):
+        with _intercept_collectives(ddp, fill_used_map):
             ddp.reducer.prepare_for_forward()
             ddp.reducer.prepare_for_backward([])
-            for index, count in enumerate(counts):
+            for index, count in enumerate(ready_counts):
                 for _ in range(count):
                     ddp.reducer._autograd_hook(index)
             ddp.reducer._delay_all_reduce()
@@ -259,19 +259,19 @@ def _without_comm_hook(ddp: DistributedDataParallel) -> Iterator[None]:
             ddp.reducer._set_optimizer_in_backward()
 
 
-class _Interrupt(Exception):
+class _AbortRebuild(Exception):
     """Stops the reducer before it changes its buckets."""
 
 
 class _LocalGroup(dist.ProcessGroup):  # type: ignore[misc]
     """Answers a reducer's collectives in this process. ``answer`` may read and change each tensor."""
 
-    def __init__(self, rank: int, size: int, answer: Callable[[torch.Tensor], object]) -> None:
+    def __init__(self, rank: int, size: int, on_collective: Callable[[torch.Tensor], object]) -> None:
         super().__init__(rank, size)
-        self._answer = answer
+        self._on_collective = on_collective
 
     def broadcast(self, tensors: list[torch.Tensor], opts: object = None) -> dist.Work:
-        self._answer(tensors[0])
+        self._on_collective(tensors[0])
         future = torch.futures.Future()
         future.set_result(tensors)
         return torch._C._distributed_c10d._create_work_from_future(future)
@@ -280,8 +280,10 @@ class _LocalGroup(dist.ProcessGroup):  # type: ignore[misc]
 
 
 @contextlib.contextmanager
-def _answered(ddp: DistributedDataParallel, answer: Callable[[torch.Tensor], object]) -> Iterator[None]:
-    group = _LocalGroup(ddp.process_group.rank(), ddp.process_group.size(), answer)
+def _intercept_collectives(
+    ddp: DistributedDataParallel, on_collective: Callable[[torch.Tensor], object]
+) -> Iterator[None]:
+    group = _LocalGroup(ddp.process_group.rank(), ddp.process_group.size(), on_collective)
     ddp.reducer._update_process_group(group)
     try:
         yield
@@ -289,7 +291,7 @@ def _answered(ddp: DistributedDataParallel, answer: Callable[[torch.Tensor], obj
         ddp.reducer._update_process_group(ddp.process_group)
 
 
-class _OwnMemory(TorchDispatchMode):  # type: ignore[misc]
+class _AliasBucketsMode(TorchDispatchMode):  # type: ignore[misc]
     """The reducer shows its buckets only as new zeros. In this mode it shows the buckets themselves."""
 
     def __torch_dispatch__(
@@ -300,7 +302,7 @@ class _OwnMemory(TorchDispatchMode):  # type: ignore[misc]
         return function(*args, **(kwargs or {}))
 
 
-class _OnHost(TorchDispatchMode):  # type: ignore[misc]
+class _ForceCpuMode(TorchDispatchMode):  # type: ignore[misc]
     """The reducer sends its order through the device, and would wait for that. In this mode it stays on the host."""
 
     def __torch_dispatch__(
@@ -314,6 +316,6 @@ class _OnHost(TorchDispatchMode):  # type: ignore[misc]
 
 def _buckets(ddp: DistributedDataParallel) -> list[dist.GradBucket]:
     """Return the buckets; none while one for a sparse gradient is new, since the reducer cannot show that one."""
-    with contextlib.suppress(RuntimeError), _OwnMemory():
+    with contextlib.suppress(RuntimeError), _AliasBucketsMode():
         return list(ddp.reducer._get_zeros_like_grad_buckets())
     return []

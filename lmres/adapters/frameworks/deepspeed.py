@@ -21,16 +21,24 @@ import torch
 from torch.nn import Module
 
 from lmres.adapters.interpose import patches, table
-from lmres.adapters.program import route
+from lmres.adapters.program import call_path
+from lmres.adapters.spi.compatibility import AdapterCompatibility, require_parameters
 from lmres.adapters.spi.engine import Engine, Forwards
-from lmres.adapters.spi.fit import Fit, taking
 from lmres.adapters.spi.framework import Counters, Framework, Running, objects_on_stack, shield
 from lmres.adapters.variables import names, views
 
-_MODULE = "deepspeed.runtime.engine"
-_ADAM = "deepspeed.ops.adam.cpu_adam"
-_OF_ONE_PROCESS = ("runtime.zero", "runtime.config", "runtime.swap_tensor", "utils", "monitor", "profiling", "comm")
-_STATE = ("loss_scaler", "overflow", "_global_grad_norm", "optimizer")
+_ENGINE_MODULE = "deepspeed.runtime.engine"
+_CPU_ADAM_MODULE = "deepspeed.ops.adam.cpu_adam"
+_PROCESS_LOCAL_MODULES = (
+    "runtime.zero",
+    "runtime.config",
+    "runtime.swap_tensor",
+    "utils",
+    "monitor",
+    "profiling",
+    "comm",
+)
+_ZERO_STATE_ATTRIBUTES = ("loss_scaler", "overflow", "_global_grad_norm", "optimizer")
 """What the optimizers of ZeRO keep between two steps, beside their parameters."""
 
 
@@ -44,29 +52,29 @@ class DeepSpeed(Framework):
         return hasattr(type(module), "zero_optimization_stage")
 
     def install(self, engine: Engine, forwards: Forwards) -> None:
-        powers = _Powers(engine.optimizers, self.fit)
+        powers = _AdamBetaPowers(engine.optimizers, self.fit)
 
         def patch_optimizer_setup(module: ModuleType) -> None:
             shield(engine, module.DeepSpeedEngine, "_configure_optimizer")  # it may step
 
         def patch_step(module: ModuleType) -> None:
-            _count_steps(engine, self.fit, module.DeepSpeedEngine)
+            _patch_engine_step(engine, self.fit, module.DeepSpeedEngine)
 
         def limit_zero_state(module: ModuleType) -> None:
-            views.show_only(module.ZeROOptimizer, _STATE)
+            views.walk_only(module.ZeROOptimizer, _ZERO_STATE_ATTRIBUTES)
 
         def register_pipeline(module: ModuleType) -> None:
-            route.WITHIN_A_STEP.add(module.PipelineEngine._exec_schedule.__code__)
+            call_path.INTRA_STEP_FUNCTIONS.add(module.PipelineEngine._exec_schedule.__code__)
 
         def patch_cpu_adam(module: ModuleType) -> None:
-            powers.watch(module.DeepSpeedCPUAdam, lambda: self.keep(engine, _ADAM, powers))
+            powers.patch_optimizer(module.DeepSpeedCPUAdam, lambda: self.keep(engine, _CPU_ADAM_MODULE, powers))
 
-        self.after_import(engine, _MODULE, patch_optimizer_setup)
-        self.after_import(engine, _MODULE, patch_step)
+        self.after_import(engine, _ENGINE_MODULE, patch_optimizer_setup)
+        self.after_import(engine, _ENGINE_MODULE, patch_step)
         self.after_import(engine, "deepspeed.runtime.base_optimizer", limit_zero_state)
         self.after_import(engine, "deepspeed.runtime.pipe.engine", register_pipeline)
-        self.after_import(engine, _ADAM, patch_cpu_adam)
-        names.LEFT_OUT.update(f"deepspeed.{name}" for name in _OF_ONE_PROCESS)
+        self.after_import(engine, _CPU_ADAM_MODULE, patch_cpu_adam)
+        names.EXCLUDED_MODULES.update(f"deepspeed.{name}" for name in _PROCESS_LOCAL_MODULES)
 
     def shards(self, module: Module) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
         for parameter in module.parameters():
@@ -125,7 +133,7 @@ class DeepSpeed(Framework):
         return root.module
 
 
-def _problem_of(engine: Any) -> str:
+def _unsupported_reason(engine: Any) -> str:
     """Return why the state of DeepSpeed's engine cannot be captured; empty if it can."""
     if any(getattr(engine.optimizer, name, False) for name in ("swap_optimizer", "params_in_nvme_and_cpu")):
         return "DeepSpeed keeps part of the training state on disk (NVMe offload), where it cannot be captured"
@@ -142,21 +150,21 @@ def _problem_of(engine: Any) -> str:
     return ""
 
 
-def _count_steps(engine: Engine, fit: Fit, kind: Any) -> None:
-    original_step = taking(kind.step, "lr_kwargs")
+def _patch_engine_step(engine: Engine, compatibility: AdapterCompatibility, engine_class: Any) -> None:
+    original_step = require_parameters(engine_class.step, "lr_kwargs")
 
-    @patches.replacing(table.DEEPSPEED, kind, "step")
+    @patches.replacing(table.DEEPSPEED, engine_class, "step")
     def counted(self: Any, lr_kwargs: object = None, *args: object, **kwargs: object) -> object:
         if not engine.outside():
             return original_step(self, lr_kwargs, *args, **kwargs)
 
-        with fit.tried():
-            if engine.is_protected and (problem := _problem_of(self)):
+        with compatibility.tried():
+            if engine.is_protected and (problem := _unsupported_reason(self)):
                 engine.refuse(problem)
 
         is_boundary = None  # stays None if this version of DeepSpeed cannot be inspected
         optimizer = None
-        with fit.tried():
+        with compatibility.tried():
             optimizer = self.optimizer
             while not isinstance(optimizer, torch.optim.Optimizer) and hasattr(optimizer, "optimizer"):
                 optimizer = optimizer.optimizer
@@ -175,46 +183,46 @@ def _count_steps(engine: Engine, fit: Fit, kind: Any) -> None:
         return result
 
 
-class _Powers:
+class _AdamBetaPowers:
     """The powers of Adam's betas, which DeepSpeed's optimizer for the CPU keeps in C++. It multiplies them up, step by
     step, so their last bits depend on the step where it began. The same steps are repeated to restore them."""
 
-    def __init__(self, optimizers: Iterable[torch.optim.Optimizer], fit: Fit) -> None:
+    def __init__(self, optimizers: Iterable[torch.optim.Optimizer], compatibility: AdapterCompatibility) -> None:
         self._optimizers = optimizers
-        self._fit = fit
-        self._steps: dict[int, tuple[int, int]] = {}
+        self._compatibility = compatibility
+        self._step_ranges: dict[int, tuple[int, int]] = {}
         """For each optimizer the first and the last of the steps that it has made in a row."""
 
-    def watch(self, kind: Any, on_use: Callable[[], None]) -> None:
-        original_init = kind.__init__
-        original_step = kind.step
+    def patch_optimizer(self, adam_class: Any, on_created: Callable[[], None]) -> None:
+        original_init = adam_class.__init__
+        original_step = adam_class.step
 
-        @patches.replacing(table.DEEPSPEED, kind, "__init__")
+        @patches.replacing(table.DEEPSPEED, adam_class, "__init__")
         def __init__(adam: torch.optim.Optimizer, *args: object, **kwargs: object) -> None:
             original_init(adam, *args, **kwargs)
-            on_use()
+            on_created()
 
-        @patches.replacing(table.DEEPSPEED, kind, "step")
+        @patches.replacing(table.DEEPSPEED, adam_class, "step")
         def counted(adam: torch.optim.Optimizer, *args: object, **kwargs: object) -> object:
             result = original_step(adam, *args, **kwargs)
-            with self._fit.tried():
+            with self._compatibility.tried():
                 current = max((state["step"] for state in adam.state.values()), default=0)
-                first, last = self._steps.get(adam.opt_id, (1, 0))
+                first, last = self._step_ranges.get(adam.opt_id, (1, 0))
                 if current not in (last, last + 1):
                     first = current
-                self._steps[adam.opt_id] = first, current
+                self._step_ranges[adam.opt_id] = first, current
             return result
 
     def state_dict(self) -> dict[str, object]:
-        return {"steps": [[opt_id, *steps] for opt_id, steps in self._steps.items()]}
+        return {"steps": [[opt_id, *steps] for opt_id, steps in self._step_ranges.items()]}
 
     def load_state_dict(self, state: dict[str, list[list[int]]]) -> None:
-        self._steps = {opt_id: (first, last) for opt_id, first, last in state["steps"]}
+        self._step_ranges = {opt_id: (first, last) for opt_id, first, last in state["steps"]}
         for adam in self._optimizers:
             if not hasattr(adam, "ds_opt_adam"):
                 continue
-            with self._fit.tried():
-                first, last = self._steps.get(adam.opt_id, (1, 0))
+            with self._compatibility.tried():
+                first, last = self._step_ranges.get(adam.opt_id, (1, 0))
                 for step in (last + 2, *range(first, last + 1)):  # after a gap it begins anew
                     for group in adam.param_groups:
                         settings = [group[name] for name in ("eps", "weight_decay", "bias_correction")]

@@ -11,10 +11,10 @@ from typing import Any
 import torch
 from torch.nn import Module
 
-from lmres.adapters.spi.forms import Like, is_flattened
+from lmres.adapters.spi.forms import TensorSpec, is_flattened
 from lmres.adapters.spi.framework import Framework
 
-_MARK = "FSDPModule"
+_FSDP_MIXIN_NAME = "FSDPModule"
 """The class that ``fully_shard`` puts in front of a module's own class."""
 
 
@@ -32,7 +32,7 @@ class Fsdp2(Framework):
         )
 
     def shards(self, module: Module) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-        for parameter in _parameters_of(module):
+        for parameter in _fsdp_params(module):
             gathered = getattr(parameter, "_unsharded_param", None)
             if gathered is not None:
                 yield gathered, parameter.sharded_param
@@ -49,47 +49,47 @@ class Fsdp2(Framework):
         idle = type(state._training_state).IDLE
         state._training_state = idle
         getattr(state._comm_ctx, "post_forward_order", []).clear()  # made by the first forward
-        for group in _groups_of(state):
+        for group in _param_groups(state):
             group._training_state = idle
             group.wait_for_unshard()
             group._post_forward_indices.clear()
 
-        if any(hasattr(parameter, "_unsharded_param") for parameter in _parameters_of(module)):
+        if any(hasattr(parameter, "_unsharded_param") for parameter in _fsdp_params(module)):
             module.reshard()
 
     def class_of(self, module: Module) -> type:
         classes = type(module).__mro__
         names = [cls.__name__ for cls in classes]
-        if _MARK in names:
-            return classes[names.index(_MARK) + 1]
+        if _FSDP_MIXIN_NAME in names:
+            return classes[names.index(_FSDP_MIXIN_NAME) + 1]
         return classes[0]
 
     def stand_in_for(self, module: Module) -> Module:
         return module
 
-    def gathered_forms(self, module: Module) -> Iterator[tuple[Module, str, Like]]:
+    def gathered_forms(self, module: Module) -> Iterator[tuple[Module, str, TensorSpec]]:
         """Under tensor parallelism this is the rank's piece. The framework sets its own note of the compute type only
         in the first forward."""
-        for parameter in _parameters_of(module):
+        for parameter in _fsdp_params(module):
             shard = parameter.sharded_param
             info = parameter._module_info
             dtype = shard.dtype
             if shard.is_floating_point():
                 dtype = parameter.mp_policy.param_dtype or dtype
-            spec = Like(tuple(parameter._orig_size), dtype, parameter.device, dtype.is_floating_point)
+            spec = TensorSpec(tuple(parameter._orig_size), dtype, parameter.device, dtype.is_floating_point)
             yield info.module, info.param_name, spec
             for owner, name in zip(info.shared_modules, info.shared_param_names, strict=True):
                 yield owner, name, spec
 
 
-def _parameters_of(module: Module) -> list[Any]:
+def _fsdp_params(module: Module) -> list[Any]:
     """Return the framework's records of the parameters that were sharded with this module."""
     if not hasattr(module, "_get_fsdp_state"):
         return []
-    return [parameter for group in _groups_of(module._get_fsdp_state()) for parameter in group.fsdp_params]
+    return [parameter for group in _param_groups(module._get_fsdp_state()) for parameter in group.fsdp_params]
 
 
-def _groups_of(state: Any) -> list[Any]:
+def _param_groups(state: Any) -> list[Any]:
     groups: list[Any] | None = getattr(state, "_fsdp_param_groups", None)
     if groups is not None:
         return groups

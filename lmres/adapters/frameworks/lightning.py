@@ -30,11 +30,11 @@ from torch.nn import Module
 from lmres.adapters.frameworks.ddp import Ddp
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.runtime.any_source import any_source
-from lmres.adapters.spi.engine import NO_REPEAT, Engine, Forwards, Memory
-from lmres.adapters.spi.fit import Fit, taking
+from lmres.adapters.spi.compatibility import AdapterCompatibility, require_parameters
+from lmres.adapters.spi.engine import NO_REPEATED_STEPS_KEY, Engine, Forwards, Memory
 from lmres.adapters.spi.framework import Counters, Framework, Running
 from lmres.adapters.variables import names
-from lmres.adapters.variables.scopes import leave_out
+from lmres.adapters.variables.scopes import treat_as_installed
 
 _PACKAGES = (("lightning.pytorch", "lightning.fabric"), ("pytorch_lightning", "lightning_fabric"))
 
@@ -80,20 +80,22 @@ class Lightning(Framework):
             total_batches += epoch * epoch_length
         skipped_steps = step - loop._batches_that_stepped
 
-        _count_on(progress.total, total_batches - progress.total.completed)
+        _advance_tracker(progress.total, total_batches - progress.total.completed)
         skipped_batches = batch_index - progress.current.completed
         fetcher.fetched += skipped_batches
-        _count_on(progress.current, skipped_batches)
+        _advance_tracker(progress.current, skipped_batches)
         is_exhausted = fetcher.length is not None and fetcher.fetched >= fetcher.length
         progress.is_last_batch = is_exhausted
         fetcher.done = is_exhausted
 
         for tracker in (trainer.fit_loop.epoch_progress.total, trainer.fit_loop.epoch_progress.current):
-            _count_on(tracker, epoch - tracker.completed)
+            _advance_tracker(tracker, epoch - tracker.completed)
         if trainer.lightning_module.automatic_optimization:
-            _count_on(loop.automatic_optimization.optim_progress.optimizer.step.total, skipped_steps)
+            _advance_tracker(loop.automatic_optimization.optim_progress.optimizer.step.total, skipped_steps)
         else:
-            _count_on(loop.manual_optimization.optim_step_progress.total, skipped_steps * len(trainer.optimizers))
+            _advance_tracker(
+                loop.manual_optimization.optim_step_progress.total, skipped_steps * len(trainer.optimizers)
+            )
         loop._batches_that_stepped = step
 
         closure = next((scope["closure"] for name, scope in running if name == "run" and "closure" in scope), None)
@@ -117,19 +119,22 @@ class Lightning(Framework):
             classes = [value for value in vars(module).values() if isinstance(value, type)]
             for cls in classes:
                 if cls.__module__ == module.__name__ and "_get_next_version" in vars(cls):
-                    _keep_version(engine, cls, logger_ids)
+                    _patch_logger_version(engine, cls, logger_ids)
             if hasattr(module, "_ExperimentWriter"):
-                _keep_table(engine, self.fit, module._ExperimentWriter)
+                _patch_csv_writer(engine, self.fit, module._ExperimentWriter)
 
         for trainer, fabric in _PACKAGES:
-            names.LEFT_OUT.add(f"{trainer}.callbacks.progress")
-            names.LEFT_OUT.add(f"{fabric}.utilities.throughput")  # it raises if a new job's seconds are fewer
-            on_import(f"{fabric}.utilities.throughput", lambda module: _forget_round(engine, module.Throughput))
-            on_import(trainer, leave_out)
-            on_import(fabric, leave_out)
-            on_import(f"{trainer}.loops.training_epoch_loop", lambda module: _any_rank_tells(module._TrainingEpochLoop))
-            on_import(f"{trainer}.strategies.strategy", functools.partial(_show_steps, engine, forwards))
-            on_import(f"{trainer}.callbacks.model_checkpoint", functools.partial(_ignore_lost_files, engine, self.fit))
+            names.EXCLUDED_MODULES.add(f"{trainer}.callbacks.progress")
+            names.EXCLUDED_MODULES.add(f"{fabric}.utilities.throughput")  # it raises if a new job's seconds are fewer
+            on_import(f"{fabric}.utilities.throughput", lambda module: _patch_throughput(engine, module.Throughput))
+            on_import(trainer, treat_as_installed)
+            on_import(fabric, treat_as_installed)
+            on_import(
+                f"{trainer}.loops.training_epoch_loop",
+                lambda module: _patch_sigterm_broadcast(module._TrainingEpochLoop),
+            )
+            on_import(f"{trainer}.strategies.strategy", functools.partial(_patch_forward_redirection, engine, forwards))
+            on_import(f"{trainer}.callbacks.model_checkpoint", functools.partial(_patch_file_exists, engine, self.fit))
             on_import(f"{fabric}.loggers.csv_logs", patch_loggers, cost="logs")
             on_import(f"{fabric}.loggers.tensorboard", patch_loggers, cost="logs")
             on_import(f"{trainer}.loggers.tensorboard", patch_loggers, cost="logs")
@@ -147,21 +152,23 @@ def _force_optimizer_step(loop: Any, closure: Any, batch_index: int) -> None:
     loop.trainer.strategy.model.require_backward_grad_sync = True
 
 
-def _count_on(tracker: object, count: int) -> None:
+def _advance_tracker(tracker: object, count: int) -> None:
     vars(tracker).update({name: value + count for name, value in vars(tracker).items()})
 
 
-def _any_rank_tells(kind: Any) -> None:
-    if hasattr(kind, "_broadcast_sigterm_tensor"):  # since 2.6
-        patches.put(table.LIGHTNING, kind, "_broadcast_sigterm_tensor", any_source()(kind._broadcast_sigterm_tensor))
+def _patch_sigterm_broadcast(loop_class: Any) -> None:
+    if hasattr(loop_class, "_broadcast_sigterm_tensor"):  # since 2.6
+        patches.set_attribute(
+            table.LIGHTNING, loop_class, "_broadcast_sigterm_tensor", any_source()(loop_class._broadcast_sigterm_tensor)
+        )
 
 
-def _forget_round(engine: Memory, kind: Any) -> None:
+def _patch_throughput(engine: Memory, throughput_class: Any) -> None:
     """A round of the resume must leave no counts in a ``Throughput``, which raises unless the next ones are higher."""
-    original_update = kind.update
+    original_update = throughput_class.update
     stale = weakref.WeakSet[object]()
 
-    @patches.replacing(table.LIGHTNING, kind, "update")
+    @patches.replacing(table.LIGHTNING, throughput_class, "update")
     def patched_update(self: Any, *args: object, **kwargs: object) -> object:
         if self in stale:
             stale.discard(self)
@@ -171,7 +178,7 @@ def _forget_round(engine: Memory, kind: Any) -> None:
         return original_update(self, *args, **kwargs)
 
 
-def _show_steps(engine: Engine, forwards: Forwards, strategy: ModuleType) -> None:
+def _patch_forward_redirection(engine: Engine, forwards: Forwards, strategy: ModuleType) -> None:
     """Under DDP, ``training_step`` runs inside the wrapper's forward. A resume must see it as the program's code."""
     original = strategy._ForwardRedirection.__call__
 
@@ -186,26 +193,26 @@ def _show_steps(engine: Engine, forwards: Forwards, strategy: ModuleType) -> Non
             del vars(module)[name]
 
 
-def _keep_version(engine: Engine, kind: Any, numbers: Iterator[int]) -> None:
-    original = kind._get_next_version
+def _patch_logger_version(engine: Engine, logger_class: Any, logger_ids: Iterator[int]) -> None:
+    original = logger_class._get_next_version
 
-    @patches.replacing(table.LIGHTNING, kind, "_get_next_version")
+    @patches.replacing(table.LIGHTNING, logger_class, "_get_next_version")
     def _get_next_version(self: object, *args: object, **kwargs: object) -> object:
-        key = f"version of Lightning's log {next(numbers)}"
+        key = f"version of Lightning's log {next(logger_ids)}"
         if key not in engine.learned:
             engine.learned[key] = original(self, *args, **kwargs)
         return engine.learned[key]
 
 
-def _ignore_lost_files(engine: Engine, fit: Fit, module: ModuleType) -> None:
+def _patch_file_exists(engine: Engine, compatibility: AdapterCompatibility, module: ModuleType) -> None:
     """Let a checkpoint from a step that is repeated not count as existing, so that it is written again."""
-    original = taking(module.ModelCheckpoint.file_exists, "filepath")
+    original = require_parameters(module.ModelCheckpoint.file_exists, "filepath")
 
     @patches.replacing(table.LIGHTNING, module.ModelCheckpoint, "file_exists")
     def file_exists(self: Any, filepath: str, *args: object, **kwargs: object) -> bool:
         real_filesystem = None
         if engine.is_lost(filepath):
-            with fit.tried():
+            with compatibility.tried():
                 real_filesystem = self._fs
                 self._fs = SimpleNamespace(exists=lambda path: False)  # rank 0 decides for all
         try:
@@ -215,42 +222,42 @@ def _ignore_lost_files(engine: Engine, fit: Fit, module: ModuleType) -> None:
                 self._fs = real_filesystem
 
 
-def _keep_table(engine: Memory, fit: Fit, kind: Any) -> None:
+def _patch_csv_writer(engine: Memory, compatibility: AdapterCompatibility, writer_class: Any) -> None:
     """Patch ``kind``, the class that writes the table."""
-    original_init = kind.__init__
-    original_save = kind.save
-    original_check = getattr(kind, "_check_log_dir_exists", None)
+    original_init = writer_class.__init__
+    original_save = writer_class.save
+    original_check = getattr(writer_class, "_check_log_dir_exists", None)
     synced_writers = weakref.WeakSet[object]()  # other writers have yet to take over the table of an earlier process
 
     def is_resuming() -> bool:
         return engine.resume_step > 0 and engine.phase != "live"
 
     def keeps_existing_file() -> bool:
-        return is_resuming() or NO_REPEAT in engine.learned
+        return is_resuming() or NO_REPEATED_STEPS_KEY in engine.learned
 
-    @patches.replacing(table.LIGHTNING, kind, "__init__")
+    @patches.replacing(table.LIGHTNING, writer_class, "__init__")
     def patched_init(self: object, *args: object, **kwargs: object) -> None:
         original_init(self, *args, **kwargs)
         if not keeps_existing_file():
             synced_writers.add(self)
-            with fit.tried("logs"):
-                engine.learned[_count_name(self)] = 0
+            with compatibility.tried("logs"):
+                engine.learned[_row_count_key(self)] = 0
 
-    @patches.replacing(table.LIGHTNING, kind, "save")
+    @patches.replacing(table.LIGHTNING, writer_class, "save")
     def patched_save(self: Any, *args: object, **kwargs: object) -> object:
         key = ""
         new_rows = 0
-        with fit.tried("logs"):
+        with compatibility.tried("logs"):
             if is_resuming():
                 self._record_new_keys()
                 self.metrics = []
                 return None
-            key = _count_name(self)
+            key = _row_count_key(self)
             new_rows = len(self.metrics)
             if new_rows and self not in synced_writers:
                 synced_writers.add(self)
                 with contextlib.suppress(OSError, ValueError, csv.Error):  # the table may be on another host
-                    _continue_table(engine, self)
+                    _resume_csv_file(engine, self)
 
         result = original_save(self, *args, **kwargs)
         if key:
@@ -265,18 +272,18 @@ def _keep_table(engine: Memory, fit: Fit, kind: Any) -> None:
                 return None
             return original_check(*args, **kwargs)
 
-        patches.put(table.LIGHTNING, kind, "_check_log_dir_exists", patched_check)
+        patches.set_attribute(table.LIGHTNING, writer_class, "_check_log_dir_exists", patched_check)
 
 
-def _count_name(writer: Any) -> str:
+def _row_count_key(writer: Any) -> str:
     return f"rows of {writer.metrics_file_path}"
 
 
-def _continue_table(engine: Memory, writer: Any) -> None:
+def _resume_csv_file(engine: Memory, writer: Any) -> None:
     """Give the writer the columns of its table, and remove the rows that it will write again."""
     filesystem = writer._fs
     path = writer.metrics_file_path
-    key = _count_name(writer)
+    key = _row_count_key(writer)
     with filesystem.open(path, "r", newline="") as file:
         columns, *rows = csv.reader(file)
     writer.metrics_keys = columns  # perhaps with columns of lost steps
@@ -284,10 +291,10 @@ def _continue_table(engine: Memory, writer: Any) -> None:
     captured_rows = engine.learned.get(key, len(rows))
     rows_to_keep = len(rows)
     # No step is repeated by a replica that joins others, nor by a program that has loaded a newer checkpoint.
-    if not engine.is_followed and NO_REPEAT not in engine.learned:
+    if not engine.is_followed and NO_REPEATED_STEPS_KEY not in engine.learned:
         first_metrics = writer.metrics[0]
         for index in range(captured_rows, len(rows)):
-            if _repeats(first_metrics, columns, rows[index]):
+            if _matches_row(first_metrics, columns, rows[index]):
                 rows_to_keep = index
                 break
 
@@ -298,7 +305,7 @@ def _continue_table(engine: Memory, writer: Any) -> None:
     engine.learned[key] = max(captured_rows, rows_to_keep)
 
 
-def _repeats(metrics: dict[str, object], columns: list[str], row: list[str]) -> bool:
+def _matches_row(metrics: dict[str, object], columns: list[str], row: list[str]) -> bool:
     """Return whether the row has the same names, and the same step. Other values may be times."""
     filled = {column: text for column, text in zip(columns, row, strict=False) if text}
     return filled.keys() == metrics.keys() and filled["step"] == str(metrics["step"])

@@ -20,18 +20,18 @@ import torch
 from torch.nn import Module
 
 from lmres.adapters.interpose import patches, table
-from lmres.adapters.program import route
+from lmres.adapters.program import call_path
+from lmres.adapters.spi.compatibility import AdapterCompatibility
 from lmres.adapters.spi.engine import Engine, Forwards
-from lmres.adapters.spi.fit import Fit
 from lmres.adapters.spi.framework import Counters, Framework, Running
 from lmres.adapters.variables import names
-from lmres.adapters.variables.scopes import leave_out
+from lmres.adapters.variables.scopes import treat_as_installed
 
-_EXPERTS = "megatron.core.transformer.moe"
-_PRODUCTS = ("Linear", "Router")
+_MOE_PACKAGE = "megatron.core.transformer.moe"
+_MATMUL_LAYER_NAMES = ("Linear", "Router")
 """Parts of the names of layers that multiply by a matrix. Megatron and Transformer Engine have no common base class."""
-_OF_TORCH = (torch.nn.Embedding, torch.nn.LayerNorm, torch.nn.RMSNorm)
-_OF_ONE_PROCESS = ("distributed", "timers", "dist_checkpointing", "process_groups_config")
+_TORCH_LAYERS = (torch.nn.Embedding, torch.nn.LayerNorm, torch.nn.RMSNorm)
+_PROCESS_LOCAL_MODULES = ("distributed", "timers", "dist_checkpointing", "process_groups_config")
 
 
 class Megatron(Framework):
@@ -47,15 +47,15 @@ class Megatron(Framework):
         def register_schedules(module: ModuleType) -> None:
             for name, function in vars(module).items():
                 if name.startswith("forward_backward_"):
-                    route.WITHIN_A_STEP.add(function.__code__)
+                    call_path.INTRA_STEP_FUNCTIONS.add(function.__code__)
 
         on_import = functools.partial(self.after_import, engine)
-        on_import("megatron.core", leave_out)
-        on_import("megatron.core.tensor_parallel.random", functools.partial(self._keep_state, engine))
-        on_import("megatron.core.optimizer.optimizer", functools.partial(_count_overflows, engine, self.fit))
+        on_import("megatron.core", treat_as_installed)
+        on_import("megatron.core.tensor_parallel.random", functools.partial(self._register_extra_state, engine))
+        on_import("megatron.core.optimizer.optimizer", functools.partial(_patch_optimizer_steps, engine, self.fit))
         on_import("megatron.core.pipeline_parallel.schedules", register_schedules)
         on_import("megatron.core.distributed.fsdp.mcore_fsdp_adapter", functools.partial(_refuse_fsdp, engine))
-        names.LEFT_OUT.update(f"megatron.core.{name}" for name in _OF_ONE_PROCESS)
+        names.EXCLUDED_MODULES.update(f"megatron.core.{name}" for name in _PROCESS_LOCAL_MODULES)
 
     def release(self, module: Module) -> None:
         """Let the next forward gather the parameters on all ranks, also on those that have made one for its shapes."""
@@ -95,7 +95,7 @@ class Megatron(Framework):
         return (module for module in root.modules() if self.stand_in_for(module) is not None)
 
     def stand_in_for(self, module: Module) -> Module | None:
-        if type(module) in _OF_TORCH:
+        if type(module) in _TORCH_LAYERS:
             return module
 
         parameters = (parameter for parameter in module._parameters.values() if type(parameter) is torch.nn.Parameter)
@@ -106,16 +106,16 @@ class Megatron(Framework):
         class_name = type(module).__name__
         if class_name == "VocabParallelEmbedding":
             return torch.nn.Embedding.from_pretrained(matrix.detach(), freeze=not matrix.requires_grad)
-        if any(fragment in class_name for fragment in _PRODUCTS):
+        if any(fragment in class_name for fragment in _MATMUL_LAYER_NAMES):
             return LinearProduct(matrix)
         return None
 
-    def _keep_state(self, engine: Engine, module: ModuleType) -> None:
+    def _register_extra_state(self, engine: Engine, module: ModuleType) -> None:
         original = module.initialize_rng_tracker
 
         @patches.replacing(table.MEGATRON, module, "initialize_rng_tracker")
         def initialize_rng_tracker(*args: object, **kwargs: object) -> object:
-            self.keep(engine, "Megatron's random generators", _Generators(module, self.fit))
+            self.keep(engine, "Megatron's random generators", _RngTrackerState(module, self.fit))
             self.keep(engine, "Megatron's losses of the experts", _ExpertLosses(self.fit))
             return original(*args, **kwargs)
 
@@ -131,18 +131,20 @@ class LinearProduct(torch.nn.Linear):  # type: ignore[misc]
         return torch.matmul(input_, self.weight.t())
 
 
-def _count_overflows(engine: Engine, fit: Fit, module: ModuleType) -> None:
+def _patch_optimizer_steps(engine: Engine, compatibility: AdapterCompatibility, module: ModuleType) -> None:
     for cls in (module.MixedPrecisionOptimizer, module.ChainedOptimizer):
-        patches.wrap(table.MEGATRON, cls, "step", functools.partial(_counted, engine, fit))
+        patches.wrap(table.MEGATRON, cls, "step", functools.partial(_wrap_step, engine, compatibility))
 
 
-def _counted(engine: Engine, fit: Fit, original: Callable[..., object]) -> Callable[..., object]:
+def _wrap_step(
+    engine: Engine, compatibility: AdapterCompatibility, original: Callable[..., object]
+) -> Callable[..., object]:
     def step(self: object, *args: object, **kwargs: object) -> object:
         attempts_before = engine.attempts
         result = original(self, *args, **kwargs)
 
         torch_optimizers = []
-        with fit.tried():
+        with compatibility.tried():
             wrappers = getattr(self, "chained_optimizers", [self])
             torch_optimizers = [wrapper.optimizer for wrapper in wrappers if wrapper.optimizer is not None]
         if torch_optimizers and engine.attempts == attempts_before and engine.outside():
@@ -159,32 +161,32 @@ def _refuse_fsdp(engine: Engine, module: ModuleType) -> None:
     if not classes:
         raise AttributeError(f"{module.__name__} has no class FullyShardedDataParallel")
     for cls in classes:
-        patches.wrap(table.MEGATRON, cls, "__init__", functools.partial(_refusing, engine))
+        patches.wrap(table.MEGATRON, cls, "__init__", functools.partial(_wrap_fsdp_init, engine))
 
 
-def _refusing(engine: Engine, create: Callable[..., object]) -> Callable[..., object]:
+def _wrap_fsdp_init(engine: Engine, original_init: Callable[..., object]) -> Callable[..., object]:
     def __init__(self: object, *args: object, **kwargs: object) -> None:
         engine.refuse("the state of Megatron's own FSDP cannot be captured")
-        create(self, *args, **kwargs)
+        original_init(self, *args, **kwargs)
 
     return __init__
 
 
-class _Generators:
+class _RngTrackerState:
     """Megatron's random generators: a tensor with the state of each, or the generator itself for CUDA graphs."""
 
-    def __init__(self, module: ModuleType, fit: Fit) -> None:
+    def __init__(self, module: ModuleType, compatibility: AdapterCompatibility) -> None:
         self._module = module
-        self._fit = fit
+        self._compatibility = compatibility
 
     def state_dict(self) -> dict[str, torch.Tensor]:
-        with self._fit.tried():
+        with self._compatibility.tried():
             rngs = self._module.get_cuda_rng_tracker().get_states()
             return {name: rng.get_state() if isinstance(rng, torch.Generator) else rng for name, rng in rngs.items()}
         return {}
 
     def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
-        with self._fit.tried():
+        with self._compatibility.tried():
             tracker = self._module.get_cuda_rng_tracker()
             rngs = tracker.get_states()
             for name, value in state.items():
@@ -199,23 +201,23 @@ class _ExpertLosses:
     """The sums of the losses that balance the experts, by name. Older versions keep them in a dictionary. Newer ones
     have a tracker, and the old function returns a copy."""
 
-    def __init__(self, fit: Fit) -> None:
-        self._fit = fit
+    def __init__(self, compatibility: AdapterCompatibility) -> None:
+        self._compatibility = compatibility
 
     def state_dict(self) -> dict[str, torch.Tensor]:
-        with self._fit.tried():
-            if (moe_logging := sys.modules.get(f"{_EXPERTS}.moe_logging")) is not None:
+        with self._compatibility.tried():
+            if (moe_logging := sys.modules.get(f"{_MOE_PACKAGE}.moe_logging")) is not None:
                 return {name: entry.values for name, entry in moe_logging.get_moe_metrics_tracker().metrics.items()}
-            if (moe_utils := sys.modules.get(f"{_EXPERTS}.moe_utils")) is not None:
+            if (moe_utils := sys.modules.get(f"{_MOE_PACKAGE}.moe_utils")) is not None:
                 return {name: entry["values"] for name, entry in moe_utils.get_moe_layer_wise_logging_tracker().items()}
         return {}
 
     def load_state_dict(self, state: Mapping[str, torch.Tensor]) -> None:
-        with self._fit.tried():
+        with self._compatibility.tried():
             for name, values in state.items():
-                if (moe_logging := sys.modules.get(f"{_EXPERTS}.moe_logging")) is not None:
+                if (moe_logging := sys.modules.get(f"{_MOE_PACKAGE}.moe_logging")) is not None:
                     entries = moe_logging.get_moe_metrics_tracker().metrics
                     entries.setdefault(name, moe_logging.MetricEntry(values)).values = values
                 else:
-                    tracker = sys.modules[f"{_EXPERTS}.moe_utils"].get_moe_layer_wise_logging_tracker()
+                    tracker = sys.modules[f"{_MOE_PACKAGE}.moe_utils"].get_moe_layer_wise_logging_tracker()
                     tracker.setdefault(name, {})["values"] = values

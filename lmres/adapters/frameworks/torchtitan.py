@@ -42,20 +42,20 @@ class TorchTitan(Framework):
         self.after_import(engine, optimizer_modules, lambda module: shield(engine, module, "init_optim_state"))
         when_imported(
             "torchdata.stateful_dataloader.stateful_dataloader",
-            _count_batches_once,
+            _patch_stateful_iterators,
             "torchdata's StatefulDataLoader may skip batches when it resumes a second time",
         )
 
 
-def _count_batches_once(module: ModuleType) -> None:
+def _patch_stateful_iterators(module: ModuleType) -> None:
     for name in ("_StatefulSingleProcessDataLoaderIter", "_StatefulMultiProcessingDataLoaderIter"):
         if hasattr(module, name):
-            patches.wrap(table.TORCHDATA, getattr(module, name), "__init__", _with_saved_count)
+            patches.wrap(table.TORCHDATA, getattr(module, name), "__init__", _wrap_iterator_init)
 
 
-def _with_saved_count(create: Callable[..., object]) -> Callable[..., object]:
+def _wrap_iterator_init(original_init: Callable[..., object]) -> Callable[..., object]:
     def __init__(self: Any, loader: object, next_iter_state: object = None, *args: object, **kwargs: object) -> None:
-        create(self, loader, next_iter_state, *args, **kwargs)
+        original_init(self, loader, next_iter_state, *args, **kwargs)
         match next_iter_state:
             case {"_num_yielded": count}:
                 self._num_yielded = count

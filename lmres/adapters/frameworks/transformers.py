@@ -11,9 +11,9 @@ from torch.nn import Module
 from lmres.adapters.spi.engine import Engine, Forwards
 from lmres.adapters.spi.framework import Counters, Framework, Running
 from lmres.adapters.spi.registry import framework_of
-from lmres.adapters.variables.scopes import module_of, scope_of, stack
+from lmres.adapters.variables.scopes import module_of, program_stack, scope_of
 
-_known: weakref.WeakKeyDictionary[Module, tuple[object, dict[str, str]]] = weakref.WeakKeyDictionary()
+_config_cache: weakref.WeakKeyDictionary[Module, tuple[object, dict[str, str]]] = weakref.WeakKeyDictionary()
 """The files of each model. Serializing takes milliseconds, so it is done again only if the shapes change."""
 
 
@@ -23,7 +23,7 @@ class Transformers(Framework):
     versions = ("4.57", "5.27")
 
     def install(self, engine: Engine, forwards: Forwards) -> None:
-        engine.hooks.restored.append(_go_further)
+        engine.hooks.restored.append(_clear_stop_flag)
 
     def has_finished(self, thing: Any) -> bool:
         callbacks = sys.modules.get("transformers.trainer_callback")
@@ -80,10 +80,10 @@ class Transformers(Framework):
                 continue
             visited |= set(map(id, module.modules()))
             shapes = [(parameter.shape, parameter.dtype) for parameter in module.parameters()]
-            cached_shapes, files = _known.get(module, (None, {}))
+            cached_shapes, files = _config_cache.get(module, (None, {}))
             if cached_shapes != shapes:
-                files = _files(module)
-                _known[module] = shapes, files
+                files = _config_files(module)
+                _config_cache[module] = shapes, files
             yield module, files
 
 
@@ -91,9 +91,9 @@ def _has_stopped_early(callback: Any) -> bool:
     return bool(callback.early_stopping_patience_counter >= callback.early_stopping_patience)
 
 
-def _go_further() -> None:
+def _clear_stop_flag() -> None:
     """Let a Trainer that had reached its ``max_steps`` go on if it has more now. One that has stopped early stays."""
-    frames = (frame for frame in stack(sys._getframe()) if module_of(frame) == "transformers.trainer")
+    frames = (frame for frame in program_stack(sys._getframe()) if module_of(frame) == "transformers.trainer")
     scopes = (scope_of(frame).variables() for frame in frames)
     trainers = [scope["self"] for scope in scopes if "self" in scope]
     if not trainers:
@@ -107,7 +107,7 @@ def _go_further() -> None:
         trainer.control.should_training_stop = False
 
 
-def _files(model: Module) -> dict[str, str]:
+def _config_files(model: Module) -> dict[str, str]:
     """``save_pretrained`` writes class and type into the model's configuration. Here only the text gets them."""
     config = json.loads(model.config.to_json_string())
     shards = {}

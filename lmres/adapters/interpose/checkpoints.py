@@ -9,16 +9,18 @@ from typing import Any
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.imports import when_imported
 
-_FUNCTIONS = {
+_FUNCTIONS_BY_MODULE = {
     "torch.distributed.checkpoint.state_dict_saver": ("save", "async_save", "save_state_dict"),
     "torch.distributed.checkpoint.state_dict_loader": ("load", "load_state_dict"),
     "safetensors.torch": ("save_file", "save_model", "load_file", "load_model"),
 }
-OPENERS = ("_open_zipfile_writer", "_open_file_like")
+SERIALIZATION_OPENERS = ("_open_zipfile_writer", "_open_file_like")
 """Of ``torch.serialization``: context managers around the work of ``torch.save`` and ``torch.load``."""
 
 
-def around_each(make: Callable[[Callable[..., Any], bool], Callable[..., object]], lost: str) -> None:
+def wrap_checkpoint_functions(
+    make_wrapper: Callable[[Callable[..., Any], bool], Callable[..., object]], failure_warning: str
+) -> None:
     """Put ``make(original, saves)`` in the place of each, once its library is imported. ``lost``: what to say if that
     fails."""
 
@@ -27,12 +29,14 @@ def around_each(make: Callable[[Callable[..., Any], bool], Callable[..., object]
         for name in names:
             if hasattr(owner, name):
                 is_save = "save" in name
-                patches.wrap(table.OTHER_FILES, owner, name, lambda original: make(original, is_save), package)  # noqa: B023
+                patches.wrap(
+                    table.LIBRARY_CHECKPOINTS, owner, name, lambda original: make_wrapper(original, is_save), package
+                )  # noqa: B023
 
     def wrap_transformers(module: ModuleType) -> None:
         wrap(("save_pretrained",), module.PreTrainedModel)
 
-    for module_name, names in _FUNCTIONS.items():
-        when_imported(module_name, partial(wrap, names), lost)
+    for module_name, names in _FUNCTIONS_BY_MODULE.items():
+        when_imported(module_name, partial(wrap, names), failure_warning)
     # It writes several files, and may work for a long time between them.
-    when_imported("transformers.modeling_utils", wrap_transformers, lost)
+    when_imported("transformers.modeling_utils", wrap_transformers, failure_warning)

@@ -1,6 +1,6 @@
 """Call a function as soon as a module has been imported, before the program can use it.
 
-One ``ImportWatch`` serves all modules. It is the first finder in ``sys.meta_path`` and lets the other finders find
+One ``ImportWatcher`` serves all modules. It is the first finder in ``sys.meta_path`` and lets the other finders find
 the module. It changes the class of the module's loader to a subclass. So the loader looks unchanged (``find_spec``,
 ``inspect``, ``pickle``), and it gets its class back as soon as the module runs.
 """
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import sys
 
-from lmres.system.log_output import say
+from lmres.system.log_output import write_log_line
 
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:
@@ -19,61 +19,61 @@ if TYPE_CHECKING:
     from typing import Any
 
 
-def when_imported(name: str, then: Callable[[ModuleType], None], otherwise: str) -> None:
+def when_imported(name: str, callback: Callable[[ModuleType], None], failure_warning: str) -> None:
     """Call ``then(module)`` once: now if the module is there already, else after its import. ``otherwise``: the
     consequence for the user if this fails, printed as a warning."""
     module = sys.modules.get(name)
-    if module is not None and not _is_begun(module):
-        then(module)
+    if module is not None and not _is_initializing(module):
+        callback(module)
         return
-    _WATCH.waiting.setdefault(name, []).append((then, otherwise))
-    put_first(_WATCH)
+    _WATCHER.callbacks.setdefault(name, []).append((callback, failure_warning))
+    prepend_finder(_WATCHER)
     if module is not None:
-        _WATCH.follow(name, module)
+        _WATCHER.hook_running_import(name, module)
 
 
-def put_first(finder: Any) -> None:
+def prepend_finder(finder: Any) -> None:
     sys.meta_path[:] = [finder, *(other for other in sys.meta_path if other is not finder)]
 
 
-def take_out(finder: Any) -> None:
+def remove_finder(finder: Any) -> None:
     sys.meta_path.remove(finder)
 
 
-def _is_begun(module: ModuleType | None) -> bool:
+def _is_initializing(module: ModuleType | None) -> bool:
     return bool(getattr(getattr(module, "__spec__", None), "_initializing", False))
 
 
-class ImportWatch:
+class ImportWatcher:
     """A finder that finds nothing itself. Other import hooks may call it, and may wrap loaders in loaders."""
 
     def __init__(self) -> None:
-        self.waiting: dict[str, list[tuple[Callable[[ModuleType], None], str]]] = {}
-        self._observed = 0
+        self.callbacks: dict[str, list[tuple[Callable[[ModuleType], None], str]]] = {}
+        self._num_hooked = 0
 
     def find_spec(self, fullname: str, path: object = None, target: object = None) -> ModuleSpec | None:
         package = fullname.rpartition(".")[0]
-        if package in self.waiting:
+        if package in self.callbacks:
             module = sys.modules.get(package)
-            if _is_begun(module):  # a finder has passed us by
-                self.follow(package, module)
-        if fullname not in self.waiting:
+            if _is_initializing(module):  # a finder has passed us by
+                self.hook_running_import(package, module)
+        if fullname not in self.callbacks:
             return None
 
         finders = list(sys.meta_path)
         own_index = next((i for i, finder in enumerate(finders) if finder is self), -1)
-        hooked_before = self._observed
+        hooked_before = self._num_hooked
         for finder in finders[own_index + 1 :]:  # earlier finders have been asked, and one of them may be asking us
             find_spec = getattr(finder, "find_spec", None)
             if find_spec is None:
                 continue
             spec: ModuleSpec | None = find_spec(fullname, path, target)
             if spec is not None:
-                self._observe(fullname, spec.loader, is_only=self._observed == hooked_before)
+                self._hook_loader(fullname, spec.loader, is_innermost=self._num_hooked == hooked_before)
                 return spec
         return None
 
-    def follow(self, name: str, module: Any) -> None:
+    def hook_running_import(self, name: str, module: Any) -> None:
         """Wait for the end of an import that has begun: Python then sets ``_initializing`` of the module's spec."""
         spec: Any = module.__spec__
         spec_class = type(spec)
@@ -93,11 +93,11 @@ class ImportWatch:
                 self.__class__ = spec_class
                 self._initializing = value
                 if name in sys.modules:  # else it has failed, and may be tried again
-                    watch._imported(name, module)
+                    watch._run_callbacks(name, module)
 
         spec.__class__ = Initializing
 
-    def _observe(self, name: str, loader: Any, *, is_only: bool) -> None:
+    def _hook_loader(self, name: str, loader: Any, *, is_innermost: bool) -> None:
         """Change the loader's class. ``is_only``: no loader inside this one is observed."""
         loader_class = type(loader)
         watch = self
@@ -109,7 +109,7 @@ class ImportWatch:
 
             def exec_module(module: ModuleType) -> None:
                 instance_exec_module(module)
-                watch._imported(name, module)
+                watch._run_callbacks(name, module)
 
             loader.exec_module = exec_module
             return
@@ -122,7 +122,7 @@ class ImportWatch:
                 loader_class.exec_module(
                     self, module
                 )  # not the instance's, which another hook may have set around this
-                watch._imported(name, module)
+                watch._run_callbacks(name, module)
 
             def __reduce_ex__(self, protocol: object) -> tuple[object, ...]:
                 import copyreg
@@ -134,20 +134,22 @@ class ImportWatch:
         ObservedLoader.__module__ = loader_class.__module__
         try:
             loader.__class__ = ObservedLoader
-            self._observed += 1
+            self._num_hooked += 1
         except TypeError:
-            if is_only:
-                for _, consequence in self.waiting.get(name, ()):
-                    say(f"lmres: {consequence}: cannot hook the import of {name} (unsupported loader {loader_class!r})")
+            if is_innermost:
+                for _, consequence in self.callbacks.get(name, ()):
+                    write_log_line(
+                        f"lmres: {consequence}: cannot hook the import of {name} (unsupported loader {loader_class!r})"
+                    )
 
-    def _imported(self, name: str, module: ModuleType) -> None:
-        for callback, consequence in self.waiting.pop(name, ()):
+    def _run_callbacks(self, name: str, module: ModuleType) -> None:
+        for callback, consequence in self.callbacks.pop(name, ()):
             try:
                 callback(module)
             except Exception as error:
-                from lmres.system.torch_names import describe
+                from lmres.system.torch_support import explain_error
 
-                say(f"lmres: {consequence}: {describe(error)}")
+                write_log_line(f"lmres: {consequence}: {explain_error(error)}")
 
 
-_WATCH = ImportWatch()
+_WATCHER = ImportWatcher()

@@ -13,57 +13,57 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
-from lmres.adapters.interpose.patches import untraced
+from lmres.adapters.interpose.patches import skip_compilation
 
 Listener = Callable[[FrameType, str, Any], object]
 
 
-class _Chain:
+class _ProfileChain:
     """The profile function while lmres listens. ``theirs``: the program's."""
 
-    __slots__ = ("function", "listeners", "theirs")
+    __slots__ = ("function", "listeners", "user_profiler")
 
-    def __init__(self, theirs: Listener | None) -> None:
-        self.theirs = theirs
+    def __init__(self, user_profiler: Listener | None) -> None:
+        self.user_profiler = user_profiler
         self.listeners: tuple[Listener, ...] = ()
         self.function = self._on_event
 
     def _on_event(self, frame: FrameType, event: str, argument: object) -> None:
         if not self.listeners and sys.getprofile() is self.function:  # the program has saved it, and has set it again
-            sys.setprofile(self.theirs)
+            sys.setprofile(self.user_profiler)
         try:
             for listener in self.listeners:
                 listener(frame, event, argument)
         except BaseException:
-            _thread.dropped = self  # Python removes a profile function that raises
+            _thread_state.dropped = self  # Python removes a profile function that raises
             raise
-        if self.theirs is not None:
-            self.theirs(frame, event, argument)
+        if self.user_profiler is not None:
+            self.user_profiler(frame, event, argument)
 
 
-class _OfThread(threading.local):
-    chain: _Chain | None = None
-    dropped: _Chain | None = None
+class _ThreadState(threading.local):
+    chain: _ProfileChain | None = None
+    dropped: _ProfileChain | None = None
 
 
-_thread = _OfThread()
+_thread_state = _ThreadState()
 
 
 def add(listener: Listener) -> bool:
     """Call ``listener`` for this thread's events, until ``remove`` or until the program sets another profile function.
     Call this again after a listener has raised. Returns False if a profiler in C runs."""
-    profiler = _current()
+    profiler = _current_profiler()
     if profiler is not None and not callable(profiler):
         return False
 
-    chain = _thread.chain
+    chain = _thread_state.chain
     if chain is None or profiler is not chain.function:
         previous_chain = chain
-        chain = _Chain(profiler)
+        chain = _ProfileChain(profiler)
         if previous_chain is not None:
             chain.listeners = previous_chain.listeners
             previous_chain.listeners = ()
-        _thread.chain = chain
+        _thread_state.chain = chain
 
     if listener not in chain.listeners:
         chain.listeners += (listener,)
@@ -72,38 +72,38 @@ def add(listener: Listener) -> bool:
 
 
 def remove(listener: Listener) -> None:
-    chain = _thread.chain
+    chain = _thread_state.chain
     if chain is None:
         return
     chain.listeners = tuple(other for other in chain.listeners if other != listener)
-    if _current() is chain.function:
+    if _current_profiler() is chain.function:
         if chain.listeners:
             sys.setprofile(chain.function)
         else:
-            sys.setprofile(chain.theirs)
+            sys.setprofile(chain.user_profiler)
     if not chain.listeners:
-        _thread.chain = None
+        _thread_state.chain = None
 
 
-def is_called(listener: Listener) -> bool:
-    chain = _thread.chain
+def is_active(listener: Listener) -> bool:
+    chain = _thread_state.chain
     return chain is not None and sys.getprofile() is chain.function and listener in chain.listeners
 
 
-def is_taken() -> bool:
+def has_native_profiler() -> bool:
     """Return whether a profiler in C runs in this thread."""
     profiler = sys.getprofile()
     return profiler is not None and not callable(profiler)
 
 
-def _current() -> Any:
+def _current_profiler() -> Any:
     """Return the profile function, or the one that Python has removed because a listener has raised."""
-    dropped_chain = _thread.dropped
-    _thread.dropped = None
+    dropped_chain = _thread_state.dropped
+    _thread_state.dropped = None
     profiler = sys.getprofile()
     if profiler is None and dropped_chain is not None:
         return dropped_chain.function
     return profiler
 
 
-untraced(_Chain._on_event.__code__, all_below=True)
+skip_compilation(_ProfileChain._on_event.__code__, recursive=True)

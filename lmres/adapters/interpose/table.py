@@ -7,7 +7,7 @@ begins with a dot.
 from __future__ import annotations
 
 ALWAYS = "always"
-SET_UP = "until the first step"
+DURING_SETUP = "until the first step"
 QUORUM = "in quorum mode"
 ON_GPU = "once CUDA is used"
 IMPORTED = "once it is imported"
@@ -51,9 +51,9 @@ OPTIMIZERS = Patch(
     purpose="discover the optimizers; finish a snapshot before parameters change; count steps",
     reason="no hook fires when an optimizer is created or a step raises",
 )
-SCHEDULES = Patch(
+SCHEDULERS = Patch(
     "torch.optim.lr_scheduler.LRScheduler.__init__ torch.optim.lr_scheduler.ReduceLROnPlateau.__init__",
-    when=SET_UP,
+    when=DURING_SETUP,
     purpose="discover learning rate schedulers and their initial settings",
     reason="schedulers have no hooks",
 )
@@ -68,12 +68,12 @@ LOADERS = Patch(
     purpose="track the position of each data loader; record waits for input",
     reason="data loaders have no hooks and do not expose their state",
 )
-FILES = Patch(
+TORCH_CHECKPOINTS = Patch(
     "torch.serialization._open_zipfile_writer ._open_file_like",
     purpose="detect the program's own checkpoints; let a save finish before a restart",
     reason="`torch.save` and `torch.load` have no hooks",
 )
-WAITS = Patch(
+COLLECTIVE_WAITS = Patch(
     "torch.distributed.Work.wait torch.distributed._broadcast_coalesced",
     purpose="distinguish a waiting rank from a hung or slow rank",
     reason="the dispatcher shows when a collective starts, but not which ranks wait for it",
@@ -81,13 +81,13 @@ WAITS = Patch(
 NEW_GROUPS = Patch(
     "torch.distributed.init_process_group .new_group ._verify_params_across_processes"
     " torch.distributed.distributed_c10d.init_process_group .new_group",
-    when=SET_UP,
+    when=DURING_SETUP,
     purpose="record that a rank is waiting for the setup of other ranks",
     reason="these functions block on the store or in C++",
 )
 GROUP_STORE = Patch(
     "torch.distributed.rendezvous._create_c10d_store",
-    when=SET_UP,
+    when=DURING_SETUP,
     purpose="connect as soon as rank 0 listens",
     reason="torch waits half a second or more between connection attempts",
 )
@@ -105,11 +105,11 @@ FILE_STORE = Patch(
 )
 SETUP_READS = Patch(
     "builtins.open io.open",
-    when=SET_UP,
+    when=DURING_SETUP,
     purpose="under `lmres run --checkpoints` without `--id`: record the files that the setup reads",
     reason="an audit hook cannot be removed, and would slow every step",
 )
-END_OF_GROUPS = Patch(
+DESTROY_GROUPS = Patch(
     "torch.distributed.destroy_process_group torch.distributed.distributed_c10d.destroy_process_group",
     purpose="record the wait; let gloo's threads finish, so that the process does not hang at exit",
     reason="no hook fires after a process group is destroyed",
@@ -130,7 +130,7 @@ CRASHES = Patch(
 
 IMPORTS = Patch(
     "builtins.__import__",
-    when=SET_UP,
+    when=DURING_SETUP,
     purpose="after a warm start, check that the program sets the variables under which its modules were pre-imported",
     reason="no hook fires when an already loaded module is imported",
 )
@@ -152,7 +152,7 @@ INHERITED_STEPS = Patch(
     purpose="detect a step that is called through `super()`",
     reason="torch adds its hooks only to the class that is instantiated",
 )
-KEPT_WORKERS = Patch(
+PERSISTENT_WORKERS = Patch(
     "torch.utils.data.dataloader._BaseDataLoaderIter._reset",
     when="once a loader has persistent workers",
     purpose="detect the start of the loader's next pass",
@@ -165,19 +165,19 @@ FETCHERS = Patch(
     purpose="send that worker's state back with a batch",
     reason="`worker_init_fn` runs only once",
 )
-GRAPHS = Patch(
+CUDA_GRAPHS = Patch(
     "torch.cuda.graphs.CUDAGraph.capture_begin .capture_end .replay",
     when=ON_GPU,
     purpose="avoid device calls during CUDA graph capture; count the steps in graph replays",
     reason="not all supported torch versions have CUDA graph hooks",
 )
-STREAMS = Patch(
+CUDA_STREAMS = Patch(
     "torch.cuda.streams.Stream.wait_event",
     when=ON_GPU,
     purpose="distinguish a slow GPU from a waiting GPU",
     reason="streams have no hooks",
 )
-OTHER_FILES = Patch(
+LIBRARY_CHECKPOINTS = Patch(
     "torch.distributed.checkpoint.save .async_save .save_state_dict .load .load_state_dict"
     " torch.distributed.checkpoint.state_dict_saver.save .async_save .save_state_dict"
     " torch.distributed.checkpoint.state_dict_loader.load .load_state_dict"
@@ -187,7 +187,7 @@ OTHER_FILES = Patch(
     purpose="detect the program's own checkpoints; let a save finish before a restart",
     reason="these functions have no hooks",
 )
-EMPTY_STEPS = Patch(
+STATE_INIT_STEPS = Patch(
     "torch.distributed.checkpoint.state_dict._init_optim_state"
     " torchtitan.components.optimizer.optimizer.init_optim_state"
     " deepspeed.runtime.engine.DeepSpeedEngine._configure_optimizer",
@@ -236,7 +236,7 @@ SANDBOX = Patch(
     purpose="protect the files that the training loop wrote before the restart",
     reason="an audit hook can reject a call, but cannot redirect or skip it",
 )
-SENDS = Patch(
+SOCKET_SENDS = Patch(
     "socket.socket.send .sendall .sendto .sendmsg ssl.SSLSocket.send",
     when="in a restarted worker that runs a profiler written in C, until its state is restored",
     purpose="prevent rerun code from sending its messages again",
@@ -248,32 +248,32 @@ BREAKPOINTS = Patch(
     purpose="skip `breakpoint()`, whose prompt would be hidden with the rest of that iteration's output",
     reason="`sys.breakpointhook` does not cover `pdb.set_trace`",
 )
-HIDING = Patch(
+HIDDEN_CHECKPOINTS = Patch(
     "os.stat os.lstat os.listdir os.scandir os.mkdir",
     when="after a restarted worker failed during setup, until its state is restored; in a loader worker, for"
     " the first batch of a stream that is reread",
     purpose="hide the checkpoints that the training loop wrote from the setup code",
     reason="moving the checkpoints away would risk losing them",
 )
-LATE_READS = Patch(
+DEFERRED_READS = Patch(
     "torch.distributed.checkpoint.filesystem.FileSystemReader.read_data",
     when="in a restarted worker, until its state is restored",
     purpose="defer reading checkpoint tensors that the restore will overwrite",
     reason="the program chooses its reader and its planner",
 )
-UNREAD_MEMORY = Patch(
+DEFERRED_MEMORY_ACCESS = Patch(
     "torch.Tensor.data_ptr .untyped_storage .numpy .tolist .__dlpack__",
     when="while a tensor's checkpoint read is deferred",
     purpose="load the tensor before its memory is accessed",
     reason="a dispatch mode sees only operators",
 )
-HEADERS = Patch(
+PRECOMPILED_HEADERS = Patch(
     "torch._inductor.codecache._precompile_header",
     when="on a host that received compiled CPU kernels, until its first compiled step",
     purpose="skip header precompilation for kernels that are already built",
     reason="torch's setting for this is part of the cache keys",
 )
-REPEATS = Patch(
+REPEATED_FILE_OPS = Patch(
     "os.remove .unlink .mkdir .rename .replace .link .symlink shutil.rmtree",
     when="after a restore",
     purpose="let repeated steps create or remove a path again; one error per path is suppressed",
@@ -347,7 +347,7 @@ ELASTIC_DDP = Patch(
     purpose="average gradients over the live replicas, including inside `join()`",
     reason="DDP allows only one communication hook, which is left to the program",
 )
-ELASTIC_FILES = Patch(
+ELASTIC_CHECKPOINTS = Patch(
     "torch.distributed.checkpoint.state_dict_saver._save_state_dict ._ThreadBasedAsyncCheckpointExecutor"
     " ._ProcessBasedAsyncCheckpointExecutor torch.distributed.checkpoint.state_dict_loader._DistWrapper"
     " torch.distributed.checkpoint.utils._DistWrapper.gather_object .scatter_object",

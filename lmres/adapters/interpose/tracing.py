@@ -17,16 +17,16 @@ from types import FrameType
 from typing import Any
 
 from lmres.adapters.interpose import patches, profile_hook, table
-from lmres.adapters.interpose.patches import untraced
+from lmres.adapters.interpose.patches import skip_compilation
 
 TraceFunction = Callable[..., Any]
 """Of a debugger or of ``coverage``."""
 
-OnEvent = Callable[[FrameType, str], None]
-Choose = Callable[[FrameType], tuple[OnEvent, bool] | None]
+TraceHandler = Callable[[FrameType, str], None]
+FrameSelector = Callable[[FrameType], tuple[TraceHandler, bool] | None]
 """Returns what gets the events of a frame, and whether it needs each instruction. None: the frame is not traced."""
 
-_started: list[Tracing] = []
+_active_tracings: list[Tracing] = []
 """The tracings that are on. The last one owns the trace function, and an earlier one is its guest."""
 
 
@@ -34,65 +34,65 @@ class Tracing:
     """One tracing of the thread that starts it."""
 
     def __init__(self) -> None:
-        self.is_on = False
-        self.only_names: Container[str] | None = None
+        self.is_active = False
+        self.function_filter: Container[str] | None = None
         """If set, calls of functions with other names are not looked at, which is much faster."""
         self._is_paused = False
         self._is_paused_for_token = False
-        self._may_have_lost_frames = False
+        self._needs_reattach = False
         """The guest has changed. It may have replaced or deleted the trace functions of running frames."""
         self._is_unwinding = False
-        """One of our trace functions has raised, and Python has switched tracing off until ``keep_on``."""
-        self._thread = 0
-        self._choose: Choose = lambda frame: None
+        """One of our trace functions has raised, and Python has switched tracing off until ``reinstall``."""
+        self._thread_id = 0
+        self._select_called: FrameSelector = lambda frame: None
         self._guest: TraceFunction | None = None
         self._dispatch = self._on_call
-        self._running: dict[int, _Local] = {}
+        self._frame_tracers: dict[int, _FrameTracer] = {}
         """Our trace functions by the id of their frame, so that one which a debugger has replaced can be put back."""
         atexit.register(self.stop)  # a loop may end while it is traced, and later this module's names are gone
 
     @property
-    def sees_calls(self) -> bool:
-        return self.is_on and not self._is_paused and gettrace() is self._dispatch
+    def is_tracing_calls(self) -> bool:
+        return self.is_active and not self._is_paused and gettrace() is self._dispatch
 
-    def start(self, running: Choose, called: Choose = lambda frame: None) -> None:
+    def start(self, select_running: FrameSelector, select_called: FrameSelector = lambda frame: None) -> None:
         """``running`` is asked for the frames that run now, and ``called`` for those that begin later."""
         self.stop()
-        self.is_on = True
+        self.is_active = True
         self._is_paused = False
-        self._choose = called
-        self._thread = get_ident()
+        self._select_called = select_called
+        self._thread_id = get_ident()
         if gettrace() is not self._dispatch:
             self._guest = gettrace()
 
-        if not _started:
-            patches.put(table.TRACERS, sys, "settrace", _set_guest)
-            patches.put(table.TRACERS, sys, "gettrace", _get_guest)
-        _started.append(self)
+        if not _active_tracings:
+            patches.set_attribute(table.TRACERS, sys, "settrace", _set_guest)
+            patches.set_attribute(table.TRACERS, sys, "gettrace", _get_guest)
+        _active_tracings.append(self)
 
         for frame in _running_frames():
-            if selection := running(frame):
+            if selection := select_running(frame):
                 on_event, needs_opcodes = selection
-                self.follow(frame, on_event, needs_opcodes)
-        self._take_over()
+                self.trace_frame(frame, on_event, needs_opcodes)
+        self._reattach_frames()
 
     def stop(self) -> None:
-        if not self.is_on:
+        if not self.is_active:
             return
-        self.is_on = False
-        _started.remove(self)
-        for other in _started:
+        self.is_active = False
+        _active_tracings.remove(self)
+        for other in _active_tracings:
             if other._guest is self._dispatch:
                 other._guest = self._guest
-        if not _started:
+        if not _active_tracings:
             patches.remove(table.TRACERS)
 
-        self.leave_all()
-        self._running.clear()
-        if get_ident() == self._thread and gettrace() in (None, self._dispatch):
+        self.untrace_all()
+        self._frame_tracers.clear()
+        if get_ident() == self._thread_id and gettrace() in (None, self._dispatch):
             settrace(self._guest)
 
-    def keep_on(self, *, is_paused: bool = False) -> None:
+    def reinstall(self, *, is_paused: bool = False) -> None:
         """Trace again after Python has dropped a trace function that has raised. While paused, only the guest gets
         events, and without a guest the program runs at full speed."""
         self._is_paused = is_paused
@@ -101,20 +101,20 @@ class Tracing:
         elif self._is_owner():
             self._install()
 
-    def may_pause(self) -> bool:
+    def can_pause(self) -> bool:
         """Return whether a pause would let the program run at full speed."""
         return self._guest is None and self._is_owner()
 
-    def pause_for(self, token: EndsPause) -> None:
+    def pause_for(self, token: PauseToken) -> None:
         """Pause until ``token`` is freed, or until ``end_pause``."""
         token.tracing = self
         self._is_paused_for_token = True
-        self.keep_on(is_paused=True)
+        self.reinstall(is_paused=True)
 
     def end_pause(self) -> None:
-        if self._is_paused_for_token and get_ident() == self._thread:
+        if self._is_paused_for_token and get_ident() == self._thread_id:
             self._is_paused_for_token = False
-            self.keep_on()
+            self.reinstall()
 
     def expect_guest(self) -> None:
         """Take the trace function back right after C code has set it, as ``coverage`` does. Call this on the audit
@@ -126,47 +126,47 @@ class Tracing:
         if self._is_owner() and not self._is_unwinding:
             profile_hook.add(self._after_foreign_change)
 
-    def follow(self, frame: FrameType, on_event: OnEvent, needs_opcodes: bool) -> None:
+    def trace_frame(self, frame: FrameType, on_event: TraceHandler, needs_opcodes: bool) -> None:
         """Give the events of a running frame to ``on_event``, in place of an earlier function."""
-        tracer = self._wrap(frame)
+        tracer = self._ensure_tracer(frame)
         tracer.on_event = on_event
         tracer.needs_opcodes = needs_opcodes
         tracer.attach(frame)
 
-    def handler_of(self, frame: FrameType) -> OnEvent | None:
-        tracer = self._local_of(frame)
+    def get_handler(self, frame: FrameType) -> TraceHandler | None:
+        tracer = self._get_tracer(frame)
         return None if tracer is None else tracer.on_event
 
-    def leave(self, frame: FrameType) -> None:
+    def untrace_frame(self, frame: FrameType) -> None:
         """Stop following a frame. The guest still gets its events."""
-        tracer = self._local_of(frame)
+        tracer = self._get_tracer(frame)
         if tracer is None:
             return
         tracer.on_event = None
         tracer.needs_opcodes = False
         frame.f_trace_opcodes = tracer.had_opcodes
         if self._guest is None:
-            tracer.theirs = tracer.ours_before
-        if not self.is_on or tracer.theirs is None:
-            self._running.pop(id(frame), None)
-            frame.f_trace = tracer.theirs
+            tracer.next_tracer = tracer.internal_tracer
+        if not self.is_active or tracer.next_tracer is None:
+            self._frame_tracers.pop(id(frame), None)
+            frame.f_trace = tracer.next_tracer
 
-    def leave_all(self) -> None:
+    def untrace_all(self) -> None:
         for frame in _running_frames():
-            self.leave(frame)
+            self.untrace_frame(frame)
 
     def _is_owner(self) -> bool:
-        return self.is_on and _started[-1] is self and get_ident() == self._thread
+        return self.is_active and _active_tracings[-1] is self and get_ident() == self._thread_id
 
-    def _local_of(self, frame: FrameType) -> _Local | None:
+    def _get_tracer(self, frame: FrameType) -> _FrameTracer | None:
         tracer = frame.f_trace
-        if isinstance(tracer, _Local) and tracer.tracing is self:
+        if isinstance(tracer, _FrameTracer) and tracer.tracing is self:
             return tracer
         return None
 
-    def _wrap(self, frame: FrameType) -> _Local:
-        tracer = self._local_of(frame) or _Local(self, frame)
-        self._running[id(frame)] = tracer
+    def _ensure_tracer(self, frame: FrameType) -> _FrameTracer:
+        tracer = self._get_tracer(frame) or _FrameTracer(self, frame)
+        self._frame_tracers[id(frame)] = tracer
         return tracer
 
     def _install(self) -> None:
@@ -176,16 +176,16 @@ class Tracing:
         else:
             settrace(self._dispatch)
 
-    def _take_over(self) -> None:
+    def _reattach_frames(self) -> None:
         """Put our trace functions in front of those that the guest has given to the running frames."""
-        self._may_have_lost_frames = False
+        self._needs_reattach = False
         for frame in _running_frames():
-            tracer = self._running.get(id(frame))
+            tracer = self._frame_tracers.get(id(frame))
             if tracer is not None and tracer.code is frame.f_code and frame.f_trace is not tracer:
-                tracer.theirs = frame.f_trace
+                tracer.next_tracer = frame.f_trace
                 tracer.attach(frame)
-            elif frame.f_trace is not None and not _is_ours(frame.f_trace):
-                self._wrap(frame).attach(frame)
+            elif frame.f_trace is not None and not _is_internal(frame.f_trace):
+                self._ensure_tracer(frame).attach(frame)
         self._install()
 
     def _adopt_guest(self) -> None:
@@ -195,9 +195,9 @@ class Tracing:
         installed = gettrace()
         if installed is not self._dispatch and installed is not self._guest:
             self._guest = installed
-            self._may_have_lost_frames = True
-        if self._may_have_lost_frames:
-            self._take_over()
+            self._needs_reattach = True
+        if self._needs_reattach:
+            self._reattach_frames()
         elif installed is not self._dispatch:  # coverage installs itself again at each call
             self._install()
 
@@ -206,11 +206,11 @@ class Tracing:
         self._adopt_guest()
 
     def _on_call(self, frame: FrameType, event: str, argument: object) -> Any:
-        is_wanted = self.only_names is None or frame.f_code.co_name in self.only_names
-        if not is_wanted and self._guest is None and not self._may_have_lost_frames:
+        is_wanted = self.function_filter is None or frame.f_code.co_name in self.function_filter
+        if not is_wanted and self._guest is None and not self._needs_reattach:
             return None
 
-        if not self.is_on or get_ident() != self._thread:
+        if not self.is_active or get_ident() != self._thread_id:
             # the program has saved this function, or the tracing has moved
             settrace(self._guest)
             if self._guest is None:
@@ -219,13 +219,13 @@ class Tracing:
         if frame.f_globals is _GLOBALS:  # a debugger must not stop in the function that has just attached it
             return None
 
-        self._running.pop(id(frame), None)  # of an earlier frame at this address
+        self._frame_tracers.pop(id(frame), None)  # of an earlier frame at this address
         if is_wanted and not self._is_paused:
-            if selection := self._choose(frame):
+            if selection := self._select_called(frame):
                 on_event, needs_opcodes = selection
-                self.follow(frame, on_event, needs_opcodes)
+                self.trace_frame(frame, on_event, needs_opcodes)
             else:
-                self.leave(frame)  # a generator is called again after each yield
+                self.untrace_frame(frame)  # a generator is called again after each yield
 
         if self._guest is not None:
             self._call_guest(self._guest, frame, argument)
@@ -233,18 +233,18 @@ class Tracing:
         return None  # the frame keeps the trace function that it has now
 
     def _call_guest(self, guest: TraceFunction, frame: FrameType, argument: object) -> None:
-        tracer = self._local_of(frame)
+        tracer = self._get_tracer(frame)
         guest_function = guest(frame, "call", argument)
         if guest_function is not None or tracer is not None:
             if tracer is None:
-                tracer = _Local(self, frame)
+                tracer = _FrameTracer(self, frame)
             if guest_function:
-                tracer.theirs = guest_function
-            self._running[id(frame)] = tracer
+                tracer.next_tracer = guest_function
+            self._frame_tracers[id(frame)] = tracer
             tracer.attach(frame)
 
 
-class EndsPause:
+class PauseToken:
     """Base class of the tokens for ``Tracing.pause_for``. It lives in this module, whose frames no debugger sees."""
 
     tracing: Tracing
@@ -253,21 +253,21 @@ class EndsPause:
         self.tracing.end_pause()
 
 
-class _Local:
+class _FrameTracer:
     """The trace function of one frame. ``theirs``: the one that the frame would have without us."""
 
-    __slots__ = ("code", "had_opcodes", "needs_opcodes", "on_event", "ours_before", "theirs", "tracing")
+    __slots__ = ("code", "had_opcodes", "internal_tracer", "needs_opcodes", "next_tracer", "on_event", "tracing")
 
     def __init__(self, tracing: Tracing, frame: FrameType) -> None:
         self.tracing = tracing
         self.code = frame.f_code
-        self.theirs: TraceFunction | None = frame.f_trace
-        self.ours_before: TraceFunction | None = None
+        self.next_tracer: TraceFunction | None = frame.f_trace
+        self.internal_tracer: TraceFunction | None = None
         """What another part of lmres had set. It gets the frame back when no guest needs it."""
-        if self.theirs is not None and _is_ours(self.theirs):
-            self.ours_before = self.theirs
+        if self.next_tracer is not None and _is_internal(self.next_tracer):
+            self.internal_tracer = self.next_tracer
         self.had_opcodes = frame.f_trace_opcodes
-        self.on_event: OnEvent | None = None
+        self.on_event: TraceHandler | None = None
         self.needs_opcodes = False
 
     def attach(self, frame: FrameType) -> None:
@@ -277,36 +277,36 @@ class _Local:
     def __call__(self, frame: FrameType, event: str, argument: object) -> Any:
         tracing = self.tracing
         if event == "return":
-            tracing._running.pop(id(frame), None)
-        if self.on_event is not None and tracing.is_on and not tracing._is_paused:
+            tracing._frame_tracers.pop(id(frame), None)
+        if self.on_event is not None and tracing.is_active and not tracing._is_paused:
             try:
                 self.on_event(frame, event)
             except BaseException:  # Python now removes this function from the frame
-                tracing._running.pop(id(frame), None)
+                tracing._frame_tracers.pop(id(frame), None)
                 tracing._is_unwinding = True
                 raise
 
         if tracing._guest is None:  # a tool that has detached may have left its function behind
-            self.theirs = self.ours_before
-        if self.theirs is None or (event == "opcode" and not self.had_opcodes):
+            self.next_tracer = self.internal_tracer
+        if self.next_tracer is None or (event == "opcode" and not self.had_opcodes):
             return None  # the frame keeps the trace function that it has now
-        next_function = self.theirs(frame, event, argument)
-        if not tracing.is_on:
+        next_function = self.next_tracer(frame, event, argument)
+        if not tracing.is_active:
             return next_function
 
         if next_function:
-            self.theirs = next_function
+            self.next_tracer = next_function
         if not (self.needs_opcodes and frame.f_trace_opcodes):  # since Python 3.13, pdb switches them on and off
             self.had_opcodes = frame.f_trace_opcodes
-        if frame.f_trace is not self and frame.f_trace is not self.theirs:
-            tracing._may_have_lost_frames = True
+        if frame.f_trace is not self and frame.f_trace is not self.next_tracer:
+            tracing._needs_reattach = True
         if self.on_event is not None or frame.f_trace is not None:
             self.attach(frame)
         tracing._adopt_guest()
         return None
 
 
-def _is_ours(function: TraceFunction) -> bool:
+def _is_internal(function: TraceFunction) -> bool:
     return str(getattr(function, "__module__", "")).startswith("lmres.")
 
 
@@ -322,7 +322,7 @@ def _running_frames() -> list[FrameType]:
 
 def _set_guest(function: TraceFunction | None, /) -> None:
     """``sys.settrace`` while lmres traces. A tool may keep this function, and call it later or in another thread."""
-    owner = _started[-1] if _started else None
+    owner = _active_tracings[-1] if _active_tracings else None
     if owner is None or not owner._is_owner():
         settrace(function)
         return
@@ -330,19 +330,19 @@ def _set_guest(function: TraceFunction | None, /) -> None:
         return
     settrace(None)  # neither the old guest nor the new one is to see the calls below
     owner._guest = function
-    owner._take_over()
-    owner._may_have_lost_frames = True  # pdb deletes the functions of the frames after this call
+    owner._reattach_frames()
+    owner._needs_reattach = True  # pdb deletes the functions of the frames after this call
 
 
 def _get_guest() -> TraceFunction | None:
     """``sys.gettrace`` while lmres traces."""
     trace_function = gettrace()
-    for tracing in reversed(_started):
+    for tracing in reversed(_active_tracings):
         if trace_function is tracing._dispatch:
             trace_function = tracing._guest
     return trace_function
 
 
 _GLOBALS = globals()
-for _callback in (Tracing._on_call, Tracing._after_foreign_change, _Local.__call__, _set_guest):
-    untraced(_callback.__code__, all_below=True)
+for _callback in (Tracing._on_call, Tracing._after_foreign_change, _FrameTracer.__call__, _set_guest):
+    skip_compilation(_callback.__code__, recursive=True)

@@ -1,7 +1,7 @@
 """The thread that runs the training loop.
 
 It starts as the thread that imports torch. Until the first step, another thread can take its place
-(``ProgramEngine.meet_thread``). Patches pass the calls of all other threads through unchanged.
+(``ProgramEngine.on_other_thread``). Patches pass the calls of all other threads through unchanged.
 """
 
 from threading import get_ident, main_thread

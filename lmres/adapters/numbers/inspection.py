@@ -12,10 +12,10 @@ from dataclasses import dataclass
 
 import torch
 
-from lmres.adapters.capture.collect import MASKS
+from lmres.adapters.capture.collect import MASKED_PARAMETER_IDS
 from lmres.adapters.capture.program import named_tensors, sharded_parameters
-from lmres.adapters.capture.subclasses import first_part
-from lmres.adapters.capture.tensors import is_finite, quiet, scalar
+from lmres.adapters.capture.subclasses import primary_tensor
+from lmres.adapters.capture.tensors import is_finite, plain_tensor_ops, scalar
 from lmres.adapters.program.registry import ProgramObjects
 from lmres.adapters.spi.registry import framework_of
 from lmres.errors import CaptureError
@@ -25,7 +25,7 @@ VARIANCE = "running variance"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Finding:
+class NonFiniteTensor:
     """A tensor with more non-finite elements than were accepted.
 
     Attributes:
@@ -37,7 +37,7 @@ class Finding:
     """
 
     name: str
-    owner: int
+    owner_id: int
     role: str
     count: int
     has_nan: bool
@@ -48,7 +48,7 @@ class Finding:
         return self.role == PARAMETER and not self.has_nan
 
 
-class Inspector:
+class TensorInspector:
     """Inspects the program's tensors. ``on_accept`` is called when the set of accepted tensors has changed."""
 
     def __init__(self, objects: ProgramObjects, on_accept: Callable[[], None]) -> None:
@@ -69,32 +69,32 @@ class Inspector:
         """Return whether this parameter or running variance may have non-finite elements."""
         return (id(tensor), PARAMETER) in self._accepted or (id(tensor), VARIANCE) in self._accepted
 
-    def accept(self, findings: Iterable[Finding]) -> None:
+    def accept(self, findings: Iterable[NonFiniteTensor]) -> None:
         """Allow these values from now on. Snapshots no longer check the parameters among them."""
         for finding in findings:
-            self._accepted[finding.owner, finding.role] = finding.count
+            self._accepted[finding.owner_id, finding.role] = finding.count
             if finding.role == PARAMETER:
-                MASKS.add(finding.owner)
+                MASKED_PARAMETER_IDS.add(finding.owner_id)
             self._on_accept()
 
-    def revoke(self, findings: Iterable[Finding]) -> None:
+    def revoke(self, findings: Iterable[NonFiniteTensor]) -> None:
         """Undo ``accept``."""
         for finding in findings:
-            self._accepted.pop((finding.owner, finding.role), None)
+            self._accepted.pop((finding.owner_id, finding.role), None)
             if finding.role == PARAMETER:
-                MASKS.discard(finding.owner)
+                MASKED_PARAMETER_IDS.discard(finding.owner_id)
             self._on_accept()
 
-    def findings(self) -> list[Finding]:
+    def scan(self) -> list[NonFiniteTensor]:
         """Return all findings: first parameters, then optimizer state, then running variances."""
-        with quiet():
-            all_parameters = list(parameters(self._objects))
+        with plain_tensor_ops():
+            all_parameters = list(iter_parameters(self._objects))
             results = [
                 self._examine(f"the parameter {name}", tensor, PARAMETER, shard)
                 for name, tensor, shard in all_parameters
             ]
 
-            nonfinite_ids = {finding.owner for finding in results if finding is not None}
+            nonfinite_ids = {finding.owner_id for finding in results if finding is not None}
             for name, tensor, _ in all_parameters:
                 if id(tensor) not in nonfinite_ids and not self.is_accepted(tensor):
                     results.extend(self._examine_state(name, tensor))
@@ -106,14 +106,16 @@ class Inspector:
                         results.append(finding)
         return [finding for finding in results if finding is not None]
 
-    def values_of(self, finding: Finding) -> torch.Tensor | None:
+    def local_values(self, finding: NonFiniteTensor) -> torch.Tensor | None:
         """Return this rank's part of the parameter of a finding, or None if the finding is of another tensor."""
         if finding.role != PARAMETER:
             return None
-        with quiet():
-            return next((shard for _, tensor, shard in parameters(self._objects) if id(tensor) == finding.owner), None)
+        with plain_tensor_ops():
+            return next(
+                (shard for _, tensor, shard in iter_parameters(self._objects) if id(tensor) == finding.owner_id), None
+            )
 
-    def _examine_state(self, name: str, parameter: torch.Tensor) -> Iterator[Finding | None]:
+    def _examine_state(self, name: str, parameter: torch.Tensor) -> Iterator[NonFiniteTensor | None]:
         """An infinite moment of Adam stays infinite, and its parameter never moves again."""
         for optimizer in self._objects.optimizers:
             state = optimizer.state.get(parameter)
@@ -122,33 +124,33 @@ class Inspector:
             for key, value in state.items():
                 if isinstance(value, torch.Tensor) and value.layout == torch.strided:
                     with contextlib.suppress(CaptureError):
-                        shard = first_part(value, name)
+                        shard = primary_tensor(value, name)
                         yield self._examine(f"the optimizer's {key} for {name}", parameter, f"state {key}", shard)
 
-    def _examine(self, name: str, owner: torch.Tensor, role: str, values: torch.Tensor) -> Finding | None:
-        count = count_not_finite(values)
+    def _examine(self, name: str, owner: torch.Tensor, role: str, values: torch.Tensor) -> NonFiniteTensor | None:
+        count = count_nonfinite(values)
         if count <= self._accepted.get((id(owner), role), 0):
             return None
-        has_nan = bool(scalar(_widened(values).isnan().any()))
-        return Finding(name=name, owner=id(owner), role=role, count=count, has_nan=has_nan)
+        has_nan = bool(scalar(_upcast_float8(values).isnan().any()))
+        return NonFiniteTensor(name=name, owner_id=id(owner), role=role, count=count, has_nan=has_nan)
 
 
-def count_not_finite(values: torch.Tensor) -> int:
+def count_nonfinite(values: torch.Tensor) -> int:
     """Return the number of elements that are NaN or infinite. Waits for the device."""
-    with quiet():
+    with plain_tensor_ops():
         if is_finite(values):
             return 0
-        return int(values.numel() - scalar(_widened(values).isfinite().count_nonzero()))
+        return int(values.numel() - scalar(_upcast_float8(values).isfinite().count_nonzero()))
 
 
 def has_nan(roots: Iterable[torch.nn.Module]) -> bool:
     """Return whether a parameter of these models is NaN on this rank. Waits for the device."""
     models = list(roots)
-    with quiet():
+    with plain_tensor_ops():
         shards = sharded_parameters(models)
         named_parameters = [entry for model in models for entry in _named_parameters(model, shards).items()]
-        local_tensors = (first_part(tensor, name) for name, tensor in named_parameters)
-        return any(not is_finite(values) and scalar(_widened(values).isnan().any()) for values in local_tensors)
+        local_tensors = (primary_tensor(tensor, name) for name, tensor in named_parameters)
+        return any(not is_finite(values) and scalar(_upcast_float8(values).isnan().any()) for values in local_tensors)
 
 
 def _named_parameters(model: torch.nn.Module, shards: dict[int, torch.Tensor]) -> dict[str, torch.Tensor]:
@@ -156,7 +158,7 @@ def _named_parameters(model: torch.nn.Module, shards: dict[int, torch.Tensor]) -
     return by_name
 
 
-def _widened(values: torch.Tensor) -> torch.Tensor:
+def _upcast_float8(values: torch.Tensor) -> torch.Tensor:
     """torch has few operations for float8."""
     if values.element_size() == 1:
         return values.bfloat16()
@@ -173,7 +175,7 @@ def running_variances(root: torch.nn.Module) -> list[tuple[str, torch.Tensor]]:
     ]
 
 
-def parameters(objects: ProgramObjects) -> Iterator[tuple[str, torch.Tensor, torch.Tensor]]:
+def iter_parameters(objects: ProgramObjects) -> Iterator[tuple[str, torch.Tensor, torch.Tensor]]:
     """Yield the name, the tensor and this rank's part of each parameter: of the models, then the optimizers' copies.
 
     For a parameter that is gathered at the moment, the tensor is its shard.
@@ -192,4 +194,4 @@ def parameters(objects: ProgramObjects) -> Iterator[tuple[str, torch.Tensor, tor
         if id(tensor) not in seen:
             seen.add(id(tensor))
             with contextlib.suppress(CaptureError):  # then there are no snapshots either, which is reported
-                yield name, tensor, first_part(tensor, name)
+                yield name, tensor, primary_tensor(tensor, name)

@@ -8,19 +8,19 @@ from collections.abc import Callable
 
 import torch
 
-from lmres.adapters.capture.arriving import Arriving
-from lmres.adapters.capture.tensors import local, quiet, scalar
-from lmres.adapters.numbers.inspection import parameters, running_variances
+from lmres.adapters.capture.async_reads import AsyncRead
+from lmres.adapters.capture.tensors import plain_tensor_ops, scalar, to_local
+from lmres.adapters.numbers.inspection import iter_parameters, running_variances
 from lmres.adapters.program.registry import ProgramObjects
 from lmres.adapters.spi.registry import framework_of
 from lmres.errors import CaptureError
 
-TENSORS = 4
-ELEMENTS = 64
+SAMPLED_TENSORS = 4
+SAMPLED_ELEMENTS = 64
 """The sample. Neighbouring elements of few tensors take one quick operation."""
 
 
-class Readings:
+class AsyncMetricReader:
     """Hands each value to its function when it has arrived, in the order in which they were asked for.
 
     ``is_accepted``: returns whether a tensor may have non-finite values. Such a tensor is not sampled.
@@ -29,92 +29,92 @@ class Readings:
     def __init__(self, objects: ProgramObjects, is_accepted: Callable[[torch.Tensor], bool]) -> None:
         self._objects = objects
         self._is_accepted = is_accepted
-        self._waiting: deque[tuple[Arriving | torch.Tensor, Callable[[torch.Tensor], None]]] = deque()
+        self._pending: deque[tuple[AsyncRead | torch.Tensor, Callable[[torch.Tensor], None]]] = deque()
         self._sample: list[tuple[torch.Tensor, int, torch.Tensor]] = []
         """Each sampled parameter, its address, and the view of its elements."""
-        self._before: list[float] = []
+        self._previous_values: list[float] = []
         self._variances: list[torch.Tensor] = []
         """One running variance of each model. A batch with NaN ruins it, even if the program skips the update."""
 
-    def read_loss(self, tensor: torch.Tensor, then: Callable[[float], None]) -> None:
+    def read_loss(self, tensor: torch.Tensor, callback: Callable[[float], None]) -> None:
         """Read a scalar from which a backward begins, without the factor of a gradient scaler."""
-        with quiet(), contextlib.suppress(CaptureError):  # a tensor without values, or of an unknown class
-            loss = local(tensor, "the loss")
+        with plain_tensor_ops(), contextlib.suppress(CaptureError):  # a tensor without values, or of an unknown class
+            loss = to_local(tensor, "the loss")
             scales = [getattr(scaler, "_scale", None) for scaler in self._objects.scalers]
             scales = [candidate for candidate in scales if candidate is not None and candidate.device == loss.device]
             scales += [framework_of(root).loss_scale(root) for root in self._objects.roots]
             scale = next((candidate for candidate in scales if candidate is not None), None)
 
             if scale is None:
-                self._read([loss], lambda value: then(scalar(value)))
+                self._enqueue([loss], lambda value: callback(scalar(value)))
             elif isinstance(scale, torch.Tensor) and scale.is_cuda and scale.device == loss.device:
-                self._read([loss, scale], lambda values: then(scalar(values[0] / values[1])))
+                self._enqueue([loss, scale], lambda values: callback(scalar(values[0] / values[1])))
             else:
                 factor = float(scale)
-                self._read([loss], lambda value: then(scalar(value / factor)))
+                self._enqueue([loss], lambda value: callback(scalar(value / factor)))
 
-    def read_update(self, then: Callable[[float], None]) -> None:
+    def read_update(self, callback: Callable[[float], None]) -> None:
         """Read how far the sample has moved since the last call, as the root of the mean square. 0 if that is not
         known, and NaN if the sample is not finite."""
-        with quiet():
+        with plain_tensor_ops():
             if not self._sample or any(shard.data_ptr() != address for shard, address, _ in self._sample):
-                self._choose()
+                self._choose_sample()
             views = [view for _, _, view in self._sample]
             if views:
                 values = torch.cat(self._variances + views)
             else:
                 values = torch.zeros(1, device="cpu")
-            self._read([values], functools.partial(self._moved, then, len(self._variances)))
+            self._enqueue([values], functools.partial(self._on_sample, callback, len(self._variances)))
 
-    def poll(self, *, waits: bool = False) -> None:
-        while self._waiting:
-            value, callback = self._waiting[0]
-            if not waits and isinstance(value, Arriving) and not value.is_there:
+    def poll(self, *, block: bool = False) -> None:
+        while self._pending:
+            value, callback = self._pending[0]
+            if not block and isinstance(value, AsyncRead) and not value.is_ready:
                 return
-            self._waiting.popleft()
-            callback(value.wait() if isinstance(value, Arriving) else value)
+            self._pending.popleft()
+            callback(value.wait() if isinstance(value, AsyncRead) else value)
 
-    def forget(self) -> None:
+    def drop_references(self) -> None:
         """Release the program's tensors. Any thread may call it."""
         self._sample = []
-        self._before = []
+        self._previous_values = []
         self._variances = []
 
-    def _read(self, tensors: list[torch.Tensor], then: Callable[[torch.Tensor], None]) -> None:
+    def _enqueue(self, tensors: list[torch.Tensor], callback: Callable[[torch.Tensor], None]) -> None:
         """Hand one tensor to ``then``, or the concatenation of several on one GPU."""
         first = tensors[0]
-        value = Arriving(*tensors) if first.is_cuda else first
-        self._waiting.append((value, then))
+        value = AsyncRead(*tensors) if first.is_cuda else first
+        self._pending.append((value, callback))
         self.poll()
 
-    def _moved(self, then: Callable[[float], None], variances: int, values: torch.Tensor) -> None:
+    def _on_sample(self, callback: Callable[[float], None], variance_count: int, values: torch.Tensor) -> None:
         elements = values.tolist()
-        previous = self._before
-        current = elements[variances:]
+        previous = self._previous_values
+        current = elements[variance_count:]
         if len(previous) != len(current):
             previous = current
         distance = math.dist(previous, current)
-        self._before = current
+        self._previous_values = current
 
         if not math.isfinite(distance):
             distance = 0.0 if all(map(math.isfinite, current)) else math.nan
-        if any(map(math.isnan, elements[:variances])):
-            then(math.nan)
+        if any(map(math.isnan, elements[:variance_count])):
+            callback(math.nan)
         else:
-            then(distance / math.sqrt(len(current)))
+            callback(distance / math.sqrt(len(current)))
 
-    def _choose(self) -> None:
-        trained = [(tensor, shard) for _, tensor, shard in parameters(self._objects) if tensor.requires_grad]
+    def _choose_sample(self) -> None:
+        trained = [(tensor, shard) for _, tensor, shard in iter_parameters(self._objects) if tensor.requires_grad]
         shards = [shard for tensor, shard in trained if shard.is_floating_point() and not self._is_accepted(tensor)]
         shards = [shard for shard in shards if shard.numel() and shard.element_size() > 1 and shard.is_contiguous()]
         shards = [shard for shard in shards if shard.device == shards[0].device]
 
-        stride = max(1, len(shards) // TENSORS)
-        chosen = shards[::-stride][:TENSORS]  # from the end: most rows of an embedding rest
+        stride = max(1, len(shards) // SAMPLED_TENSORS)
+        chosen = shards[::-stride][:SAMPLED_TENSORS]  # from the end: most rows of an embedding rest
         sample = []
         for shard in chosen:
             middle = shard.numel() // 2
-            sample.append((shard, shard.data_ptr(), shard.view(-1)[middle : middle + ELEMENTS]))
+            sample.append((shard, shard.data_ptr(), shard.view(-1)[middle : middle + SAMPLED_ELEMENTS]))
         self._sample = sample
 
         variances = []

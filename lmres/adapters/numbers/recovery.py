@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 
 import torch
 
-from lmres.adapters.numbers.inspection import count_not_finite
+from lmres.adapters.numbers.inspection import count_nonfinite
 from lmres.adapters.runtime.reporter import Reporter
-from lmres.link.messages import BadNumbers, NotFinite, Trouble
+from lmres.link.messages import NotFinite, NumericalFault, NumericalFaultDetected
 from lmres.link.settings import ResumeSettings
 
 
@@ -24,84 +24,86 @@ class _Episode:
     program has recovered, even if it has dropped its model by the time the interpreter exits.
     """
 
-    damage: BadNumbers
+    damage: NumericalFaultDetected
     parameter: torch.Tensor | None
-    count: int
-    began_s: float = field(default_factory=time.monotonic)
+    nonfinite_count: int
+    start_s: float = field(default_factory=time.monotonic)
 
 
 class SelfRecovery:
     """Tracks the time in which the program trains on with a damaged model."""
 
-    def __init__(self, settings: ResumeSettings, report: Reporter) -> None:
+    def __init__(self, settings: ResumeSettings, reporter: Reporter) -> None:
         self._settings = settings
-        self._report = report
+        self._reporter = reporter
         self._program_causes_nan = settings.program_causes_nonfinite
         self._episode: _Episode | None = None
 
     @property
-    def is_awaited(self) -> bool:
+    def is_pending(self) -> bool:
         """Whether the model is damaged, and the program has been left to repair it."""
         return self._episode is not None
 
     @property
-    def is_overdue(self) -> bool:
+    def has_timed_out(self) -> bool:
         episode = self._episode
-        return episode is not None and time.monotonic() - episode.began_s > self._settings.nonfinite_timeout_s
+        return episode is not None and time.monotonic() - episode.start_s > self._settings.nonfinite_timeout_s
 
     @property
-    def was_left_damaged(self) -> bool:
+    def is_still_damaged(self) -> bool:
         """Whether the parameter that showed the damage is still as it was."""
         episode = self._episode
         if episode is None or episode.parameter is None:
             return False
-        return count_not_finite(episode.parameter) >= episode.count
+        return count_nonfinite(episode.parameter) >= episode.nonfinite_count
 
-    def is_left_to_program(self, trouble: Trouble) -> bool:
+    def should_defer_to_program(self, fault: NumericalFault) -> bool:
         """Return whether training goes on with this damage, without a repeat of the steps."""
-        return self._settings.on_nonfinite == "auto" and (self._program_causes_nan or self._has_come_back(trouble))
+        return self._settings.on_nonfinite == "auto" and (self._program_causes_nan or self._has_recurred(fault))
 
     def expect_nan(self) -> None:
         """Note other evidence that the program causes NaN."""
         self._program_causes_nan = True
 
-    def begin(self, damage: BadNumbers, parameter: torch.Tensor | None, count: int) -> None:
+    def begin(self, damage: NumericalFaultDetected, parameter: torch.Tensor | None, nonfinite_count: int) -> None:
         """Report the damage, and start the timeout. For ``parameter`` and ``count``, see ``_Episode``."""
-        if self._has_come_back(damage.trouble):
+        if self._has_recurred(damage.trouble):
             diagnosis = "It recurred when the steps were repeated, so the data or the program is the cause"
         else:
             diagnosis = "The data or the program caused non-finite values before"
         self._program_causes_nan = True
-        self._episode = _Episode(damage, parameter, count)
+        self._episode = _Episode(damage, parameter, nonfinite_count)
 
         consequence = (
             "Training continues, because the program may recover by itself. It must do so before it ends and within"
             f" {self._settings.nonfinite_timeout_s:g} s (recovery.nonfinite_timeout_s)"
         )
-        self._report.send(_of_program(damage, f". {diagnosis}. {consequence}", waits=False))
-        self._report.send(NotFinite(damage.trouble.step, may_recover=True))
+        self._reporter.send(_program_fault(damage, f". {diagnosis}. {consequence}", waits=False))
+        self._reporter.send(NotFinite(damage.trouble.step, may_recover=True))
 
     def end(self) -> None:
         """Note that the model is sound again."""
         self._episode = None
 
-    def forget_model(self) -> None:
+    def release_parameter(self) -> None:
         """Release the damaged parameter, because the program has made a new model."""
         if self._episode is not None:
             self._episode.parameter = None
 
-    def give_up(self, when: str) -> BadNumbers:
+    def give_up(self, when: str) -> NumericalFaultDetected:
         """End the wait, and return the report with which the worker stops. ``when`` completes its sentence."""
         assert self._episode is not None
         damage = self._episode.damage
         self._episode = None
-        return _of_program(damage, f", and the model is still not finite {when}", waits=True)
+        return _program_fault(damage, f", and the model is still not finite {when}", waits=True)
 
-    def _has_come_back(self, trouble: Trouble) -> bool:
+    def _has_recurred(self, fault: NumericalFault) -> bool:
         settings = self._settings
-        return settings.repeats_trouble and trouble.overlaps(settings.careful_since, settings.careful_until)
+        return settings.reruns_numerical_fault and fault.overlaps(settings.careful_since, settings.careful_until)
 
 
-def _of_program(damage: BadNumbers, more: str, *, waits: bool) -> BadNumbers:
-    trouble = Trouble(kind="nonfinite", since=damage.trouble.since, step=damage.trouble.step, is_left_to_program=True)
-    return BadNumbers(trouble, damage.detail + more, damage.ranks, waits)
+def _program_fault(damage: NumericalFaultDetected, detail_suffix: str, *, waits: bool) -> NumericalFaultDetected:
+    trouble = NumericalFault(
+        kind="nonfinite", since=damage.trouble.since, step=damage.trouble.step, is_left_to_program=True
+    )
+    return NumericalFaultDetected(trouble, damage.detail + detail_suffix, damage.ranks, waits)

@@ -4,22 +4,22 @@ import math
 from enum import Enum, auto
 
 from lmres.adapters.capture.copy import CopyResult
-from lmres.adapters.numbers.damage import DamageWatch
-from lmres.adapters.numbers.inspection import PARAMETER, VARIANCE, Inspector
-from lmres.adapters.numbers.readings import Readings
+from lmres.adapters.numbers.damage import NonFiniteDetector
+from lmres.adapters.numbers.inspection import PARAMETER, VARIANCE, TensorInspector
+from lmres.adapters.numbers.readings import AsyncMetricReader
 
-HUGE = 100
-DOUBTED_STEPS = 8
-"""After an update ``HUGE`` times larger than any before, NaN may follow. No snapshot is kept for this many steps."""
+OUTLIER_UPDATE_FACTOR = 100
+SUSPECT_STEPS = 8
+"""After an update ``OUTLIER_UPDATE_FACTOR`` times larger than any before, NaN may follow. No snapshot is kept for this many steps."""
 
 
-class Verdict(Enum):
+class SnapshotVerdict(Enum):
     """What the numbers of a snapshot allow."""
 
     GOOD = auto()
     RETAKE = auto()
     """It has non-finite values, and those of the live model have just been accepted. The next snapshot will do."""
-    DOUBTED = auto()
+    SUSPECT = auto()
     """It is finite, but NaN may soon follow from it."""
     BAD_BUFFERS = auto()
     """Only running variances are damaged, in which replicas may rightly differ."""
@@ -36,27 +36,29 @@ class SnapshotValidator:
         only_reports: Whether the policy only reports non-finite values. Then only the parameters are validated.
     """
 
-    def __init__(self, readings: Readings, inspector: Inspector, damage: DamageWatch, *, only_reports: bool) -> None:
+    def __init__(
+        self, readings: AsyncMetricReader, inspector: TensorInspector, damage: NonFiniteDetector, *, report_only: bool
+    ) -> None:
         self._readings = readings
         self._inspector = inspector
         self._damage = damage
-        self._only_reports = only_reports
-        self._last_verdict = Verdict.GOOD
-        self._checks_state = not only_reports
+        self._report_only = report_only
+        self._last_verdict = SnapshotVerdict.GOOD
+        self._checks_state = not report_only
         """Whether a snapshot is suspect if something other than its parameters is not finite."""
         self._has_bad_sample = False
         """Whether the values that were sampled after the last update were not finite."""
         self._largest_update = 0.0
         self._update_count = 0
-        self._doubted_steps = range(0)
+        self._suspect_steps = range(0)
         """The steps that follow the most recent unusually large update."""
 
     def record_update(self, step: int, update: float) -> None:
         """Record the size of a step's parameter update, which is NaN if the sampled values are not finite."""
         self._has_bad_sample = math.isnan(update)
-        is_outlier = update > HUGE * self._largest_update > 0
-        if is_outlier and self._update_count > DOUBTED_STEPS:
-            self._doubted_steps = range(step, step + DOUBTED_STEPS)
+        is_outlier = update > OUTLIER_UPDATE_FACTOR * self._largest_update > 0
+        if is_outlier and self._update_count > SUSPECT_STEPS:
+            self._suspect_steps = range(step, step + SUSPECT_STEPS)
         self._largest_update = max(self._largest_update, update)
         self._update_count += 1
 
@@ -64,45 +66,45 @@ class SnapshotValidator:
         """Ignore the last non-finite sample, because the model is no longer suspected of damage."""
         self._has_bad_sample = False
 
-    def judge_snapshot(self, step: int, copied: CopyResult, *, is_forced: bool) -> Verdict:
+    def validate(self, step: int, copy_result: CopyResult, *, is_forced: bool) -> SnapshotVerdict:
         """Return whether the run could go on from the snapshot of a step, and learn from it."""
         self._readings.poll()
-        verdict = self._judge_values(step, copied, is_forced=is_forced)
+        verdict = self._validate_values(step, copy_result, is_forced=is_forced)
         self._last_verdict = verdict
-        if verdict is not Verdict.GOOD:
+        if verdict is not SnapshotVerdict.GOOD:
             return verdict
 
-        self._damage.saw_finite_snapshot(step)
-        if step in self._doubted_steps and not self._only_reports and not is_forced:
-            return Verdict.DOUBTED
-        self._damage.finite_step = step
-        return Verdict.GOOD
+        self._damage.record_finite_snapshot(step)
+        if step in self._suspect_steps and not self._report_only and not is_forced:
+            return SnapshotVerdict.SUSPECT
+        self._damage.last_finite_step = step
+        return SnapshotVerdict.GOOD
 
-    def _judge_values(self, step: int, copied: CopyResult, *, is_forced: bool) -> Verdict:
+    def _validate_values(self, step: int, copy_result: CopyResult, *, is_forced: bool) -> SnapshotVerdict:
         damage = self._damage
-        if copied.all_finite and not self._only_reports:
+        if copy_result.all_finite and not self._report_only:
             self._checks_state = True
-        has_bad_state = self._checks_state and not copied.all_finite
-        has_bad_sample = self._has_bad_sample and not self._only_reports
+        has_bad_state = self._checks_state and not copy_result.all_finite
+        has_bad_sample = self._has_bad_sample and not self._report_only
         may_hide_damage = self._inspector.has_accepted and damage.is_suspected
-        if copied.finite and not (has_bad_state or has_bad_sample or may_hide_damage):
-            return Verdict.GOOD
+        if copy_result.finite and not (has_bad_state or has_bad_sample or may_hide_damage):
+            return SnapshotVerdict.GOOD
 
         findings = damage.review(is_urgent=is_forced)
         roles = {finding.role for finding in findings}
-        if self._only_reports:
+        if self._report_only:
             roles &= {PARAMETER}
         if not has_bad_sample:  # the forward of the next step may have changed them since the copy
             roles.discard(VARIANCE)
         if roles:
-            damage.saw_values(damage.finite_step, step)
+            damage.record_nonfinite(damage.last_finite_step, step)
             if roles == {VARIANCE}:
-                return Verdict.BAD_BUFFERS
-            return Verdict.NOT_FINITE
+                return SnapshotVerdict.BAD_BUFFERS
+            return SnapshotVerdict.NOT_FINITE
 
         # If it happens twice in a row, the program replaces these values in each step before it uses them.
-        if not copied.finite and self._last_verdict is not Verdict.RETAKE:
-            return Verdict.RETAKE
+        if not copy_result.finite and self._last_verdict is not SnapshotVerdict.RETAKE:
+            return SnapshotVerdict.RETAKE
         if has_bad_state:
             self._checks_state = False  # it is accepted, or belongs to no parameter
-        return Verdict.GOOD
+        return SnapshotVerdict.GOOD

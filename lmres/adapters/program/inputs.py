@@ -16,13 +16,13 @@ from typing import Any
 import xxhash
 
 from lmres.adapters.interpose import patches, table
-from lmres.adapters.variables.scopes import is_own_module, is_program
-from lmres.link.named_variables import CONFIG_SUFFIXES, MAX_FILE_BYTES, named_variables
+from lmres.adapters.variables.scopes import is_user_file, is_user_module
+from lmres.link.referenced_env import CONFIG_SUFFIXES, MAX_FILE_BYTES, referenced_env_variables
 
 MAX_FILES = 64
 """Of configuration files, and of other files. The first ones that the setup opens are recorded."""
 MAX_MODULES = 512
-ARGUMENT = "argument "
+ARGUMENT_PREFIX = "argument "
 """Begins the names that ``SetupInputs.variables`` gives to arguments."""
 _SYSTEM_FOLDERS = ("/proc/", "/sys/", "/dev/", "/etc/", "/usr/share/", "/usr/lib/")
 
@@ -32,13 +32,13 @@ class _RecordingOpen:
 
     __name__ = "open"
 
-    def __init__(self, original: Callable[..., object], note: Callable[[object, str], None]) -> None:
+    def __init__(self, original: Callable[..., object], on_open: Callable[[object, str], None]) -> None:
         self.__wrapped__ = original
-        self._note = note
+        self._on_open = on_open
 
     def __call__(self, file: object, mode: str = "r", *args: Any, **kwargs: Any) -> object:
         opened = self.__wrapped__(file, mode, *args, **kwargs)
-        self._note(file, mode)
+        self._on_open(file, mode)
         return opened
 
     def __reduce__(self) -> tuple[object, ...]:
@@ -57,7 +57,7 @@ class SetupInputs:
     """
 
     def __init__(self) -> None:
-        self.is_watched = False
+        self.is_started = False
         self.paths: dict[str, None] = {}
         self.has_unnamed_load = False
         self._written: set[str] = set()
@@ -65,53 +65,53 @@ class SetupInputs:
         self._environment: dict[str, str] = {}
         self._arguments: dict[str, str] = {}
 
-    def watch(self) -> None:
+    def start(self) -> None:
         """Start recording. Call this before the program runs."""
-        self.is_watched = True
+        self.is_started = True
         self._is_recording = True
         self._environment = dict(os.environ)
         for position, argument in enumerate(sys.argv[1:], 1):
             _, _, option_value = argument.partition("=")
-            self._arguments[f"{ARGUMENT}{position}"] = option_value or argument
+            self._arguments[f"{ARGUMENT_PREFIX}{position}"] = option_value or argument
 
-        recording_open = _RecordingOpen(builtins.open, self._note_open)
+        recording_open = _RecordingOpen(builtins.open, self._record_open)
         for owner in (builtins, io):
-            patches.put(table.SETUP_READS, owner, "open", recording_open)
+            patches.set_attribute(table.SETUP_READS, owner, "open", recording_open)
 
     def stop(self) -> None:
         self._is_recording = False
 
-    def note_load(self, path: str) -> None:
+    def record_load(self, path: str) -> None:
         """Record a checkpoint that a library loads, perhaps without ``open``. ``path``: empty if it has none."""
         if path:
-            self._note_open(path, "rb")
+            self._record_open(path, "rb")
         elif self._is_recording:
             self.has_unnamed_load = True
 
     def file_digests(self) -> dict[str, str]:
         """Return a digest of each recorded file, by its path."""
         other_paths = [path for path in self.paths if not path.endswith(CONFIG_SUFFIXES)]
-        return digests_of_files([*self._configurations(), *other_paths[:MAX_FILES]])
+        return hash_files([*self._config_files(), *other_paths[:MAX_FILES]])
 
-    def variables(self, known: Iterable[str] = ()) -> dict[str, str]:
+    def variables(self, extra_names: Iterable[str] = ()) -> dict[str, str]:
         """Return the environment variables that the program's modules or configuration files name, and the ``known``
         ones. The process's arguments are included, because a wrapper script may have computed them."""
-        values = named_variables([*self.sources(), *self._configurations()], self._environment)
-        values |= {name: self._environment[name] for name in known if name in self._environment}
+        values = referenced_env_variables([*self.source_files(), *self._config_files()], self._environment)
+        values |= {name: self._environment[name] for name in extra_names if name in self._environment}
         return values | self._arguments
 
-    def sources(self) -> list[str]:
+    def source_files(self) -> list[str]:
         """Return the files of the program's own modules, in the order of their import."""
-        if not self.is_watched:
+        if not self.is_started:
             return []
-        modules = [module for name, module in list(sys.modules.items()) if is_own_module(name)]
+        modules = [module for name, module in list(sys.modules.items()) if is_user_module(name)]
         files = [vars(module).get("__file__") for module in modules[:MAX_MODULES]]
         return [file for file in files if file]
 
-    def _configurations(self) -> list[str]:
+    def _config_files(self) -> list[str]:
         return [path for path in self.paths if path.endswith(CONFIG_SUFFIXES)][:MAX_FILES]
 
-    def _note_open(self, file: object, mode: str) -> None:
+    def _record_open(self, file: object, mode: str) -> None:
         if not self._is_recording or not isinstance(file, (str, os.PathLike)):
             return
         try:
@@ -134,19 +134,19 @@ def _may_be_input(path: str) -> bool:
         return False
     if path.endswith((".py", ".pyc")) or path.startswith(os.path.expanduser("~/.")):  # noqa: PTH111
         return False
-    return is_program(path.rpartition("/")[0] + "/-")  # its cache then has one entry per folder
+    return is_user_file(path.rpartition("/")[0] + "/-")  # its cache then has one entry per folder
 
 
-def digests_of_files(paths: Iterable[str]) -> dict[str, str]:
+def hash_files(paths: Iterable[str]) -> dict[str, str]:
     """Return a digest of each of these files that still exists."""
     digests = {}
     for path in paths:
         with contextlib.suppress(OSError):
-            digests[path] = _digest_of_file(Path(path))
+            digests[path] = _hash_file(Path(path))
     return digests
 
 
-def _digest_of_file(path: Path) -> str:
+def _hash_file(path: Path) -> str:
     """Hash the size and the beginning of a file, so that a copy on another host has the same digest."""
     status = path.stat()
     if not stat.S_ISREG(status.st_mode):

@@ -11,40 +11,40 @@ from collections.abc import Collection
 from lmres.adapters.variables import names, views
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import GraphNode, Kind
-from lmres.adapters.variables.walk import Walk
+from lmres.adapters.variables.walk import WalkResult
 
-_WRITERS = ("csv:DictWriter", "csv:writer", ":SummaryWriter")
+_LOG_WRITER_LABELS = ("csv:DictWriter", "csv:writer", ":SummaryWriter")
 """These are not walked. Without one, a program would stop logging, or would write its header again."""
 
 
-class LateObjects:
+class LateObjectFinder:
     """Create it at the end of the setup."""
 
     def __init__(self) -> None:
-        self._modules_of_setup = frozenset(sys.modules)
-        self._verdicts: dict[str, bool] = {}
+        self._setup_modules = frozenset(sys.modules)
+        self._needs_rerun_by_label: dict[str, bool] = {}
 
-    def labels(self, walked: Walk) -> set[str]:
+    def find_labels(self, walk_result: WalkResult) -> set[str]:
         """Return the qualified names of the classes and functions of these objects."""
         labels = set()
-        for node, value in zip(walked.graph, walked.objects, strict=True):
+        for node, value in zip(walk_result.graph, walk_result.objects, strict=True):
             if node.first is not None:
                 continue
-            if node.label.endswith(_WRITERS):
+            if node.label.endswith(_LOG_WRITER_LABELS):
                 labels.add(node.label)
             if node.kind not in (Kind.OBJECT, Kind.TUPLE):
                 continue
-            if node.label not in self._verdicts:
-                self._verdicts[node.label] = self._needs_its_iteration(node, value)
-            if self._verdicts[node.label]:
+            if node.label not in self._needs_rerun_by_label:
+                self._needs_rerun_by_label[node.label] = self._needs_rerun(node, value)
+            if self._needs_rerun_by_label[node.label]:
                 labels.add(node.label)
         return labels
 
-    def _needs_its_iteration(self, node: GraphNode, value: object) -> bool:
+    def _needs_rerun(self, node: GraphNode, value: object) -> bool:
         module, _, name = node.label.partition(":")
         if not name or not names.is_walked(module):
             return False
-        if module not in self._modules_of_setup:
+        if module not in self._setup_modules:
             return True
         if node.data == views.NAMED:
             return views.CODE not in node.names and names.find_callable(node.label) is MISSING

@@ -23,16 +23,16 @@ from torch.utils import _pytree as pytree
 
 from lmres.adapters.interpose import compiled_steps, patches, table, training_thread
 from lmres.adapters.interpose.imports import when_imported
-from lmres.adapters.program.engine import ASIDE, ProgramEngine
+from lmres.adapters.program.engine import DISABLED_DEPTH, ProgramEngine
+from lmres.adapters.program.hyperparameters import read_hyperparameters
 from lmres.adapters.program.registry import WeakRegistry
-from lmres.adapters.program.tuning import settings_of
-from lmres.adapters.runtime.steps import around_steps
+from lmres.adapters.runtime.steps import wrap_optimizer_steps
 from lmres.adapters.spi.framework import shield
-from lmres.adapters.spi.outside import inner_code
-from lmres.adapters.variables.scopes import is_program, module_of
+from lmres.adapters.spi.side_effects import nested_code
+from lmres.adapters.variables.scopes import is_user_file, module_of
 
 _R = TypeVar("_R")
-_CREATES_GRAPH = 3
+_CREATE_GRAPH_INDEX = 3
 """The place of ``create_graph`` among the arguments of a backward."""
 
 
@@ -41,7 +41,7 @@ class _OuterCall:
     """A call of a module that may call a model which is not one of its submodules, as ``criterion(model, batch)``."""
 
     module: torch.nn.Module
-    parts: frozenset[int] | None
+    submodule_ids: frozenset[int] | None
     """The ids of its submodules. None until it first calls a module."""
     has_called_model: bool = False
 
@@ -54,9 +54,9 @@ class ForwardPatch:
         active_transform = torch._C._functorch.peek_interpreter_stack
         jit_tracing_state = torch._C._get_tracing_state
         self._engine = engine
-        self._within = False
-        self._outer: _OuterCall | None = None
-        self._parts: dict[int, frozenset[int]] = {}
+        self._is_in_forward = False
+        self._outer_call: _OuterCall | None = None
+        self._submodule_ids: dict[int, frozenset[int]] = {}
         self._self_contained = WeakRegistry()
         """Models that called no other model in their first forward. Calls inside them are not inspected."""
         patch = self
@@ -64,42 +64,42 @@ class ForwardPatch:
         # With stacks, torch.profiler takes the variable ``self`` of this function for the module, without a check.
         @patches.replacing(table.FORWARDS, torch.nn.Module, "__call__")
         def __call__(self: torch.nn.Module, *args: object, **kwargs: object) -> object:
-            if is_compiling() or (engine.inside and patch._outer is None):
+            if is_compiling() or (engine.inside and patch._outer_call is None):
                 return original(self, *args, **kwargs)
             if active_transform() is not None or not patch._is_outermost(self):
                 return original(self, *args, **kwargs)
 
-            enclosing_call = patch._outer
-            patch._outer = None
+            enclosing_call = patch._outer_call
+            patch._outer_call = None
             try:
                 if jit_tracing_state() is None:
-                    patch._enter(self, args, kwargs)
+                    patch._before_call(self, args, kwargs)
                 with engine.ours:
                     result = original(self, *args, **kwargs)
-                patch._leave(self, result)
+                patch._after_call(self, result)
             finally:
-                patch._outer = enclosing_call
+                patch._outer_call = enclosing_call
             return result
 
     def _is_outermost(self, module: torch.nn.Module) -> bool:
         """Return whether the program calls this module in the training thread, or an outer module calls a model."""
         engine = self._engine
-        outer = self._outer
+        outer = self._outer_call
         if not training_thread.is_current():
-            is_thread_decided = engine.refused or (engine.loops.has_begun and training_thread.is_main())
+            is_thread_decided = engine.refusal_reason or (engine.loops.has_started and training_thread.is_main())
             if not is_thread_decided and torch.is_grad_enabled() and self._is_optimized(module):
-                engine.meet_thread()
+                engine.on_other_thread()
             return engine.outside()
         if not engine.inside:
             return True
-        if outer is None or engine.inside >= ASIDE or torch._C._current_graph_task_id() != -1:
+        if outer is None or engine.inside >= DISABLED_DEPTH or torch._C._current_graph_task_id() != -1:
             return False
 
-        if outer.parts is None:
-            outer.parts = frozenset(map(id, outer.module.modules()))
-            self._parts[id(outer.module)] = outer.parts
-            weakref.finalize(outer.module, self._parts.pop, id(outer.module), None)
-        if id(module) in outer.parts:
+        if outer.submodule_ids is None:
+            outer.submodule_ids = frozenset(map(id, outer.module.modules()))
+            self._submodule_ids[id(outer.module)] = outer.submodule_ids
+            weakref.finalize(outer.module, self._submodule_ids.pop, id(outer.module), None)
+        if id(module) in outer.submodule_ids:
             return False
         if module not in engine.roots and not self._is_optimized(module):
             return False
@@ -108,48 +108,48 @@ class ForwardPatch:
 
     def _is_optimized(self, module: torch.nn.Module) -> bool:
         """Return whether a module has trainable parameters that an optimizer holds, itself or as master copies."""
-        trainable_ids = {id(parameter) for parameter in module.parameters() if _is_trained(parameter)}
+        trainable_ids = {id(parameter) for parameter in module.parameters() if _is_trainable(parameter)}
         if not trainable_ids:
             return False
         if not self._engine.roots:
             return True
         return not trainable_ids.isdisjoint(map(id, self._engine.objects.parameters(())))
 
-    def _enter(self, module: torch.nn.Module, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
+    def _before_call(self, module: torch.nn.Module, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
         if self._engine.inside:
             self._engine.as_program(self.begin, module, args, kwargs)
         else:
             self.begin(module, args, kwargs)
         should_track = torch.is_grad_enabled() or self._engine.resumer is not None
-        if should_track and not self._within and module not in self._self_contained:
-            self._outer = _OuterCall(module, self._parts.get(id(module)))
+        if should_track and not self._is_in_forward and module not in self._self_contained:
+            self._outer_call = _OuterCall(module, self._submodule_ids.get(id(module)))
 
-    def _leave(self, module: torch.nn.Module, result: object) -> None:
-        outer = self._outer
+    def _after_call(self, module: torch.nn.Module, result: object) -> None:
+        outer = self._outer_call
         if outer is not None and not outer.has_called_model and module in self._engine.roots:
-            self._self_contained.use(module, 0)
+            self._self_contained.record_use(module, 0)
         self.end(module, result)
 
     def begin(self, module: torch.nn.Module, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
         """Tell the engine that a forward begins."""
         if self._engine.resumer is not None:
             self._engine.resumer.before_module(module)
-        if self._within or not torch.is_grad_enabled():
+        if self._is_in_forward or not torch.is_grad_enabled():
             return
         # The wrapper of a training model may itself be in evaluation mode.
         is_training = (
             module.training
-            or self._engine.rounds.evaluation_counts
+            or self._engine.step_state.eval_is_training
             or any(child.training for child in module.children())
         )
-        if is_training and (module._modules or module._parameters) and any(map(_is_trained, module.parameters())):
-            self._engine.forward(module, (args, kwargs))
+        if is_training and (module._modules or module._parameters) and any(map(_is_trainable, module.parameters())):
+            self._engine.on_forward(module, (args, kwargs))
 
     def end(self, module: torch.nn.Module, result: object) -> None:
         """Watch which backward uses this forward. With one optimizer no graph is used after the step."""
         if len(self._engine.objects.optimizers) != 1 and torch.is_grad_enabled():
-            backward_hook = functools.partial(self._engine.boundaries.used, self._engine.boundaries.number)
-            for tensor in _tensors(result):
+            backward_hook = functools.partial(self._engine.boundaries.on_backward, self._engine.boundaries.latest_index)
+            for tensor in _output_tensors(result):
                 if tensor.grad_fn is not None:
                     tensor.register_hook(backward_hook)
 
@@ -158,20 +158,20 @@ class ForwardPatch:
 
     def within(self, method: Callable[..., _R], *args: object, **kwargs: object) -> _R:
         """Run code of the program that belongs to the current forward: forwards inside it are not boundaries."""
-        was_within = self._within
-        self._within = True
+        was_within = self._is_in_forward
+        self._is_in_forward = True
         try:
             return method(*args, **kwargs)
         finally:
-            self._within = was_within
+            self._is_in_forward = was_within
 
 
-def _is_trained(parameter: torch.Tensor) -> bool:
+def _is_trainable(parameter: torch.Tensor) -> bool:
     """Programs also run a model without values, to count its operations or its memory."""
     return bool(parameter.requires_grad) and not parameter.is_meta and type(parameter).__name__ != "FakeTensor"
 
 
-def _tensors(output: object) -> Iterator[torch.Tensor]:
+def _output_tensors(output: object) -> Iterator[torch.Tensor]:
     if torch.is_tensor(output):
         yield output
         return
@@ -183,12 +183,12 @@ def _tensors(output: object) -> Iterator[torch.Tensor]:
 
 
 @dataclass(slots=True)
-class _InnerStep:
+class _NestedStepState:
     """Holds the last optimizer that has stepped inside a call of torch, such as a backward with hooks.
-    ``has_outer``: the step of another optimizer runs, and is not left out."""
+    ``is_in_outer_step``: the step of another optimizer runs, and is not left out."""
 
     optimizer: Any = None
-    has_outer: bool = False
+    is_in_outer_step: bool = False
     is_compiled: bool = False
     """A step has run inside a compiled graph. No code of ours runs before such a step, so each backward prepares it."""
     skips_compiled: bool = False
@@ -197,25 +197,27 @@ class _InnerStep:
 
 def patch_steps(engine: ProgramEngine) -> None:
     objects = engine.objects
-    step_state = _InnerStep()
+    step_state = _NestedStepState()
 
     def register(registry: WeakRegistry, instance: Optimizer | LRScheduler) -> None:
-        number = registry.use(instance, engine.steps)
+        number = registry.record_use(instance, engine.steps)
         if engine.phase == "setup":
-            registry.built[number] = settings_of(instance)
+            registry.initial_settings[number] = read_hyperparameters(instance)
             if registry.first_seed is None:
                 registry.first_seed = torch.default_generator.initial_seed()
 
     def on_scaler_created(scaler: torch.amp.GradScaler) -> None:
-        objects.scalers.use(scaler, engine.steps)
+        objects.scalers.record_use(scaler, engine.steps)
         if scaler.is_enabled() and not patches.is_installed(table.SKIPPED_STEPS):
-            patches.wrap(table.SKIPPED_STEPS, torch.amp.GradScaler, "step", functools.partial(_scaled_step, engine))
+            patches.wrap(
+                table.SKIPPED_STEPS, torch.amp.GradScaler, "step", functools.partial(_wrap_scaler_step, engine)
+            )
 
     def on_optimizer_created(optimizer: Optimizer) -> None:
         if not training_thread.is_current():
-            engine.meet_thread(builds_optimizer=True)
+            engine.on_other_thread(builds_optimizer=True)
         register(objects.optimizers, optimizer)
-        engine.loops.setup.note_optimizer(optimizer, has_trained=engine.loops.has_begun)
+        engine.loops.setup.record_optimizer(optimizer, has_trained=engine.loops.has_started)
 
         if not type(optimizer).__module__.startswith("torch.optim."):
             for base in set(type(optimizer).__mro__[1:]) - seen_bases:
@@ -236,20 +238,20 @@ def patch_steps(engine: ProgramEngine) -> None:
 
     def on_parameter_created(*_: object) -> None:
         if not is_compiling():
-            engine.loops.setup.note_parameter()
+            engine.loops.setup.record_parameter()
 
     register_module_parameter_registration_hook(on_parameter_created)
     seen_bases: set[type] = {torch.optim.Optimizer}
-    wrap_step = functools.partial(_step, engine, step_state)
-    around_steps(wrap_step)
-    compiled_steps.preparers.append(before_first_compiled_step)
+    wrap_step = functools.partial(_wrap_step, engine, step_state)
+    wrap_optimizer_steps(wrap_step)
+    compiled_steps.trace_callbacks.append(before_first_compiled_step)
     compiled_steps.listeners.append(after_compiled_step)
-    _count_backwards(engine, step_state)
+    _patch_backward(engine, step_state)
 
     _after_init(table.OPTIMIZERS, torch.optim.Optimizer, on_optimizer_created)
     # Later ones are captured like any object of the program.
     for scheduler_class in (LRScheduler, ReduceLROnPlateau):
-        _after_init(table.SCHEDULES, scheduler_class, functools.partial(register, objects.schedulers))
+        _after_init(table.SCHEDULERS, scheduler_class, functools.partial(register, objects.schedulers))
     _after_init(table.SCALERS, torch.amp.GradScaler, on_scaler_created)
     when_imported(  # it makes a step that changes nothing, while the program loads a checkpoint
         "torch.distributed.checkpoint.state_dict",
@@ -258,16 +260,16 @@ def patch_steps(engine: ProgramEngine) -> None:
     )
 
 
-def _after_init(row: table.Patch, kind: type[object], then: Callable[[Any], None]) -> None:
-    original = kind.__init__
+def _after_init(patch: table.Patch, cls: type[object], callback: Callable[[Any], None]) -> None:
+    original = cls.__init__
 
-    @patches.replacing(row, kind, "__init__")
+    @patches.replacing(patch, cls, "__init__")
     def __init__(self: object, *args: object, **kwargs: object) -> None:
         original(self, *args, **kwargs)
-        then(self)
+        callback(self)
 
 
-def _count_backwards(engine: ProgramEngine, inner: _InnerStep) -> None:
+def _patch_backward(engine: ProgramEngine, step_state: _NestedStepState) -> None:
     """Optimizers may step during a backward, in hooks. Then that backward counts as the step. A program without
     optimizers changes its parameters itself, so each backward counts as a step, except one that creates a graph."""
     original = torch.autograd._engine_run_backward
@@ -285,31 +287,31 @@ def _count_backwards(engine: ProgramEngine, inner: _InnerStep) -> None:
         if site in sites_with_step:
             engine.before_step()
 
-        engine.backward(args[0], is_of_loss=bool(kwargs.get("accumulate_grad")))
-        inner.optimizer = None
+        engine.on_backward(args[0], accumulates_grad=bool(kwargs.get("accumulate_grad")))
+        step_state.optimizer = None
         with engine.ours:
             result = original(*args, **kwargs)
-        stepped_optimizer = inner.optimizer
-        inner.optimizer = None
+        stepped_optimizer = step_state.optimizer
+        step_state.optimizer = None
 
         if stepped_optimizer is not None:
             sites_with_step.add(site)
-        if stepped_optimizer is not None or not (engine.objects.optimizers or args[_CREATES_GRAPH]):
+        if stepped_optimizer is not None or not (engine.objects.optimizers or args[_CREATE_GRAPH_INDEX]):
             engine.before_step()
             engine.attempted(stepped_optimizer)
             return result
 
-        inner.skips_compiled = engine.is_skipped(None)
+        step_state.skips_compiled = engine.is_skipped(None)
         if engine.checkpointer is not None:
-            engine.checkpointer.at_work()
-        if inner.is_compiled:
+            engine.checkpointer.poll_capture()
+        if step_state.is_compiled:
             engine.before_step()
         return result
 
 
-def _is_own(function: object) -> bool:
+def _is_user_function(function: object) -> bool:
     code = getattr(function, "__code__", None)
-    return code is not None and is_program(code.co_filename)
+    return code is not None and is_user_file(code.co_filename)
 
 
 def _breaks_graph(step: Callable[..., object]) -> bool:
@@ -321,29 +323,31 @@ def _breaks_graph(step: Callable[..., object]) -> bool:
     return is_decorator(inspect.unwrap(step, stop=is_decorator))
 
 
-def _step(engine: ProgramEngine, inner: _InnerStep, original: Callable[..., Any]) -> Callable[..., object]:
-    user_step = inspect.unwrap(original, stop=_is_own)
+def _wrap_step(
+    engine: ProgramEngine, step_state: _NestedStepState, original: Callable[..., Any]
+) -> Callable[..., object]:
+    user_step = inspect.unwrap(original, stop=_is_user_function)
     delegates_step = False
     is_user_wrapper = False
-    if _is_own(user_step):
+    if _is_user_function(user_step):
         step_code = user_step.__code__
-        delegates_step = any("step" in code.co_names for code in (step_code, *inner_code(step_code)))
+        delegates_step = any("step" in code.co_names for code in (step_code, *nested_code(step_code)))
         # The forwards in such a step are the program's, and so are those in its wrapper around a step of torch.
         is_user_wrapper = delegates_step or step_code.co_name != "step"
     is_traced_whole = not _breaks_graph(original)
 
     def step(self: Optimizer, *args: Any, **kwargs: Any) -> object:
         if is_compiling():
-            if is_traced_whole and inner.skips_compiled:
+            if is_traced_whole and step_state.skips_compiled:
                 result = None
             else:
                 result = original(self, *args, **kwargs)
-            compiled_steps.note(self)
+            compiled_steps.record_traced_step(self)
             return result
 
         if not engine.outside():
-            inner.optimizer = self
-            if not inner.has_outer and engine.is_skipped(None):
+            step_state.optimizer = self
+            if not step_state.is_in_outer_step and engine.is_skipped(None):
                 return None
             return original(self, *args, **kwargs)
 
@@ -366,7 +370,7 @@ def _step(engine: ProgramEngine, inner: _InnerStep, original: Callable[..., Any]
             else:
                 args = (closure, *args[1:])
 
-        attempts_before = engine.rounds.attempts
+        attempts_before = engine.step_state.attempts
         if is_user_wrapper:
             result = original(self, *args, **kwargs)
         elif engine.is_skipped(self):
@@ -374,13 +378,13 @@ def _step(engine: ProgramEngine, inner: _InnerStep, original: Callable[..., Any]
                 result = closure() if closure else closure
         else:
             with engine.ours:
-                inner.has_outer = True
+                step_state.is_in_outer_step = True
                 try:
                     result = original(self, *args, **kwargs)
                 finally:
-                    inner.has_outer = False
+                    step_state.is_in_outer_step = False
 
-        if not is_user_wrapper or engine.rounds.attempts == attempts_before:
+        if not is_user_wrapper or engine.step_state.attempts == attempts_before:
             engine.attempted(self)
         return result
 
@@ -397,13 +401,13 @@ def _call_closure(
         engine.before_step(optimizer)
 
 
-def _scaled_step(engine: ProgramEngine, original: Callable[..., object]) -> Callable[..., object]:
+def _wrap_scaler_step(engine: ProgramEngine, original: Callable[..., object]) -> Callable[..., object]:
     """Count the steps that a gradient scaler skips after an infinity."""
 
     def step(self: torch.amp.GradScaler, optimizer: Optimizer, *args: object, **kwargs: object) -> object:
-        attempts_before = engine.rounds.attempts
+        attempts_before = engine.step_state.attempts
         result = original(self, optimizer, *args, **kwargs)
-        if engine.rounds.attempts == attempts_before and engine.outside():
+        if engine.step_state.attempts == attempts_before and engine.outside():
             engine.attempted(optimizer)
         return result
 
@@ -413,10 +417,10 @@ def _scaled_step(engine: ProgramEngine, original: Callable[..., object]) -> Call
 # These call no code of the program, so the compiler need not look at the functions of torch that they call.
 for _method in (
     ForwardPatch._is_outermost,
-    ForwardPatch._enter,
-    ForwardPatch._leave,
+    ForwardPatch._before_call,
+    ForwardPatch._after_call,
     ForwardPatch.begin,
     ForwardPatch.end,
-    ProgramEngine.backward,
+    ProgramEngine.on_backward,
 ):
-    patches.untraced(_method.__code__, all_below=True)
+    patches.skip_compilation(_method.__code__, recursive=True)

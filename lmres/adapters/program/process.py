@@ -9,14 +9,14 @@ from typing import Any
 
 import torch
 
-from lmres.adapters.program.clocked import named
+from lmres.adapters.program.clock_analysis import named_children
 from lmres.adapters.variables.nodes import Graph, Kind, is_node
 
-_NOT_CARRIED = re.compile(
+_EXCLUDED_VARIABLES = re.compile(
     r"^(LD_|PYTHON|TORCH|TRITON|CUDA|NCCL|LMRES|KMP|_)|PATH|DIR|HOME|TOKEN|SECRET|KEY|PASSWORD|CREDENTIAL"
 )
 """Environment variables that belong to one host, or must not be stored."""
-_FLAGS = {
+_TORCH_FLAGS = {
     "matmul precision": (torch.get_float32_matmul_precision, torch.set_float32_matmul_precision),
     "deterministic": (torch.are_deterministic_algorithms_enabled, torch.use_deterministic_algorithms),
     **{
@@ -27,43 +27,45 @@ _FLAGS = {
         for name in ("enabled", "benchmark", "deterministic")
     },
 }
-CLOCKS = re.compile(
+TIME_NAME_PATTERN = re.compile(
     r"(?i)(time|elapsed|duration|deadline|second|_m?s$|\b(t\d?|tic|toc|start(ed)?|end|now|since|shown|beg[ai]n)$)"
 )
 """Names that may hold a time."""
-MOMENTS = re.compile(r"(?i)(^|_)(t\d?|tic|toc|start(ed)?|end|now|since|last|next|shown|beg[ai]n|deadline)(_|$)")
+TIMESTAMP_NAME_PATTERN = re.compile(
+    r"(?i)(^|_)(t\d?|tic|toc|start(ed)?|end|now|since|last|next|shown|beg[ai]n|deadline)(_|$)"
+)
 """Those that may hold a moment, and no sum of seconds."""
-MAX_AHEAD_S = 400 * 86_400
+MAX_FUTURE_S = 400 * 86_400
 _NS_PER_S = 10**9
-_BEGAN_S = time.monotonic()
-_moved: set[float] = set()
-"""The moments of earlier processes, as ``move_clocks`` has written them."""
+_PROCESS_START_S = time.monotonic()
+_shifted_timestamps: set[float] = set()
+"""The moments of earlier processes, as ``shift_timestamps`` has written them."""
 
 
-def settings() -> dict[str, object]:
+def read_settings() -> dict[str, object]:
     """Return the environment variables, and torch's settings that change the bits of results."""
     values: dict[str, object] = {f"${name}": value for name, value in os.environ.items()}
-    for name, (get_flag, _) in _FLAGS.items():
+    for name, (get_flag, _) in _TORCH_FLAGS.items():
         with contextlib.suppress(RuntimeError):  # the program sets the precision through torch's newer interface
             values[name] = get_flag()
     return values
 
 
-def changed_since(first: Mapping[str, object]) -> dict[str, object]:
-    current = settings()
-    differing = (name for name in first.keys() | current.keys() if first.get(name) != current.get(name))
-    return {name: current.get(name) for name in sorted(differing) if not _NOT_CARRIED.search(name[1:])}
+def changed_since(baseline: Mapping[str, object]) -> dict[str, object]:
+    current = read_settings()
+    differing = (name for name in baseline.keys() | current.keys() if baseline.get(name) != current.get(name))
+    return {name: current.get(name) for name in sorted(differing) if not _EXCLUDED_VARIABLES.search(name[1:])}
 
 
-def put(changed: Mapping[str, Any]) -> None:
+def apply_settings(changed: Mapping[str, Any]) -> None:
     for name, value in changed.items():
-        if name in _FLAGS:
-            _, set_flag = _FLAGS[name]
+        if name in _TORCH_FLAGS:
+            _, set_flag = _TORCH_FLAGS[name]
             set_flag(value)
             continue
 
         variable = name[1:]  # without the "$"
-        if _NOT_CARRIED.search(variable):
+        if _EXCLUDED_VARIABLES.search(variable):
             continue
         if value is None:
             os.environ.pop(variable, None)
@@ -73,19 +75,24 @@ def put(changed: Mapping[str, Any]) -> None:
 
 def lifetime() -> tuple[float, ...]:
     """Return the first and the present time of this process by the monotonic clock, and the moments before it."""
-    return _BEGAN_S, time.monotonic(), *sorted(_moved)
+    return _PROCESS_START_S, time.monotonic(), *sorted(_shifted_timestamps)
 
 
-def move_clocks(
-    graph: Graph, first: Graph, then: Iterable[float], unit_of: Callable[[str], int], *, is_new_job: bool
+def shift_timestamps(
+    graph: Graph,
+    baseline: Graph,
+    old_lifetime: Iterable[float],
+    ticks_per_second: Callable[[str], int],
+    *,
+    is_new_job: bool,
 ) -> None:
     """Move the monotonic times in a graph, so that each is as far away as it was at the snapshot. Each host has a clock
     of its own. A new job has its own time limit: there past times are its start, and those of the set-up (``first``)
-    are its own. ``then``: the ``lifetime`` of the graph's process. ``unit_of``: see ``Clocked.unit``."""
-    old_start_s, snapshot_s, *older_timestamps = then
+    are its own. ``then``: the ``lifetime`` of the graph's process. ``unit_of``: see ``ClockAnalyzer.ticks_per_second``."""
+    old_start_s, snapshot_s, *older_timestamps = old_lifetime
     now_s = time.monotonic()
-    setup_numbers = {value for node in first for value in (*node.values, *node.items) if type(value) in (int, float)}
-    _moved.clear()
+    setup_numbers = {value for node in baseline for value in (*node.values, *node.items) if type(value) in (int, float)}
+    _shifted_timestamps.clear()
 
     def shift(name: str, value: Any) -> Any:
         if type(value) not in (int, float) or (is_new_job and value in setup_numbers):
@@ -95,22 +102,22 @@ def move_clocks(
         seconds = value / unit
         if type(value) is int and unit == 1:
             return value
-        is_plausible = old_start_s <= seconds <= snapshot_s + MAX_AHEAD_S or seconds in older_timestamps
+        is_plausible = old_start_s <= seconds <= snapshot_s + MAX_FUTURE_S or seconds in older_timestamps
         if not is_plausible:
             return value
 
         is_past = seconds <= snapshot_s
         # for what the source does not show
-        has_timestamp_name = is_past and unit == 1 and MOMENTS.search(name.lstrip("."))
-        if not has_timestamp_name and unit_of(name) != unit:
+        has_timestamp_name = is_past and unit == 1 and TIMESTAMP_NAME_PATTERN.search(name.lstrip("."))
+        if not has_timestamp_name and ticks_per_second(name) != unit:
             return value
 
         if is_new_job and is_past:
-            shifted_s = _BEGAN_S
+            shifted_s = _PROCESS_START_S
         else:
             shifted_s = seconds + now_s - snapshot_s
         value = type(value)(shifted_s * unit)
-        _moved.add(value / unit)
+        _shifted_timestamps.add(value / unit)
         return value
 
     _map_named_values(graph, shift)
@@ -121,7 +128,7 @@ def _map_named_values(graph: Graph, convert: Callable[[str, Any], Any]) -> None:
     for node in graph:
         if node.is_record:
             continue
-        for name, key, child in named(node):
+        for name, key, child in named_children(node):
             if is_node(child):
                 node_index = child[0]
                 container_names.setdefault(node_index, name)
@@ -132,7 +139,7 @@ def _map_named_values(graph: Graph, convert: Callable[[str, Any], Any]) -> None:
                 if type(key) is str:
                     node.values[node.names.index(key)] = value  # type: ignore[index]
                 else:
-                    node.items[list(node.places()).index(key)] = value  # type: ignore[index]
+                    node.items[list(node.item_keys()).index(key)] = value  # type: ignore[index]
 
     for node_index, name in container_names.items():  # such as a list of times
         node = graph[node_index]

@@ -21,14 +21,14 @@ from dataclasses import dataclass, field
 from types import FrameType, ModuleType
 from typing import Any
 
-from lmres.adapters.program.source import function_of
-from lmres.adapters.proof import ranks
+from lmres.adapters.program.source import function_for_frame
 from lmres.adapters.variables import frames, scopes
-from lmres.adapters.variables.bytecode import flow_of
+from lmres.adapters.variables.bytecode import control_flow
 from lmres.adapters.variables.nodes import ATOMS
-from lmres.adapters.variables.scopes import Calls, calls_of, common_depth, scope_of, stack
+from lmres.adapters.variables.scopes import Calls, calls_of, common_depth, program_stack, scope_of
+from lmres.adapters.verification import ranks
 
-_DATABASES = frozenset({"sqlite3", "sqlalchemy"})
+_DATABASE_PACKAGES = frozenset({"sqlite3", "sqlalchemy"})
 
 
 @dataclass(slots=True)
@@ -39,7 +39,7 @@ class _SetupFrame:
     variables: dict[str, object] = field(default_factory=dict)
 
 
-class SetupLoops:
+class SetupLoopDetector:
     """Finds the setup loops of this process, and notices when one repeats.
 
     Args:
@@ -53,41 +53,41 @@ class SetupLoops:
         """A resume sets this to the length that ``calls`` had at its snapshot."""
         self._on_change = on_change
         self._frames: list[_SetupFrame] = []
-        self._is_decided = False
+        self._is_classified = False
         self._may_follow_sweep = False
         self._has_rebuilt_optimizer = False
-        self._first_parameter: Calls | None = None
+        self._first_parameter_calls: Calls | None = None
         self._optimizers: list[tuple[weakref.ref[object], Calls]] = []
 
-    def later_calls(self) -> list[Calls]:
+    def possible_future_calls(self) -> list[Calls]:
         """Return each value that ``calls`` may take later, when a setup loop has repeated."""
         return [self._calls_down_to(self._frames[:count]) for count in range(len(self._frames))]
 
-    def note_parameter(self) -> None:
+    def record_parameter(self) -> None:
         """Note that the program creates a parameter. That locates the setup if there is no optimizer yet."""
-        if self._first_parameter is None:
-            self._first_parameter = calls_of(stack(sys._getframe()))
+        if self._first_parameter_calls is None:
+            self._first_parameter_calls = calls_of(program_stack(sys._getframe()))
 
-    def note_optimizer(self, optimizer: object, *, has_trained: bool) -> None:
+    def record_optimizer(self, optimizer: object, *, has_trained: bool) -> None:
         """Note that the program has built an optimizer. ``has_trained``: a training loop has begun before."""
-        if self._is_decided and not self._frames:
+        if self._is_classified and not self._frames:
             return
-        call_stack = stack(sys._getframe())
+        call_stack = program_stack(sys._getframe())
         calls = calls_of(call_stack)
         if not has_trained:
             self._optimizers.append((weakref.ref(optimizer), calls))
         elif not any(map(_runs_loop, call_stack[len(self.calls) :])):
             self._has_rebuilt_optimizer |= any(calls == earlier_calls for _, earlier_calls in self._optimizers)
 
-    def at_forward(self, frame: FrameType) -> None:
+    def on_forward(self, frame: FrameType) -> None:
         """Find the setup loops at the first forward that is inside any loop."""
-        if self._is_decided:
+        if self._is_classified:
             return
 
-        call_stack = stack(frame)
+        call_stack = program_stack(frame)
         creation_stacks = [calls for optimizer_ref, calls in self._optimizers if optimizer_ref() is not None]
         if not creation_stacks:
-            creation_stacks = [self._first_parameter or ()]
+            creation_stacks = [self._first_parameter_calls or ()]
         creation_depth = min(common_depth(calls, call_stack) for calls in creation_stacks)
         loop_depths = [depth for depth, caller in enumerate(call_stack) if _runs_loop(caller)]
 
@@ -95,34 +95,36 @@ class SetupLoops:
         self._may_follow_sweep = True
         for depth in loop_depths:
             caller = call_stack[depth]
-            is_launcher = _is_of_tool(caller) and scopes.is_program(call_stack[loop_depths[-1]].f_code.co_filename)
-            is_outer_call = depth != loop_depths[-1] and (_is_retry(caller) or is_launcher)
+            is_launcher = _is_non_torch_library(caller) and scopes.is_user_file(
+                call_stack[loop_depths[-1]].f_code.co_filename
+            )
+            is_outer_call = depth != loop_depths[-1] and (_is_retry_loop(caller) or is_launcher)
             is_setup_loop = depth < creation_depth or is_outer_call
             if depth >= self.max_depth or not is_setup_loop:
                 break
-            if not _is_retry(caller) and _uses_database(caller):
+            if not _is_retry_loop(caller) and _uses_database(caller):
                 self._may_follow_sweep = False
                 ranks.announce_sweep()
                 break
             setup_depths.append(depth)
-        self._decide(call_stack, setup_depths)
+        self._classify(call_stack, setup_depths)
 
-    def at_first_loop(self, frame: FrameType) -> None:
+    def on_first_loop(self, frame: FrameType) -> None:
         """Take all loops above this frame for setup loops. A resume is at the first loop of its call path."""
-        call_stack = stack(frame)
+        call_stack = program_stack(frame)
         self._may_follow_sweep = False
-        self._decide(call_stack, [depth for depth, caller in enumerate(call_stack[:-1]) if _runs_loop(caller)])
+        self._classify(call_stack, [depth for depth, caller in enumerate(call_stack[:-1]) if _runs_loop(caller)])
 
-    def remember_variables(self, frame: FrameType) -> None:
+    def record_variables(self, frame: FrameType) -> None:
         """Note the variables of the setup loops. A later change of one shows that its loop has repeated."""
         if not self._frames:
             return
-        call_stack = stack(frame)
+        call_stack = program_stack(frame)
         for setup_frame in self._frames:
             if setup_frame.depth < common_depth(self.calls, call_stack):
-                setup_frame.variables = _loop_variables(call_stack[setup_frame.depth])
+                setup_frame.variables = _fingerprint_loop_variables(call_stack[setup_frame.depth])
 
-    def check(self, frame: FrameType, *, is_repeated: bool = False) -> None:
+    def reclassify_repeated(self, frame: FrameType, *, is_repeated: bool = False) -> None:
         """Turn a setup loop that has repeated into a training loop, together with the loops inside it.
 
         Args:
@@ -132,70 +134,72 @@ class SetupLoops:
         if not self._frames:
             return
 
-        call_stack = stack(frame)
+        call_stack = program_stack(frame)
         shared_depth = common_depth(self.calls, call_stack)
         for index, setup_frame in enumerate(self._frames):
             if setup_frame.depth >= shared_depth:
                 if setup_frame.depth == shared_depth < len(call_stack) and self._is_in_same_loop(
                     call_stack[shared_depth], shared_depth
                 ):
-                    self._keep(self._frames[:index])
+                    self._set_frames(self._frames[:index])
                 return
-            if _loop_variables(call_stack[setup_frame.depth]) != setup_frame.variables:
-                self._keep(self._frames[:index])
+            if _fingerprint_loop_variables(call_stack[setup_frame.depth]) != setup_frame.variables:
+                self._set_frames(self._frames[:index])
                 return
 
         if is_repeated or self._has_rebuilt_optimizer:
-            self._keep(self._frames[:-1])
+            self._set_frames(self._frames[:-1])
 
     def follow_sweep(self) -> None:
         """After a step, treat the innermost setup loop as a sweep if another rank runs one, which this rank follows."""
         if self._may_follow_sweep and self._frames and ranks.has_sweep():
-            self._keep(self._frames[:-1])
+            self._set_frames(self._frames[:-1])
         self._may_follow_sweep = False
 
     def _is_in_same_loop(self, frame: FrameType, depth: int) -> bool:
         code, line = self.calls[depth]
-        return frame.f_code is code and any(loop.has(line) for loop in function_of(frame).running(frame))
+        return frame.f_code is code and any(
+            loop.contains_line(line) for loop in function_for_frame(frame).active_loops(frame)
+        )
 
-    def _decide(self, running: Sequence[FrameType], depths: Iterable[int]) -> None:
-        self._is_decided = True
-        self.calls = calls_of(running)
-        self._keep([_SetupFrame(depth, _loop_variables(running[depth])) for depth in depths])
+    def _classify(self, call_stack: Sequence[FrameType], depths: Iterable[int]) -> None:
+        self._is_classified = True
+        self.calls = calls_of(call_stack)
+        self._set_frames([_SetupFrame(depth, _fingerprint_loop_variables(call_stack[depth])) for depth in depths])
 
-    def _keep(self, kept: list[_SetupFrame]) -> None:
-        self._frames = kept
+    def _set_frames(self, setup_frames: list[_SetupFrame]) -> None:
+        self._frames = setup_frames
         self._has_rebuilt_optimizer = False
-        self.calls = self._calls_down_to(kept)
+        self.calls = self._calls_down_to(setup_frames)
         scopes.set_setup_calls(self.calls)
         self._on_change()
 
-    def _calls_down_to(self, kept: Sequence[_SetupFrame]) -> Calls:
-        if not kept:
+    def _calls_down_to(self, setup_frames: Sequence[_SetupFrame]) -> Calls:
+        if not setup_frames:
             return ()
-        return self.calls[: kept[-1].depth + 1]
+        return self.calls[: setup_frames[-1].depth + 1]
 
 
 def would_handle_errors(frame: FrameType) -> bool:
     """Return whether a retry loop or a sweep stands above the innermost loop. Both act on a failed training."""
-    loop_frames = [caller for caller in stack(frame) if _runs_loop(caller)]
-    return any(_is_retry(caller) or _uses_database(caller) for caller in loop_frames[:-1])
+    loop_frames = [caller for caller in program_stack(frame) if _runs_loop(caller)]
+    return any(_is_retry_loop(caller) or _uses_database(caller) for caller in loop_frames[:-1])
 
 
 def _runs_loop(frame: FrameType) -> bool:
-    return bool(function_of(frame).running(frame))
+    return bool(function_for_frame(frame).active_loops(frame))
 
 
 def read_loop_variables(frame: FrameType) -> Mapping[str, Any]:
     """Return the current value of each variable that the frame's running loops assign."""
-    assigned = flow_of(frame.f_code).variables(frame.f_lasti)[0]
+    assigned = control_flow(frame.f_code).assigned_and_dead(frame.f_lasti)[0]
     namespace = scope_of(frame).names
     if namespace is None:
         return frames.variables(frame, assigned)
     return {name: namespace.get(name) for name in assigned}
 
 
-def _loop_variables(frame: FrameType) -> dict[str, object]:
+def _fingerprint_loop_variables(frame: FrameType) -> dict[str, object]:
     """Return something comparable for each variable that the frame's loops assign, without keeping objects alive."""
     values = read_loop_variables(frame)
     return {name: value if type(value) in ATOMS else id(value) for name, value in values.items()}
@@ -203,22 +207,22 @@ def _loop_variables(frame: FrameType) -> dict[str, object]:
 
 def _uses_database(frame: FrameType) -> bool:
     """Return whether the frame's loop names a database connection, or an object of a library that is built on one."""
-    loop = function_of(frame).running(frame)[0]
+    loop = function_for_frame(frame).active_loops(frame)[0]
     names = {node.id for node in ast.walk(loop.statement.node) if isinstance(node, ast.Name)}
     variables = frame.f_globals | scope_of(frame).variables()
     modules = (str(type(variables.get(name)).__module__) for name in names)
     packages = {module.partition(".")[0] for module in modules}
-    return any(package in _DATABASES or _imports_any(package, _DATABASES) for package in packages)
+    return any(package in _DATABASE_PACKAGES or _imports_any(package, _DATABASE_PACKAGES) for package in packages)
 
 
-def _is_retry(frame: FrameType) -> bool:
-    return not flow_of(frame.f_code).repeats_without_exception(frame.f_lasti)
+def _is_retry_loop(frame: FrameType) -> bool:
+    return not control_flow(frame.f_code).repeats_without_exception(frame.f_lasti)
 
 
-def _is_of_tool(frame: FrameType) -> bool:
+def _is_non_torch_library(frame: FrameType) -> bool:
     """Return whether the frame belongs to an installed library that has nothing to do with torch."""
     package = scopes.module_of(frame).partition(".")[0]
-    return not scopes.is_program(frame.f_code.co_filename) and not _imports_any(package, frozenset({"torch"}))
+    return not scopes.is_user_file(frame.f_code.co_filename) and not _imports_any(package, frozenset({"torch"}))
 
 
 @functools.cache

@@ -16,20 +16,20 @@ from dataclasses import dataclass, field
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
-from lmres.adapters.variables.bytecode import Flow, flow_of
+from lmres.adapters.variables.bytecode import ControlFlow, control_flow
 from lmres.adapters.variables.scopes import module_of
 
-MAX_TEXT = 200
-LEAST_LIKENESS = 0.5
+MAX_TEXT_LENGTH = 200
+MIN_SIMILARITY = 0.5
 RANGE_ITERATOR = type(iter(range(0)))
 _UNKNOWN_HEAD = -1
 _DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
-_JUMPS_IF = {"TRUE": (True, False), "FALSE": (False, True), "NOT_NONE": (True, None), "NONE": (None, True)}
+_JUMP_CONDITION_VALUES = {"TRUE": (True, False), "FALSE": (False, True), "NOT_NONE": (True, None), "NONE": (None, True)}
 """The values with which a conditional jump is taken, and is not."""
-_functions: dict[int, Function] = {}
+_function_cache: dict[int, SourceFunction] = {}
 
 
-class Text(NamedTuple):
+class StatementId(NamedTuple):
     """Names a statement in any version of its function. ``nth``: among those with this text. ``number``: among the
     ``count`` loops of the function, if it is one."""
 
@@ -48,13 +48,13 @@ class Statement:
     there is none."""
 
     node: Any
-    first: int
-    last: int
+    first_line: int
+    last_line: int
     branches: dict[int, bool]
-    after: int
-    text: Text = field(init=False)
+    next_line: int
+    id: StatementId = field(init=False)
 
-    def excludes(self, other: Statement) -> bool:
+    def is_exclusive_with(self, other: Statement) -> bool:
         return any(other.branches.get(key, branch) != branch for key, branch in self.branches.items())
 
 
@@ -64,26 +64,26 @@ class SourceLoop:
     ``gates``: for some offsets, the value on top of the stack with which the loop ends before its first round."""
 
     statement: Statement
-    end: int
-    head: int
-    gates: dict[int, object]
+    end_line: int
+    head_offset: int
+    exit_values: dict[int, object]
 
     @property
     def target(self) -> ast.expr | None:
         return getattr(self.statement.node, "target", None)
 
     @property
-    def names(self) -> list[str]:
+    def target_names(self) -> list[str]:
         """The names in the target of a ``for`` loop."""
         if not self.target:
             return []
         return [node.id for node in ast.walk(self.target) if isinstance(node, ast.Name)]
 
-    def take_until(self, items: Iterator[object], variables: dict[str, object], is_there: Callable[[], bool]) -> bool:
+    def advance_until(self, items: Iterator[object], variables: dict[str, object], is_done: Callable[[], bool]) -> bool:
         """Assign items to the target of a ``for`` loop in ``variables``, without running its body, until ``is_there``.
         Return False if the items end first."""
         unpack = compile(f"({ast.unparse(self.statement.node.target)}) = __item__", "<lmres>", "exec")
-        while not is_there():
+        while not is_done():
             try:
                 variables["__item__"] = next(items)
             except StopIteration:
@@ -93,101 +93,107 @@ class SourceLoop:
 
     def jump_out(self, frame: FrameType) -> None:
         """Leave the loop in this frame, if Python allows a jump to any exit. Call it from a trace function."""
-        for line in self.exits():
+        for line in self.exit_lines():
             with contextlib.suppress(ValueError):  # Python allows no jump into a block
                 frame.f_lineno = line  # type: ignore[misc]
                 return
 
-    def has(self, line: int) -> bool:
-        return self.statement.first <= line <= self.end
+    def contains_line(self, line: int) -> bool:
+        return self.statement.first_line <= line <= self.end_line
 
-    def exits(self) -> list[int]:
+    def exit_lines(self) -> list[int]:
         """Return lines to which a jump leaves the loop, the best first."""
         body_nodes = [node for statement in self.statement.node.body for node in ast.walk(statement)]
         returns = [node.lineno for node in body_nodes if isinstance(node, ast.Return)]
         breaks = [node.lineno for node in body_nodes if isinstance(node, ast.Break)]
-        return [line for line in (self.statement.after, *breaks[::-1], *returns) if line]
+        return [line for line in (self.statement.next_line, *breaks[::-1], *returns) if line]
 
 
-class Function:
+class SourceFunction:
     """A function, or the code of a module. Without a source it has no statements."""
 
     def __init__(self, module: str, code: CodeType) -> None:
         self.code = code
-        node = _definition(code)
+        node = _find_definition(code)
         self.has_source = node is not None
-        self.statements = list(_statements(node.body, {})) if node is not None else []
-        flow = flow_of(code)
+        self.statements = list(_walk_statements(node.body, {})) if node is not None else []
+        flow = control_flow(code)
         self.loops = [
-            _loop(statement, flow) for statement in self.statements if isinstance(statement.node, (ast.For, ast.While))
+            _analyze_loop(statement, flow)
+            for statement in self.statements
+            if isinstance(statement.node, (ast.For, ast.While))
         ]
 
         loop_numbers = {id(loop.statement): number for number, loop in enumerate(self.loops)}
         occurrences: dict[str, int] = {}
         for statement in self.statements:
-            text = _text(statement.node)
+            text = _statement_text(statement.node)
             nth = occurrences.get(text, 0)
             occurrences[text] = nth + 1
             if id(statement) in loop_numbers:
-                statement.text = Text(module, code.co_name, text, nth, loop_numbers[id(statement)], len(loop_numbers))
+                statement.id = StatementId(
+                    module, code.co_name, text, nth, loop_numbers[id(statement)], len(loop_numbers)
+                )
             else:
-                statement.text = Text(module, code.co_name, text, nth)
+                statement.id = StatementId(module, code.co_name, text, nth)
 
     def statement_at(self, line: int) -> Statement | None:
         for statement in reversed(self.statements):
-            if statement.first <= line <= statement.last:
+            if statement.first_line <= line <= statement.last_line:
                 return statement
         return None
 
-    def running(self, frame: FrameType) -> list[SourceLoop]:
+    def active_loops(self, frame: FrameType) -> list[SourceLoop]:
         """Return the loops whose bodies the frame is in, outermost first."""
         line = frame.f_lineno or 0
         active_loops = []
         for loop in self.loops:
-            if not loop.has(line):
+            if not loop.contains_line(line):
                 continue
             header = loop.statement
-            is_in_body = line > header.last or (line >= header.node.body[0].lineno and frame.f_lasti >= loop.head)
+            is_in_body = line > header.last_line or (
+                line >= header.node.body[0].lineno and frame.f_lasti >= loop.head_offset
+            )
             if is_in_body:
                 active_loops.append(loop)
         return active_loops
 
     @functools.lru_cache(maxsize=256)  # noqa: B019 (functions are kept anyway)
-    def find(self, wanted: Text) -> Statement | None:
+    def find(self, statement_id: StatementId) -> Statement | None:
         """Return the statement that had this text."""
-        if wanted.count:
+        if statement_id.count:
             candidates = [loop.statement for loop in self.loops]
         else:
             candidates = self.statements
 
-        exact_matches = [candidate for candidate in candidates if candidate.text.text == wanted.text]
+        exact_matches = [candidate for candidate in candidates if candidate.id.text == statement_id.text]
         if exact_matches:
-            return exact_matches[min(wanted.nth, len(exact_matches) - 1)]
-        if wanted.count and wanted.count == len(candidates):
-            return candidates[wanted.number]
+            return exact_matches[min(statement_id.nth, len(exact_matches) - 1)]
+        if statement_id.count and statement_id.count == len(candidates):
+            return candidates[statement_id.number]
 
-        texts = [candidate.text.text for candidate in candidates]
-        close_matches = difflib.get_close_matches(wanted.text, texts, n=1, cutoff=LEAST_LIKENESS)
+        texts = [candidate.id.text for candidate in candidates]
+        close_matches = difflib.get_close_matches(statement_id.text, texts, n=1, cutoff=MIN_SIMILARITY)
         if not close_matches:
             return None
         return candidates[texts.index(close_matches[0])]
 
 
-def stored_names(node: ast.AST) -> list[str]:
+def assigned_names(node: ast.AST) -> list[str]:
     """Return the variables that a statement or a target assigns."""
     return [child.id for child in ast.walk(node) if isinstance(child, ast.Name) and isinstance(child.ctx, ast.Store)]
 
 
-def function_of(frame: FrameType) -> Function:
-    return _functions.get(id(frame.f_code)) or function_with(module_of(frame), frame.f_code)
+def function_for_frame(frame: FrameType) -> SourceFunction:
+    return _function_cache.get(id(frame.f_code)) or function_for_code(module_of(frame), frame.f_code)
 
 
-def function_with(module: str, code: CodeType) -> Function:
-    return _functions.get(id(code)) or _functions.setdefault(id(code), Function(module, code))
+def function_for_code(module: str, code: CodeType) -> SourceFunction:
+    return _function_cache.get(id(code)) or _function_cache.setdefault(id(code), SourceFunction(module, code))
 
 
 @functools.cache
-def _parsed(path: str) -> ast.Module | None:
+def _parse_file(path: str) -> ast.Module | None:
     """Parse a file once, since it may be edited while the program runs."""
     try:
         with tokenize.open(path) as file:
@@ -196,8 +202,8 @@ def _parsed(path: str) -> ast.Module | None:
         return None
 
 
-def _definition(code: CodeType) -> Any:
-    tree = _parsed(code.co_filename)
+def _find_definition(code: CodeType) -> Any:
+    tree = _parse_file(code.co_filename)
     if tree is None or code.co_name == "<module>":
         return tree
 
@@ -209,28 +215,28 @@ def _definition(code: CodeType) -> Any:
         if isinstance(node, ast.FunctionDef) and node.name == code.co_name and first_line == code.co_firstlineno:
             return node
         if first_line <= code.co_firstlineno <= getattr(node, "end_lineno", code.co_firstlineno):
-            for block in _blocks(node):
+            for block in _all_blocks(node):
                 pending += block
     return None
 
 
-def blocks(node: ast.stmt) -> list[list[ast.stmt]]:
+def same_frame_blocks(node: ast.stmt) -> list[list[ast.stmt]]:
     """Return the blocks of a statement that run in its frame."""
     if isinstance(node, _DEFINITIONS):
         return []
-    return _blocks(node)
+    return _all_blocks(node)
 
 
-def _blocks(node: Any) -> list[list[Any]]:
+def _all_blocks(node: Any) -> list[list[Any]]:
     candidates = [getattr(node, name, ()) for name in ("body", "orelse", "finalbody")]
     candidates += [clause.body for clause in (*getattr(node, "handlers", ()), *getattr(node, "cases", ()))]
     return [block for block in candidates if block]
 
 
-def _statements(block: Sequence[Any], branches: dict[int, bool]) -> Iterator[Statement]:
+def _walk_statements(block: Sequence[Any], branches: dict[int, bool]) -> Iterator[Statement]:
     next_lines = [node.lineno for node in block[1:]] + [0]
     for node, next_line in zip(block, next_lines, strict=True):
-        inner_blocks = blocks(node)
+        inner_blocks = same_frame_blocks(node)
         if inner_blocks:
             first_child = inner_blocks[0][0]
             last_line = max(node.lineno, first_child.lineno - 1)
@@ -242,29 +248,31 @@ def _statements(block: Sequence[Any], branches: dict[int, bool]) -> Iterator[Sta
             inner_branches = dict(branches)
             if isinstance(node, ast.If):
                 inner_branches[id(node)] = inner_block is node.body
-            yield from _statements(inner_block, inner_branches)
+            yield from _walk_statements(inner_block, inner_branches)
 
 
-def _text(node: ast.stmt) -> str:
+def _statement_text(node: ast.stmt) -> str:
     if isinstance(node, _DEFINITIONS):
         return node.name
     header = [getattr(node, name) for name in ("target", "iter", "test", "subject") if hasattr(node, name)]
     parts = map(ast.unparse, [*header, *getattr(node, "items", ())])
-    if _blocks(node):
+    if _all_blocks(node):
         text = f"{type(node).__name__.lower()} {' in '.join(parts)}"
     else:
         text = ast.unparse(node)
-    return text[:MAX_TEXT]
+    return text[:MAX_TEXT_LENGTH]
 
 
-def _loop(statement: Statement, flow: Flow) -> SourceLoop:
-    header = [index for index in sorted(flow.depths) if statement.first <= flow.lines[index] <= statement.last]
+def _analyze_loop(statement: Statement, flow: ControlFlow) -> SourceLoop:
+    header = [
+        index for index in sorted(flow.depths) if statement.first_line <= flow.lines[index] <= statement.last_line
+    ]
     if isinstance(statement.node, ast.For):
         return _analyze_for_loop(statement, flow, header)
     return _analyze_while_loop(statement, flow, header)
 
 
-def _analyze_for_loop(statement: Statement, flow: Flow, header: Sequence[int]) -> SourceLoop:
+def _analyze_for_loop(statement: Statement, flow: ControlFlow, header: Sequence[int]) -> SourceLoop:
     instructions = flow.instructions
     end_line = statement.node.body[-1].end_lineno
     candidates = [index for index in header if instructions[index].opname == "FOR_ITER"]
@@ -277,13 +285,13 @@ def _analyze_for_loop(statement: Statement, flow: Flow, header: Sequence[int]) -
         if flow.depths.get(index) == flow.depths[for_iter]:
             head_offset = instructions[index].offset
             break
-    return SourceLoop(statement, end_line, head_offset, {_begin(instructions, for_iter): iter(())})
+    return SourceLoop(statement, end_line, head_offset, {_traced_offset(instructions, for_iter): iter(())})
 
 
-def _analyze_while_loop(statement: Statement, flow: Flow, header: Sequence[int]) -> SourceLoop:
+def _analyze_while_loop(statement: Statement, flow: ControlFlow, header: Sequence[int]) -> SourceLoop:
     instructions = flow.instructions
     end_line = statement.node.body[-1].end_lineno
-    head = next((index for index in sorted(flow.depths) if statement.last < flow.lines[index] <= end_line), None)
+    head = next((index for index in sorted(flow.depths) if statement.last_line < flow.lines[index] <= end_line), None)
     if head is None:
         return SourceLoop(statement, end_line, _UNKNOWN_HEAD, {})
 
@@ -293,14 +301,14 @@ def _analyze_while_loop(statement: Statement, flow: Flow, header: Sequence[int])
         instruction = instructions[index]
         if index < head and instruction.opname.startswith("POP_JUMP"):
             _, _, condition = instruction.opname.partition("_IF_")
-            taken, not_taken = _JUMPS_IF[condition]
+            taken, not_taken = _JUMP_CONDITION_VALUES[condition]
             stays_in_loop = instruction.offset < instruction.argval <= head_offset
-            exit_values[_begin(instructions, index)] = not_taken if stays_in_loop else taken
+            exit_values[_traced_offset(instructions, index)] = not_taken if stays_in_loop else taken
     return SourceLoop(statement, end_line, head_offset, exit_values)
 
 
-def _begin(listed: Sequence[dis.Instruction], at: int) -> int:
+def _traced_offset(instructions: Sequence[dis.Instruction], index: int) -> int:
     """Return the offset at which an instruction is traced: that of its first prefix."""
-    while listed[at - 1].opname == "EXTENDED_ARG":
-        at -= 1
-    return listed[at].offset
+    while instructions[index - 1].opname == "EXTENDED_ARG":
+        index -= 1
+    return instructions[index].offset

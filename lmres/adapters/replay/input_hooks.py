@@ -12,7 +12,7 @@ import torch
 from torch.nn import Module
 from torch.utils.hooks import RemovableHandle
 
-Record = Callable[[object, object], None]
+InputRecorder = Callable[[object, object], None]
 """Gets the positional and the named arguments of a call."""
 
 
@@ -20,25 +20,25 @@ class InputHooks:
     """Records the next call of some modules. It is true from the first ``add`` until ``clear``."""
 
     def __init__(self) -> None:
-        self._waiting: dict[int, tuple[Module, Record]] = {}
+        self._pending: dict[int, tuple[Module, InputRecorder]] = {}
         self._handles: dict[int, RemovableHandle] = {}
-        self._added = 0
+        self._count = 0
         self._callbacks = contextlib.ExitStack()
 
     def __bool__(self) -> bool:
-        return self._added > 0
+        return self._count > 0
 
-    def add(self, module: Module, record: Record) -> None:
-        if not self._added:
+    def add(self, module: Module, record: InputRecorder) -> None:
+        if not self._count:
             self._register_compiler_callbacks()
-        self._added += 1
-        self._waiting[self._added] = (module, record)
-        self._put_on(self._added)
+        self._count += 1
+        self._pending[self._count] = (module, record)
+        self._install(self._count)
 
     def clear(self) -> None:
-        self._take_off()
-        self._waiting.clear()
-        self._added = 0
+        self._remove_all()
+        self._pending.clear()
+        self._count = 0
         with contextlib.suppress(ValueError):  # the program has reset the compiler, which removes all callbacks
             self._callbacks.close()
 
@@ -48,29 +48,29 @@ class InputHooks:
             return
 
         handler = dynamo_callbacks.callback_handler
-        on_start = handler.register_start_callback(self._take_off)
+        on_start = handler.register_start_callback(self._remove_all)
         self._callbacks.callback(handler.remove_start_callback, on_start)
-        on_end = handler.register_end_callback(self._put_back)
+        on_end = handler.register_end_callback(self._reinstall)
         self._callbacks.callback(handler.remove_end_callback, on_end)
 
-    def _put_on(self, key: int) -> None:
+    def _install(self, key: int) -> None:
         def hook(module: Module, args: object, kwargs: object) -> None:
             if torch.compiler.is_compiling():  # a tracer without callbacks, such as torch.export
                 return
             with contextlib.suppress(Exception):  # the module then counts as not called
                 self._handles.pop(key).remove()
-                _, record = self._waiting.pop(key)
+                _, record = self._pending.pop(key)
                 record(args, kwargs)
 
-        target, _ = self._waiting[key]
+        target, _ = self._pending[key]
         self._handles[key] = target.register_forward_pre_hook(hook, with_kwargs=True)
 
-    def _take_off(self, compilation: object = None) -> None:
+    def _remove_all(self, compilation: object = None) -> None:
         while self._handles:
             _, handle = self._handles.popitem()
             handle.remove()
 
-    def _put_back(self, compilation: object) -> None:
-        for key in self._waiting:
+    def _reinstall(self, compilation: object) -> None:
+        for key in self._pending:
             if key not in self._handles:
-                self._put_on(key)
+                self._install(key)

@@ -35,14 +35,14 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from lmres.adapters.interpose import patches, table
 
-_ALERT = "deterministic"
-_NAMESPACES = frozenset({"aten", "prim", "prims", "profiler"})
-_WITHOUT_KERNELS = ("torch.nn.", "torch.utils.checkpoint")
+_WARNING_KEYWORD = "deterministic"
+_BUILTIN_NAMESPACES = frozenset({"aten", "prim", "prims", "profiler"})
+_KERNEL_FREE_MODULES = ("torch.nn.", "torch.utils.checkpoint")
 """Where torch has autograd functions that only call other code: for hooks, and to compute a forward again."""
-_READS = frozenset({torch.Tag.data_dependent_output, torch.Tag.dynamic_output_shape})
-USED_SHARE = 0.9
+_HOST_SYNC_TAGS = frozenset({torch.Tag.data_dependent_output, torch.Tag.dynamic_output_shape})
+USABLE_HEADROOM_FRACTION = 0.9
 """The rest of the room is for the workspaces of kernels, which are not seen."""
-LEAST_BYTES = 1 << 16
+MIN_HEADROOM_BYTES = 1 << 16
 """The room that is assumed if the allocator does not count."""
 BLOCK_BYTES = 512
 """The caching allocator rounds sizes up to this."""
@@ -73,7 +73,7 @@ def deterministic() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def only_comparable() -> Iterator[None]:
+def require_comparable_kernels() -> Iterator[None]:
     """Apply the rules of this module. Raises NotComparable."""
     cudnn = torch.backends.cudnn
     replay_thread = threading.get_ident()
@@ -84,16 +84,16 @@ def only_comparable() -> Iterator[None]:
 
     def on_warning(message: Warning | str, *details: Any) -> None:
         if threading.get_ident() == replay_thread:
-            if _ALERT in str(message):
+            if _WARNING_KEYWORD in str(message):
                 alerts.append(str(message))
-        elif _ALERT not in str(message):  # the other thread has not asked for deterministic kernels
+        elif _WARNING_KEYWORD not in str(message):  # the other thread has not asked for deterministic kernels
             original_showwarning(message, *details)
 
     # A thread of autograd would get its own workspace of cuBLAS for our stream, and its warnings would be lost.
     with warnings.catch_warnings(), torch.autograd.set_multithreading_enabled(False):
-        warnings.filterwarnings("always", f".*{_ALERT}")
-        patch = patches.Within(table.REPLAY_WARNINGS, warnings, {"showwarning": on_warning})
-        with patch, deterministic(), _Kernels(is_tuned=is_tuned):
+        warnings.filterwarnings("always", f".*{_WARNING_KEYWORD}")
+        patch = patches.TemporaryPatch(table.REPLAY_WARNINGS, warnings, {"showwarning": on_warning})
+        with patch, deterministic(), _KernelCheckMode(is_tuned=is_tuned):
             yield
 
     if alerts:
@@ -114,13 +114,13 @@ def check_graph(outputs: Iterable[torch.Tensor]) -> None:
         stack += [next_node for next_node, _ in node.next_functions]
 
         function = getattr(node, "_forward_cls", None)
-        if function is not None and not function.__module__.startswith(_WITHOUT_KERNELS):
+        if function is not None and not function.__module__.startswith(_KERNEL_FREE_MODULES):
             raise NotComparable(f"{function.__name__} may use kernels that are not deterministic")
         if "CppNode" in node.name():
             raise NotComparable(f"{node.name()} may use kernels that are not deterministic")
 
 
-class _Kernels(TorchDispatchMode):  # type: ignore[misc]
+class _KernelCheckMode(TorchDispatchMode):  # type: ignore[misc]
     """Checks each operation before it runs. ``is_tuned``: convolutions may use plans that a benchmark has chosen."""
 
     def __init__(self, *, is_tuned: bool) -> None:
@@ -132,11 +132,11 @@ class _Kernels(TorchDispatchMode):  # type: ignore[misc]
     ) -> object:
         kwargs = kwargs or {}
         name = func.overloadpacket.__name__
-        if func.namespace not in _NAMESPACES:
+        if func.namespace not in _BUILTIN_NAMESPACES:
             raise NotComparable(f"{func} may use kernels that are not deterministic")
         if self._is_tuned and "convolution" in name:
             raise NotComparable("cudnn.benchmark may choose a different kernel on each rank")
-        if _waits(func, name, args, kwargs):
+        if _syncs_with_host(func, name, args, kwargs):
             raise NotComparable(f"it makes the host wait for the device ({func})")
 
         if "attention" in name and name.endswith("backward"):
@@ -157,7 +157,7 @@ class _Kernels(TorchDispatchMode):  # type: ignore[misc]
         return func(*args, **kwargs)
 
 
-def _waits(func: OpOverload, name: str, args: Sequence[torch.Tensor], kwargs: dict[str, Any]) -> bool:
+def _syncs_with_host(func: OpOverload, name: str, args: Sequence[torch.Tensor], kwargs: dict[str, Any]) -> bool:
     """Return whether the host would wait for the device in this operation."""
     if name == "copy_":
         target, source = args[:2]
@@ -171,16 +171,16 @@ def _waits(func: OpOverload, name: str, args: Sequence[torch.Tensor], kwargs: di
         source, indices = args[:2]
         return not source.is_cpu and any(index is not None and index.element_size() == 1 for index in indices)
 
-    if _READS.isdisjoint(func.tags) or kwargs.get("output_size") is not None:
+    if _HOST_SYNC_TAGS.isdisjoint(func.tags) or kwargs.get("output_size") is not None:
         return False
     return any(torch.is_tensor(leaf) and not leaf.is_cpu for leaf in pytree.tree_leaves(args))
 
 
-class NoRoom(Exception):
+class HeadroomExceeded(Exception):
     """The replay would need more device memory than the program itself."""
 
 
-class Room:
+class MemoryHeadroom:
     """Knows the program's peak on each device. The program may reset torch's count at any time.
 
     At a boundary the activations are gone. The *room* is the distance from there to that peak.
@@ -189,7 +189,7 @@ class Room:
     def __init__(self) -> None:
         self._peaks: dict[torch.device, int] = {}
 
-    def note_peak(self, device: torch.device) -> int | None:
+    def record_peak(self, device: torch.device) -> int | None:
         """Read torch's count. Return the highest peak so far, None if the allocator does not count."""
         try:
             self._peaks[device] = max(torch.cuda.max_memory_allocated(device.index), self._peaks.get(device, 0))
@@ -197,10 +197,10 @@ class Room:
             return None
         return self._peaks[device]
 
-    def on(self, device: torch.device, roots: Iterable[Module]) -> int:
+    def available_bytes(self, device: torch.device, roots: Iterable[Module]) -> int:
         """Return how many bytes a replay may take now."""
-        if peak := self.note_peak(device):
-            return int(USED_SHARE * (peak - torch.cuda.memory_allocated(device.index)))
+        if peak := self.record_peak(device):
+            return int(USABLE_HEADROOM_FRACTION * (peak - torch.cuda.memory_allocated(device.index)))
 
         sizes = [0]  # of the gradients that the step will certainly allocate
         for root in roots:
@@ -212,23 +212,23 @@ class Room:
                 sizes.append(max(grad_sizes, default=0))
             else:
                 sizes.append(sum(grad_sizes))
-        return max(LEAST_BYTES, int(USED_SHARE * max(sizes)))
+        return max(MIN_HEADROOM_BYTES, int(USABLE_HEADROOM_FRACTION * max(sizes)))
 
 
 class MemoryLimit(TorchDispatchMode):  # type: ignore[misc]
     """Raises NoRoom before an operation whose results would exceed ``room`` bytes, with the earlier ones that still
     live. It may be entered several times."""
 
-    def __init__(self, room: int) -> None:
+    def __init__(self, limit_bytes: int) -> None:
         super().__init__()
-        self._room = room
-        self._held: weakref.WeakKeyDictionary[torch.UntypedStorage, int] = weakref.WeakKeyDictionary()
+        self._limit_bytes = limit_bytes
+        self._live_storages: weakref.WeakKeyDictionary[torch.UntypedStorage, int] = weakref.WeakKeyDictionary()
 
     def __torch_dispatch__(
         self, func: OpOverload, types: object, args: Sequence[object] = (), kwargs: dict[str, Any] | None = None
     ) -> object:
         kwargs = kwargs or {}
-        device_inputs = _on_devices((args, kwargs))
+        device_inputs = _device_tensors((args, kwargs))
         allocates = any(output.alias_info is None and "Tensor" in str(output.type) for output in func._schema.returns)
         if not allocates:
             return func(*args, **kwargs)
@@ -241,31 +241,35 @@ class MemoryLimit(TorchDispatchMode):  # type: ignore[misc]
         if is_on_host:
             return func(*args, **kwargs)
 
-        needed_bytes = sum(self._held.values()) + _predicted(func, args, kwargs, device_inputs)
-        if needed_bytes > self._room:
-            raise NoRoom(f"it needs more device memory than the {self._room} bytes left below the program's peak usage")
+        needed_bytes = sum(self._live_storages.values()) + _predict_output_bytes(func, args, kwargs, device_inputs)
+        if needed_bytes > self._limit_bytes:
+            raise HeadroomExceeded(
+                f"it needs more device memory than the {self._limit_bytes} bytes left below the program's peak usage"
+            )
 
         result = func(*args, **kwargs)
         input_storages = {id(tensor.untyped_storage()) for tensor in device_inputs}
-        for tensor in _on_devices(result):
+        for tensor in _device_tensors(result):
             storage = tensor.untyped_storage()
             if id(storage) not in input_storages:
-                self._held[storage] = _size(tensor)
+                self._live_storages[storage] = _allocated_bytes(tensor)
         return result
 
 
-def _predicted(func: OpOverload, args: Sequence[object], kwargs: dict[str, object], given: list[torch.Tensor]) -> int:
+def _predict_output_bytes(
+    func: OpOverload, args: Sequence[object], kwargs: dict[str, object], device_inputs: list[torch.Tensor]
+) -> int:
     """Return the size of an operation's results, by running it on the meta device."""
     if func is torch.ops.aten._unsafe_view.default:
         return 0
-    args, kwargs = pytree.tree_map(_on_meta, (args, kwargs))
+    args, kwargs = pytree.tree_map(_to_meta, (args, kwargs))
     try:
-        return sum(map(_size, _on_devices(func(*args, **kwargs))))
+        return sum(map(_allocated_bytes, _device_tensors(func(*args, **kwargs))))
     except (RuntimeError, TypeError, AssertionError):  # no meta kernel; an error of the arguments comes again
-        return sum(map(_size, given))
+        return sum(map(_allocated_bytes, device_inputs))
 
 
-def _on_meta(value: object) -> object:
+def _to_meta(value: object) -> object:
     if isinstance(value, torch.Tensor) and value.layout is torch.strided:
         return torch.empty_strided(value.shape, value.stride(), dtype=value.dtype, device="meta")
     if isinstance(value, torch.device):
@@ -275,11 +279,11 @@ def _on_meta(value: object) -> object:
     return value
 
 
-def _on_devices(values: object) -> list[torch.Tensor]:
+def _device_tensors(values: object) -> list[torch.Tensor]:
     tensors = filter(torch.is_tensor, pytree.tree_leaves(values))
     return [tensor for tensor in tensors if not tensor.is_cpu and tensor.layout is torch.strided]
 
 
-def _size(tensor: torch.Tensor) -> int:
+def _allocated_bytes(tensor: torch.Tensor) -> int:
     blocks = -(-tensor.untyped_storage().nbytes() // BLOCK_BYTES)
     return int(blocks * BLOCK_BYTES)

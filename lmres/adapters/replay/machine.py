@@ -9,30 +9,30 @@ from itertools import takewhile
 
 import torch
 
-from lmres.adapters.runtime.interrupts import pass_on
+from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 
 
-def kind() -> str:
+def signature() -> str:
     """Return a text that is the same on all ranks whose results are equal bit for bit."""
-    properties = [torch.__version__, torch.backends.cpu.get_cpu_capability(), _processor()]
+    properties = [torch.__version__, torch.backends.cpu.get_cpu_capability(), _cpu_model()]
     properties.append(f"{torch.get_num_threads()} threads")
     if torch.cuda.is_initialized():  # torch.cuda.is_available() would open the driver
         device = torch.cuda.get_device_properties(torch.cuda.current_device())
-        properties += [device.name, str(torch.version.cuda), _cudnn()]
+        properties += [device.name, str(torch.version.cuda), _cudnn_version()]
     return ", ".join(properties)
 
 
 @lru_cache(maxsize=1)
-def _cudnn() -> str:
+def _cudnn_version() -> str:
     try:
         return str(torch.backends.cudnn.version())
     except Exception as error:  # torch refuses a foreign cuDNN, also in a program that never uses it
-        pass_on(error)
+        reraise_if_from_signal(error)
         return "unknown"
 
 
 @lru_cache(maxsize=1)
-def _processor() -> str:
+def _cpu_model() -> str:
     """Return vendor, family, model and name from ``/proc/cpuinfo``."""
     try:
         with open("/proc/cpuinfo", encoding="utf-8", errors="replace") as lines:

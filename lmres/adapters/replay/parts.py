@@ -5,7 +5,7 @@ most a quarter of the model. (A larger one costs too much, and its children are 
 its inputs can be generated (floating-point tensors, and integers for embeddings) and if its framework can compute it a
 second time without changing the program (``Framework.replay_problem``).
 
-In a model that is divided among ranks, and in compiled code, stand-ins are computed (``stand_ins``).
+In a model that is divided among ranks, and in compiled code, stand-ins are computed (``stand_in_factory``).
 """
 
 from __future__ import annotations
@@ -21,35 +21,42 @@ import torch.distributed as dist
 from torch.nn import Module
 from torch.utils import _pytree as pytree
 
-from lmres.adapters.interpose.patches import untraced
-from lmres.adapters.replay.stand_ins import PLAIN_VALUES, Arguments, StandIns, signature, trace_inputs, unwrapped
-from lmres.adapters.spi import copies
-from lmres.adapters.spi.forms import SHARDED, Like, is_flattened, is_sharded
+from lmres.adapters.interpose.patches import skip_compilation
+from lmres.adapters.replay.stand_ins import (
+    PLAIN_VALUES,
+    Arguments,
+    StandInFactory,
+    signature,
+    trace_inputs,
+    unwrap_module,
+)
+from lmres.adapters.spi import replay_copy
+from lmres.adapters.spi.forms import SHARDED_REASON, TensorSpec, is_flattened, is_sharded
 from lmres.adapters.spi.framework import Framework
-from lmres.adapters.spi.outside import is_compiled
-from lmres.adapters.spi.registry import PLAIN, framework_of
+from lmres.adapters.spi.registry import PLAIN_PYTORCH, framework_of
+from lmres.adapters.spi.side_effects import is_compiled
 
-LARGEST_SHARE = 0.25
+MAX_PARAMETER_FRACTION = 0.25
 COMPILED = "it is compiled"
 _CONTAINERS = frozenset({"Sequential", "ModuleList", "ModuleDict", "Identity", "ParameterList", "ParameterDict"})
 # The only modules of torch that are computed. All others are wrappers that do something with the modules below them.
-_TORCHS = ("torch.nn.modules.", "torch.nn.utils.", "torch.ao.nn.")
+_TORCH_LAYER_PACKAGES = ("torch.nn.modules.", "torch.nn.utils.", "torch.ao.nn.")
 _WRAPPERS = frozenset({"FullyShardedDataParallel", "DistributedDataParallel", "SyncBatchNorm"})
-_LIBRARIES = frozenset({"deepspeed", "fairscale", "megatron", "apex", "horovod", "colossalai"})
-_PIECES = frozenset({"DTensor", "AsyncCollectiveTensor"})
+_PARALLELISM_LIBRARIES = frozenset({"deepspeed", "fairscale", "megatron", "apex", "horovod", "colossalai"})
+_DISTRIBUTED_TENSOR_CLASSES = frozenset({"DTensor", "AsyncCollectiveTensor"})
 """What tensor parallelism passes between modules."""
-_SHARDED = ("_handle", "_flat_param", "_fsdp_wrapped_module")
-_GROUPS = (dist.ProcessGroup, dist.DeviceMesh) if dist.is_available() else ()
+_FSDP_ATTRIBUTES = ("_handle", "_flat_param", "_fsdp_wrapped_module")
+_PROCESS_GROUP_TYPES = (dist.ProcessGroup, dist.DeviceMesh) if dist.is_available() else ()
 
 
-Leaf: TypeAlias = Like | bool | int | float | str | None
+InputSpec: TypeAlias = TensorSpec | bool | int | float | str | None
 """An argument of a part: the form of a tensor, or a plain value."""
 
 
 class CallInputs(NamedTuple):
     """The arguments of a call. ``size``: the number of elements of their tensors."""
 
-    leaves: list[Leaf]
+    leaves: list[InputSpec]
     tree: pytree.TreeSpec
     size: int
 
@@ -77,77 +84,77 @@ class ReplayPart:
 
     name: str
     module: Module
-    problem: str = ""
-    framework: Framework = PLAIN
-    gathered: int = 0
-    seen: CallInputs | None = None
-    cast: tuple[bool, torch.dtype | None] = (False, None)
+    skip_reason: str = ""
+    framework: Framework = PLAIN_PYTORCH
+    gathered_streak: int = 0
+    inputs: CallInputs | None = None
+    autocast: tuple[bool, torch.dtype | None] = (False, None)
     device: torch.device | None = None
-    batch: int = 0
-    lack: str = ""
-    has_repeated: bool = False
-    share: float = 0.0
-    first_labels: dict[str, str] | None = None
-    stand_ins: StandIns | None = None
+    batch_size: int = 0
+    memory_shortage: str = ""
+    is_reproducible: bool = False
+    parameter_fraction: float = 0.0
+    initial_labels: dict[str, str] | None = None
+    stand_in_factory: StandInFactory | None = None
     stand_in: Module | None = None
-    twins: list[Module] = field(default_factory=list)
-    has_form: bool = False
+    equivalent_modules: list[Module] = field(default_factory=list)
+    has_inferred_input: bool = False
     is_compiled: bool = False
 
     @property
     def modules(self) -> list[Module]:
-        return [self.module, *self.twins]
+        return [self.module, *self.equivalent_modules]
 
-    def problem_now(self) -> str:
+    def recheck(self) -> str:
         """Check the part again when its turn comes, because hooks and parameters may have changed. A part whose
         parameters are gathered in every turn is never computed. This is reported as a problem."""
-        if self.stand_ins is not None:
-            self.stand_in = self.stand_ins.of(_source(self.framework, self.module))
-            return _problem_of_stand_in(self.stand_in)
+        if self.stand_in_factory is not None:
+            self.stand_in = self.stand_in_factory.build(_stand_in_source(self.framework, self.module))
+            return _check_stand_in(self.stand_in)
 
         if self.framework.is_gathered(self.module):
-            self.gathered += 1
+            self.gathered_streak += 1
         else:
-            self.gathered = 0
+            self.gathered_streak = 0
 
         if reason := self.framework.replay_problem(self.module):
             return reason
-        if self.gathered > 1:
-            return f"{SHARDED}, and its parameters stay gathered between the steps"
+        if self.gathered_streak > 1:
+            return f"{SHARDED_REASON}, and its parameters stay gathered between the steps"
         return ""
 
-    def to_compute(self) -> Module | None:
+    def copy_for_replay(self) -> Module | None:
         """Return the module to call, or None if this rank has nothing to compute."""
-        if self.stand_ins is not None:
-            return copies.copy_of(self.stand_in)
+        if self.stand_in_factory is not None:
+            return replay_copy.copy_for_replay(self.stand_in)
 
         specs = []
-        if self.seen is not None:
-            specs = [leaf for leaf in self.seen.leaves if isinstance(leaf, Like)]
+        if self.inputs is not None:
+            specs = [leaf for leaf in self.inputs.leaves if isinstance(leaf, TensorSpec)]
         dtype = next((spec.dtype for spec in specs if spec.grad), None)
         device = specs[0].device if specs else None
         return self.framework.replay_copy(self.module, dtype=dtype, device=device)
 
 
 @dataclass(slots=True)
-class Parts:
+class ReplayCatalog:
     """All parts of the program's models. ``batch``: the largest batch size of the steps whose inputs were recorded.
-    ``present_batch``: that of the last one. ``untraced``: why the inputs inside of compiled code are not all known."""
+    ``current_batch_size``: that of the last one. ``untraced``: why the inputs inside of compiled code are not all known."""
 
     all: list[ReplayPart] = field(default_factory=list)
-    batch: int = 0
-    present_batch: int = 0
-    untraced: str = ""
+    max_batch_size: int = 0
+    current_batch_size: int = 0
+    trace_error: str = ""
 
     @staticmethod
-    def of(roots: list[Module]) -> Parts:
+    def from_models(roots: list[Module]) -> ReplayCatalog:
         unique_parts: dict[Hashable, ReplayPart] = {}
         signature_ids: dict[Hashable, int] = {}
         # A module is in several parts, and a model with experts has very many.
         signature_id = functools.cache(lambda module: signature_ids.setdefault(signature(module), len(signature_ids)))
 
         for index, root in enumerate(roots):
-            for part in _parts(index, root):
+            for part in _find_parts(index, root):
                 key: Hashable = id(part)
                 if part.stand_in is not None:
                     structure = ((name, signature_id(module)) for name, module in part.stand_in.named_modules())
@@ -155,48 +162,50 @@ class Parts:
 
                 representative = unique_parts.setdefault(key, part)
                 if representative is not part:
-                    representative.twins.append(part.module)
+                    representative.equivalent_modules.append(part.module)
                 elif part.stand_in is not None:
-                    part.problem = _problem_of_stand_in(part.stand_in)
-        return Parts(list(unique_parts.values()))
+                    part.skip_reason = _check_stand_in(part.stand_in)
+        return ReplayCatalog(list(unique_parts.values()))
 
     @property
     def covered(self) -> list[ReplayPart]:
-        return [part for part in self.all if not part.problem and part.seen is not None]
+        return [part for part in self.all if not part.skip_reason and part.inputs is not None]
 
-    def problem_of(self, part: ReplayPart) -> str:
+    def skip_reason(self, part: ReplayPart) -> str:
         """Return why a part is not covered."""
-        if part.problem:
-            return part.problem
-        if part.is_compiled and self.untraced:
-            return f"{COMPILED}, and its inputs are not known: {self.untraced}"
+        if part.skip_reason:
+            return part.skip_reason
+        if part.is_compiled and self.trace_error:
+            return f"{COMPILED}, and its inputs are not known: {self.trace_error}"
         return "it was not called"
 
-    def weigh(self, roots: list[Module]) -> None:
+    def assign_parameter_fractions(self, roots: list[Module]) -> None:
         """Set the shares of the covered parts."""
         sizes = {id(parameter): parameter.numel() for root in roots for parameter in root.parameters()}
         total = sum(sizes.values()) or 1
         smallest_first = sorted(self.covered, key=lambda part: sum(1 for _ in part.module.modules()))
         for part in smallest_first:
             parameters = (parameter for module in part.modules for parameter in module.parameters())
-            part.share = sum(sizes.pop(id(parameter), 0) for parameter in parameters) / total
+            part.parameter_fraction = sum(sizes.pop(id(parameter), 0) for parameter in parameters) / total
 
-    def trace(self, roots: list[Module], arguments: Arguments) -> None:
+    def trace_compiled_inputs(self, roots: list[Module], arguments: Arguments) -> None:
         """Record the inputs of the compiled parts. ``arguments``: those of the forward that begins now."""
-        compiled_parts = [part for part in self.all if part.is_compiled and not part.problem and part.seen is None]
+        compiled_parts = [
+            part for part in self.all if part.is_compiled and not part.skip_reason and part.inputs is None
+        ]
         if not compiled_parts:
             return
 
-        _, model = _inner(roots[0])
+        _, model = _unwrap_root(roots[0])
         if len(roots) > 1:
-            self.untraced = "the program calls several models"
+            self.trace_error = "the program calls several models"
         else:
-            self.untraced = _problem_inside(model, _obstacle)
-        if self.untraced:
+            self.trace_error = _check_submodules(model, _check_stand_in_member)
+        if self.trace_error:
             return
 
         part_by_module = {id(module): part for part in compiled_parts for module in part.modules}
-        stand_ins = compiled_parts[0].stand_ins
+        stand_ins = compiled_parts[0].stand_in_factory
         assert stand_ins is not None
         device = stand_ins.device
 
@@ -204,57 +213,59 @@ class Parts:
             if module_id in part_by_module:
                 self.record(part_by_module[module_id], args, kwargs, device)
 
-        self.untraced = trace_inputs(model, stand_ins, arguments, on_call)
+        self.trace_error = trace_inputs(model, stand_ins, arguments, on_call)
 
     def record(self, part: ReplayPart, args: object, kwargs: object, device: torch.device | None = None) -> None:
         """Record the arguments of a call, if they are larger than those recorded before. ``device``: where they would
         be, if they are on the meta device."""
-        if part.has_form and part.seen is not None:
-            part.cast = _cast(part.seen.leaves)
+        if part.has_inferred_input and part.inputs is not None:
+            part.autocast = _autocast_state(part.inputs.leaves)
             return
         leaves, tree = pytree.tree_flatten((args, kwargs))
         size = sum(leaf.numel() for leaf in leaves if torch.is_tensor(leaf))
-        if part.seen is not None and part.seen.size >= size:
+        if part.inputs is not None and part.inputs.size >= size:
             return
 
-        specs: list[Leaf] = []
+        specs: list[InputSpec] = []
         for leaf in leaves:
-            if type(leaf) in (torch.Tensor, torch.nn.Parameter) or (part.stand_ins and type(leaf).__name__ in _PIECES):
-                spec = Like.of(leaf)
+            if type(leaf) in (torch.Tensor, torch.nn.Parameter) or (
+                part.stand_in_factory and type(leaf).__name__ in _DISTRIBUTED_TENSOR_CLASSES
+            ):
+                spec = TensorSpec.of(leaf)
                 specs.append(replace(spec, device=device or spec.device))
             elif isinstance(leaf, PLAIN_VALUES):
                 specs.append(leaf)
             else:
-                part.problem = f"an argument is a {type(leaf).__name__}, which replay cannot generate"
+                part.skip_reason = f"an argument is a {type(leaf).__name__}, which replay cannot generate"
                 return
 
-        integer_specs = [spec for spec in specs if isinstance(spec, Like) and not spec.grad]
+        integer_specs = [spec for spec in specs if isinstance(spec, TensorSpec) and not spec.grad]
         if integer_specs:
             has_mask = any(spec.dtype == torch.bool for spec in integer_specs)
             if embedding_size(part.module) is None or has_mask:
-                part.problem = f"an argument is a tensor of {integer_specs[0].dtype}, which replay cannot generate"
+                part.skip_reason = f"an argument is a tensor of {integer_specs[0].dtype}, which replay cannot generate"
                 return
 
-        part.batch = self.present_batch
-        _see(part, specs, tree, size)
+        part.batch_size = self.current_batch_size
+        _set_inputs(part, specs, tree, size)
 
 
-def _see(part: ReplayPart, likes: list[Leaf], tree: pytree.TreeSpec, size: int) -> None:
-    input_specs = [leaf for leaf in likes if isinstance(leaf, Like)]
+def _set_inputs(part: ReplayPart, specs: list[InputSpec], tree: pytree.TreeSpec, size: int) -> None:
+    input_specs = [leaf for leaf in specs if isinstance(leaf, TensorSpec)]
     tensors = [*input_specs, *part.module.parameters(), *part.module.buffers()]
     part.device = next((tensor.device for tensor in tensors if tensor.device.type == "cuda"), None)
-    part.cast = _cast(likes)
-    part.seen = CallInputs(likes, tree, size)
+    part.autocast = _autocast_state(specs)
+    part.inputs = CallInputs(specs, tree, size)
 
 
-def _cast(likes: list[Leaf]) -> tuple[bool, torch.dtype | None]:
-    device = device_of(likes)
+def _autocast_state(specs: list[InputSpec]) -> tuple[bool, torch.dtype | None]:
+    device = device_type_of(specs)
     return torch.is_autocast_enabled(device), torch.get_autocast_dtype(device)
 
 
-def device_of(leaves: list[Leaf]) -> str:
+def device_type_of(leaves: list[InputSpec]) -> str:
     """Return the type of device that computes with these arguments."""
-    return next((leaf.device.type for leaf in leaves if isinstance(leaf, Like)), "cpu")
+    return next((leaf.device.type for leaf in leaves if isinstance(leaf, TensorSpec)), "cpu")
 
 
 def embedding_size(module: Module) -> int | None:
@@ -263,22 +274,22 @@ def embedding_size(module: Module) -> int | None:
     return min((layer.num_embeddings for layer in module.modules() if isinstance(layer, classes)), default=None)
 
 
-def _inner(root: Module) -> tuple[Framework, Module]:
+def _unwrap_root(root: Module) -> tuple[Framework, Module]:
     """Return the framework of a root, and the program's model in it."""
-    root = unwrapped(root)
+    root = unwrap_module(root)
     framework = framework_of(root)
-    return framework, unwrapped(framework.inner(root))
+    return framework, unwrap_module(framework.inner(root))
 
 
-def _parts(index: int, root: Module) -> Iterator[ReplayPart]:
-    root_framework, model = _inner(root)
-    stand_ins = StandIns(root)
-    layer_ids = set(map(id, root_framework.replay_layers(unwrapped(root))))
+def _find_parts(index: int, root: Module) -> Iterator[ReplayPart]:
+    root_framework, model = _unwrap_root(root)
+    stand_ins = StandInFactory(root)
+    layer_ids = set(map(id, root_framework.replay_layers(unwrap_module(root))))
     compiled_ids = {id(child) for module in root.modules() if _is_compiled(module) for child in module.modules()}
-    max_parameters = LARGEST_SHARE * _count_parameters(model)
+    max_parameters = MAX_PARAMETER_FRACTION * _count_parameters(model)
     skipped_ids: set[int] = set()
     memo: dict[int, Module] = {}
-    obstacle = functools.cache(_obstacle)
+    obstacle = functools.cache(_check_stand_in_member)
 
     for name, module in model.named_modules():
         if index > 0:
@@ -290,9 +301,9 @@ def _parts(index: int, root: Module) -> Iterator[ReplayPart]:
         framework = root_framework if is_layer else framework_of(module)
 
         if not is_layer:
-            if id(module) in skipped_ids or unwrapped(module) is not module:
+            if id(module) in skipped_ids or unwrap_module(module) is not module:
                 continue
-            if reason := _wrapped(module):
+            if reason := _check_wrapper(module):
                 skipped_ids.update(map(id, module.modules()))
                 yield ReplayPart(label, module, reason)
                 continue
@@ -302,67 +313,67 @@ def _parts(index: int, root: Module) -> Iterator[ReplayPart]:
                 continue
 
         part = ReplayPart(label, module, framework=framework, is_compiled=in_compiled_code)
-        source = _source(framework, module)
-        needs_stand_in = framework is not PLAIN or in_compiled_code or stand_ins.is_divided
+        source = _stand_in_source(framework, module)
+        needs_stand_in = framework is not PLAIN_PYTORCH or in_compiled_code or stand_ins.is_sharded
         if source is None or not needs_stand_in:
             if is_layer:
                 problem = root_framework.replay_problem(module)
             else:
-                problem = _problem_of(framework, module)
-            part.problem = COMPILED if in_compiled_code else problem
-        elif not is_layer and (reason := _problem_inside(module, obstacle)):
-            part.problem = reason
+                problem = _check_module(framework, module)
+            part.skip_reason = COMPILED if in_compiled_code else problem
+        elif not is_layer and (reason := _check_submodules(module, obstacle)):
+            part.skip_reason = reason
         else:
             _attach_stand_in(part, stand_ins, source, memo)
         yield part
 
 
-def _attach_stand_in(part: ReplayPart, stand_ins: StandIns, source: Module, memo: dict[int, Module]) -> None:
+def _attach_stand_in(part: ReplayPart, stand_ins: StandInFactory, source: Module, memo: dict[int, Module]) -> None:
     """Build the part's stand-in from ``source``, and derive its input from its weight if possible."""
-    part.stand_ins = stand_ins
-    part.stand_in = stand_ins.of(source, memo if source is part.module else None)
+    part.stand_in_factory = stand_ins
+    part.stand_in = stand_ins.build(source, memo if source is part.module else None)
 
-    input_spec = stand_ins.input_of(source)
+    input_spec = stand_ins.infer_input(source)
     if input_spec is not None:
-        part.has_form = True
+        part.has_inferred_input = True
         single_argument = pytree.tree_structure(((0,), {}))
-        _see(part, [input_spec], single_argument, size=0)
+        _set_inputs(part, [input_spec], single_argument, size=0)
 
 
 def _count_parameters(module: Module) -> int:
     return sum(parameter.numel() for parameter in module.parameters())
 
 
-def _source(framework: Framework, module: Module) -> Module | None:
+def _stand_in_source(framework: Framework, module: Module) -> Module | None:
     """Return the module from which a stand-in is made; None if the framework replays in its own way."""
-    if framework is PLAIN:
+    if framework is PLAIN_PYTORCH:
         return module
     return framework.stand_in_for(module)
 
 
-def _problem_inside(module: Module, obstacle: Callable[[Module], str]) -> str:
+def _check_submodules(module: Module, check: Callable[[Module], str]) -> str:
     for submodule in module.modules():
-        if reason := obstacle(submodule):
+        if reason := check(submodule):
             return reason
     return ""
 
 
-def _obstacle(module: Module) -> str:
+def _check_stand_in_member(module: Module) -> str:
     """Return why this module cannot be inside of a stand-in; empty if it can."""
-    if unwrapped(module) is not module:
+    if unwrap_module(module) is not module:
         return ""
-    if reason := _wrapped(module):
+    if reason := _check_wrapper(module):
         return reason
-    if _source(framework_of(module), module) is not module:
-        return SHARDED
+    if _stand_in_source(framework_of(module), module) is not module:
+        return SHARDED_REASON
     return ""
 
 
-def _problem_of_stand_in(stand_in: Module) -> str:
+def _check_stand_in(stand_in: Module) -> str:
     for parameter in stand_in.parameters():
         if not parameter.is_floating_point():
             return f"a parameter is a tensor of {parameter.dtype}, which replay cannot generate"
-    return copies.problem_of(stand_in)
+    return replay_copy.find_replay_problem(stand_in)
 
 
 def _is_compiled(module: Module) -> bool:
@@ -370,48 +381,48 @@ def _is_compiled(module: Module) -> bool:
     return "_orig_mod" in module._modules or module._compiled_call_impl is not None or is_compiled(forward)
 
 
-def _problem_of(framework: Framework, module: Module) -> str:
+def _check_module(framework: Framework, module: Module) -> str:
     """Return why this module cannot be computed separately; empty if it can."""
     submodules = [submodule for submodule in module.modules() if submodule is not module]
     if any(map(_is_compiled, submodules)):
         return COMPILED
     for submodule in submodules:
-        if reason := _wrapped(submodule):
+        if reason := _check_wrapper(submodule):
             return reason
-    if any(framework_of(submodule) is not PLAIN for submodule in submodules):
-        return SHARDED
+    if any(framework_of(submodule) is not PLAIN_PYTORCH for submodule in submodules):
+        return SHARDED_REASON
 
-    if framework is PLAIN:
+    if framework is PLAIN_PYTORCH:
         for parameter in module.parameters():
             if type(parameter) not in (torch.nn.Parameter, torch.Tensor):
                 if is_sharded(parameter):
-                    return SHARDED
+                    return SHARDED_REASON
                 return "a parameter is a tensor subclass"
     return framework.replay_problem(module)
 
 
-def _wrapped(module: Module) -> str:
+def _check_wrapper(module: Module) -> str:
     """Return why neither this module nor its children can be computed separately; empty if they may be."""
     attributes = vars(module)
     cls = framework_of(module).class_of(module)
-    if any(name in attributes or name in module._parameters or name in module._modules for name in _SHARDED):
-        return SHARDED
+    if any(name in attributes or name in module._parameters or name in module._modules for name in _FSDP_ATTRIBUTES):
+        return SHARDED_REASON
 
     for base in cls.__mro__:
         import_path = f"{base.__module__}."
         if base.__name__ in _WRAPPERS:
             if "Sharded" in base.__name__:
-                return SHARDED
+                return SHARDED_REASON
             return f"{base.__name__} communicates with other ranks"
-        is_torch_wrapper = import_path.startswith("torch.") and not import_path.startswith(_TORCHS)
-        if import_path.partition(".")[0] in _LIBRARIES or is_torch_wrapper:
+        is_torch_wrapper = import_path.startswith("torch.") and not import_path.startswith(_TORCH_LAYER_PACKAGES)
+        if import_path.partition(".")[0] in _PARALLELISM_LIBRARIES or is_torch_wrapper:
             return f"{base.__name__} is not a plain module"
 
-    if any(isinstance(value, _GROUPS) for value in attributes.values()):
+    if any(isinstance(value, _PROCESS_GROUP_TYPES) for value in attributes.values()):
         return "it holds a process group"
     if is_flattened(module):
-        return SHARDED
+        return SHARDED_REASON
     return ""
 
 
-untraced(Parts.record.__code__, all_below=True)
+skip_compilation(ReplayCatalog.record.__code__, recursive=True)

@@ -8,16 +8,16 @@ from typing import NamedTuple
 import torch
 
 from lmres.adapters.bootstrap.assemble import Attachment
-from lmres.adapters.capture.layout import in_pieces, plan_layout
+from lmres.adapters.capture.layout import plan_layout, to_byte_tensors
 from lmres.adapters.capture.state import CollectedState
-from lmres.adapters.capture.tensors import memory_of
-from lmres.adapters.program.engine import Arguments
-from lmres.adapters.program.route import Route
+from lmres.adapters.capture.tensors import writable_view
+from lmres.adapters.program.call_path import CallPath
+from lmres.adapters.program.engine import ForwardArguments
 from lmres.adapters.replica.buckets import BucketOrders
-from lmres.adapters.snapshots.captured import FIRST_GRAPH, FIRST_RNG, GRAPH
-from lmres.gemini.client.mapped import Restored
+from lmres.adapters.snapshots.captured import BASELINE_GRAPH, GRAPH, INITIAL_RNG
+from lmres.gemini.client.mapped import RestoredSnapshot
 
-VARIABLE_BYTES = 1 << 20
+MAX_VARIABLE_BYTES = 1 << 20
 """A larger tensor in the program's variables is sent only with the complete state."""
 
 
@@ -31,49 +31,49 @@ class LiveSnapshot:
     def nbytes(self) -> int:
         return plan_layout(self._state).total_bytes
 
-    def beside_variables(self) -> frozenset[str]:
+    def deferrable_tensors(self) -> frozenset[str]:
         """Return the names of the tensors that a newcomer does not need to follow the program's variables."""
         item_names = dict(self._state.meta["extra_tensors"])
-        required = {item_names[name] for name in (GRAPH, FIRST_GRAPH, FIRST_RNG)}
+        required = {item_names[name] for name in (GRAPH, BASELINE_GRAPH, INITIAL_RNG)}
         variables = set(item_names.values())
         return frozenset(
             item.name
             for item in (*self._state.shared, *self._state.own)
-            if item.name not in required and (item.name not in variables or item.tensor.nbytes > VARIABLE_BYTES)
+            if item.name not in required and (item.name not in variables or item.tensor.nbytes > MAX_VARIABLE_BYTES)
         )
 
-    def pieces(self, left_out: Collection[str]) -> list[list[torch.Tensor]]:
+    def byte_chunks(self, omitted: Collection[str]) -> list[list[torch.Tensor]]:
         """Return the bytes of the own part and of the shared part. They describe the tensors ``left_out``, but do not
         have their values."""
-        shared = tuple(item for item in self._state.shared if item.name not in left_out)
-        rank_local = tuple(item for item in self._state.own if item.name not in left_out)
+        shared = tuple(item for item in self._state.shared if item.name not in omitted)
+        rank_local = tuple(item for item in self._state.own if item.name not in omitted)
         state = replace(self._state, shared=shared, own=rank_local)
-        return list(map(list, in_pieces(state, plan_layout(state))))
+        return list(map(list, to_byte_tensors(state, plan_layout(state))))
 
 
 @dataclass(frozen=True, slots=True)
 class StepBoundary:
     """The program between two steps: at the head of its loop, or else at a forward with these ``arguments``."""
 
-    _parts: Attachment
+    _attachment: Attachment
     frame: FrameType
-    arguments: Arguments | None
+    arguments: ForwardArguments | None
 
     @property
     def is_reachable(self) -> bool:
         """Whether a new process can be brought to this place."""
-        engine = self._parts.engine
+        engine = self._attachment.engine
         return bool(engine.attempts and (self.arguments is None or engine.loops.problem))
 
-    def route(self) -> Route:
+    def call_path(self) -> CallPath:
         """Return the loops that lead here. The result is hashable, and JSON can hold it."""
         if self.arguments is not None:
-            return Route((), ())
-        path, _ = self._parts.engine.loops.route(self.frame)
-        return Route(tuple(path.running), tuple(path.ended))
+            return CallPath((), ())
+        path, _ = self._attachment.engine.loops.get_call_path(self.frame)
+        return CallPath(tuple(path.running), tuple(path.ended))
 
     def snapshot(self) -> LiveSnapshot:
-        return LiveSnapshot(self._parts.checkpointer.snapshot((self.frame, self.arguments)))
+        return LiveSnapshot(self._attachment.checkpointer.collect_state((self.frame, self.arguments)))
 
 
 class DonorState(NamedTuple):
@@ -97,9 +97,9 @@ class DonorState(NamedTuple):
     orders: BucketOrders | None = None
     groups: tuple[tuple[str, bool], ...] = ()
 
-    def as_restored(self) -> Restored:
-        rank_local, shared = map(memory_of, self.parts)
+    def as_restored(self) -> RestoredSnapshot:
+        rank_local, shared = map(writable_view, self.parts)
         size = len(rank_local) + len(shared)
-        return Restored(
+        return RestoredSnapshot(
             step=self.step, origin=-1, source="replica", shared=shared, own=rank_local, bytes=size, fetch_ms=0.0
         )

@@ -18,18 +18,18 @@ BucketOrders: TypeAlias = dict[int, list[list[int]] | None]
 """The order of each module's buckets. An empty one: its next forward orders them. None: it has none."""
 
 
-def orders(modules: DdpModules) -> BucketOrders:
+def bucket_orders(modules: DdpModules) -> BucketOrders:
     """Return the orders that a newcomer must follow."""
     orders_by_group: BucketOrders = {}
     for group, ddp in modules.items():
         order = reducers.bucket_order(ddp)
-        if order is None and reducers.coming_bucket_order(ddp) is not None:
+        if order is None and reducers.pending_bucket_order(ddp) is not None:
             order = []
         orders_by_group[group] = order
     return orders_by_group
 
 
-def are_ordered(modules: DdpModules, *, or_will_be: bool) -> bool:
+def are_ordered(modules: DdpModules, *, allow_pending: bool) -> bool:
     """Return whether a newcomer could follow all modules. ``or_will_be``: it may order the buckets with the others."""
     for ddp in modules.values():
         if ddp._has_rebuilt_buckets:
@@ -37,12 +37,12 @@ def are_ordered(modules: DdpModules, *, or_will_be: bool) -> bool:
         if ddp.static_graph:
             return False
         will_rebuild = not ddp.find_unused_parameters
-        if will_rebuild and not or_will_be:
+        if will_rebuild and not allow_pending:
             return False
     return True
 
 
-def create_hidden(roots: Iterable[torch.nn.Module]) -> None:
+def init_composable_ddp(roots: Iterable[torch.nn.Module]) -> None:
     """Create the modules that ``replicate()`` would create in the first forward, with collectives."""
     composable = sys.modules.get("torch.distributed._composable.replicate")
     if composable is None:
@@ -55,10 +55,10 @@ def create_hidden(roots: Iterable[torch.nn.Module]) -> None:
                     state.lazy_init()
 
 
-def put_orders(modules: DdpModules, found: BucketOrders) -> None:
+def apply_bucket_orders(modules: DdpModules, donor_orders: BucketOrders) -> None:
     """Follow the ``orders`` of another replica. It may have more modules, from earlier rounds of its loops."""
     for group, ddp in modules.items():
-        order = found.get(group)
+        order = donor_orders.get(group)
         if order:
             reducers.restore_bucket_order(ddp, order)
             reducers.move_gradients_into_buckets(ddp)

@@ -6,39 +6,39 @@ from typing import Any
 
 import torch
 
-from lmres.adapters.capture.arriving import LateDigest
+from lmres.adapters.capture.async_reads import AsyncDigest
 from lmres.adapters.capture.collect import collect
-from lmres.adapters.capture.layout import equals
+from lmres.adapters.capture.layout import replica_signature
 from lmres.adapters.capture.state import TrainingState
-from lmres.adapters.capture.tensors import quiet
+from lmres.adapters.capture.tensors import plain_tensor_ops
 from lmres.adapters.replay import machine
-from lmres.adapters.replay.player import Player
+from lmres.adapters.replay.player import Replayer
 
 
 def digest_state(models: Iterable[torch.nn.Module], optimizers: Iterable[torch.optim.Optimizer]) -> tuple[str, str]:
     """Return the layout of the state that replicas share, and its digest. Only the digests of equal layouts can be
     compared. The host waits for its device, which reads the state once."""
     state = collect(TrainingState(roots=tuple(models), optimizers=tuple(optimizers)))
-    with quiet():
-        digest = str(LateDigest([item.tensor for item in state.shared]))
-    return equals(state, machine.kind()), digest
+    with plain_tensor_ops():
+        digest = str(AsyncDigest([item.tensor for item in state.shared]))
+    return replica_signature(state, machine.signature()), digest
 
 
-class TimedPlayer(Player):
+class TimedReplayer(Replayer):
     """A player that measures how long its replays take."""
 
-    _spent_s = 0.0
+    _elapsed_s = 0.0
 
-    def at_boundary(self, step: int, roots: list[Any], arguments: tuple[object, object]) -> None:
+    def on_step_boundary(self, step: int, roots: list[Any], arguments: tuple[object, object]) -> None:
         start_s = time.perf_counter()
-        super().at_boundary(step, roots, arguments)
-        self._spent_s += time.perf_counter() - start_s + self.take_device_s()
+        super().on_step_boundary(step, roots, arguments)
+        self._elapsed_s += time.perf_counter() - start_s + self.take_device_s()
 
-    def take_spent_s(self) -> float:
+    def take_elapsed_s(self) -> float:
         """Return the time of the replays since the last call."""
-        spent_s, self._spent_s = self._spent_s, 0.0
+        spent_s, self._elapsed_s = self._elapsed_s, 0.0
         return spent_s
 
-    def play_every(self, steps: int) -> None:
+    def set_interval(self, steps: int) -> None:
         """Change the interval. All ranks must do that at the same step."""
-        self.every = steps
+        self.interval_steps = steps

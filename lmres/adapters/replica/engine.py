@@ -8,26 +8,26 @@ from types import FrameType
 import torch
 
 from lmres.adapters.bootstrap.assemble import build
-from lmres.adapters.bootstrap.crash import end_worker
+from lmres.adapters.bootstrap.crash import fail_worker
 from lmres.adapters.bootstrap.install import open_vault
-from lmres.adapters.program.engine import Arguments
+from lmres.adapters.program.engine import ForwardArguments
 from lmres.adapters.replica.boundary import DonorState, StepBoundary
-from lmres.adapters.replica.checks import TimedPlayer
-from lmres.adapters.replica.newcomer import Donors, Newcomer
-from lmres.adapters.replica.own_variables import OwnVariables, VariableStore
+from lmres.adapters.replica.checks import TimedReplayer
+from lmres.adapters.replica.joining import Donors, JoiningReplica
+from lmres.adapters.replica.rank_local_variables import RankLocalVariables, VariableStore
 from lmres.adapters.resume.resumer import Resumer
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.runtime.steps import StepCounter
-from lmres.adapters.snapshots.captured import Captured
-from lmres.adapters.snapshots.own_checkpoint import step_of_optimizers
-from lmres.adapters.variables.scopes import is_program, module_of
+from lmres.adapters.snapshots.captured import SnapshotReader
+from lmres.adapters.snapshots.user_checkpoints import optimizer_step_count
+from lmres.adapters.variables.scopes import is_user_file, module_of
 from lmres.errors import LmresError, StateError
 from lmres.gemini.client.worker import NoVault, WorkerVault
 from lmres.gemini.protocol.program_changes import ProgramChanges
 from lmres.link.settings import ResumeSettings
 
-_WITHOUT_VAULT = ResumeSettings(
+_NO_VAULT_SETTINGS = ResumeSettings(
     vault="",
     run_id="",
     generation=1,
@@ -60,62 +60,68 @@ class ReplicaEngine:
 
     def __init__(
         self,
-        encoded: str | None,
+        encoded_settings: str | None,
         rank: int,
         adapter: str | None,
         session: WorkerSession,
         counter: StepCounter,
         *,
-        before_bad_end: Callable[[], None] = lambda: None,
+        before_fault_exit: Callable[[], None] = lambda: None,
     ) -> None:
         self._session = session
         self._counter = counter
-        self.report = Reporter(session)
+        self.reporter = Reporter(session)
 
         vault: WorkerVault = NoVault()
-        settings = _WITHOUT_VAULT
-        self.stored = None
+        settings = _NO_VAULT_SETTINGS
+        self.stored_snapshot = None
         try:
-            if encoded is not None:
-                decoded = ResumeSettings.decode(encoded)
-                vault, self.stored = open_vault(decoded, rank, self.report)
+            if encoded_settings is not None:
+                decoded = ResumeSettings.decode(encoded_settings)
+                vault, self.stored_snapshot = open_vault(decoded, rank, self.reporter)
                 settings = replace(decoded, exact_only=False, steps_made=0)  # none trains an absent replica's batches
         except StateError as error:  # the next plan uses an older state
-            end_worker(session, "lmres.errors.StateError", str(error))
+            fail_worker(session, "lmres.errors.StateError", str(error))
         except LmresError as error:
-            self.report.off(str(error))
+            self.reporter.report_protection_off(str(error))
 
-        counter.follow(0)
+        counter.use_external_count(0)
         self._settings = replace(settings, adapter=adapter)
         # A state is given at the head of the loop, also if the program could start its loop at a step by itself.
         settings = replace(self._settings, resume="auto")
-        self._parts = build(
-            settings, vault, None, self.report, self._stepped, on_failure=self._fail, before_bad_end=before_bad_end
+        self._attachment = build(
+            settings,
+            vault,
+            None,
+            self.reporter,
+            self._on_step,
+            on_failure=self._fail,
+            before_fault_exit=before_fault_exit,
         )
-        session.protect_with(self._parts)
-        self._parts.end.has_vault = not isinstance(vault, NoVault)
-        self._parts.proof.judge_alone()
+        session.set_attachment(self._attachment)
+        self._attachment.training_end.has_vault = not isinstance(vault, NoVault)
+        self._attachment.verifier.verify_locally()
 
-        self._engine = self._parts.engine
-        self.ours = self._engine.ours
+        self._engine = self._attachment.engine
+        self.internal_code = self._engine.ours
         self.roots = self._engine.objects.roots
         self.optimizers = self._engine.objects.optimizers
-        self._variables: OwnVariables | None = None
+        self._variables: RankLocalVariables | None = None
 
     def _fail(self, error: Exception) -> None:
-        end_worker(self._session, f"lmres.errors.{type(error).__name__}", str(error))
+        fail_worker(self._session, f"lmres.errors.{type(error).__name__}", str(error))
 
-    def _stepped(self, step: int) -> None:
+    def _on_step(self, step: int) -> None:
         engine = self._engine
         if step == 1 and not engine.resume_step:  # no replica had a state: the agent reports the lost steps
-            has_loaded = self._parts.saves.before_load is not None
+            has_loaded = self._attachment.user_checkpoints.variables_before_load is not None
             optimizer_step = None
             with engine.ours:
                 if has_loaded:
-                    optimizer_step = step_of_optimizers(engine.objects, engine.objects.roots)
+                    optimizer_step = optimizer_step_count(engine.objects, engine.objects.roots)
             start_step = optimizer_step - 1 if optimizer_step else 0
-            self.report.began(start_step, loaded=has_loaded and optimizer_step != 1)
-        self._counter.reached(step)
+            self.reporter.report_program_start(start_step, loaded=has_loaded and optimizer_step != 1)
+        self._counter.advance_to(step)
 
     @property
     def steps(self) -> int:
@@ -137,14 +143,14 @@ class ReplicaEngine:
     @property
     def may_differ(self) -> bool:
         """Whether the program itself lets its replicas differ, so that their states must not be compared."""
-        divergence = self._parts.checkpointer.divergence
+        divergence = self._attachment.checkpointer.divergence
         divergence.check_frameworks()
         return bool(divergence.reason)
 
     @property
     def changes(self) -> ProgramChanges:
         """What the program has done so far that may let its replicas differ."""
-        return self._parts.checkpointer.divergence.changes.totals()
+        return self._attachment.checkpointer.divergence.changes.totals()
 
     def call_site(self) -> str:
         """Return the calls from the program's own code to here, without those of lmres."""
@@ -153,44 +159,48 @@ class ReplicaEngine:
         ]
         while stack:
             outermost_frame, _ = stack[-1]
-            if is_program(outermost_frame.f_code.co_filename):
+            if is_user_file(outermost_frame.f_code.co_filename):
                 break
             stack.pop()
         return " > ".join(f"{frame.f_code.co_name}:{line}" for frame, line in reversed(stack))
 
-    def follow_with(
+    def set_callbacks(
         self,
-        at_boundary: Callable[[int, StepBoundary], None],
-        before_change: Callable[[torch.optim.Optimizer | None], None],
+        on_boundary: Callable[[int, StepBoundary], None],
+        before_update: Callable[[torch.optim.Optimizer | None], None],
     ) -> None:
         """Call the first after each step, and the second before the parameters change, also without protection."""
-        self._at_boundary = at_boundary
-        self._before_change = before_change
-        self._engine.follow_with(self)
+        self._boundary_callback = on_boundary
+        self._update_callback = before_update
+        self._engine.set_replica(self)
 
-    def at_boundary(self, step: int, frame: FrameType, arguments: Arguments | None) -> None:
+    def on_boundary(self, step: int, frame: FrameType, arguments: ForwardArguments | None) -> None:
         if self._variables is not None and self.is_protected:
-            self._variables.at_boundary(step, frame)
-        self._at_boundary(step, StepBoundary(self._parts, frame, arguments))
+            self._variables.on_boundary(step, frame)
+        self._boundary_callback(step, StepBoundary(self._attachment, frame, arguments))
 
-    def before_change(self, optimizer: torch.optim.Optimizer | None) -> None:
-        self._before_change(optimizer)
+    def before_update(self, optimizer: torch.optim.Optimizer | None) -> None:
+        self._update_callback(optimizer)
 
     def add_state(self, name: str, owner: object) -> None:
         """Add an object with ``state_dict`` and ``load_state_dict`` to the snapshots."""
-        self._parts.checkpointer.states[name] = owner
+        self._attachment.checkpointer.states[name] = owner
 
-    def keep_variables(
-        self, store: VariableStore, in_thread: Callable[[Callable[[], None], str], None], rank: int, ranks: int
+    def track_local_variables(
+        self,
+        store: VariableStore,
+        run_in_thread: Callable[[Callable[[], None], str], None],
+        rank: int,
+        ranks_per_replica: int,
     ) -> None:
-        """Keep the variables that only this rank changes. ``OwnVariables`` explains the arguments."""
-        self._variables = OwnVariables(self._parts, store, in_thread, rank, ranks)
+        """Keep the variables that only this rank changes. ``RankLocalVariables`` explains the arguments."""
+        self._variables = RankLocalVariables(self._attachment, store, run_in_thread, rank, ranks_per_replica)
 
-    def check_numbers(self) -> None:
+    def check_numerics(self) -> None:
         """End this worker if bad numbers have damaged its parameters."""
-        self._parts.checkpointer.check_numbers()
+        self._attachment.checkpointer.check_numerics()
 
-    def end_protection(self, reason: str) -> None:
+    def disable_protection(self, reason: str) -> None:
         """Take no more snapshots, and report why."""
         if self.is_protected:
             self._engine.give_up(reason)
@@ -199,7 +209,7 @@ class ReplicaEngine:
     def saved_step(self) -> int:
         """The step of the newest snapshot in the vault, -1 without one."""
         if self.is_protected:
-            return self._parts.checkpointer.saved_step
+            return self._attachment.checkpointer.saved_step
         return -1
 
     @property
@@ -207,53 +217,57 @@ class ReplicaEngine:
         """The number of steps between two snapshots, None if none are taken."""
         if not self.is_protected:
             return None
-        return self._parts.checkpointer.interval
+        return self._attachment.checkpointer.interval
 
-    def withdraw_snapshots(self, after: int) -> None:
+    def invalidate_snapshots(self, after: int) -> None:
         """Let no later process restore a snapshot of a step after this one."""
         if self.is_protected:
-            self._parts.checkpointer.before_step(range(after + 1, self._engine.steps + 1))
+            self._attachment.checkpointer.before_step(range(after + 1, self._engine.steps + 1))
 
-    def start_replays(self, every: int, tell: Callable[..., None]) -> TimedPlayer:
-        """Replay a part of the model after each so many steps. ``tell`` gets the fields of a ``Replayed``."""
-        player = TimedPlayer(every, learns=False, tell=tell, covered=self.report.replays)
-        self._parts.checkpointer.replays.use(player)
+    def start_replays(self, interval_steps: int, on_result: Callable[..., None]) -> TimedReplayer:
+        """Replay a part of the model after each so many steps. ``tell`` gets the fields of a ``ReplayResult``."""
+        player = TimedReplayer(
+            interval_steps, calibrates=False, on_result=on_result, on_coverage=self.reporter.report_replay_coverage
+        )
+        self._attachment.checkpointer.replays.set_player(player)
         return player
 
-    def begin_together(self, donors: Donors, received: DonorState | None) -> None:
+    def resume_together(self, donors: Donors, received: DonorState | None) -> None:
         """Continue from the state that another replica has stored, or else from the one here, if there is one."""
-        stored = self.stored
-        attachment = self._parts
+        stored = self.stored_snapshot
+        attachment = self._attachment
         state = received.as_restored() if received is not None else stored
 
-        if received is not None and Captured(received.as_restored()).has_graph:
+        if received is not None and SnapshotReader(received.as_restored()).has_graph:
             self.catch_up(donors, received)
         elif state is not None:  # as after a restart
-            self._engine.aim_at(state.step)
-            resume = "auto" if Captured(state).route.running else self._settings.resume
+            self._engine.set_resume_step(state.step)
+            resume = "auto" if SnapshotReader(state).call_path.running else self._settings.resume
             attachment.resumer = Resumer(
                 self._engine,
                 attachment.contents,
-                attachment.saves,
-                attachment.proof,
+                attachment.user_checkpoints,
+                attachment.verifier,
                 attachment.hashes,
                 replace(self._settings, resume=resume, distrusts_log=True),
                 state,
-                self.report,
-                on_arrival=attachment.checkpointer.reserve_like,
+                self.reporter,
+                on_restored=attachment.checkpointer.reserve_for,
                 fail=self._fail,
             )
-            self._engine.lead_with(attachment.resumer)
-        self.stored = None
+            self._engine.set_resumer(attachment.resumer)
+        self.stored_snapshot = None
 
     def catch_up(self, donors: Donors, received: DonorState | None = None) -> None:
         """Bring the program to the step of replicas that have begun without it, or to that of ``received``."""
-        stored = self.stored
-        self.stored = None
-        self._parts.resumer = Newcomer(self._parts, donors, self.report, stored, received, self._fail, self._variables)
-        self._engine.lead_with(self._parts.resumer)
+        stored = self.stored_snapshot
+        self.stored_snapshot = None
+        self._attachment.resumer = JoiningReplica(
+            self._attachment, donors, self.reporter, stored, received, self._fail, self._variables
+        )
+        self._engine.set_resumer(self._attachment.resumer)
 
-    def require_even(self, problem: str) -> None:
+    def require_equal_batch_counts(self, problem: str) -> None:
         """Fail with this text if the program is catching up, and has another number of batches than its donor."""
-        if isinstance(self._parts.resumer, Newcomer):
-            self._parts.resumer.require_even(problem)
+        if isinstance(self._attachment.resumer, JoiningReplica):
+            self._attachment.resumer.require_equal_batch_counts(problem)

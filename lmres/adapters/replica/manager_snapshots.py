@@ -16,26 +16,26 @@ from typing import NamedTuple
 import torch
 from torch.utils._pytree import tree_leaves
 
-from lmres.adapters.bootstrap.crash import end_worker
+from lmres.adapters.bootstrap.crash import fail_worker
 from lmres.adapters.bootstrap.install import open_vault
 from lmres.adapters.capture import values
 from lmres.adapters.capture.collect import collect
 from lmres.adapters.capture.copy import Copier
 from lmres.adapters.capture.layout import LoadedSnapshot, plan_layout, read
-from lmres.adapters.capture.state import Item, TrainingState
-from lmres.adapters.capture.tensors import spec_of, without_replica
+from lmres.adapters.capture.state import TensorItem, TrainingState
+from lmres.adapters.capture.tensors import shard_spec_of, without_replica_axes
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.reporter import Reporter
-from lmres.adapters.snapshots.meter import Meter
+from lmres.adapters.snapshots.meter import OverheadMeter
 from lmres.adapters.snapshots.pause import WorkerPause
 from lmres.adapters.snapshots.retry import CaptureRetry, is_permanent
-from lmres.adapters.snapshots.schedule import pace_of
+from lmres.adapters.snapshots.schedule import create_interval_tuner
 from lmres.adapters.snapshots.writer import RESERVE_EXTRA_BYTES
 from lmres.errors import CaptureError, LmresError, StateError, VaultAway
 from lmres.gemini.client.worker import NoVault, WorkerVault
 from lmres.gemini.protocol.messages import Seal
 
-_NAME = "manager"
+_STATE_KEY = "manager"
 
 
 class _LoadStats(NamedTuple):
@@ -52,78 +52,78 @@ class ManagerSnapshots:
     that is reported, and training continues. ``max_of_ranks`` returns the maximum over the ranks of this replica."""
 
     def __init__(
-        self, session: WorkerSession, state: Callable[[], object], max_of_ranks: Callable[[int], list[int]]
+        self, session: WorkerSession, get_state: Callable[[], object], all_reduce_max: Callable[[int], list[int]]
     ) -> None:
-        self._settings, self.counter = session.managed
-        session.keep_for_manager(None)  # a later Manager has other steps
+        self._settings, self.counter = session.manager_handoff
+        session.set_manager_handoff(None)  # a later Manager has other steps
         self._session = session
-        self._state = state
-        self._report = Reporter(session)
-        self._pace = pace_of(self._settings)
-        self._pause = WorkerPause(self._report, round_s=lambda: self._vault.round_s)
+        self._get_state = get_state
+        self._reporter = Reporter(session)
+        self._schedule = create_interval_tuner(self._settings)
+        self._pause = WorkerPause(self._reporter, snapshot_timeout_s=lambda: self._vault.snapshot_timeout_s)
         self._copier = Copier()
-        self._max_of_ranks = max_of_ranks
-        self._retry = CaptureRetry(self._report)
+        self._all_reduce_max = all_reduce_max
+        self._retry = CaptureRetry(self._reporter)
         self._vault: WorkerVault = NoVault()
-        self._meter: Meter | None = None
+        self._meter: OverheadMeter | None = None
         """Set while the state is captured."""
-        self._reserved = 0
+        self._reserved_bytes = 0
         self._step = 0
-        self._measured = 0
-        self._sealed = 0
-        self._loaded = _LoadStats()
+        self._last_measured_step = 0
+        self._last_sealed_step = 0
+        self._load_stats = _LoadStats()
         self._is_due = True
 
-    def load(self, step: int, put: Callable[[object], None]) -> bool:
+    def load(self, step: int, load_state: Callable[[object], None]) -> bool:
         """Call ``put`` with the stored state, if that is newer than ``step``. Return whether it is. Ends this process
         if the state is damaged: the next plan uses an older one."""
         self._step = step
         try:
             rank = int(self._session.environment["RANK"])
-            self._vault, stored = open_vault(self._settings, rank, self._report)
+            self._vault, stored = open_vault(self._settings, rank, self._reporter)
             if stored is None or stored.step <= step:
                 return False
             start_s = time.perf_counter()
-            self._report.loaded(stored.bytes)
-            state = _decode(read(stored.own, stored.shared), self._state())
+            self._reporter.report_state_loaded(stored.bytes)
+            state = _decode(read(stored.own, stored.shared), self._get_state())
         except (StateError, CaptureError) as error:
-            end_worker(self._session, "lmres.errors.StateError", str(error))
+            fail_worker(self._session, "lmres.errors.StateError", str(error))
         except LmresError as error:
-            self._report.off(str(error))
+            self._reporter.report_protection_off(str(error))
             return False
 
-        put(state)
+        load_state(state)
         duration_ms = (time.perf_counter() - start_s) * 1000
-        self._loaded = _LoadStats(stored.step, stored.source, stored.bytes, duration_ms)
+        self._load_stats = _LoadStats(stored.step, stored.source, stored.bytes, duration_ms)
         return True
 
-    def begin(self, step: int, *, is_late: bool) -> None:
+    def begin(self, step: int, *, was_healed: bool) -> None:
         """Report the step at which this replica takes part. ``is_late``: its state is from one that trained."""
-        self.counter.follow(step)
-        has_initial_state = step == self._step and not is_late  # the state is what the program has begun with
+        self.counter.use_external_count(step)
+        has_initial_state = step == self._step and not was_healed  # the state is what the program has begun with
         self._step = step
-        self._measured = step
+        self._last_measured_step = step
         if not isinstance(self._vault, NoVault):
-            self._meter = Meter(self._vault, int(self._session.environment["LOCAL_WORLD_SIZE"]))
+            self._meter = OverheadMeter(self._vault, int(self._session.environment["LOCAL_WORLD_SIZE"]))
 
         if has_initial_state:
-            self._report.began(step, loaded=step > 0)
-        elif step == self._loaded.step:
-            self._report.restored(*self._loaded)
+            self._reporter.report_program_start(step, loaded=step > 0)
+        elif step == self._load_stats.step:
+            self._reporter.report_restored(*self._load_stats)
 
-    def at_boundary(self, step: int) -> None:
+    def on_boundary(self, step: int) -> None:
         """Capture the state if that is due, and pause if the agent asks. All ranks of the replica must call this."""
         if step <= self._step:
             return
         self._step = step
-        pace = self._pace
+        pace = self._schedule
         meter = self._meter
-        get_state = functools.cache(self._state)
+        get_state = functools.cache(self._get_state)
 
-        pace.follow(self._vault.agreed.interval)
+        pace.set_group_interval(self._vault.agreed_steps.interval)
         self._retry.resume_if_due()
         is_due = meter is not None and not self._retry.is_suspended and (self._is_due or pace.is_due(step))
-        if any(self._max_of_ranks(is_due)):  # the program's ``state_dict`` may run collectives
+        if any(self._all_reduce_max(is_due)):  # the program's ``state_dict`` may run collectives
             get_state()
         if meter is None:
             return
@@ -131,48 +131,48 @@ class ManagerSnapshots:
         try:
             if is_due:
                 self._capture(step, meter, get_state)
-            elif pace.is_late(steps=step - self._measured, since_s=meter.since_s):
-                self._send_pace()
-            if self._pause.is_asked(step):
+            elif pace.shorten_if_late(steps=step - self._last_measured_step, since_s=meter.elapsed_s):
+                self._send_interval()
+            if self._pause.is_requested(step):
                 capture = functools.partial(self._capture, step, meter, get_state)
                 self._pause.pause(step, lambda: self._vault.poll_forced(step, capture, waits_for_copies=True))
         except VaultAway:  # the agent starts the next vault
-            self._copier.forget_soon()
+            self._copier.release_buffers_async()
             self._is_due = True
-            self._sealed = 0
+            self._last_sealed_step = 0
         except LmresError as error:
             if is_permanent(error):
                 self._meter = None
-                self._report.off(str(error))
+                self._reporter.report_protection_off(str(error))
                 return
             self._copier.abandon()
             self._is_due = True
-            self._retry.failed(error)
-            if self._pause.is_asked(step):
-                self._report.paused(step, problem=self._retry.reason)
+            self._retry.record_failure(error)
+            if self._pause.is_requested(step):
+                self._reporter.report_paused(step, problem=self._retry.reason)
 
-    def _capture(self, step: int, meter: Meter, state: Callable[[], object]) -> bool:
+    def _capture(self, step: int, meter: OverheadMeter, get_state: Callable[[], object]) -> bool:
         """Copy the state into the vault, or ask for the memory. Return whether the vault has the state."""
         start_s = time.perf_counter()
         vault = self._vault
         grant = vault.poll_grant(step)
-        if grant is None and self._reserved:
+        if grant is None and self._reserved_bytes:
             return False
 
-        stateful = SimpleNamespace(state_dict=state, load_state_dict=self.load)
-        snapshot = collect(TrainingState(states={_NAME: stateful}))
-        shared = Item(name="step", tensor=torch.tensor([step], device="cpu"))  # the vault needs a shared part
+        stateful = SimpleNamespace(state_dict=get_state, load_state_dict=self.load)
+        snapshot = collect(TrainingState(states={_STATE_KEY: stateful}))
+        shared = TensorItem(name="step", tensor=torch.tensor([step], device="cpu"))  # the vault needs a shared part
         snapshot = replace(snapshot, shared=(shared,))
         layout = plan_layout(snapshot)
-        if layout.own_bytes > self._reserved:
+        if layout.own_bytes > self._reserved_bytes:
             headroom = layout.own_bytes // 64 + RESERVE_EXTRA_BYTES
-            self._reserved = layout.own_bytes + headroom
+            self._reserved_bytes = layout.own_bytes + headroom
             self._is_due = True
-            vault.reserve(shared_bytes=layout.shared_bytes, own_bytes=self._reserved)
+            vault.reserve(shared_bytes=layout.shared_bytes, own_bytes=self._reserved_bytes)
             return False
 
         assert grant is not None  # without one, no memory was requested yet
-        self._copier.keep(vault.memories)
+        self._copier.set_buffers(vault.buffer_views)
         self._copier.start(snapshot, layout, shared=grant.shared, own=grant.own).finish()
         blocking_ms = (time.perf_counter() - start_s) * 1000
         seal = Seal(
@@ -184,23 +184,23 @@ class ManagerSnapshots:
             blocking_ms=blocking_ms,
         )
         vault.seal(grant, seal)
-        self._retry.succeeded()
-        self._report.captured(step, layout.own_bytes, blocking_ms)
+        self._retry.record_success()
+        self._reporter.report_snapshot(step, layout.own_bytes, blocking_ms)
 
         meter.capture_s += blocking_ms / 1000
-        span = meter.cut(steps=max(1, step - self._measured), steps_s=0.0)
-        if not self._sealed:
-            self._report.armed("manager", ["state_dict"], "")
+        span = meter.end_span(steps=max(1, step - self._last_measured_step), step_overhead_s=0.0)
+        if not self._last_sealed_step:
+            self._reporter.report_protection_on("manager", ["state_dict"], "")
         elif not self._is_due:
-            self._pace.passed(span)
-            self._send_pace()
-        self._sealed = step
-        self._measured = step
+            self._schedule.add_sample(span)
+            self._send_interval()
+        self._last_sealed_step = step
+        self._last_measured_step = step
         self._is_due = False
         return True
 
-    def _send_pace(self) -> None:
-        self._vault.pace(choice=self._pace.choice, overhead=self._pace.overhead())
+    def _send_interval(self) -> None:
+        self._vault.report_intervals(choice=self._schedule.choice, overhead=self._schedule.overhead())
 
 
 def leave_state_to_manager(session: WorkerSession) -> None:
@@ -209,17 +209,17 @@ def leave_state_to_manager(session: WorkerSession) -> None:
         session.attachment.engine.give_up("the program uses lmres.quorum, so it recovers from the other replicas")
 
 
-def _decode(loaded: LoadedSnapshot, present: object) -> object:
+def _decode(loaded: LoadedSnapshot, live_state: object) -> object:
     """Return the state in a snapshot. A shard gets the mesh of one in the ``present`` state. Raises StateError."""
-    shards = [leaf for leaf in tree_leaves(present) if spec_of(leaf) is not None]
-    shards_by_spec = {repr(without_replica(spec_of(leaf))): leaf for leaf in shards}
+    shards = [leaf for leaf in tree_leaves(live_state) if shard_spec_of(leaf) is not None]
+    shards_by_spec = {repr(without_replica_axes(shard_spec_of(leaf))): leaf for leaf in shards}
 
     def load_tensor(item: str, into: object) -> torch.Tensor:
         tensor = loaded.tensors[item].clone()
         spec = loaded.meta["changing_items"].get(item, {}).get("shard")
         if spec is None:
             return tensor
-        template = shards_by_spec.get(repr(without_replica(spec)))
+        template = shards_by_spec.get(repr(without_replica_axes(spec)))
         if template is None:
             raise StateError(f"the saved state has the shard {item!r} ({spec}), but this program has no matching shard")
         return type(template).from_local(
@@ -227,6 +227,6 @@ def _decode(loaded: LoadedSnapshot, present: object) -> object:
         )
 
     states = dict(loaded.meta["states"])
-    if _NAME not in states:
+    if _STATE_KEY not in states:
         raise StateError("the saved state is not from a program with lmres.quorum.Manager: use another --rdzv-id")
-    return values.decode(states[_NAME], load_tensor)
+    return values.decode(states[_STATE_KEY], load_tensor)

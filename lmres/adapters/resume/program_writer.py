@@ -15,43 +15,46 @@ from typing import Any
 import torch
 
 from lmres.adapters.program import process
-from lmres.adapters.program.clocked import Clocked
-from lmres.adapters.program.engine import SETUP_DEPTH, Arguments
-from lmres.adapters.program.loaders.mover import IN_THREAD, Mover
-from lmres.adapters.program.loaders.passes import PassPlace
+from lmres.adapters.program.clock_analysis import ClockAnalyzer
+from lmres.adapters.program.engine import SETUP_DEPTH_KEY, ForwardArguments
+from lmres.adapters.program.loaders.mover import READ_BY_OTHER_THREAD, LoaderRestorer
+from lmres.adapters.program.loaders.passes import LoaderPosition
 from lmres.adapters.program.loaders.sources import SourceCount
 from lmres.adapters.program.outputs import bars, places
-from lmres.adapters.program.source import RANGE_ITERATOR, SourceLoop, function_of, stored_names
-from lmres.adapters.proof import ranks
-from lmres.adapters.proof.proof import ResumeProof, sentence
-from lmres.adapters.proof.step_hashes import READS_AGAIN, awaited, hash_of_batch
+from lmres.adapters.program.source import RANGE_ITERATOR, SourceLoop, function_for_frame
+from lmres.adapters.program.source import assigned_names as stored_names
 from lmres.adapters.resume import restore
-from lmres.adapters.resume.attempt import MAX_ITEMS_A_STEP, ResumeAttempt, VariableWriter
-from lmres.adapters.resume.changes import Changes
-from lmres.adapters.resume.other_rank import OtherRank
-from lmres.adapters.resume.progress import Head
-from lmres.adapters.resume.sandbox import NOTHING
+from lmres.adapters.resume.attempt import MAX_ITEMS_PER_STEP, ResumeAttempt, VariableWriter
+from lmres.adapters.resume.cross_rank import CrossRankRules
+from lmres.adapters.resume.progress import CapturedLoop
+from lmres.adapters.resume.sandbox import PLACEHOLDER
 from lmres.adapters.resume.seeker import Seeker
-from lmres.adapters.snapshots.captured import Captured
-from lmres.adapters.snapshots.contents import ARGUMENTS, LEFT, ProgramContents, states_of
+from lmres.adapters.resume.setup_changes import SetupChanges
+from lmres.adapters.snapshots.captured import SnapshotReader
+from lmres.adapters.snapshots.contents import ARGUMENTS_ROOT, ENDED_LOOPS_ROOT, ProgramContents, optimizer_state_tensors
 from lmres.adapters.spi.engine import Memory
 from lmres.adapters.variables import compare, frames, nodes, opaque, views
-from lmres.adapters.variables.baseline import leaves
-from lmres.adapters.variables.bytecode import flow_of
+from lmres.adapters.variables.baseline import nested_items
+from lmres.adapters.variables.bytecode import control_flow
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import ATOMS, GraphNode, Kind
-from lmres.adapters.variables.opaque import hides
+from lmres.adapters.variables.opaque import has_opaque_source
 from lmres.adapters.variables.scopes import scope_of, scopes
-from lmres.adapters.variables.walk import Walk
+from lmres.adapters.variables.walk import WalkResult
 from lmres.adapters.variables.write import GraphWriter, WriteRules
 from lmres.adapters.variables.write_tensors import TensorWriter
-from lmres.link.settings import OWN_CHECKPOINT_MOVED_DATA
-from lmres.system.log_output import say
+from lmres.adapters.verification import ranks
+from lmres.adapters.verification.step_hashes import REREAD_DATA, hash_batch, resolve_hash
+from lmres.adapters.verification.verifier import ResumeVerifier, join_findings
+from lmres.link.settings import USER_CHECKPOINT_MOVED_DATA
+from lmres.system.log_output import write_log_line
 
-_MOVED = (Kind.ITERATOR, Kind.GENERATOR, Kind.PASS, Kind.HIDDEN)
-_NOT_OF_STRETCH = (Kind.TENSOR, Kind.ARRAY, Kind.FILE, Kind.STATE)
-_NOTHING = f"a {type(NOTHING).__qualname__}"
-_CROSSED = "a backward pass depends on a forward pass from before the restored step; autograd graphs cannot be captured"
+_ITERATOR_KINDS = (Kind.ITERATOR, Kind.GENERATOR, Kind.PASS, Kind.HIDDEN)
+_KINDS_PRESERVED_IN_WARMUP = (Kind.TENSOR, Kind.ARRAY, Kind.FILE, Kind.STATE)
+_PLACEHOLDER_DESCRIPTION = f"a {type(PLACEHOLDER).__qualname__}"
+_STALE_AUTOGRAD_GRAPH = (
+    "a backward pass depends on a forward pass from before the restored step; autograd graphs cannot be captured"
+)
 
 
 class ProgramWriter(VariableWriter):
@@ -65,118 +68,127 @@ class ProgramWriter(VariableWriter):
         names_of_rank_0: The new names of the outputs of rank 0.
     """
 
-    HAS_OTHER_WAYS = True
+    HAS_FALLBACK = True
 
     def __init__(
         self,
         engine: Memory,
-        captured: Captured,
+        captured: SnapshotReader,
         contents: ProgramContents,
-        fresh: Walk,
-        changes: Changes,
-        proof: ResumeProof,
-        other: OtherRank | None,
-        is_last_try: bool = False,
-        names_of_rank_0: Sequence[str] = (),
+        setup_walk: WalkResult,
+        changes: SetupChanges,
+        verifier: ResumeVerifier,
+        donor_rules: CrossRankRules | None,
+        is_last_attempt: bool = False,
+        rank0_output_names: Sequence[str] = (),
     ) -> None:
-        self._reads_again = READS_AGAIN in engine.learned
+        self._reread_all_data = REREAD_DATA in engine.learned
         """No state of a stream, a loader or a counted source is trusted."""
         has_loaded = changes.before_load is not None
-        mover = Mover(contents.passes, captured.graph, reads_again=self._reads_again, has_loaded=has_loaded)
-        self._taken: Sequence[SourceCount] = ()
-        if other is None:
-            self._taken = captured.notes.taken or ()
+        mover = LoaderRestorer(
+            contents.passes, captured.graph, force_reread=self._reread_all_data, has_user_checkpoint=has_loaded
+        )
+        self._source_counts: Sequence[SourceCount] = ()
+        if donor_rules is None:
+            self._source_counts = captured.metadata.taken or ()
         else:
-            mover = other.mover
+            mover = donor_rules.mover
         super().__init__(captured, mover)
 
         self.written: dict[str, Any] = {}
         """What the last write has returned."""
-        self.at_set_up = list(compare.differences(captured.graph, captured.first, fresh.graph))
+        self.setup_differences = list(compare.differences(captured.graph, captured.baseline_graph, setup_walk.graph))
         self._captured = captured
         self._contents = contents
         self._changes = changes
-        self._fresh = fresh
-        self._findings = proof.findings
-        self._other = other
+        self._setup_walk = setup_walk
+        self._findings = verifier.findings
+        self._donor_rules = donor_rules
 
-        settings = changes.settled(self.at_set_up, "setting")
-        self._has_read_step = changes.has_read_step(self.at_set_up)
-        self.has_new_settings = bool(settings or changes.typed) and not self._has_read_step
+        settings = changes.select(self.setup_differences, "setting")
+        self._has_read_resume_step = changes.has_read_resume_step(self.setup_differences)
+        self.has_new_settings = bool(settings or changes.changed_arguments) and not self._has_read_resume_step
 
-        names = changes.settled(self.at_set_up, "name")
+        names = changes.select(self.setup_differences, "name")
         # Each rank may name a folder by its own clock, and get that of rank 0 too. Then all must take the same one.
-        names.sort(key=lambda diff: diff.now in names_of_rank_0)
-        self.renames = places.renames(engine, {diff.then: diff.now for diff in names}, names_of_rank_0)
+        names.sort(key=lambda diff: diff.live in rank0_output_names)
+        self.renames = places.find_moved_paths(engine, {diff.saved: diff.live for diff in names}, rank0_output_names)
         if self.renames and changes.is_new_job:
-            renamed = [diff for diff in names if diff.then in self.renames]
-            say(f"lmres: this job continues with different output names: {sentence(renamed)}")
+            renamed = [diff for diff in names if diff.saved in self.renames]
+            write_log_line(f"lmres: this job continues with different output names: {join_findings(renamed)}")
 
         self._rules = WriteRules(
             renames=self.renames,
-            replaced=[*changes.lives, *((diff.then, diff.now) for diff in settings)],
-            process_ids=changes.lives,
-            overrules=changes.overrules,
-            has_new_length=(changes.is_new_job or not has_loaded) and (other is None or other.may_end_elsewhere),
+            changed_settings=[*changes.process_id_pairs, *((diff.saved, diff.live) for diff in settings)],
+            process_ids=changes.process_id_pairs,
+            forces_write=changes.is_from_user_checkpoint,
+            has_new_length=(changes.is_new_job or not has_loaded)
+            and (donor_rules is None or donor_rules.uses_local_loop_length),
             move_pass=self.mover,
-            makes_objects=not is_last_try,
-            is_switched_off=changes.is_new_job and any(diff.now in (None, MISSING, 0) for diff in settings),
-            is_same_start=not changes.is_new_job and other is None and not changes.typed,
+            creates_library_objects=not is_last_attempt,
+            may_be_disabled=changes.is_new_job and any(diff.live in (None, MISSING, 0) for diff in settings),
+            has_same_settings=not changes.is_new_job and donor_rules is None and not changes.changed_arguments,
         )
-        self._tensors = TensorWriter(*captured.tensors(), on_backward=lambda: proof.differs(_CROSSED))
+        self._tensors = TensorWriter(
+            *captured.tensors(), on_backward=lambda: verifier.record_difference(_STALE_AUTOGRAD_GRAPH)
+        )
         self.shards = self._tensors.shards
-        self._writer = GraphWriter(captured.graph, self._tensors, self._rules, captured.first, fresh)
+        self._writer = GraphWriter(captured.graph, self._tensors, self._rules, captured.baseline_graph, setup_walk)
 
     @classmethod
-    def prepare(cls, attempt: ResumeAttempt, seeker: Seeker, *, moves: bool) -> None:
+    def prepare(cls, attempt: ResumeAttempt, seeker: Seeker, *, move_iterators: bool) -> None:
         seeker.start()
 
     @classmethod
-    def after_set_up(cls, attempt: ResumeAttempt, frame: FrameType, fresh: Walk, changes: Changes) -> ProgramWriter:
+    def after_setup(
+        cls, attempt: ResumeAttempt, frame: FrameType, setup_walk: WalkResult, changes: SetupChanges
+    ) -> ProgramWriter:
         if attempt.settings.is_new_job:
-            restore.check_model(attempt.captured, fresh.graph)
+            restore.check_parameter_shapes(attempt.captured, setup_walk.graph)
 
-        output_names = ranks.told_names() if attempt.asks_rank_0 else ()
+        output_names = ranks.rank0_output_names() if attempt.follows_rank0 else ()
         is_last_attempt = attempt.settings.direct
         return cls(
             attempt.engine,
             attempt.captured,
             attempt.contents,
-            fresh,
+            setup_walk,
             changes,
-            attempt.proof,
-            attempt.old_rank,
+            attempt.verifier,
+            attempt.resize_rules,
             is_last_attempt,
             output_names,
         )
 
     def compare_jobs(self, job_began_s: float) -> Sequence[compare.VariableDifference]:
-        modules = (obj for obj in self._fresh.objects if issubclass(type(obj), torch.nn.Module))
+        modules = (obj for obj in self._setup_walk.objects if issubclass(type(obj), torch.nn.Module))
         parameter_names = {name for module in modules for name in module._parameters}
-        data_changes = self._changes.other_data(self.at_set_up, job_began_s, parameter_names)
-        if data_changes and ranks.decides():
+        data_changes = self._changes.data_changes(self.setup_differences, job_began_s, parameter_names)
+        if data_changes and ranks.is_primary():
             step = self._captured.step
-            say(f"lmres: this job uses different data than the job that saved step {step}: {sentence(data_changes)}")
+            write_log_line(
+                f"lmres: this job uses different data than the job that saved step {step}: {join_findings(data_changes)}"
+            )
 
         if not (data_changes or self.has_new_settings):
             return ()
-        differences = [*data_changes, *self._changes.settled(self.at_set_up, "setting")]
-        return differences or self._changes.typed
+        differences = [*data_changes, *self._changes.select(self.setup_differences, "setting")]
+        return differences or self._changes.changed_arguments
 
     @property
-    def counts_items(self) -> bool:
+    def warmup_consumes_source(self) -> bool:
         """Whether a round would take items from a source that must be read up to its place. The loop's own first item
         is taken in any case."""
         graph = self._captured.graph
         scope_nodes = (node for node in graph if node.kind is Kind.SCOPE)
         loop_iterators = {part[0] for node in scope_nodes for part in node.items if nodes.is_node(part)}
-        to_reread = [source for source in self._taken if self._must_read(source)]
+        to_reread = [source for source in self._source_counts if self._must_reread(source)]
         return any(
             source.node not in loop_iterators or source.taken > self._captured.step - source.since
             for source in to_reread
         )
 
-    def for_stretch(self, earlier: Captured) -> ProgramWriter:
+    def for_warmup(self, earlier: SnapshotReader) -> ProgramWriter:
         """Return a writer that sets the counters and the loops as they were in an earlier snapshot, perhaps of another
         rank. All that trains stays as it is, and so do streams."""
         graph = earlier.graph
@@ -185,34 +197,37 @@ class ProgramWriter(VariableWriter):
         writer = copy.copy(self)
         writer.written = {}
         writer._captured = earlier
-        writer._other = None
-        writer._taken = ()
-        writer.mover = Mover(self._contents.passes, graph, reads_again=True)
+        writer._donor_rules = None
+        writer._source_counts = ()
+        writer.mover = LoaderRestorer(self._contents.passes, graph, force_reread=True)
         writer._rules = WriteRules(
-            own=preserved, overrules=self._changes.overrules, move_pass=writer.mover, makes_objects=False
+            skipped_nodes=preserved,
+            forces_write=self._changes.is_from_user_checkpoint,
+            move_pass=writer.mover,
+            creates_library_objects=False,
         )
-        writer._writer = GraphWriter(graph, TensorWriter({}), writer._rules, earlier.first, self._fresh)
+        writer._writer = GraphWriter(graph, TensorWriter({}), writer._rules, earlier.baseline_graph, self._setup_walk)
         return writer
 
     def fill_in_place(self, objects: Sequence[object]) -> None:
         """See ``WriteRules.in_place``."""
         self._rules.in_place = {id(obj): obj for obj in objects}
 
-    def note_first_forward(self) -> None:
-        self._writer.note_first_forward()
+    def record_first_forward(self) -> None:
+        self._writer.on_first_forward()
 
-    def has_taken(self, thing: object) -> bool:
-        return self._writer.has_taken(thing)
+    def is_matched(self, obj: object) -> bool:
+        return self._writer.has_used(obj)
 
     def release(self) -> None:
         """Drop all references at once. They are in circles, and the program may need the memory before Python looks."""
         for holder in (self._writer, self._tensors, self.mover, self._rules, self):
             vars(holder).clear()
 
-    def _roots(self, frame: FrameType, arguments: Arguments | None = None) -> dict[str, object]:
-        return scopes(frame) | self._contents.beside() | {ARGUMENTS: arguments}
+    def _roots(self, frame: FrameType, arguments: ForwardArguments | None = None) -> dict[str, object]:
+        return scopes(frame) | self._contents.registered_roots() | {ARGUMENTS_ROOT: arguments}
 
-    def _scope(self, frame: FrameType) -> GraphNode | None:
+    def _captured_scope(self, frame: FrameType) -> GraphNode | None:
         name = next(name for name, scope in scopes(frame).items() if scope.frame is frame)
         part = self._captured.graph[0].parts().get(name)
         if part is None:
@@ -225,20 +240,20 @@ class ProgramWriter(VariableWriter):
     def write_early(self, frame: FrameType, *, is_deep: bool) -> None:
         self.written = self._writer.write_early(self._roots(frame), is_deep=is_deep)
 
-    def leave_out(self, frame: FrameType, loop: SourceLoop, number: int, *, is_deep: bool) -> None:
+    def write_skipped_loop(self, frame: FrameType, loop: SourceLoop, index: int, *, is_deep: bool) -> None:
         """Give the variables of a loop that is left out the numbers of its last step. The others get ``NOTHING``."""
         if not self.has_new_settings:  # the next loop's length may follow from restored values
             self._rules.has_new_length = False
         self.write_early(frame, is_deep=is_deep)
 
         scope = scope_of(frame)
-        node = self._scope(frame)
-        final_values = self.written[LEFT][number] if is_deep else {}
+        node = self._captured_scope(frame)
+        final_values = self.written[ENDED_LOOPS_ROOT][index] if is_deep else {}
         assigned_names = set(stored_names(loop.statement.node))
-        function = (loop.statement.text.module, loop.statement.text.function)
-        call_path = self._captured.route
+        function = (loop.statement.id.module, loop.statement.id.function)
+        call_path = self._captured.call_path
         is_running = node is not None and not any(
-            (site.loop.module, site.loop.function) == function and site.calls != call_path.ended[number].calls
+            (site.loop.module, site.loop.function) == function and site.calls != call_path.ended[index].calls
             for site in call_path.running
         )
 
@@ -247,11 +262,11 @@ class ProgramWriter(VariableWriter):
             if name in final_values and (name not in variables or not is_running):
                 scope.assign(name, final_values[name])
             elif name not in variables:
-                scope.assign(name, NOTHING)
+                scope.assign(name, PLACEHOLDER)
 
-    def rounds_ahead(self, frame: FrameType, loop: SourceLoop) -> int:
+    def iterations_ahead(self, frame: FrameType, loop: SourceLoop) -> int:
         """Return by how many rounds the program's first loop begins after the captured round."""
-        node = self._scope(frame)
+        node = self._captured_scope(frame)
         name = getattr(loop.target, "id", "")
         if self.written or node is None or not node.items:
             return 0
@@ -260,42 +275,46 @@ class ProgramWriter(VariableWriter):
         current_value = scope_of(frame).variables().get(name, MISSING)
         outermost_iterator = self._captured.graph[node.items[0][0]]
         is_counted = outermost_iterator.kind is Kind.ITERATOR and type(captured_value) is type(current_value) is int
-        slots = flow_of(frame.f_code).iterators(frame.f_lasti)
-        if is_counted and slots and type(frames.on_stack(frame, slots[0])) is RANGE_ITERATOR:
+        slots = control_flow(frame.f_code).iterator_slots(frame.f_lasti)
+        if is_counted and slots and type(frames.read_stack(frame, slots[0])) is RANGE_ITERATOR:
             return int(current_value - captured_value)
         return 0
 
-    def is_in_round(self, frame: FrameType, loop: SourceLoop) -> bool | None:
+    def is_in_captured_iteration(self, frame: FrameType, loop: SourceLoop) -> bool | None:
         """Return whether the variables of a ``for`` loop have their captured values. None: they do not show that."""
-        node = self._scope(frame)
+        node = self._captured_scope(frame)
         variables = scope_of(frame).variables()
         if node is None:
             return None
 
         parts = node.parts()
-        comparable_names = [name for name in loop.names if name in parts and type(variables.get(name)) in (int, str)]
+        comparable_names = [
+            name for name in loop.target_names if name in parts and type(variables.get(name)) in (int, str)
+        ]
         if not comparable_names:
             return None
-        return all(nodes.same(parts[name], variables[name]) for name in comparable_names)
+        return all(nodes.same_value(parts[name], variables[name]) for name in comparable_names)
 
-    def replace_nothing(self, frame: FrameType) -> None:
+    def replace_placeholders(self, frame: FrameType) -> None:
         """Give the variables that a refused call has filled their captured values."""
         scope = scope_of(frame)
-        node = self._scope(frame)
+        node = self._captured_scope(frame)
         for name, value in scope.variables().items():
-            if value is NOTHING and node is not None and name in node.names:
+            if value is PLACEHOLDER and node is not None and name in node.names:
                 captured_value = self._writer.make(node.parts()[name])
                 if captured_value is not MISSING:
                     scope.assign(name, captured_value)
 
-    def take_items(self, frame: FrameType, loop: SourceLoop, *, is_last: bool = False) -> str:
+    def fast_forward_loop(self, frame: FrameType, loop: SourceLoop, *, is_last: bool = False) -> str:
         """Move a loop whose iterator cannot be seen into: take its items up to the captured one, without its body.
         Return why it is not at its place, or an empty text."""
         graph = self._captured.graph
-        node = self._scope(frame)
-        slots = flow_of(frame.f_code).iterators(frame.f_lasti)
+        node = self._captured_scope(frame)
+        slots = control_flow(frame.f_code).iterator_slots(frame.f_lasti)
         enclosing_loops = [
-            outer for outer in function_of(frame).loops if outer.target and outer.has(loop.statement.first)
+            outer
+            for outer in function_for_frame(frame).loops
+            if outer.target and outer.contains_line(loop.statement.first_line)
         ]
         slots = slots[: len(enclosing_loops)]  # after a round, the frame may still be in an inner loop
         if node is None:
@@ -305,103 +324,107 @@ class ProgramWriter(VariableWriter):
             iterator = node.items[len(slots) - 1]
         else:
             iterator = None
-        if self._other is not None:
-            self._other.heads.append(Head(loop, node, iterator))
-        if loop.target is None or iterator is None or not hides(graph, iterator):
+        if self._donor_rules is not None:
+            self._donor_rules.heads.append(CapturedLoop(loop, node, iterator))
+        if loop.target is None or iterator is None or not has_opaque_source(graph, iterator):
             return ""
 
         iterator_index = iterator[0]
-        counted_nodes = [source.node for source in self._taken]
+        counted_nodes = [source.node for source in self._source_counts]
         is_counted = iterator_index in counted_nodes
-        if not is_counted and not hides(graph, iterator, counted_nodes):
+        if not is_counted and not has_opaque_source(graph, iterator, counted_nodes):
             return ""  # it is written around a source that is read again
         parts = node.parts()
         names = [name for name in stored_names(loop.target) if name in parts]
         counters = {name: parts[name] for name in names if type(parts[name]) is int}
         if is_last and not counters and is_counted:
-            return ""  # ``read_again`` knows how many
+            return ""  # ``reread_sources`` knows how many
 
         variables: Any = scope_of(frame).variables()
         key_of: Callable[[Any], object]
         if counters:
-            key_of = _itself
+            key_of = _identity
             expected = counters
         elif graph[iterator_index].label == "builtins:enumerate" and isinstance(loop.target, ast.Name):
             key_of = operator.itemgetter(0)  # the target holds the count together with the item
             expected = {name: graph[parts[name][0]].items[0] for name in names}
         else:
-            key_of = _content
-            expected = {name: _content(self._writer.make(parts[name])) for name in names}
+            key_of = _content_key
+            expected = {name: _content_key(self._writer.make(parts[name])) for name in names}
         if not expected:
             return ""
 
         def is_at_captured_item() -> bool:
             return all(key_of(variables.get(name)) == expected[name] for name in expected)
 
-        max_items = MAX_ITEMS_A_STEP * (self._captured.step + 1)
-        items = itertools.islice(frames.on_stack(frame, slots[-1]), max_items)
-        if not loop.take_until(items, variables, is_at_captured_item):
-            return f"the loop '{loop.statement.text.text}' did not yield the item at which the snapshot was taken"
-        self._rules.own = {*self._rules.own, iterator_index}
+        max_items = MAX_ITEMS_PER_STEP * (self._captured.step + 1)
+        items = itertools.islice(frames.read_stack(frame, slots[-1]), max_items)
+        if not loop.advance_until(items, variables, is_at_captured_item):
+            return f"the loop '{loop.statement.id.text}' did not yield the item at which the snapshot was taken"
+        self._rules.skipped_nodes = {*self._rules.skipped_nodes, iterator_index}
         return ""
 
     # -- at the arrival ------------------------------------------------------------------------------------------------
 
-    def _must_read(self, then: SourceCount) -> bool:
+    def _must_reread(self, source: SourceCount) -> bool:
         graph = self._captured.graph
-        return self._reads_again or opaque.is_queue(graph[then.node]) or hides(graph, [then.node])
+        return self._reread_all_data or opaque.is_queue(graph[source.node]) or has_opaque_source(graph, [source.node])
 
-    def _name(self, then: SourceCount) -> str:
+    def _source_name(self, source: SourceCount) -> str:
         graph = self._captured.graph
-        for path, node in nodes.below(graph, [0]):
-            if node is graph[then.node]:
+        for path, node in nodes.reachable_nodes(graph, [0]):
+            if node is graph[source.node]:
                 return path
         return "a source"
 
-    def read_again(self, frame: FrameType, own_step: int, alive: Callable[[], None]) -> None:
+    def reread_sources(self, frame: FrameType, user_checkpoint_step: int, on_progress: Callable[[], None]) -> None:
         graph = self._captured.graph
         sources = self._contents.sources
         findings = self._findings
-        to_reread = [saved for saved in self._taken if self._must_read(saved) and saved.node not in self._rules.own]
+        to_reread = [
+            saved
+            for saved in self._source_counts
+            if self._must_reread(saved) and saved.node not in self._rules.skipped_nodes
+        ]
         if not to_reread:
             return
 
         walk = self._contents.walk(scopes(frame))
-        matches = compare.pairs(graph, walk.graph)
+        matches = compare.match_nodes(graph, walk.graph)
         consumed_nodes: set[int] = set()
         for saved in to_reread:
             if saved.node not in matches:
                 continue
             source = walk.objects[matches[saved.node]]
-            name = self._name(saved)
+            name = self._source_name(saved)
             is_filled_early = opaque.is_queue(graph[saved.node])  # its producer has begun before the restore
-            if own_step and is_filled_early:
-                findings.causes_of_other_data.append(OWN_CHECKPOINT_MOVED_DATA)
+            if user_checkpoint_step and is_filled_early:
+                findings.data_mismatch_causes.append(USER_CHECKPOINT_MOVED_DATA)
             if saved.node in consumed_nodes and not sources.is_counted(source):  # its consumer has taken its items
-                self._rules.own = {*self._rules.own, saved.node}
+                self._rules.skipped_nodes = {*self._rules.skipped_nodes, saved.node}
                 continue
 
-            consumed_nodes.update(index for index, _ in opaque.inside(graph, [saved.node]))
-            count, is_estimated = sources.lacking(source, saved, self._captured.step, own_step)
+            consumed_nodes.update(index for index, _ in opaque.iter_upstream(graph, [saved.node]))
+            count, is_estimated = sources.items_to_skip(source, saved, self._captured.step, user_checkpoint_step)
             if is_estimated:
-                findings.unseen.append(f"the place of {name} is estimated")
-            if not own_step and sources.begins_otherwise(source, saved):
-                findings.unseen.append(f"the data order differs: {name} has begun with another batch")
+                findings.unverified.append(f"the place of {name} is estimated")
+            if not user_checkpoint_step and sources.first_batch_differs(source, saved):
+                findings.unverified.append(f"the data order differs: {name} has begun with another batch")
 
-            problem, caveat = sources.take(source, count, name, alive)
+            problem, caveat = sources.skip_items(source, count, name, on_progress)
             if problem:
                 findings.faults.append(problem)
             elif count < 0:
                 findings.faults.append(f"the data source {name} was already read past its saved position")
             if caveat:
-                findings.unseen.append(caveat)
-            self._rules.own = {*self._rules.own, saved.node}
-            self.has_read = True
+                findings.unverified.append(caveat)
+            self._rules.skipped_nodes = {*self._rules.skipped_nodes, saved.node}
+            self.has_reread_data = True
 
-    def write(self, frame: FrameType, arguments: Arguments | None, *, moves: bool) -> dict[str, Any]:
+    def write(self, frame: FrameType, arguments: ForwardArguments | None, *, move_iterators: bool) -> dict[str, Any]:
         self._rules.is_at_forward = arguments is not None
-        process.put(self._captured.notes.settings)
-        self._adapt_to(self._contents.walk(self._roots(frame, arguments)), frame, moves=moves)
+        process.apply_settings(self._captured.metadata.settings)
+        self._adapt_to(self._contents.walk(self._roots(frame, arguments)), frame, move_iterators=move_iterators)
         self.written = self._writer.write(self._roots(frame, arguments))
 
         # The program may wait for a thread later, so a variable in which the loop had put an inert object must exist.
@@ -415,147 +438,162 @@ class ProgramWriter(VariableWriter):
             for variable, part in scope_node.parts().items():
                 is_inert = type(part) is list and graph[part[0]].kind is Kind.INERT
                 if is_inert and type(variable) is str and variable not in variables:
-                    scope.assign(variable, NOTHING)
+                    scope.assign(variable, PLACEHOLDER)
         return self.written
 
-    def _adapt_to(self, present: Walk, frame: FrameType, *, moves: bool) -> None:
+    def _adapt_to(self, walk: WalkResult, frame: FrameType, *, move_iterators: bool) -> None:
         """Fit the graph and the rules to what this process has now."""
         graph = self._captured.graph
-        baseline = self._captured.first
+        baseline = self._captured.baseline_graph
         rules = self._rules
-        clocked = functools.cache(lambda: Clocked(frame, present))  # needed only if some value could be a time
-        lifetime = self._captured.notes.lifetime
+        clocked = functools.cache(lambda: ClockAnalyzer(frame, walk))  # needed only if some value could be a time
+        lifetime = self._captured.metadata.lifetime
         is_new_job = self._changes.is_new_job
-        process.move_clocks(graph, baseline, lifetime, lambda name: clocked().unit(name), is_new_job=is_new_job)
+        process.shift_timestamps(
+            graph, baseline, lifetime, lambda name: clocked().ticks_per_second(name), is_new_job=is_new_job
+        )
 
-        matches = compare.pairs(graph, present.graph)
-        if not moves:
-            iterator_nodes = (index for index, node in enumerate(graph) if node.kind in _MOVED)
-            rules.own = {*rules.own, *iterator_nodes}
-        if self._other is not None:
-            rules.own = {*rules.own, *self._other.own_nodes(matches, present)}
+        matches = compare.match_nodes(graph, walk.graph)
+        if not move_iterators:
+            iterator_nodes = (index for index, node in enumerate(graph) if node.kind in _ITERATOR_KINDS)
+            rules.skipped_nodes = {*rules.skipped_nodes, *iterator_nodes}
+        if self._donor_rules is not None:
+            rules.skipped_nodes = {*rules.skipped_nodes, *self._donor_rules.rank_local_nodes(matches, walk)}
 
         for (
             index,
             live_index,
         ) in matches.items():  # once its variables are written, a generator may end before its first yield
             is_suspended = graph[index].kind is Kind.GENERATOR and graph[index].data > 0
-            if not is_suspended or index in rules.own:
+            if not is_suspended or index in rules.skipped_nodes:
                 continue
-            generator = present.objects[live_index]
-            if type(generator) is types.GeneratorType and not views.yield_of(generator):
+            generator = walk.objects[live_index]
+            if type(generator) is types.GeneratorType and not views.yield_number(generator):
                 next(generator, None)
-        bars.accept_old_tasks(present.objects)
+        bars.accept_old_tasks(walk.objects)
 
-    def write_states(self, frame: FrameType, arguments: Arguments | None, optimizers: Sequence[object]) -> None:
-        with self._contents.shown():
+    def write_optimizer_states(
+        self, frame: FrameType, arguments: ForwardArguments | None, optimizers: Sequence[object]
+    ) -> None:
+        with self._contents.expose_framework_state():
             states = {}
             for index, optimizer in enumerate(optimizers):
                 if optimizer is not MISSING:
-                    for state, location in states_of(optimizer, index):
+                    for state, location in optimizer_state_tensors(optimizer, index):
                         states[location] = state
-            self._writer.write_states(self._roots(frame, arguments), states)
+            self._writer.write_optimizer_aliases(self._roots(frame, arguments), states)
 
-    def check(self, frame: FrameType, arguments: Arguments | None, *, moves: bool) -> None:
-        if self._other is not None:  # much follows from the number of ranks
+    def check(self, frame: FrameType, arguments: ForwardArguments | None, *, move_iterators: bool) -> None:
+        if self._donor_rules is not None:  # much follows from the number of ranks
             return
 
         captured = self._captured
-        with self._contents.shown():
+        with self._contents.expose_framework_state():
             walk = self._contents.walk(self._roots(frame, arguments))
         differences = list(
             compare.differences(
-                captured.graph, captured.first, walk.graph, self._rules.own, self._writer.lost, self._findings.unseen
+                captured.graph,
+                captured.baseline_graph,
+                walk.graph,
+                self._rules.skipped_nodes,
+                self._writer.lost,
+                self._findings.unverified,
             )
         )
 
-        updated = captured.notes.updated
-        if self._taken or updated:
-            matches = compare.pairs(captured.graph, walk.graph)
+        updated = captured.metadata.updated
+        if self._source_counts or updated:
+            matches = compare.match_nodes(captured.graph, walk.graph)
         else:
             matches = {}
-        self._contents.note_updated(walk, {key: matches[index] for key, index in updated if index in matches})
+        self._contents.track_inplace_tensors(walk, {key: matches[index] for key, index in updated if index in matches})
 
-        if moves and arguments is None:
+        if move_iterators and arguments is None:
             self._check_sources(walk, matches)
-        if moves and not self._has_read_step:
+        if move_iterators and not self._has_read_resume_step:
             self._check_settings(differences)
         self._check_loaders()
-        self._check_variables(differences, moves=moves)
+        self._check_variables(differences, move_iterators=move_iterators)
 
-        self.has_read |= self.mover.has_read
-        has_set_position = self.mover.has_set or not all(map(self._must_read, self._taken))
-        self.can_read_again = has_set_position and not self._reads_again
+        self.has_reread_data |= self.mover.has_reread
+        has_set_position = self.mover.has_loaded_state or not all(map(self._must_reread, self._source_counts))
+        self.can_reread_data = has_set_position and not self._reread_all_data
 
-    def _check_sources(self, walk: Walk, matches: dict[int, int]) -> None:
+    def _check_sources(self, walk: WalkResult, matches: dict[int, int]) -> None:
         """Report the counted data sources that are not at their captured positions, and resume counting."""
         positioned = [
-            source.node for source in self._taken if source.node in self._rules.own or not self._must_read(source)
+            source.node
+            for source in self._source_counts
+            if source.node in self._rules.skipped_nodes or not self._must_reread(source)
         ]
-        for source in self._taken:
+        for source in self._source_counts:
             if source.node not in positioned:
-                self._findings.faults.append(f"the read position of {self._name(source)} was not restored")
-        self._contents.sources.go_on(walk, matches, self._taken, positioned)
+                self._findings.faults.append(f"the read position of {self._source_name(source)} was not restored")
+        self._contents.sources.restore_counts(walk, matches, self._source_counts, positioned)
 
     def _check_settings(self, differences: Sequence[compare.VariableDifference]) -> None:
         """Report the settings that differ from those of the captured process."""
-        settings = self._changes.settled(differences, "setting")
+        settings = self._changes.select(differences, "setting")
         if self._changes.is_new_job:
-            self._findings.differences.extend(map(str, settings or self._changes.typed))
+            self._findings.differences.extend(map(str, settings or self._changes.changed_arguments))
         else:  # within one job a set-up differs by chance more often than by the user's hand
-            self._findings.doubts.extend(map(str, settings))
+            self._findings.possible_differences.extend(map(str, settings))
 
     def _check_loaders(self) -> None:
         """Report the problems that occurred while the data loaders were repositioned."""
         findings = self._findings
         mover = self.mover
-        certain = [problem for problem in mover.differences if problem != IN_THREAD or not self.has_read]
+        certain = [
+            problem for problem in mover.differences if problem != READ_BY_OTHER_THREAD or not self.has_reread_data
+        ]
         findings.differences[:0] = certain
         findings.faults.extend(mover.faults)
-        findings.unseen.extend(mover.doubts)
-        findings.unseen.extend(problem for problem in mover.differences if problem not in certain)
+        findings.unverified.extend(mover.warnings)
+        findings.unverified.extend(problem for problem in mover.differences if problem not in certain)
 
-    def _check_variables(self, differences: Sequence[compare.VariableDifference], *, moves: bool) -> None:
+    def _check_variables(self, differences: Sequence[compare.VariableDifference], *, move_iterators: bool) -> None:
         """Report the variables that the training loop had changed and that were not restored."""
         findings = self._findings
-        notes = self._captured.notes
+        notes = self._captured.metadata
         changed = (
-            diff for diff in differences if not diff.is_settled and (diff.then, diff.now) not in self._rules.replaced
+            diff
+            for diff in differences
+            if not diff.is_from_setup and (diff.saved, diff.live) not in self._rules.changed_settings
         )
         unrestored = [diff for diff in changed if not self._is_renamed(diff)]
         if unrestored:
-            findings.differences.extend([str(diff) for diff in unrestored if diff.now != _NOTHING])
+            findings.differences.extend([str(diff) for diff in unrestored if diff.live != _PLACEHOLDER_DESCRIPTION])
             findings.differences.extend(self._writer.problems)
 
         # Snapshots before format 12 do not say which iteration has created an object, so no attempt could do better.
-        can_rebuild = SETUP_DEPTH in notes.learned and moves and not notes.unsought
+        can_rebuild = SETUP_DEPTH_KEY in notes.learned and move_iterators and not notes.unsought
         for diff in unrestored:
-            if diff.now == _NOTHING:
+            if diff.live == _PLACEHOLDER_DESCRIPTION:
                 findings.faults.append(f"{diff.path} holds the result of a call that was skipped during the resume")
             elif diff.is_lost_object and can_rebuild:
-                findings.faults.append(f"{diff.path} ({diff.then}) could not be created again")
+                findings.faults.append(f"{diff.path} ({diff.saved}) could not be created again")
 
-    def _is_renamed(self, found: compare.VariableDifference) -> bool:
-        if type(found.then) is not str:
+    def _is_renamed(self, diff: compare.VariableDifference) -> bool:
+        if type(diff.saved) is not str:
             return False
-        return any(found.then.replace(old, new) == found.now for old, new in self.renames.items())
+        return any(diff.saved.replace(old, new) == diff.live for old, new in self.renames.items())
 
 
 def _is_preserved_in_warmup(node: GraphNode) -> bool:
     """Return whether an object keeps its current state when the variables are set for a warm-up iteration."""
-    if node.kind in _NOT_OF_STRETCH or node.data == views.NAMED:
+    if node.kind in _KINDS_PRESERVED_IN_WARMUP or node.data == views.NAMED:
         return True
     if "training" in node.names or "param_groups" in node.names:  # a module or an optimizer
         return True
-    return node.kind is Kind.PASS and not PassPlace(*node.data).length
+    return node.kind is Kind.PASS and not LoaderPosition(*node.data).length
 
 
-def _itself(value: object) -> object:
+def _identity(value: object) -> object:
     return value
 
 
-def _content(value: object) -> object:
+def _content_key(value: object) -> object:
     """Return something that is equal for equal items."""
-    atoms = [leaf for leaf in leaves([value]) if type(leaf) in ATOMS]
-    tensor_hash = awaited(hash_of_batch(((value,), {})))
+    atoms = [leaf for leaf in nested_items([value]) if type(leaf) in ATOMS]
+    tensor_hash = resolve_hash(hash_batch(((value,), {})))
     return atoms, tensor_hash

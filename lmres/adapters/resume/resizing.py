@@ -12,70 +12,75 @@ import torch
 
 from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.program.registry import ProgramObjects
-from lmres.adapters.proof.proof import ResumeProof, sentence
-from lmres.adapters.resume.other_rank import OtherRank
-from lmres.adapters.resume.progress import Progress
-from lmres.adapters.runtime.interrupts import pass_on
+from lmres.adapters.resume.cross_rank import CrossRankRules
+from lmres.adapters.resume.progress import ProgressRescaler
+from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.runtime.reporter import Reporter
-from lmres.adapters.snapshots.captured import Captured
+from lmres.adapters.snapshots.captured import SnapshotReader
 from lmres.adapters.snapshots.contents import ProgramContents
 from lmres.adapters.variables import nodes
 from lmres.adapters.variables.compare import VariableDifference
 from lmres.adapters.variables.nodes import Kind
-from lmres.adapters.variables.tensors import SOURCE_FIELD, Described, ValueSource
-from lmres.adapters.variables.walk import Walk
+from lmres.adapters.variables.tensors import SOURCE_FIELD, TensorNodeData, ValueSource
+from lmres.adapters.variables.walk import WalkResult
+from lmres.adapters.verification.verifier import ResumeVerifier, join_findings
 from lmres.errors import ReshardRefused
 from lmres.gemini.reading import StepSource
 from lmres.link.settings import ResumeSettings
-from lmres.system.log_output import say
-from lmres.system.torch_names import describe
-from lmres.system.words import counted, first_few
+from lmres.system.formatting import join_truncated, pluralize
+from lmres.system.log_output import write_log_line
+from lmres.system.torch_support import explain_error
 
 
-def resharding(captured: Captured, source: StepSource, settings: ResumeSettings, report: Reporter) -> Resharding:
+def prepare_resharding(
+    captured: SnapshotReader, source: StepSource, settings: ResumeSettings, reporter: Reporter
+) -> Resharding:
     """Check the layout, before the program has made its process group. Raises StateError and ReshardRefused."""
     rank = int(os.environ.get("RANK", "0"))
     world_size = int(os.environ.get("WORLD_SIZE", "1"))
-    resharder = Resharding(source, captured.loaded, rank, world_size, on_progress=report.alive)
+    resharder = Resharding(source, captured.loaded, rank, world_size, on_progress=reporter.mark_progress)
     if settings.exact_only:
         raise ReshardRefused(
-            f"{resharder.change}, so the run would not continue exactly. Set workers.resume: auto, or start it with"
-            f" {counted(resharder.old_count, 'rank')}"
+            f"{resharder.change_text}, so the run would not continue exactly. Set workers.resume: auto, or start it with"
+            f" {pluralize(resharder.old_world_size, 'rank')}"
         )
     captured.reshard(resharder)
     return resharder
 
 
-def report_later(
-    resharded: Resharding, progress: Progress | None, objects: ProgramObjects, settings: Sequence[VariableDifference]
+def make_resize_report(
+    resharded: Resharding,
+    progress: ProgressRescaler | None,
+    objects: ProgramObjects,
+    settings: Sequence[VariableDifference],
 ) -> Callable[[], None]:
     """Return what prints the meaning of the change. Call it after the next step: only then is a learning rate known
     that the program computes by itself. ``objects`` must still have the captured rate."""
-    old_lr = _rate(objects)
+    old_lr = _format_learning_rate(objects)
     details = []
     batch_sizes = None
     if progress is not None:
-        batch_sizes = progress.batch
-        if progress.left is not None:
-            old_steps, new_steps = progress.left
+        batch_sizes = progress.global_batch
+        if progress.remaining_steps is not None:
+            old_steps, new_steps = progress.remaining_steps
             details.append(f"The loop had at most {old_steps} steps left, and now has at most {new_steps}")
         if progress.counters:
-            details.append(f"These counters were converted to the new epoch length: {sentence(progress.counters)}")
+            details.append(f"These counters were converted to the new epoch length: {join_findings(progress.counters)}")
     if settings:
-        details.append(f"These settings of the program take effect: {sentence(settings)}")
-    summary = resharded.meaning(batch_sizes)
+        details.append(f"These settings of the program take effect: {join_findings(settings)}")
+    summary = resharded.summary(batch_sizes)
 
     def report() -> None:
         sentences = [summary]
-        new_lr = _rate(objects)
+        new_lr = _format_learning_rate(objects)
         if old_lr and new_lr:
             sentences.append(f"The learning rate was {old_lr}, and is {new_lr}")
-        say(f"lmres: {'. '.join(sentences + details)}")
+        write_log_line(f"lmres: {'. '.join(sentences + details)}")
 
     return report
 
 
-def _rate(objects: ProgramObjects) -> str:
+def _format_learning_rate(objects: ProgramObjects) -> str:
     for optimizer in objects.optimizers:
         for group in optimizer.param_groups:
             lr = group.get("lr")
@@ -84,43 +89,43 @@ def _rate(objects: ProgramObjects) -> str:
     return ""
 
 
-class OldRank(OtherRank):
+class ResizeRules(CrossRankRules):
     """The rules for the snapshot of a rank from before the change."""
 
     def __init__(
-        self, captured: Captured, contents: ProgramContents, resharded: Resharding, proof: ResumeProof
+        self, captured: SnapshotReader, contents: ProgramContents, resharded: Resharding, verifier: ResumeVerifier
     ) -> None:
         super().__init__(captured, contents)
-        self.progress = Progress(captured, self.heads, resharded.old_count / resharded.count)
+        self.progress = ProgressRescaler(captured, self.heads, resharded.old_world_size / resharded.world_size)
         self._resharded = resharded
-        self._differences = proof.findings.differences
+        self._differences = verifier.findings.differences
 
-    def own_nodes(self, twins: Mapping[int, int], present: Walk) -> set[int]:
+    def rank_local_nodes(self, matches: Mapping[int, int], live_walk: WalkResult) -> set[int]:
         try:
-            self.progress.convert(twins, present, self._contents.baseline.graph)
+            self.progress.convert(matches, live_walk, self._contents.baseline.graph)
         except Exception as error:  # a sampler of the program, for example. The snapshot is worth more than its place
-            pass_on(error)
+            reraise_if_from_signal(error)
             self._differences.append(
-                f"the step counters could not be converted to the new number of ranks ({describe(error):.300})"
+                f"the step counters could not be converted to the new number of ranks ({explain_error(error):.300})"
             )
 
-        unrestorable = self._unrestorable_shards(twins, present)
+        unrestorable = self._unrestorable_shards(matches, live_walk)
         if unrestorable:
             graph = self._captured.graph
             node_ids = {id(graph[index]) for index in unrestorable}
-            names = {path.partition("[")[0] for path, node in nodes.below(graph, [0]) if id(node) in node_ids}
+            names = {path.partition("[")[0] for path, node in nodes.reachable_nodes(graph, [0]) if id(node) in node_ids}
             self._differences.append(
-                f"the tensors in {first_few(sorted(names), 20)} cannot be resharded and are not restored: use DTensors"
+                f"the tensors in {join_truncated(sorted(names), 20)} cannot be resharded and are not restored: use DTensors"
             )
-        return unrestorable | super().own_nodes(twins, present)
+        return unrestorable | super().rank_local_nodes(matches, live_walk)
 
-    def _unrestorable_shards(self, matches: Mapping[int, int], walk: Walk) -> set[int]:
+    def _unrestorable_shards(self, matches: Mapping[int, int], walk: WalkResult) -> set[int]:
         """Return the captured nodes that hold shards which do not fit the new number of ranks."""
         resharded = self._resharded
         trained = [obj for obj in walk.objects if issubclass(type(obj), torch.Tensor) and obj.requires_grad]
         dtensors = [tensor for tensor in trained if hasattr(type(tensor), "device_mesh")]
-        has_new_layout = bool(dtensors) and not resharded.has_donors_boxes(dtensors)
-        items = self._captured.items
+        has_new_layout = bool(dtensors) and not resharded.has_same_shards_as_donor(dtensors)
+        items = self._captured.item_names
         full_shapes = {tuple(tensor.shape) for tensor in trained if tensor.is_leaf}
 
         unrestorable = set()
@@ -128,16 +133,16 @@ class OldRank(OtherRank):
             node = self._captured.graph[index]
             if node.kind not in (Kind.TENSOR, Kind.ARRAY) or node.data[SOURCE_FIELD] != ValueSource.STORED:
                 continue
-            described = Described(*node.data)
+            described = TensorNodeData(*node.data)
             item = items.get(described.where[0], "")
             if not item:
                 continue
 
             live = walk.objects[live_index]
             shape = tuple(described.shape)
-            is_shard = has_new_layout and node.first is not None and resharded.is_like_parameter(item)
+            is_shard = has_new_layout and node.first is not None and resharded.has_shard_shape(item)
             if is_shard and shape == live.shape and shape in full_shapes:
                 is_shard = False  # it has the shape of a whole parameter, then and now
-            if is_shard or (described.is_sharded and not resharded.fits(item, live)):
+            if is_shard or (described.is_sharded and not resharded.can_fill(item, live)):
                 unrestorable.add(index)
         return unrestorable

@@ -12,36 +12,36 @@ from typing import Any
 import torch
 
 from lmres.adapters.capture import restore
-from lmres.adapters.capture.program import walk
+from lmres.adapters.capture.program import walk_modules
 from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.capture.state import TrainingState
-from lmres.adapters.program.registry import KINDS, ProgramObjects
-from lmres.adapters.snapshots.captured import Captured
+from lmres.adapters.program.registry import REGISTRY_NAMES, ProgramObjects
+from lmres.adapters.snapshots.captured import SnapshotReader
 from lmres.adapters.snapshots.contents import ProgramContents
-from lmres.adapters.spi.registry import managed
+from lmres.adapters.spi.registry import managed_modules
 from lmres.adapters.variables import compare, nodes
 from lmres.adapters.variables.frames import MISSING
-from lmres.adapters.variables.nodes import BESIDE, Graph, Kind
-from lmres.adapters.variables.tensors import SHAPE_FIELD, SOURCE_FIELD, Described, ValueSource
+from lmres.adapters.variables.nodes import SYNTHETIC_PREFIX, Graph, Kind
+from lmres.adapters.variables.tensors import SHAPE_FIELD, SOURCE_FIELD, TensorNodeData, ValueSource
 from lmres.errors import ReshardRefused, StateMismatch
 
 _PARALLEL_LISTS = {"optimizers": ("settings", "changing", "others")}
-Found = dict[str, list[Any]]
+RestoreTargets = dict[str, list[Any]]
 """For each kind, the program's object for each captured one; ``MISSING`` where it has none."""
 
 
-def check_model(captured: Captured, fresh: Graph) -> None:
+def check_parameter_shapes(captured: SnapshotReader, setup_graph: Graph) -> None:
     """Raise StateMismatch if the set-up has made a parameter in another shape than the earlier one did."""
-    matches = compare.pairs(captured.first, fresh)
-    for path, node in nodes.below(captured.graph, [0]):
+    matches = compare.match_nodes(captured.baseline_graph, setup_graph)
+    for path, node in nodes.reachable_nodes(captured.graph, [0]):
         if node.kind is not Kind.TENSOR or node.first not in matches or node.data[SOURCE_FIELD] != ValueSource.KEPT:
             continue
-        tensor = Described(*node.data)
+        tensor = TensorNodeData(*node.data)
         if not tensor.is_parameter or not tensor.shape:
             continue
 
-        old_data = captured.first[node.first].data
-        new_data = fresh[matches[node.first]].data
+        old_data = captured.baseline_graph[node.first].data
+        new_data = setup_graph[matches[node.first]].data
         had_shape_after_setup = old_data and old_data[SHAPE_FIELD] == tensor.shape
         if not had_shape_after_setup or not new_data:
             continue
@@ -54,26 +54,26 @@ def check_model(captured: Captured, fresh: Graph) -> None:
             )
 
 
-def counterparts(
-    captured: Captured,
+def find_targets(
+    captured: SnapshotReader,
     written: Mapping[str, object],
     objects: ProgramObjects,
     *,
-    searches: bool,
+    search_heap: bool,
     may_unwrap: bool = False,
-    is_taken: Callable[[object], bool] = lambda _: False,
-) -> Found:
+    is_matched: Callable[[object], bool] = lambda _: False,
+) -> RestoreTargets:
     """Return the program's objects. ``written``: what a writer has returned. ``searches``: look for the models that
     no variable has shown among all objects of the process. ``is_taken``: whether one stands for another captured
     one. ``may_unwrap``: a model may stand for its missing wrapper too, as when one rank needs no DDP."""
     meta = captured.loaded.meta
-    targets: Found = {}
-    for kind in KINDS:
-        targets[kind] = [written.get(f"{BESIDE}{kind} {index}", MISSING) for index in range(len(meta[kind]))]
+    targets: RestoreTargets = {}
+    for kind in REGISTRY_NAMES:
+        targets[kind] = [written.get(f"{SYNTHETIC_PREFIX}{kind} {index}", MISSING) for index in range(len(meta[kind]))]
 
-    for kind in KINDS[1:]:  # one of another class is named by the restore
+    for kind in REGISTRY_NAMES[1:]:  # one of another class is named by the restore
         matched_ids = set(map(id, targets[kind]))
-        unmatched = [obj for obj in getattr(objects, kind) if id(obj) not in matched_ids and not is_taken(obj)]
+        unmatched = [obj for obj in getattr(objects, kind) if id(obj) not in matched_ids and not is_matched(obj)]
         missing_indices = [index for index, target in enumerate(targets[kind]) if target is MISSING]
         if len(unmatched) == len(missing_indices):
             for index, obj in zip(missing_indices, unmatched, strict=True):
@@ -81,9 +81,9 @@ def counterparts(
 
     models = targets["roots"]
     for index, model in enumerate(models):
-        if model is MISSING and searches:
-            candidates = _search(meta["roots"][index], models, objects)
-            available = [module for module in candidates if not is_taken(module)]
+        if model is MISSING and search_heap:
+            candidates = _find_matching_modules(meta["roots"][index], models, objects)
+            available = [module for module in candidates if not is_matched(module)]
             if available:
                 models[index] = available[0]
             elif may_unwrap and candidates:
@@ -91,28 +91,28 @@ def counterparts(
     return targets
 
 
-def _search(
-    captured: Mapping[str, Any], taken: Sequence[torch.nn.Module], objects: ProgramObjects
+def _find_matching_modules(
+    captured: Mapping[str, Any], matched_models: Sequence[torch.nn.Module], objects: ProgramObjects
 ) -> list[torch.nn.Module]:
     """Return the modules with these parameters. First come those that were called, that an optimizer trains, and the
     outermost ones."""
-    expected_names = {restore.unwrapped(name) for name, _ in captured["parameters"]}
+    expected_names = {restore.strip_wrapper_prefixes(name) for name, _ in captured["parameters"]}
     groups = (group for optimizer in objects.optimizers for group in optimizer.param_groups)
     trained_ids = {id(parameter) for group in groups for parameter in group["params"]}
-    matched_ids = {id(module) for root in taken if root is not MISSING for _, module in walk(root)}
+    matched_ids = {id(module) for root in matched_models if root is not MISSING for _, module in walk_modules(root)}
 
     candidates = []
     for module in (obj for obj in gc.get_objects() if issubclass(type(obj), torch.nn.Module)):
         if "_modules" not in vars(module) or id(module) in matched_ids:
             continue
-        submodules = list(walk(module))
+        submodules = list(walk_modules(module))
         parameters = {}
         for prefix, submodule in submodules:
             for name, parameter in submodule._parameters.items():
                 if parameter is not None:
                     parameters[prefix + name] = parameter
 
-        if parameters and set(map(restore.unwrapped, parameters)) == expected_names:
+        if parameters and set(map(restore.strip_wrapper_prefixes, parameters)) == expected_names:
             was_called = module in objects.roots
             is_trained = not trained_ids.isdisjoint(map(id, parameters.values()))
             priority = (was_called, is_trained, len(submodules))
@@ -122,13 +122,13 @@ def _search(
     return [module for _, module in candidates]
 
 
-def put(
-    captured: Captured,
-    found: Found,
+def load_state(
+    captured: SnapshotReader,
+    targets: RestoreTargets,
     contents: ProgramContents,
     objects: ProgramObjects,
     tensors: Mapping[str, torch.Tensor],
-    left_out: list[str],
+    problems: list[str],
     resharding: Resharding | None = None,
     before_copy: Callable[[Sequence[torch.Tensor]], None] = lambda tensors: None,
 ) -> None:
@@ -140,52 +140,56 @@ def put(
     extra_tensors = [pair for pair in loaded.meta["extra_tensors"] if pair[0] in tensors]
     meta = {**loaded.meta, "generators": [], "extra_tensors": extra_tensors}
 
-    for kind in KINDS:
-        last_used = captured.notes.used[kind]
+    for kind in REGISTRY_NAMES:
+        last_used = captured.metadata.used[kind]
         # Objects that were not in use may have been garbage that Python had not collected.
         missing = [
             index
-            for index, target in enumerate(found[kind])
+            for index, target in enumerate(targets[kind])
             if target is MISSING and last_used[index] >= captured.step - 1
         ]
-        matched = [index for index, target in enumerate(found[kind]) if target is not MISSING]
-        if missing and captured.has_graph and any(target is not MISSING for target in found["optimizers"]):
-            missing = [index for index in missing if _is_held(captured.graph, f"{BESIDE}{kind} {index}")]
+        matched = [index for index, target in enumerate(targets[kind]) if target is not MISSING]
+        if missing and captured.has_graph and any(target is not MISSING for target in targets["optimizers"]):
+            missing = [index for index in missing if _is_reachable(captured.graph, f"{SYNTHETIC_PREFIX}{kind} {index}")]
 
         if missing:
             label = kind.replace("roots", "models")
             problem = f"the number of {label} was {len(matched) + len(missing)}, but is {len(matched)} here"
             if resharding is not None and kind == "optimizers":  # such as one that is sharded only now
-                raise ReshardRefused(f"{resharding.change}, and the program's optimizers do not match the saved ones")
+                raise ReshardRefused(
+                    f"{resharding.change_text}, and the program's optimizers do not match the saved ones"
+                )
             if kind == "roots" and not matched:
                 raise StateMismatch(problem)
-            left_out.append(problem)
+            problems.append(problem)
 
         for key in (kind, *_PARALLEL_LISTS.get(kind, ())):
             meta[key] = [meta[key][index] for index in matched]
-        getattr(objects, kind).reset([found[kind][index] for index in matched], [last_used[index] for index in matched])
+        getattr(objects, kind).reset(
+            [targets[kind][index] for index in matched], [last_used[index] for index in matched]
+        )
 
-    objects_by_kind: dict[str, Any] = {kind: tuple(getattr(objects, kind)) for kind in KINDS}
-    state = TrainingState(**objects_by_kind, extra_tensors=tensors, states=dict(contents.added))
+    objects_by_kind: dict[str, Any] = {kind: tuple(getattr(objects, kind)) for kind in REGISTRY_NAMES}
+    state = TrainingState(**objects_by_kind, extra_tensors=tensors, states=dict(contents.added_states))
     try:
-        with contents.shown():
-            restore.apply(state, replace(loaded, meta=meta), left_out, resharding, before_copy)
+        with contents.expose_framework_state():
+            restore.apply(state, replace(loaded, meta=meta), problems, resharding, before_copy)
     except restore.Misfit as error:
         raise StateMismatch(str(error)) from error
 
 
-def _is_held(graph: Graph, name: str) -> bool:
+def _is_reachable(graph: Graph, name: str) -> bool:
     """Return whether a variable that is still needed leads to this object. The model of the last round may be in
     none."""
     roots = graph[0].parts()
-    scopes = (part for key, part in roots.items() if not key.startswith(BESIDE))
-    return any(node is graph[roots[name][0]] for part in scopes for _, node in nodes.below(graph, part))
+    scopes = (part for key, part in roots.items() if not key.startswith(SYNTHETIC_PREFIX))
+    return any(node is graph[roots[name][0]] for part in scopes for _, node in nodes.reachable_nodes(graph, part))
 
 
-def put_internals(captured: Captured, found: Found) -> None:
+def load_framework_state(captured: SnapshotReader, targets: RestoreTargets) -> None:
     """Restore what the frameworks keep beside tensors. All ranks call it, after ``put``."""
-    for root, states in zip(found["roots"], captured.notes.internals, strict=False):
+    for root, states in zip(targets["roots"], captured.metadata.internals, strict=False):
         if root is MISSING:
             continue
-        for (framework, part), state in zip(managed(root), states, strict=False):
+        for (framework, part), state in zip(managed_modules(root), states, strict=False):
             framework.restore_internals(part, state)

@@ -25,43 +25,43 @@ from types import FrameType
 import torch
 
 from lmres.adapters.capture import rng
-from lmres.adapters.program.engine import Arguments, ProgramEngine
-from lmres.adapters.program.outputs import clearing, places, repeats
-from lmres.adapters.program.route import Route, Site
+from lmres.adapters.program.call_path import CallPath, LoopSite
+from lmres.adapters.program.engine import ForwardArguments, ProgramEngine
+from lmres.adapters.program.hyperparameters import HyperparameterUpdater
+from lmres.adapters.program.outputs import clearing, places, repeated_file_ops
 from lmres.adapters.program.source import SourceLoop
-from lmres.adapters.program.tuning import Tuning
-from lmres.adapters.proof import ranks
-from lmres.adapters.proof.proof import ResumeProof, sentence
-from lmres.adapters.proof.step_hashes import READS_AGAIN, StepHashes
-from lmres.adapters.resume import building, resizing, restore, stateful_files
-from lmres.adapters.resume.arrival import Arrival
-from lmres.adapters.resume.attempt import VARIABLES, ResumeAttempt, VariableWriter
-from lmres.adapters.resume.changes import Changes
+from lmres.adapters.resume import resizing, restore, stateful_files, warmup
+from lmres.adapters.resume.attempt import VARIABLES_LABEL, ResumeAttempt, VariableWriter
+from lmres.adapters.resume.deferred_reads import DeferredReads
 from lmres.adapters.resume.identity import IdentityCheck
-from lmres.adapters.resume.old.writer import OldWriter
+from lmres.adapters.resume.old.writer import LegacyWriter
 from lmres.adapters.resume.program_writer import ProgramWriter
-from lmres.adapters.resume.resizing import OldRank
+from lmres.adapters.resume.resizing import ResizeRules
+from lmres.adapters.resume.restore_point import RestorePoint
 from lmres.adapters.resume.sandbox import Sandbox
 from lmres.adapters.resume.seeker import Seeker
-from lmres.adapters.resume.unread import UnreadTensors
-from lmres.adapters.runtime.interrupts import pass_on
+from lmres.adapters.resume.setup_changes import SetupChanges
+from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.runtime.reporter import Reporter
-from lmres.adapters.snapshots import own_checkpoint
-from lmres.adapters.snapshots.captured import Captured
-from lmres.adapters.snapshots.contents import ProgramContents, states_of
-from lmres.adapters.snapshots.own_checkpoint import OwnCheckpoints
-from lmres.adapters.spi.engine import NO_REPEAT
+from lmres.adapters.snapshots import user_checkpoints
+from lmres.adapters.snapshots.captured import SnapshotReader
+from lmres.adapters.snapshots.contents import ProgramContents, optimizer_state_tensors
+from lmres.adapters.snapshots.user_checkpoints import UserCheckpointHooks
+from lmres.adapters.spi.engine import NO_REPEATED_STEPS_KEY
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import Kind
-from lmres.adapters.variables.scopes import stack
-from lmres.adapters.variables.walk import Walk
+from lmres.adapters.variables.scopes import program_stack
+from lmres.adapters.variables.walk import WalkResult
 from lmres.adapters.variables.write import TooShort
+from lmres.adapters.verification import ranks
+from lmres.adapters.verification.step_hashes import REREAD_DATA, StepHashes
+from lmres.adapters.verification.verifier import ResumeVerifier, join_findings
 from lmres.errors import CaptureError, ResumeError, StateError, StateMismatch, VaultError
-from lmres.gemini.client.mapped import Restored
+from lmres.gemini.client.mapped import RestoredSnapshot
 from lmres.link.settings import ResumeSettings
-from lmres.system.linux import dividing_time
-from lmres.system.log_output import say
-from lmres.system.torch_names import describe
+from lmres.system.linux import mtime_barrier
+from lmres.system.log_output import write_log_line
+from lmres.system.torch_support import explain_error
 
 Failure = ResumeError | VaultError
 LAST_ATTEMPT = 2
@@ -69,7 +69,7 @@ LAST_ATTEMPT = 2
 
 
 @dataclass(slots=True)
-class _SetUp:
+class _InSetup:
     """The state while the program runs its set-up."""
 
     attempt: ResumeAttempt
@@ -80,8 +80,8 @@ class _Seeking:
     """The state from the end of the set-up until the arrival."""
 
     attempt: ResumeAttempt
-    arrival: Arrival
-    builder: building.Builder | None = None
+    restore_point: RestorePoint
+    warmup_controller: warmup.WarmupController | None = None
     """None if no rounds run."""
     has_stale_models: bool = False
     """Variables were written since the models were last restored."""
@@ -89,18 +89,18 @@ class _Seeking:
     @property
     def writer(self) -> ProgramWriter | None:
         """Writes the variables at the place to which the seeker leads now. Only a graph can be written there."""
-        if self.builder is not None:
-            return self.builder.writer
-        if isinstance(self.arrival.writer, ProgramWriter):
-            return self.arrival.writer
+        if self.warmup_controller is not None:
+            return self.warmup_controller.writer
+        if isinstance(self.restore_point.writer, ProgramWriter):
+            return self.restore_point.writer
         return None
 
     @property
-    def steps(self) -> int:
+    def warmup_steps(self) -> int:
         """The steps that the rounds have made."""
-        if self.builder is None:
+        if self.warmup_controller is None:
             return 0
-        return self.builder.steps
+        return self.warmup_controller.steps
 
 
 class Resumer:
@@ -122,124 +122,133 @@ class Resumer:
         self,
         engine: ProgramEngine,
         contents: ProgramContents,
-        own: OwnCheckpoints,
-        proof: ResumeProof,
+        user_checkpoints: UserCheckpointHooks,
+        verifier: ResumeVerifier,
         hashes: StepHashes,
         settings: ResumeSettings,
-        restored: Restored,
-        report: Reporter,
+        restored: RestoredSnapshot,
+        reporter: Reporter,
         *,
-        on_arrival: Callable[[Restored], None],
+        on_restored: Callable[[RestoredSnapshot], None],
         fail: Callable[[Failure], None],
     ) -> None:
         self._engine = engine
         self._settings = settings
-        self._report = report
+        self._reporter = reporter
         self._step = restored.step
-        self._on_arrival = on_arrival
+        self._on_restored = on_restored
         self._on_failure = fail
-        self._moves = settings.resume != "env"
+        self._move_iterators = settings.resume != "env"
         """False if the program begins its loop at the step by itself, so that its iterators stay where they are."""
         self._writes_objects_early = not settings.failures or settings.hides_own_checkpoints
         """Outer loops get their captured objects too, unless that may have caused the last failure."""
 
-        report.loaded(restored.bytes)
-        captured = _read(restored)
-        if restored.other:
-            resharding = resizing.resharding(captured, restored.other, settings, report)
+        reporter.report_state_loaded(restored.bytes)
+        captured = _parse_snapshot(restored)
+        if restored.reshard_source:
+            resharding = resizing.prepare_resharding(captured, restored.reshard_source, settings, reporter)
         else:
             resharding = None
         is_borrowed = restored.source == "replica" and restored.origin < 0  # in quorum mode; no vault has given it
-        deferred_reads = UnreadTensors(lambda: self._seeker.watch_all_calls(), self._failing)  # noqa: PLW0108 (made below)
-        sandbox = Sandbox(engine, functools.partial(places.is_of_loop, engine), deferred_reads.at_c_call)
+        deferred_reads = DeferredReads(lambda: self._seeker.watch_all_calls(), self._fail_on_error)  # noqa: PLW0108 (made below)
+        sandbox = Sandbox(engine, functools.partial(places.is_loop_output, engine), deferred_reads.on_c_call)
         self._sandbox = sandbox
-        clearing.spare(engine, lambda: sandbox.is_in_set_up)
+        clearing.protect_outputs(engine, lambda: sandbox.is_in_setup)
 
         resize_rules = None
         if resharding and captured.has_graph:
-            resize_rules = OldRank(captured, contents, resharding, proof)
+            resize_rules = ResizeRules(captured, contents, resharding, verifier)
         attempt = ResumeAttempt(
             engine=engine,
             contents=contents,
-            own=own,
-            proof=proof,
+            user_checkpoints=user_checkpoints,
+            verifier=verifier,
             hashes=hashes,
             settings=settings,
-            report=report,
+            reporter=reporter,
             sandbox=sandbox,
-            unread=deferred_reads,
+            deferred_reads=deferred_reads,
             restored=restored,
             captured=captured,
-            writer_class=ProgramWriter if captured.has_graph else OldWriter,
+            writer_class=ProgramWriter if captured.has_graph else LegacyWriter,
             resharding=resharding,
-            old_rank=resize_rules,
-            is_shared=is_borrowed or bool(resharding and resharding.shares_donor),
+            resize_rules=resize_rules,
+            is_snapshot_shared=is_borrowed or bool(resharding and resharding.shares_donor),
         )
-        self._state: _SetUp | _Seeking | None = _SetUp(attempt)
+        self._state: _InSetup | _Seeking | None = _InSetup(attempt)
         """None once the program trains."""
 
-        with attempt.part("the snapshot's metadata"):
-            _recall(attempt)
+        with attempt.best_effort("the snapshot's metadata"):
+            _restore_engine_state(attempt)
         self._hide_checkpoints()
-        if not attempt.is_shared:
-            stateful_files.set_aside_before_setup(
-                captured.notes.set_up.files, functools.partial(places.is_of_loop, engine)
+        if not attempt.is_snapshot_shared:
+            stateful_files.back_up_before_setup(
+                captured.metadata.set_up.files, functools.partial(places.is_loop_output, engine)
             )
 
         # A snapshot from the end of the loop always needs its route, since no forward may follow.
-        can_seek = self._moves and not settings.direct and captured.route.running
-        if can_seek or captured.route.exit:
-            call_path = captured.route
+        can_seek = self._move_iterators and not settings.direct and captured.call_path.running
+        if can_seek or captured.call_path.exit:
+            call_path = captured.call_path
         else:
-            call_path = Route((), ())
+            call_path = CallPath((), ())
         match_any_caller = settings.failures > 0
         if not (
-            call_path.running and self._moves and captured.has_graph
+            call_path.running and self._move_iterators and captured.has_graph
         ):  # else the ranks meet at the end of the set-up
             self._await_shared_part()
         self._seeker: Seeker = Seeker(
-            call_path, self, sandbox, deferred_reads, is_loose=match_any_caller, after_refusal=self._mend
+            call_path,
+            self,
+            sandbox,
+            deferred_reads,
+            match_any_caller=match_any_caller,
+            after_blocked_call=self._replace_placeholders,
         )
 
-        own.register_save_hook(sandbox.before_save)
-        contents.passes.report_errors(functools.partial(hashes.lessons.keep, other_data=True))
+        user_checkpoints.register_save_hook(sandbox.before_save)
+        contents.passes.set_error_callback(functools.partial(hashes.retry_hints.record, other_data=True))
         needs_loaded_values = settings.is_new_job and settings.check_identity
         if not settings.failures and not needs_loaded_values:  # a late read may have been the failure
-            own.register_save_hook(lambda _: deferred_reads.read_all())
+            user_checkpoints.register_save_hook(lambda _: deferred_reads.read_all())
             deferred_reads.install()
-        with attempt.part("the position in the training loop"):
-            attempt.writer_class.prepare(self._attempt, self._seeker, moves=self._moves)
+        with attempt.best_effort("the position in the training loop"):
+            attempt.writer_class.prepare(self._attempt, self._seeker, move_iterators=self._move_iterators)
 
     def _await_shared_part(self) -> None:
         """Wait until the snapshot is whole. The set-up has needed only its notes. Raises VaultError."""
         attempt = self._attempt
 
         def on_wait() -> None:
-            self._report.alive()
-            ranks.note_fetching()
+            self._reporter.mark_progress()
+            ranks.announce_fetching()
 
-        if attempt.restored.rest is not None:
-            complete = attempt.restored.rest(on_wait)
+        if attempt.restored.await_remainder is not None:
+            complete = attempt.restored.await_remainder(on_wait)
             if complete is None or complete.own != attempt.restored.own:
                 raise VaultError(
                     f"the snapshot of step {self._step} was replaced or lost while the program's setup ran"
                 )
-            attempt.captured.loaded = _read(complete).loaded
-            self._state = _SetUp(replace(attempt, restored=complete))
+            attempt.captured.loaded = _parse_snapshot(complete).loaded
+            self._state = _InSetup(replace(attempt, restored=complete))
 
     def _hide_checkpoints(self) -> None:
         """Hide the program's checkpoints from a set-up that has failed. That holds until the resume has worked, or
         until the set-up has failed without them too."""
-        hints = self._attempt.hashes.lessons
-        should_hide = hints.before.get("hides")
+        hints = self._attempt.hashes.retry_hints
+        should_hide = hints.previous.get("hides")
         if self._settings.has_set_up_failed:
             should_hide = should_hide is None
-            hints.keep(hides=should_hide)
+            hints.record(hides=should_hide)
 
-        if (should_hide or self._settings.hides_own_checkpoints) and self._moves:
-            clearing.hide(functools.partial(places.is_of_loop, self._engine), lambda: self._sandbox.is_in_set_up)
+        if (should_hide or self._settings.hides_own_checkpoints) and self._move_iterators:
+            clearing.hide_checkpoints(
+                functools.partial(places.is_loop_output, self._engine), lambda: self._sandbox.is_in_setup
+            )
             if should_hide and os.environ.get("RANK", "0") == "0":
-                say("lmres: the program's setup failed; retrying it without the checkpoints that the program saved")
+                write_log_line(
+                    "lmres: the program's setup failed; retrying it without the checkpoints that the program saved"
+                )
 
     @property
     def _attempt(self) -> ResumeAttempt:
@@ -252,153 +261,155 @@ class Resumer:
         return self._state
 
     @property
-    def _builder(self) -> building.Builder | None:
+    def _warmup_controller(self) -> warmup.WarmupController | None:
         if isinstance(self._state, _Seeking):
-            return self._state.builder
+            return self._state.warmup_controller
         return None
 
     @property
-    def _has_own_fallback(self) -> bool:
+    def _can_use_user_checkpoint(self) -> bool:
         """Whether the program has loaded its own checkpoint of the snapshot's step, and may continue from that."""
         state = self._state
-        if not isinstance(state, _Seeking) or state.arrival.own_step != self._step:
+        if not isinstance(state, _Seeking) or state.restore_point.user_checkpoint_step != self._step:
             return False
-        needs_snapshot = state.attempt.keeps_step or self._settings.exact_only or self._settings.is_finished
-        return self._moves and not needs_snapshot
+        needs_snapshot = state.attempt.must_use_snapshot or self._settings.exact_only or self._settings.is_finished
+        return self._move_iterators and not needs_snapshot
 
     # -- failing -------------------------------------------------------------------------------------------------------
 
     @contextlib.contextmanager
-    def _failing(self) -> Iterator[None]:
+    def _fail_on_error(self) -> Iterator[None]:
         """Run our code, and end the process if it raises. It may wait for other ranks or for batches, so its time is
         not limited. The agent notices if it hangs."""
         try:
             with self._engine.ours:
-                self._report.alive()
+                self._reporter.mark_progress()
                 yield
         except TooShort as error:  # without its loop a new job would train the epochs once more
             message = f"the program cannot continue at step {self._step}: {error}"
-            if self._settings.is_new_job and not self._has_own_fallback:
+            if self._settings.is_new_job and not self._can_use_user_checkpoint:
                 self._fail(StateMismatch(message))
             else:
                 self._fail(ResumeError(message))
         except (ResumeError, StateError) as error:
             self._fail(error)
         except Exception as error:
-            pass_on(error)
-            self._fail(ResumeError(f"the state of step {self._step} could not be restored: {describe(error)}"))
+            reraise_if_from_signal(error)
+            self._fail(ResumeError(f"the state of step {self._step} could not be restored: {explain_error(error)}"))
 
     def _fail(self, error: Failure) -> None:
         self.stop()
         self._on_failure(error)
         raise error
 
-    def _not_arrived(self, what: str) -> str:
-        running = self._attempt.captured.route.running
-        message = f"the program {what} before it could resume at step {self._step}"
+    def _seek_failure_message(self, event: str) -> str:
+        running = self._attempt.captured.call_path.running
+        message = f"the program {event} before it could resume at step {self._step}"
         if running:
             message += f" in the loop {running[-1]}"
         return message
 
-    def _ended_early(self, what: str) -> ResumeError:
+    def _early_exit_error(self, event: str) -> ResumeError:
         """Return the error for a program that has left its loop, or has ended. If the new settings of a new job may be
         the cause, the snapshot does not fit the program, and no further attempt would help."""
-        has_new_settings = isinstance(self._state, _Seeking) and self._state.arrival.writer.has_new_settings
-        if self._settings.is_new_job and has_new_settings and not self._has_own_fallback:
-            return StateMismatch(self._not_arrived(what))
-        return ResumeError(self._not_arrived(what))
+        has_new_settings = isinstance(self._state, _Seeking) and self._state.restore_point.writer.has_new_settings
+        if self._settings.is_new_job and has_new_settings and not self._can_use_user_checkpoint:
+            return StateMismatch(self._seek_failure_message(event))
+        return ResumeError(self._seek_failure_message(event))
 
-    def stop(self, *, keeps_files: bool = False) -> None:
+    def stop(self, *, restore_files: bool = False) -> None:
         """Stop seeking. Unread tensors stay guarded, since the program may still save them. Without ``keeps_files``
         its open files stay scratch files: it has failed, or this is a forked child."""
         self._seeker.stop()
-        if self._builder is not None:
-            self._builder.stop()
-        self._sandbox.end(keeps_files=keeps_files)
+        if self._warmup_controller is not None:
+            self._warmup_controller.stop()
+        self._sandbox.end(restore_files=restore_files)
 
-    # -- called by the seeker; see ``Stops`` ---------------------------------------------------------------------------
+    # -- called by the seeker; see ``SeekListener`` ---------------------------------------------------------------------------
 
-    def at_first_loop(self, frame: FrameType) -> None:
-        with self._failing():
-            self._engine.loops.setup.at_first_loop(frame)
-            self._end_set_up(frame)
+    def on_first_loop(self, frame: FrameType) -> None:
+        with self._fail_on_error():
+            self._engine.loops.setup.on_first_loop(frame)
+            self._end_setup(frame)
             if self._state is not None:
                 self._sandbox.begin()
-            if self._builder is not None:
-                self._builder.begin()
+            if self._warmup_controller is not None:
+                self._warmup_controller.begin()
 
-    def _mend(self, frame: FrameType) -> None:
+    def _replace_placeholders(self, frame: FrameType) -> None:
         """Give the variables that a refused call has filled their captured values."""
-        with self._failing(), self._attempt.part(VARIABLES):
+        with self._fail_on_error(), self._attempt.best_effort(VARIABLES_LABEL):
             if (writer := self._seeking.writer) is not None:
-                writer.replace_nothing(frame)
+                writer.replace_placeholders(frame)
 
-    def at_ended(self, frame: FrameType, loop: SourceLoop, number: int) -> None:
-        self._sandbox.excuse()
-        with self._failing(), self._attempt.part(VARIABLES):
+    def on_loop_skipped(self, frame: FrameType, loop: SourceLoop, index: int) -> None:
+        self._sandbox.record_skip()
+        with self._fail_on_error(), self._attempt.best_effort(VARIABLES_LABEL):
             state = self._seeking
-            state.arrival.keep_own_flags(frame)
+            state.restore_point.save_stop_flags(frame)
             state.has_stale_models = True
             if state.writer is not None:
-                state.writer.leave_out(frame, loop, number, is_deep=self._writes_objects_early)
-                state.arrival.put_back_own_flags(frame)
+                state.writer.write_skipped_loop(frame, loop, index, is_deep=self._writes_objects_early)
+                state.restore_point.restore_stop_flags(frame)
 
-    def at_head(self, frame: FrameType, loop: SourceLoop, *, is_last: bool) -> None:
-        with self._failing():
+    def on_loop_head(self, frame: FrameType, loop: SourceLoop, *, is_last: bool) -> None:
+        with self._fail_on_error():
             state = self._seeking
             writer = state.writer
 
             # A program that has saved at the end of its loop begins with the round after it.
-            is_after_exit = state.attempt.captured.route.exit and state.arrival.own_step == self._step
-            is_first_iteration = not state.steps and not is_after_exit
+            is_after_exit = (
+                state.attempt.captured.call_path.exit and state.restore_point.user_checkpoint_step == self._step
+            )
+            is_first_iteration = not state.warmup_steps and not is_after_exit
             if writer is not None and is_first_iteration:
-                iterations_ahead = writer.rounds_ahead(frame, loop)
-                if self._leave_if_ahead(iterations_ahead):
+                iterations_ahead = writer.iterations_ahead(frame, loop)
+                if self._use_user_checkpoint_if_ahead(iterations_ahead):
                     return
-            if self._seeker.is_running:
+            if self._seeker.is_in_warmup:
                 return
 
-            state.arrival.keep_own_flags(frame)
-            if is_last and state.builder is not None and state.builder.at_last_head(frame):
+            state.restore_point.save_stop_flags(frame)
+            if is_last and state.warmup_controller is not None and state.warmup_controller.on_innermost_head(frame):
                 return
 
-            with state.attempt.part("the position in the training loop"):
+            with state.attempt.best_effort("the position in the training loop"):
                 if writer is not None:
-                    problem = writer.take_items(frame, loop, is_last=is_last)
-                    if problem and writer is state.arrival.writer:
+                    problem = writer.fast_forward_loop(frame, loop, is_last=is_last)
+                    if problem and writer is state.restore_point.writer:
                         _record_position_problem(state.attempt, problem)
             if is_last:
-                self._arrive(frame, None)
+                self._restore_snapshot(frame, None)
                 return
 
-            with state.attempt.part(VARIABLES):
+            with state.attempt.best_effort(VARIABLES_LABEL):
                 state.has_stale_models = True
                 if writer is not None:
                     writer.write_early(frame, is_deep=self._writes_objects_early)
-                    state.arrival.put_back_own_flags(frame)
+                    state.restore_point.restore_stop_flags(frame)
 
-    def is_lost(self, site: Site) -> None:
-        if self._builder is not None and self._builder.may_leave(site):
+    def on_loop_exited(self, site: LoopSite) -> None:
+        if self._warmup_controller is not None and self._warmup_controller.may_exit_loop(site):
             return
 
-        with self._failing():
+        with self._fail_on_error():
             state = self._seeking
-            was_loop_empty = state.writer is not None and not state.writer.written and not state.steps
-            if was_loop_empty and self._leave_if_ahead(1):
-                if self._engine.ending is not None:
-                    self._engine.ending.notify_empty_loop()
-            elif state.attempt.captured.route.exit and not self._moves:  # its loop had no round left
-                program_frame = stack(sys._getframe())[-1]
-                self._arrive(program_frame, None)
+            was_loop_empty = state.writer is not None and not state.writer.written and not state.warmup_steps
+            if was_loop_empty and self._use_user_checkpoint_if_ahead(1):
+                if self._engine.end_listener is not None:
+                    self._engine.end_listener.notify_empty_loop()
+            elif state.attempt.captured.call_path.exit and not self._move_iterators:  # its loop had no round left
+                program_frame = program_stack(sys._getframe())[-1]
+                self._restore_snapshot(program_frame, None)
             else:
-                raise self._ended_early(f"left its loop {site}")
+                raise self._early_exit_error(f"left its loop {site}")
 
     # -- called by the engine; see ``ResumeListener`` ------------------------------------------------------------------
 
-    def starts_at_step(self) -> None:
-        self._moves = False
-        if isinstance(self._state, _SetUp) and not self._state.attempt.captured.route.exit:
-            self._seeker.drop_route()
+    def on_explicit_start(self) -> None:
+        self._move_iterators = False
+        if isinstance(self._state, _InSetup) and not self._state.attempt.captured.call_path.exit:
+            self._seeker.clear_call_path()
 
     def before_module(self, module: torch.nn.Module) -> None:
         """Restore the models early if an outer loop evaluates before it trains. Most do not, and a large state takes
@@ -407,57 +418,63 @@ class Resumer:
         if not isinstance(state, _Seeking):
             return
 
-        if state.builder is not None and self._seeker.is_running:
-            with self._failing():
-                state.builder.rounds.before_module(module, sys._getframe())
-                if state.attempt.unread:
-                    with contextlib.suppress(StateMismatch), rng.kept_rng():
-                        state.arrival.put_models({}, [], searches=True)
-                    state.attempt.unread.end()
+        if state.warmup_controller is not None and self._seeker.is_in_warmup:
+            with self._fail_on_error():
+                state.warmup_controller.runner.before_module(module, sys._getframe())
+                if state.attempt.deferred_reads:
+                    with contextlib.suppress(StateMismatch), rng.preserve_rng():
+                        state.restore_point.restore_models({}, [], search_heap=True)
+                    state.attempt.deferred_reads.end()
         elif state.has_stale_models:
             writer = state.writer
-            if writer is None or writer is not state.arrival.writer:
+            if writer is None or writer is not state.restore_point.writer:
                 return
             state.has_stale_models = False
-            with self._failing(), contextlib.suppress(StateMismatch), rng.kept_rng():  # it may be built later
-                state.arrival.put_models(writer.written, [], searches=False)
+            with self._fail_on_error(), contextlib.suppress(StateMismatch), rng.preserve_rng():  # it may be built later
+                state.restore_point.restore_models(writer.written, [], search_heap=False)
 
-    def at_forward(self, frame: FrameType, arguments: Arguments, *, is_in_loop: bool) -> None:
+    def on_forward(self, frame: FrameType, arguments: ForwardArguments, *, is_in_loop: bool) -> None:
         attempt = self._attempt
-        if self._builder is not None and self._seeker.is_running and is_in_loop:
-            with self._failing():
-                self._builder.at_forward(frame, arguments)
+        if self._warmup_controller is not None and self._seeker.is_in_warmup and is_in_loop:
+            with self._fail_on_error():
+                self._warmup_controller.on_forward(frame, arguments)
 
-        may_belong_to_setup = not is_in_loop and attempt.captured.notes.is_in_loop
+        may_belong_to_setup = not is_in_loop and attempt.captured.metadata.is_in_loop
         if may_belong_to_setup and not attempt.writer_class.trains_without_loop(self._engine, frame):
             return
-        if not self._seeker.has_route:
-            with self._failing():
-                if isinstance(self._state, _SetUp):
-                    self._end_set_up(frame)
-                if self._state is not None and self._seeking.arrival.writer.is_due(frame, moves=self._moves):
-                    self._arrive(frame, arguments)
+        if not self._seeker.has_call_path:
+            with self._fail_on_error():
+                if isinstance(self._state, _InSetup):
+                    self._end_setup(frame)
+                if self._state is not None and self._seeking.restore_point.writer.is_restore_point(
+                    frame, move_iterators=self._move_iterators
+                ):
+                    self._restore_snapshot(frame, arguments)
 
-    def stepped_in_loop(self) -> None:
-        with self._failing():
-            if self._builder is not None and self._seeker.is_running:
-                self._builder.stepped()
-            elif not (isinstance(self._state, _Seeking) and self._state.arrival.writer.may_step()):
-                raise ResumeError(self._not_arrived("ran an optimizer step"))
+    def on_step_in_loop(self) -> None:
+        with self._fail_on_error():
+            if self._warmup_controller is not None and self._seeker.is_in_warmup:
+                self._warmup_controller.on_step()
+            elif not (isinstance(self._state, _Seeking) and self._state.restore_point.writer.may_step()):
+                raise ResumeError(self._seek_failure_message("ran an optimizer step"))
 
-    def ended(self) -> None:
+    def on_program_end(self) -> None:
         self.stop()
         has_stopped_itself = self._attempt.stop.cause in ("clock", "other")
-        if isinstance(self._state, _SetUp) and has_stopped_itself and self._attempt.own.before_load is not None:
+        if (
+            isinstance(self._state, _InSetup)
+            and has_stopped_itself
+            and self._attempt.user_checkpoints.variables_before_load is not None
+        ):
             return  # with its own checkpoint, a program that had stopped itself has decided not to begin its loop
         if self._engine.objects.optimizers.count or self._engine.phase != "setup":  # else it has only printed its usage
-            self._on_failure(self._ended_early("ended"))
+            self._on_failure(self._early_exit_error("ended"))
 
     # -- transitions ---------------------------------------------------------------------------------------------------
 
-    def _end_set_up(self, frame: FrameType) -> None:
+    def _end_setup(self, frame: FrameType) -> None:
         """Begin to seek, unless the program continues from its own checkpoint."""
-        assert isinstance(self._state, _SetUp)
+        assert isinstance(self._state, _InSetup)
         try:
             self._await_shared_part()
         except VaultError as error:  # no fault of the resume
@@ -465,58 +482,72 @@ class Resumer:
 
         engine = self._engine
         attempt = self._attempt
-        captured_setup = attempt.captured.notes.set_up
+        captured_setup = attempt.captured.metadata.set_up
         contents = attempt.contents
-        engine.end_set_up()
-        self._report.seeks()
+        engine.start_seeking()
+        self._reporter.report_seeking()
         # Before the walk, which takes samples of the other tensors.
-        attempt.unread.keep_only(_restored_tensors(attempt))
-        setup_walk = contents.begin(frame)
-        schedules = Tuning(engine.objects, setup_walk.objects)
+        attempt.deferred_reads.read_all_except(_restored_tensors(attempt))
+        setup_walk = contents.take_baseline(frame)
+        schedules = HyperparameterUpdater(engine.objects, setup_walk.objects)
 
         rank0_step = 0
-        if attempt.asks_rank_0:
-            rank0_step = ranks.ask()
+        if attempt.follows_rank0:
+            rank0_step = ranks.wait_for_start_step()
         if rank0_step:
-            attempt.own.assume_load()  # this rank may have got its values from there
+            attempt.user_checkpoints.assume_load()  # this rank may have got its values from there
 
         writer = None
-        with attempt.part(VARIABLES, is_needed=True):
-            changes = Changes(captured_setup, contents.set_up, attempt.own.before_load, self._settings.is_new_job)
-            writer = attempt.writer_class.after_set_up(attempt, frame, setup_walk, changes)
+        with attempt.best_effort(VARIABLES_LABEL, required=True):
+            changes = SetupChanges(
+                captured_setup,
+                contents.setup_metadata,
+                attempt.user_checkpoints.variables_before_load,
+                self._settings.is_new_job,
+            )
+            writer = attempt.writer_class.after_setup(attempt, frame, setup_walk, changes)
             self._compare_jobs(writer)
 
-        step = rank0_step or self._step_of_own_checkpoint(writer, setup_walk)
+        step = rank0_step or self._user_checkpoint_step(writer, setup_walk)
         user_checkpoint_step = step if step > 1 else 0  # 1 stands for any load
-        restore_point = Arrival(attempt, writer, schedules, user_checkpoint_step)
+        restore_point = RestorePoint(attempt, writer, schedules, user_checkpoint_step)
         state = _Seeking(attempt, restore_point)
         self._state = state
         if writer is not None:
-            with self._sandbox.at_ends():
-                places.complete(engine, writer.renames, captured_setup.files, contents.set_up.files)
+            with self._sandbox.seek_to_end_after():
+                places.copy_previous_outputs(
+                    engine, writer.renames, captured_setup.files, contents.setup_metadata.files
+                )
 
         use_user_checkpoint = self._prefers_user_checkpoint(step, writer)
         if attempt.captured.has_graph and writer is not None:
             files = [node.data[0] for node in attempt.captured.graph if node.kind is Kind.FILE]
-            self._sandbox.note_files(setup_walk.objects, files)
+            self._sandbox.register_open_files(setup_walk.objects, files)
 
         if use_user_checkpoint:
-            self._use_own_checkpoint(step)
-        elif self._settings.failures >= LAST_ATTEMPT and self._has_own_fallback:
-            self._use_own_checkpoint(step, "the position in the training loop cannot be restored")
-        elif self._seeker.has_route and state.writer is not None and self._moves and not attempt.proof.is_alone:
-            controller = building.Builder(attempt, self._seeker, state.writer, self._failing, restore_point.own_step)
-            if controller.agree(setup_walk):
-                state.builder = controller
+            self._use_user_checkpoint(step)
+        elif self._settings.failures >= LAST_ATTEMPT and self._can_use_user_checkpoint:
+            self._use_user_checkpoint(step, "the position in the training loop cannot be restored")
+        elif (
+            self._seeker.has_call_path
+            and state.writer is not None
+            and self._move_iterators
+            and not attempt.verifier.is_local_only
+        ):
+            controller = warmup.WarmupController(
+                attempt, self._seeker, state.writer, self._fail_on_error, restore_point.user_checkpoint_step
+            )
+            if controller.agree_on_warmup(setup_walk):
+                state.warmup_controller = controller
 
     def _prefers_user_checkpoint(self, step: int, writer: VariableWriter | None) -> bool:
         """Return whether to continue from the user checkpoint of ``step`` instead of the snapshot."""
         attempt = self._attempt
-        is_at_loop_exit = step == self._step and attempt.captured.route.exit
-        if is_at_loop_exit and writer is not None and self._moves and not attempt.keeps_step:
+        is_at_loop_exit = step == self._step and attempt.captured.call_path.exit
+        if is_at_loop_exit and writer is not None and self._move_iterators and not attempt.must_use_snapshot:
             # The program must begin as under plain torchrun if the snapshot would end its loop.
-            is_needed = ranks.decides() and attempt.stop.needs_own_checkpoint(writer.at_set_up)
-            (any_rank_needs_it,) = ranks.of_any_rank([is_needed], "stop")
+            is_needed = ranks.is_primary() and attempt.stop.needs_user_checkpoint(writer.setup_differences)
+            (any_rank_needs_it,) = ranks.reduce_any([is_needed], "stop")
             return any_rank_needs_it
         return step > self._step
 
@@ -530,99 +561,107 @@ class Resumer:
             return
 
         changed: list[object] = []
-        if not self._attempt.asks_rank_0:
-            identity = IdentityCheck(self._attempt, writer.at_set_up)
+        if not self._attempt.follows_rank0:
+            identity = IdentityCheck(self._attempt, writer.setup_differences)
             if self._settings.check_identity and (differences := identity.differences()):
                 run_id = shlex.quote(os.environ.get("LMRES_RUN_ID", "RUN"))
                 raise StateMismatch(
-                    f"this job differs from the training run that saved step {self._step}: {sentence(differences)}. "
+                    f"this job differs from the training run that saved step {self._step}: {join_findings(differences)}. "
                     f"Give lmres run a new --id to start from the beginning, or --id={run_id} to continue that run"
                 )
             if identity.changed_sources:
-                files = sentence(identity.changed_sources)
-                say(f"lmres: this job continues from step {self._step} with edited code: {files}")
-            changed += identity.other_start()
+                files = join_findings(identity.changed_sources)
+                write_log_line(f"lmres: this job continues from step {self._step} with edited code: {files}")
+            changed += identity.initialization_differences()
 
         if self._attempt.resharding is not None:  # which says what changes
             return
         changed += writer.compare_jobs(self._settings.job_began_s)
-        if changed and self._settings.is_finished and self._engine.ending is not None:
+        if changed and self._settings.is_finished and self._engine.end_listener is not None:
             error = StateMismatch(
                 f"the run already finished at step {self._step}, so this job would not train although its data or"
-                f" settings differ: {sentence(changed)}"
+                f" settings differ: {join_findings(changed)}"
             )
-            self._engine.ending.set_empty_loop_callback(functools.partial(self._fail, error))
+            self._engine.end_listener.set_empty_loop_callback(functools.partial(self._fail, error))
 
-    def _step_of_own_checkpoint(self, writer: VariableWriter | None, fresh: Walk) -> int:
+    def _user_checkpoint_step(self, writer: VariableWriter | None, setup_walk: WalkResult) -> int:
         """Return the step of the checkpoint that the program has loaded, and tell the other ranks. It is at least 1 if
         it has loaded one, and not after the snapshot if the later steps were given up."""
         attempt = self._attempt
-        if attempt.asks_rank_0 or attempt.proof.is_alone:
+        if attempt.follows_rank0 or attempt.verifier.is_local_only:
             return 0
 
         step = 0
-        if attempt.own.before_load is not None:
-            differences = writer.at_set_up if writer is not None else ()
+        if attempt.user_checkpoints.variables_before_load is not None:
+            differences = writer.setup_differences if writer is not None else ()
             infer_step = functools.partial(
-                own_checkpoint.step_of,
+                user_checkpoints.infer_loaded_step,
                 attempt.captured,
                 self._engine.objects,
-                fresh.objects,
+                setup_walk.objects,
                 attempt.hashes,
                 differences,
             )
             step = infer_step()
-            if attempt.unread and max(step, attempt.hashes.last_saved_step()) > self._step:  # its weights tell best
-                attempt.unread.read_all()
+            if (
+                attempt.deferred_reads and max(step, attempt.hashes.last_saved_step()) > self._step
+            ):  # its weights tell best
+                attempt.deferred_reads.read_all()
                 step = infer_step()
             step = max(1, step)
-        if attempt.keeps_step or not self._moves:
+        if attempt.must_use_snapshot or not self._move_iterators:
             step = min(step, self._step)
 
         output_names = writer.renames.values() if writer is not None else ()
-        ranks.tell(step, output_names)
+        ranks.publish_start_step(step, output_names)
         return step
 
-    def _leave_if_ahead(self, rounds: int) -> bool:
+    def _use_user_checkpoint_if_ahead(self, iterations: int) -> bool:
         """Continue from the program's own checkpoint if its first loop begins so many rounds after the captured one."""
-        is_ahead = rounds > 0 and self._attempt.own.before_load is not None and not self._attempt.keeps_step
+        is_ahead = (
+            iterations > 0
+            and self._attempt.user_checkpoints.variables_before_load is not None
+            and not self._attempt.must_use_snapshot
+        )
         if is_ahead:
-            self._use_own_checkpoint(self._step + rounds)
+            self._use_user_checkpoint(self._step + iterations)
         return is_ahead
 
-    def _use_own_checkpoint(self, step: int, problem: str = "") -> None:
-        self._engine.learned[NO_REPEAT] = True
-        self._attempt.proof.elsewhere(step, self._step, problem)
-        self._leave(step, [])
+    def _use_user_checkpoint(self, step: int, problem: str = "") -> None:
+        self._engine.learned[NO_REPEATED_STEPS_KEY] = True
+        self._attempt.verifier.report_user_checkpoint(step, self._step, problem)
+        self._start_training(step, [])
 
-    def _arrive(self, frame: FrameType, arguments: Arguments | None) -> None:
+    def _restore_snapshot(self, frame: FrameType, arguments: ForwardArguments | None) -> None:
         """Restore the snapshot. ``arguments``: those of the forward that begins; None at the head of the loop."""
         state = self._seeking
         attempt = self._attempt
         start_s = time.perf_counter()
-        self.stop(keeps_files=True)
-        stepped = state.arrival.restore(frame, arguments, moves=self._moves, has_rounds=state.builder is not None)
+        self.stop(restore_files=True)
+        stepped = state.restore_point.restore(
+            frame, arguments, move_iterators=self._move_iterators, has_warmup=state.warmup_controller is not None
+        )
         duration_ms = (time.perf_counter() - start_s) * 1000
-        self._report.restored(self._step, attempt.restored.source, attempt.restored.bytes, duration_ms)
+        self._reporter.report_restored(self._step, attempt.restored.source, attempt.restored.bytes, duration_ms)
 
-        writer = state.arrival.writer
+        writer = state.restore_point.writer
         sample = attempt.contents.fingerprint(with_buffers=True)
-        strategy = _describe_strategy(state.steps, has_reread_data=writer.has_read)
-        attempt.proof.restored(self._step, sample, strategy, writer.can_read_again)
+        strategy = _describe_strategy(state.warmup_steps, has_reread_data=writer.has_reread_data)
+        attempt.verifier.on_restored(self._step, sample, strategy, writer.can_reread_data)
         if attempt.resharding is None:
-            self._on_arrival(attempt.restored)
-        self._leave(self._step, stepped)
+            self._on_restored(attempt.restored)
+        self._start_training(self._step, stepped)
 
-    def _leave(self, step: int, stepped: list[int]) -> None:
-        """Let the program train from this step on. ``stepped``: see ``ProgramEngine.go_on``."""
-        self.stop(keeps_files=True)
-        self._attempt.unread.end()
-        places.note_loop(self._engine)
-        repeats.allow(self._engine)
+    def _start_training(self, step: int, stepped: list[int]) -> None:
+        """Let the program train from this step on. ``stepped``: see ``ProgramEngine.start_training``."""
+        self.stop(restore_files=True)
+        self._attempt.deferred_reads.end()
+        places.record_loop_start(self._engine)
+        repeated_file_ops.install(self._engine)
         self._attempt.contents.passes.drop_batches()
-        self._seeking.arrival.writer.release()
+        self._seeking.restore_point.writer.release()
         self._state = None  # it holds the snapshot, and the objects of the set-up
-        self._engine.go_on(step, stepped)
+        self._engine.start_training(step, stepped)
 
 
 def _describe_strategy(warmup_steps: int, *, has_reread_data: bool) -> str:
@@ -640,37 +679,37 @@ def _describe_strategy(warmup_steps: int, *, has_reread_data: bool) -> str:
 
 def _record_position_problem(attempt: ResumeAttempt, problem: str) -> None:
     """Record that a loop did not reach its captured item."""
-    if attempt.captured.notes.taken is not None and attempt.old_rank is None:
-        attempt.proof.findings.faults.append(problem)
+    if attempt.captured.metadata.taken is not None and attempt.resize_rules is None:
+        attempt.verifier.findings.faults.append(problem)
     else:
-        attempt.proof.findings.differences.append(problem)
+        attempt.verifier.findings.differences.append(problem)
 
 
-def _read(restored: Restored) -> Captured:
+def _parse_snapshot(restored: RestoredSnapshot) -> SnapshotReader:
     try:
-        return Captured(restored)
+        return SnapshotReader(restored)
     except (CaptureError, KeyError) as error:
         raise StateError(f"the state of step {restored.step} cannot be read: {error}") from error
 
 
-def _recall(attempt: ResumeAttempt) -> None:
+def _restore_engine_state(attempt: ResumeAttempt) -> None:
     """Take over what the earlier process knew, so that the set-up runs as it did there."""
-    attempt.captured.check_notes()
+    attempt.captured.validate_metadata()
     engine = attempt.engine
-    notes = attempt.captured.notes
+    notes = attempt.captured.metadata
 
-    now_s = dividing_time()
+    now_s = mtime_barrier()
     captured_s = now_s if notes.time is None else notes.time
-    engine.recall(notes.learned, [*notes.lost_times, (captured_s, now_s)])
-    engine.count_evaluations(counts=notes.evaluation_counts)
-    engine.learned.pop(NO_REPEAT, None)
-    if attempt.hashes.lessons.before.get("other_data"):
-        engine.learned[READS_AGAIN] = True
+    engine.restore_metadata(notes.learned, [*notes.lost_times, (captured_s, now_s)])
+    engine.set_eval_is_training(enabled=notes.evaluation_counts)
+    engine.learned.pop(NO_REPEATED_STEPS_KEY, None)
+    if attempt.hashes.retry_hints.previous.get("other_data"):
+        engine.learned[REREAD_DATA] = True
 
     if attempt.resharding is None:
-        attempt.proof.expect(notes.process)
-    if not attempt.is_shared:  # else it would draw another rank's numbers
-        attempt.contents.seed_as_at_first(attempt.captured.initial_rng)
+        attempt.verifier.load_expected(notes.process)
+    if not attempt.is_snapshot_shared:  # else it would draw another rank's numbers
+        attempt.contents.restore_initial_rng(attempt.captured.initial_rng)
 
 
 def _restored_tensors(attempt: ResumeAttempt) -> Iterator[torch.Tensor]:
@@ -678,10 +717,10 @@ def _restored_tensors(attempt: ResumeAttempt) -> Iterator[torch.Tensor]:
     objects = attempt.engine.objects
     yield from objects.parameters(())
     for optimizer in objects.optimizers:
-        for state, _ in states_of(optimizer, 0):
+        for state, _ in optimizer_state_tensors(optimizer, 0):
             yield state
 
-    models = restore.counterparts(attempt.captured, {}, objects, searches=True)["roots"]
+    models = restore.find_targets(attempt.captured, {}, objects, search_heap=True)["roots"]
     for model in models:
         if model is not MISSING:
             yield from model.parameters()

@@ -7,7 +7,7 @@ training run again.
    open at the arrival, it goes on in the real one (``scratch``). In the set-up this holds for files that the loop has
    written, such as a log that is opened with ``w``. Without a route to follow, all before the first forward is set-up.
 2. Whatever else would change a file, start a command or send something is *refused*: an exception ends the program's
-   call that has led there. That call returns ``NOTHING``, and the program goes on behind it. To catch the exception,
+   call that has led there. That call returns ``PLACEHOLDER``, and the program goes on behind it. To catch the exception,
    each call of the program's own code is wrapped, just before Python makes it.
    SQLite refuses changes by itself, and its error ends the call in the same way.
 3. Files that a round creates are removed afterwards, and ``silence`` holds back the rest of what it would show.
@@ -34,42 +34,49 @@ from typing import Any, Literal
 
 from lmres.adapters.interpose import patches, profile_hook, table, training_thread
 from lmres.adapters.interpose.imports import when_imported
-from lmres.adapters.interpose.patches import untraced
+from lmres.adapters.interpose.patches import skip_compilation
 from lmres.adapters.program.outputs import places
 from lmres.adapters.resume import silence, stateful_files
 from lmres.adapters.resume.scratch import ScratchFiles
 from lmres.adapters.runtime import device_waits
 from lmres.adapters.spi.engine import Position
 from lmres.adapters.variables import frames
-from lmres.adapters.variables.bytecode import flow_of
+from lmres.adapters.variables.bytecode import control_flow
 from lmres.adapters.variables.names import is_walked
-from lmres.adapters.variables.scopes import is_program, module_of, stack
-from lmres.system.linux import dividing_time
-from lmres.system.own_failure import SKIPPED_CALL
+from lmres.adapters.variables.scopes import is_user_file, module_of, program_stack
+from lmres.system.internal_errors import SKIPPED_CALL
+from lmres.system.linux import mtime_barrier
 
-_CACHES = re.compile(
+_CACHE_PATH = re.compile(
     r"__pycache__|/\.cache/(torch|huggingface|triton|flashinfer|matplotlib)|torchinductor|/\.triton/|\.lock$"
     r"|^/(dev/(?!shm/)|proc/)"
 )
-_COMPILERS = ("torch._inductor.", "torch.utils.cpp_extension", "triton.")
-_CHANGES = {"os.remove": 1, "os.rmdir": 1, "os.truncate": 1, "shutil.rmtree": 1, "os.rename": 2, "shutil.move": 2}
+_COMPILER_MODULES = ("torch._inductor.", "torch.utils.cpp_extension", "triton.")
+_FILE_CHANGE_EVENTS = {
+    "os.remove": 1,
+    "os.rmdir": 1,
+    "os.truncate": 1,
+    "shutil.rmtree": 1,
+    "os.rename": 2,
+    "shutil.move": 2,
+}
 """Events of Python's audit hooks, each with the number of its paths."""
-_COMMANDS = ("subprocess.Popen", "os.system", "os.exec", "os.posix_spawn", "os.spawn")
-_REQUEST = re.compile(rb"(?!GET|HEAD|OPTIONS|CONNECT)([A-Z]+ \S+) HTTP/")
-_READS_REMOTELY = re.compile(
+_COMMAND_EVENTS = ("subprocess.Popen", "os.system", "os.exec", "os.posix_spawn", "os.spawn")
+_MUTATING_REQUEST = re.compile(rb"(?!GET|HEAD|OPTIONS|CONNECT)([A-Z]+ \S+) HTTP/")
+_REMOTE_READ_NAME = re.compile(
     r"_?(ls|info|cat|get|head|list|exists|is|find|glob|walk|du|size|set_session|inner_fetch|fetch|connect)"
 )
-_CALLBACK = re.compile(r"_?(on|log|save|write|flush|upload|push)(_|$)")
+_CALLBACK_NAME = re.compile(r"_?(on|log|save|write|flush|upload|push)(_|$)")
 _SAVERS = {("torch.serialization", "save"): "f", ("safetensors.torch", "save_file"): "filename"}
 _WRITERS = {"torch.serialization": ("_open_zipfile_writer", 0), "safetensors.torch": ("serialize_file", 1)}
 """What the ``_SAVERS`` call to write a file without ``open``, each with the position of the path."""
-_OF_SET_UP = frozenset({"os.rename", "os.utime", "sys.settrace"})
+_SETUP_EVENTS = frozenset({"os.rename", "os.utime", "sys.settrace"})
 """The audit events that matter before the sandbox closes."""
 _DEBUGGERS = ("pdb", "bdb", "ipdb.__main__", "pudb", "debugpy.public_api")
-_LOOKS_AT_CALLER = frozenset(
+_CALLER_SENSITIVE_MODULES = frozenset(
     {"builtins", "sys", "inspect", "typing", "collections", "enum", "warnings", "logging", *_DEBUGGERS}
 )
-_SENDS = ("send", "sendall", "sendto", "sendmsg")
+_SEND_METHODS = ("send", "sendall", "sendto", "sendmsg")
 
 
 class RefusedCall(BaseException):
@@ -79,20 +86,20 @@ class RefusedCall(BaseException):
 class _Nothing:
     """What a refused call returns. It takes whatever is done to a response or to a file."""
 
-    def _self(self, *args: object, **kwargs: object) -> _Nothing:
+    def _return_self(self, *args: object, **kwargs: object) -> _Nothing:
         return self
 
-    __call__ = _self
-    __enter__ = _self
-    __getitem__ = _self
-    __add__ = _self
-    __radd__ = _self
-    __sub__ = _self
-    __rsub__ = _self
-    __mul__ = _self
-    __rmul__ = _self
-    __truediv__ = _self
-    __rtruediv__ = _self
+    __call__ = _return_self
+    __enter__ = _return_self
+    __getitem__ = _return_self
+    __add__ = _return_self
+    __radd__ = _return_self
+    __sub__ = _return_self
+    __rsub__ = _return_self
+    __mul__ = _return_self
+    __rmul__ = _return_self
+    __truediv__ = _return_self
+    __rtruediv__ = _return_self
 
     def __getattr__(self, name: str) -> _Nothing:
         if name.startswith("__"):
@@ -116,7 +123,7 @@ class _Nothing:
 
 
 _Nothing.__name__ = SKIPPED_CALL  # Python puts this name into its error messages
-NOTHING = _Nothing()
+PLACEHOLDER = _Nothing()
 
 
 class Sandbox:
@@ -125,44 +132,47 @@ class Sandbox:
     ``on_c_call`` gets each C function that the program calls while the sandbox is closed."""
 
     WATCHED = frozenset({"save", "async_save", "save_file", "open", "sync", *silence.WATCHED})
-    """The names of the functions that ``at_call`` looks at."""
+    """The names of the functions that ``on_call`` looks at."""
 
     def __init__(
-        self, engine: Position, is_of_loop: Callable[[str], bool], on_c_call: Callable[[object], None] = lambda _: None
+        self,
+        engine: Position,
+        is_loop_output: Callable[[str], bool],
+        on_c_call: Callable[[object], None] = lambda _: None,
     ) -> None:
-        self.refused: list[str] = []
-        self.excuses = 0
+        self.blocked_effects: list[str] = []
+        self.skip_count = 0
         """Rises with each refusal and each loop that is left out."""
-        self._after_refusal: Callable[[], None] = lambda: None
+        self._after_blocked_call: Callable[[], None] = lambda: None
         self._before_new_tracer: Callable[[], None] = lambda: None
         self._engine = engine
-        self._is_of_loop = is_of_loop
+        self._is_loop_output = is_loop_output
         self._on_c_call = on_c_call
-        self._since_s = 0.0
+        self._closed_at_s = 0.0
         self._stage: Literal["set-up", "closed", "ended"] = "set-up"
         self._is_opening = False
-        self._threads: set[int | None] = set()
+        self._setup_threads: set[int | None] = set()
         self._scratch = ScratchFiles()
-        self.at_ends = self._scratch.at_ends
+        self.seek_to_end_after = self._scratch.seek_to_end_after
         self._muted_writers = contextlib.ExitStack()
-        self._touched: set[str] = set()
+        self._touched_files: set[str] = set()
         """Files of the loop whose modification time the setup has renewed."""
-        self._saved: list[str] = []
-        self._folders: list[str] = []
+        self._new_files: list[str] = []
+        self._new_directories: list[str] = []
         """Those that a round has made."""
         self._databases: dict[Any, bool] = {}
         """The connections that only read for now, and whether each was in a transaction."""
-        self._silence: silence.RoundSilence | None = None
+        self._silencer: silence.WarmupSilencer | None = None
 
-        self._open: Any = builtins.open
-        patched = functools.wraps(self._open)(functools.partial(self._opened))
+        self._original_open: Any = builtins.open
+        patched = functools.wraps(self._original_open)(functools.partial(self._patched_open))
         for owner in (builtins, io):
-            patches.put(table.SANDBOX, owner, "open", patched)
+            patches.set_attribute(table.SANDBOX, owner, "open", patched)
         for module, (name, position) in _WRITERS.items():
             wrap = functools.partial(self._wrap_writer, name, position)
             when_imported(module, wrap, "the program's setup may overwrite a checkpoint that its training loop wrote")
-        for method in (Sandbox._guarded, Sandbox._exempted, Sandbox._on_audit, Sandbox._on_profile):
-            untraced(method.__code__)
+        for method in (Sandbox._call_guarded, Sandbox._call_exempt, Sandbox._on_audit, Sandbox._on_profile):
+            skip_compilation(method.__code__)
         sys.addaudithook(functools.partial(Sandbox._on_audit, self))
 
     @property
@@ -170,86 +180,86 @@ class Sandbox:
         return self._stage == "closed" and not self._engine.inside
 
     @property
-    def is_in_set_up(self) -> bool:
-        return self._stage == "set-up" and not self._is_free
+    def is_in_setup(self) -> bool:
+        return self._stage == "set-up" and not self._is_exempt
 
     def guards(self, frame: FrameType) -> bool:
         """Return whether a refusal ends only a call of this frame, and not the frame itself. In a round that holds for
         the callbacks of libraries too, or one rank would leave out the rest of its step."""
         if not self.is_guarding:
             return False
-        if is_program(frame.f_code.co_filename):
+        if is_user_file(frame.f_code.co_filename):
             return True
-        if self._silence is None or not _CALLBACK.match(frame.f_code.co_name):
+        if self._silencer is None or not _CALLBACK_NAME.match(frame.f_code.co_name):
             return False
         module = module_of(frame)
         return is_walked(module) and not module.startswith("torch.")
 
     @property
-    def _is_free(self) -> bool:
+    def _is_exempt(self) -> bool:
         """Whether a loader, a forward, a backward or our own code runs in this thread."""
         return bool(self._engine.inside) and (training_thread.is_current() or device_waits.is_in_backward())
 
-    def after_refusals(self, trace_again: Callable[[], None]) -> None:
+    def set_blocked_call_hook(self, hook: Callable[[], None]) -> None:
         """Call this function after each refused call. Python drops a trace function that has raised."""
-        self._after_refusal = trace_again
+        self._after_blocked_call = hook
 
-    def before_new_tracers(self, expect: Callable[[], None]) -> None:
+    def set_new_tracer_hook(self, hook: Callable[[], None]) -> None:
         """Call this function whenever code outside of lmres is about to set a trace function."""
-        self._before_new_tracer = expect
+        self._before_new_tracer = hook
 
-    def excuse(self) -> None:
+    def record_skip(self) -> None:
         """Note that code was left out. An error after that ends only the call around it."""
-        self.excuses += 1
+        self.skip_count += 1
 
-    def watch_calls(self, *, is_on: bool) -> None:
+    def watch_c_calls(self, *, enabled: bool) -> None:
         """Look at the calls of C functions, or stop that."""
         if self._stage != "closed":
             return
-        if not is_on:
+        if not enabled:
             profile_hook.remove(self._on_profile)
         elif not profile_hook.add(self._on_profile):
             self._watch_sends()
 
     def _watch_sends(self) -> None:
-        """Watch sockets without a profile function. ``_guarded`` shows the other C functions that the program calls."""
-        if patches.is_installed(table.SENDS):
+        """Watch sockets without a profile function. ``_call_guarded`` shows the other C functions that the program calls."""
+        if patches.is_installed(table.SOCKET_SENDS):
             return
 
         def wrap_send(original: Callable[..., object]) -> Callable[..., object]:
             def send(*args: object, **kwargs: object) -> object:
                 if self.is_guarding and training_thread.is_current():
-                    self._at_send(sys._getframe(1))
+                    self._on_send(sys._getframe(1))
                 return original(*args, **kwargs)
 
             return send
 
-        for name in _SENDS:
-            patches.wrap(table.SENDS, socket.socket, name, wrap_send)
+        for name in _SEND_METHODS:
+            patches.wrap(table.SOCKET_SENDS, socket.socket, name, wrap_send)
         if (ssl := sys.modules.get("ssl")) is not None:
-            patches.wrap(table.SENDS, ssl.SSLSocket, "send", wrap_send)
+            patches.wrap(table.SOCKET_SENDS, ssl.SSLSocket, "send", wrap_send)
 
-    def begin_round(self) -> None:
-        if self._silence is None:
-            self._silence = silence.RoundSilence(self._refuse, self.guards)
+    def begin_warmup(self) -> None:
+        if self._silencer is None:
+            self._silencer = silence.WarmupSilencer(self._block, self.guards)
 
-    def note_forward(self) -> None:
-        if self._silence is not None:
-            self._silence.has_forward = True
+    def record_forward(self) -> None:
+        if self._silencer is not None:
+            self._silencer.has_seen_forward = True
 
-    def end_round(self, *, waits: bool = True) -> None:
-        silencer, self._silence = self._silence, None
+    def end_warmup(self, *, wait: bool = True) -> None:
+        silencer, self._silencer = self._silencer, None
         if silencer is not None:
             with silencer:
-                if waits:
-                    silencer.settle()
+                if wait:
+                    silencer.wait_for_new_threads()
 
     def before_save(self, _: bool) -> None:
-        """Refuse a save in another thread during a round. ``at_call`` sees only the main one."""
-        if self._silence is not None and not training_thread.is_current():
-            self._refuse("a checkpoint save")
+        """Refuse a save in another thread during a round. ``on_call`` sees only the main one."""
+        if self._silencer is not None and not training_thread.is_current():
+            self._block("a checkpoint save")
 
-    def note_files(self, objects: Iterable[object], positioned: Iterable[str]) -> None:
+    def register_open_files(self, objects: Iterable[object], positioned: Iterable[str]) -> None:
         """Learn of the program's open files, before ``begin``.
 
         Args:
@@ -261,20 +271,20 @@ class Sandbox:
 
     def begin(self) -> None:
         """Refuse outside effects from now on. Call it at the end of the set-up."""
-        self._since_s = dividing_time()
+        self._closed_at_s = mtime_barrier()
         self._stage = "closed"
-        self._threads = {thread.ident for thread in threading.enumerate()} - {training_thread.ident}
-        self._scratch.divert()
-        self.watch_calls(is_on=True)
+        self._setup_threads = {thread.ident for thread in threading.enumerate()} - {training_thread.ident}
+        self._scratch.redirect_open_files()
+        self.watch_c_calls(enabled=True)
 
-    def end(self, *, keeps_files: bool = True) -> None:
+    def end(self, *, restore_files: bool = True) -> None:
         """Allow everything again. With ``keeps_files``, the files that the program has open go on in the real ones."""
-        self.watch_calls(is_on=False)
+        self.watch_c_calls(enabled=False)
         self._stage = "ended"
-        patches.remove(table.SENDS)
-        patches.remove(table.HIDING)
+        patches.remove(table.SOCKET_SENDS)
+        patches.remove(table.HIDDEN_CHECKPOINTS)
         patches.remove(table.SANDBOX)
-        self.end_round(waits=False)
+        self.end_warmup(wait=False)
 
         for database, was_in_transaction in self._databases.items():
             with contextlib.suppress(database.Error):  # it is closed
@@ -283,30 +293,30 @@ class Sandbox:
                     database.rollback()
         self._databases = {}
 
-        if keeps_files:
+        if restore_files:
             self._muted_writers.close()
-            self._scratch.give_back()
+            self._scratch.restore_real_files()
             self._remove_new_files()
-            self._saved = []
+            self._new_files = []
 
     # -- files ---------------------------------------------------------------------------------------------------------
 
     def _remove_new_files(self) -> None:
         """They have the names of an earlier moment, and not its contents. A log that is still open stays."""
-        if self._saved:
+        if self._new_files:
             in_use = set(map(_absolute, places.written_files()))
         else:
             in_use = set()
-        removed = [Path(name) for name in self._saved if name not in in_use and not os.path.isdir(name)]  # noqa: PTH112
+        removed = [Path(name) for name in self._new_files if name not in in_use and not os.path.isdir(name)]  # noqa: PTH112
         for path in removed:
             path.unlink(missing_ok=True)
 
-        for folder in map(Path, reversed(self._folders)):
+        for folder in map(Path, reversed(self._new_directories)):
             if any(folder in path.parents for path in removed):
                 with contextlib.suppress(OSError):  # it has other files
                     folder.rmdir()
 
-    def _is_kept(self, path: object) -> bool:
+    def _is_preserved(self, path: object) -> bool:
         """Return whether this is a file or a folder from before the sandbox was closed."""
         if not isinstance(path, (str, bytes, os.PathLike)):
             return False
@@ -315,44 +325,44 @@ class Sandbox:
             return False
 
         if self._stage != "closed":
-            return self._stage == "set-up" and (name in self._touched or self._is_of_loop(name))
+            return self._stage == "set-up" and (name in self._touched_files or self._is_loop_output(name))
         try:
-            if os.lstat(name).st_mtime < self._since_s:
+            if os.lstat(name).st_mtime < self._closed_at_s:
                 return True
-            return Path(name).is_dir() and any(map(self._is_kept, Path(name).iterdir()))
+            return Path(name).is_dir() and any(map(self._is_preserved, Path(name).iterdir()))
         except OSError:
             return False
 
-    def _opened(self, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+    def _patched_open(self, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
         is_write = isinstance(mode, str) and ("r" not in mode or ("+" in mode and self._stage == "closed"))
         has_opener = len(args) > 5 or kwargs.get("opener")
-        if not is_write or isinstance(file, int) or self._is_free or has_opener:
-            return self._open(file, mode, *args, **kwargs)
+        if not is_write or isinstance(file, int) or self._is_exempt or has_opener:
+            return self._original_open(file, mode, *args, **kwargs)
 
-        if self._is_kept(file) and (self._stage == "closed" or "w" in mode or "x" in mode):
+        if self._is_preserved(file) and (self._stage == "closed" or "w" in mode or "x" in mode):
             caller = sys._getframe(1)
             is_memmap = module_of(caller).startswith("numpy") and caller.f_code.co_name == "__new__"
             if is_memmap:
                 kwargs["opener"] = _open_untruncated
             else:
                 kwargs["opener"] = self._scratch.opener
-        elif "a" in mode and self._is_kept(file) and stateful_files.is_torn_stream(_absolute(file)):
-            stateful_files.set_aside(_absolute(file))
+        elif "a" in mode and self._is_preserved(file) and stateful_files.is_truncated_stream(_absolute(file)):
+            stateful_files.move_to_backup(_absolute(file))
 
         self._is_opening = "opener" in kwargs
         try:
-            opened = self._open(file, mode, *args, **kwargs)
+            opened = self._original_open(file, mode, *args, **kwargs)
         finally:
             self._is_opening = False
-        self._scratch.note_written(opened, is_at_end="r" not in mode)
+        self._scratch.track(opened, is_at_end="r" not in mode)
         return opened
 
     def _wrap_writer(self, name: str, position: int, module: object) -> None:
-        """Keep a save of the setup from replacing a file of the loop. Most of the setup runs without ``at_call``."""
+        """Keep a save of the setup from replacing a file of the loop. Most of the setup runs without ``on_call``."""
 
         def wrap_write(original: Callable[..., object]) -> Callable[..., object]:
             def write(*args: Any, **kwargs: object) -> object:
-                if self.is_in_set_up and len(args) > position and self._is_kept(args[position]):
+                if self.is_in_setup and len(args) > position and self._is_preserved(args[position]):
                     scratch_path = self._scratch.path_for(os.fsdecode(args[position]))
                     args = (*args[:position], scratch_path, *args[position + 1 :])
                 return original(*args, **kwargs)
@@ -362,242 +372,244 @@ class Sandbox:
         if self._stage == "set-up":
             patches.wrap(table.SANDBOX, module, name, wrap_write)
 
-    def at_call(self, frame: FrameType) -> None:
+    def on_call(self, frame: FrameType) -> None:
         """Look at a call of a function that writes without ``open``."""
         module = module_of(frame)
         name = frame.f_code.co_name
         if self._engine.inside:
             return
 
-        if self._silence is not None and name in silence.WATCHED:
-            self._silence.at_call(frame)
+        if self._silencer is not None and name in silence.WATCHED:
+            self._silencer.on_call(frame)
         elif (argument := _SAVERS.get((module, name))) is not None:
             self._redirect_save(frame, argument)
         elif self._stage == "closed" and module.startswith("torch.distributed.checkpoint") and "save" in name:
-            self._refuse("a distributed checkpoint")
+            self._block("a distributed checkpoint")
         elif self._stage == "closed" and module.startswith("fsspec."):
             variables = frames.variables(frame)
-            if _changes_remotely(name, variables):
-                self._refuse(f"a write to {variables.get('path') or 'a bucket'}")
+            if _is_remote_write(name, variables):
+                self._block(f"a write to {variables.get('path') or 'a bucket'}")
 
     def _redirect_save(self, frame: FrameType, argument: str) -> None:
         """Point the path ``argument`` of a save function at a scratch file if it would overwrite an earlier file."""
         path = frames.variables(frame)[argument]
         is_tracked = self._stage == "closed" and isinstance(path, (str, os.PathLike))
-        if self._is_kept(path) or (is_tracked and os.path.lexists(path) and _absolute(path) not in self._saved):
+        if self._is_preserved(path) or (
+            is_tracked and os.path.lexists(path) and _absolute(path) not in self._new_files
+        ):
             frames.assign(frame, argument, self._scratch.path_for(os.fsdecode(path)))
         elif is_tracked:
-            self._saved.append(os.path.abspath(path))  # noqa: PTH100
+            self._new_files.append(os.path.abspath(path))  # noqa: PTH100
 
     # -- refusing ------------------------------------------------------------------------------------------------------
 
-    def _refuse(self, what: str) -> None:
-        self.excuses += 1
-        if self._silence is None:  # a round is silent about that too
-            self.refused.append(what[:200])
+    def _block(self, effect: str) -> None:
+        self.skip_count += 1
+        if self._silencer is None:  # a round is silent about that too
+            self.blocked_effects.append(effect[:200])
         if training_thread.is_current():
-            raise RefusedCall(what)
-        raise RuntimeError(f"lmres blocked {what}, because this code is being rerun to resume training")
+            raise RefusedCall(effect)
+        raise RuntimeError(f"lmres blocked {effect}, because this code is being rerun to resume training")
 
     def _on_audit(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if self._stage != "closed" and (event not in _OF_SET_UP or self._stage == "ended"):
+        if self._stage != "closed" and (event not in _SETUP_EVENTS or self._stage == "ended"):
             return
         if event == "object.__getattr__":  # that comes with each traced call
             return
         if event == "sys.settrace" and not module_of(sys._getframe().f_back or sys._getframe()).startswith("lmres."):
             self._before_new_tracer()
-        if self._is_free:
+        if self._is_exempt:
             return
 
         # Nothing is refused in the set-up and its threads, so a new file gets the bytes of the one that it replaces.
-        if self._stage != "closed" or threading.get_ident() in self._threads:
-            if event == "os.rename" and self._replaces_kept_file(*arguments):
+        if self._stage != "closed" or threading.get_ident() in self._setup_threads:
+            if event == "os.rename" and self._replaces_preserved_file(*arguments):
                 source, target = arguments[:2]
                 shutil.copy2(target, source)
-            elif event == "os.utime" and self._is_kept(arguments[0]):
-                self._touched.add(_absolute(arguments[0]))
+            elif event == "os.utime" and self._is_preserved(arguments[0]):
+                self._touched_files.add(_absolute(arguments[0]))
         elif event == "open":
             path, _, flags = arguments[:3]
-            if flags & (os.O_TRUNC | os.O_APPEND) and not self._is_opening and self._is_kept(path):
-                self._refuse(f"writing {path}")
-            if flags & os.O_CREAT and self._is_new(path):
-                self._saved.append(_absolute(path))
+            if flags & (os.O_TRUNC | os.O_APPEND) and not self._is_opening and self._is_preserved(path):
+                self._block(f"writing {path}")
+            if flags & os.O_CREAT and self._is_new_output(path):
+                self._new_files.append(_absolute(path))
         elif event == "os.mkdir":
             path = arguments[0]
-            if self._is_new(path):
-                self._folders.append(_absolute(path))
+            if self._is_new_output(path):
+                self._new_directories.append(_absolute(path))
         elif event in ("os.symlink", "os.link"):
             link = arguments[1]
-            if self._silence is not None and not _is_cache(str(link)):
-                self._refuse(f"creating the link {link}")
-        elif event in _CHANGES:
+            if self._silencer is not None and not _is_cache(str(link)):
+                self._block(f"creating the link {link}")
+        elif event in _FILE_CHANGE_EVENTS:
             has_dir_fd = event in ("os.remove", "os.rmdir") and arguments[1] not in (None, -1)
             if not has_dir_fd:
-                self._at_change(event, arguments[: _CHANGES[event]])
-        elif event in _COMMANDS:
+                self._on_file_change(event, arguments[: _FILE_CHANGE_EVENTS[event]])
+        elif event in _COMMAND_EVENTS:
             self._on_command(command=arguments[0])
         elif event == "http.client.send":
             self._on_http_send(data=arguments[1])
 
     def _on_command(self, command: object) -> None:
         """Block a subprocess that the program's own code starts."""
-        callers = stack(sys._getframe())
-        if not callers or not is_program(callers[-1].f_code.co_filename):  # libraries ask the machine by commands
+        callers = program_stack(sys._getframe())
+        if not callers or not is_user_file(callers[-1].f_code.co_filename):  # libraries ask the machine by commands
             return
-        if not _is_below(sys._getframe(), ("torch", "platform", "ctypes")):
-            self._refuse(f"the command {command}")
+        if not _is_called_from(sys._getframe(), ("torch", "platform", "ctypes")):
+            self._block(f"the command {command}")
 
     def _on_http_send(self, data: object) -> None:
         """Block an HTTP request that may modify something on the server."""
         if not isinstance(data, bytes):
             return
-        request = _REQUEST.match(data)
+        request = _MUTATING_REQUEST.match(data)
         if request is not None:
             method_and_path, _, _ = request[1].decode(errors="replace").partition("?")
-            self._refuse(f"the request {method_and_path}")
+            self._block(f"the request {method_and_path}")
 
-    def _at_change(self, event: str, paths: tuple[Any, ...]) -> None:
+    def _on_file_change(self, event: str, paths: tuple[Any, ...]) -> None:
         """Refuse to remove, move or replace what is kept. ``paths``: the file, and for a move also its target."""
         source = paths[0]
         target = paths[-1]
         is_move = len(paths) > 1
-        if any(map(self._is_kept, paths)):
-            if is_move and not self._is_kept(source) and Path(source).is_file():  # it would be left behind
-                self._saved.append(os.fsdecode(source))
-            self._refuse(f"{event} of {target}")
-        if is_move and _absolute(source) in self._saved and not os.path.lexists(target):
-            self._saved.append(_absolute(target))
+        if any(map(self._is_preserved, paths)):
+            if is_move and not self._is_preserved(source) and Path(source).is_file():  # it would be left behind
+                self._new_files.append(os.fsdecode(source))
+            self._block(f"{event} of {target}")
+        if is_move and _absolute(source) in self._new_files and not os.path.lexists(target):
+            self._new_files.append(_absolute(target))
 
-    def _is_new(self, path: str | int) -> bool:
+    def _is_new_output(self, path: str | int) -> bool:
         """Return whether a round is about to create this output."""
-        if self._silence is None or isinstance(path, int) or os.path.lexists(path):
+        if self._silencer is None or isinstance(path, int) or os.path.lexists(path):
             return False
         name = _absolute(path)
-        return not (_is_cache(name) or "tfevents" in name or silence.is_loading(sys._getframe()))
+        return not (_is_cache(name) or "tfevents" in name or silence.is_loading_data(sys._getframe()))
 
-    def _replaces_kept_file(self, source: str, target: str, *folders: int | None) -> bool:
+    def _replaces_preserved_file(self, source: str, target: str, *dir_fds: int | None) -> bool:
         are_files = all(os.path.isfile(path) and not os.path.islink(path) for path in (source, target))  # noqa: PTH113, PTH114
-        if not are_files or not set(folders) <= {None, -1}:
+        if not are_files or not set(dir_fds) <= {None, -1}:
             return False
-        return self._is_kept(target) and not self._is_kept(source)
+        return self._is_preserved(target) and not self._is_preserved(source)
 
-    def _on_profile(self, frame: FrameType, event: str, called: object) -> None:
+    def _on_profile(self, frame: FrameType, event: str, callee: object) -> None:
         if event != "c_call" or self._stage != "closed" or self._engine.inside:
             return
-        self._on_c_call(called)
+        self._on_c_call(callee)
 
-        owner = getattr(called, "__self__", None)
-        name = getattr(called, "__name__", "")
+        owner = getattr(callee, "__self__", None)
+        name = getattr(callee, "__name__", "")
         if type(owner).__module__ == "sqlite3" and name.startswith("execute"):
-            self.excuses += 1
+            self.skip_count += 1
             database: Any = getattr(owner, "connection", owner)
             if database not in self._databases:
                 self._databases[database] = database.in_transaction
                 database.execute("pragma query_only = on")
-        if self._silence is not None and type(owner) is queue.SimpleQueue and name.startswith("put"):
-            self._silence.at_put(frame)
+        if self._silencer is not None and type(owner) is queue.SimpleQueue and name.startswith("put"):
+            self._silencer.on_queue_put(frame)
 
         is_socket_send = isinstance(owner, socket.socket) and name.startswith("send")
         is_tls_write = type(owner).__name__ == "_SSLSocket" and name == "write"
         if is_socket_send or is_tls_write:
-            self._at_send(frame)
+            self._on_send(frame)
 
-    def _at_send(self, frame: FrameType) -> None:
-        if not _is_below(frame, ("http.client", "multiprocessing", "lmres", "logging")):
-            self._refuse("a message to a server")
+    def _on_send(self, frame: FrameType) -> None:
+        if not _is_called_from(frame, ("http.client", "multiprocessing", "lmres", "logging")):
+            self._block("a message to a server")
 
     def guard_call(self, frame: FrameType) -> None:
         """If the frame is about to make a call, let a refusal end only that call."""
         if self.is_guarding:
-            wrap_call(frame, self._guarded)
+            wrap_call(frame, self._call_guarded)
 
     def exempt_call(self, frame: FrameType, event: str) -> None:
         """If the frame is about to make a call, run that call outside the sandbox and untraced, like a forward."""
         if event == "opcode":
-            wrap_call(frame, self._exempted)
+            wrap_call(frame, self._call_exempt)
 
-    def _exempted(self, called: Callable[..., object], /, *args: object, **kwargs: object) -> object:
+    def _call_exempt(self, callee: Callable[..., object], /, *args: object, **kwargs: object) -> object:
         with self._engine.ours:
-            return called(*args, **kwargs)
+            return callee(*args, **kwargs)
 
-    def _guarded(self, called: Callable[..., object], /, *args: object, **kwargs: object) -> object:
-        skips_before = self.excuses
+    def _call_guarded(self, callee: Callable[..., object], /, *args: object, **kwargs: object) -> object:
+        skips_before = self.skip_count
         try:
-            if self.is_guarding and not profile_hook.is_called(self._on_profile):  # the program uses a profiler
-                self._show_call(called, args)
-            return called(*args, **kwargs)
+            if self.is_guarding and not profile_hook.is_active(self._on_profile):  # the program uses a profiler
+                self._inspect_call(callee, args)
+            return callee(*args, **kwargs)
         except (RefusedCall, Exception) as error:
-            is_caused_by_rerun = self._silence is not None and isinstance(error, FileExistsError)
-            follows_skip = self.excuses != skips_before and not isinstance(error, StopIteration)
+            is_caused_by_rerun = self._silencer is not None and isinstance(error, FileExistsError)
+            follows_skip = self.skip_count != skips_before and not isinstance(error, StopIteration)
             if self._stage != "closed" or not (follows_skip or is_caused_by_rerun or isinstance(error, RefusedCall)):
                 raise
-            if type(error).__module__ == "sqlite3" and self._silence is None:
-                self.refused.append("a write to an SQLite database")
+            if type(error).__module__ == "sqlite3" and self._silencer is None:
+                self.blocked_effects.append("a write to an SQLite database")
 
-        self._after_refusal()  # Python has dropped the hook that has raised
-        self.watch_calls(is_on=True)
-        return nothing_for(sys._getframe(1))
+        self._after_blocked_call()  # Python has dropped the hook that has raised
+        self.watch_c_calls(enabled=True)
+        return placeholder_for(sys._getframe(1))
 
-    def _show_call(self, called: object, args: tuple[object, ...]) -> None:
+    def _inspect_call(self, callee: object, args: tuple[object, ...]) -> None:
         """Look at a call of the program that the profile function may miss."""
-        self.watch_calls(is_on=True)
-        if isinstance(called, MethodDescriptorType) and args and isinstance(args[0], called.__objclass__):
-            called = called.__get__(args[0])
-        if isinstance(called, BuiltinFunctionType):
-            self._on_profile(sys._getframe(1), "c_call", called)
+        self.watch_c_calls(enabled=True)
+        if isinstance(callee, MethodDescriptorType) and args and isinstance(args[0], callee.__objclass__):
+            callee = callee.__get__(args[0])
+        if isinstance(callee, BuiltinFunctionType):
+            self._on_profile(sys._getframe(1), "c_call", callee)
 
 
 def wrap_call(frame: FrameType, wrapper: Callable[..., object]) -> None:
     """If the frame is about to make a call, let it call ``wrapper`` with that function as the first argument."""
     slot = frames.callee_slot(frame)
     if slot is not None:
-        callee = frames.on_stack(frame, slot)
-        if callable(callee) and getattr(callee, "__module__", None) not in _LOOKS_AT_CALLER:
-            frames.put_on_stack(frame, slot, functools.partial(wrapper, callee))
+        callee = frames.read_stack(frame, slot)
+        if callable(callee) and getattr(callee, "__module__", None) not in _CALLER_SENSITIVE_MODULES:
+            frames.write_stack(frame, slot, functools.partial(wrapper, callee))
 
 
-def nothing_for(frame: FrameType) -> object:
-    """Return ``NOTHING`` as the result of the call that the program makes, as often as it unpacks that."""
+def placeholder_for(frame: FrameType) -> object:
+    """Return ``PLACEHOLDER`` as the result of the call that the program makes, as often as it unpacks that."""
     while module_of(frame).startswith("lmres.") and frame.f_back is not None:
         frame = frame.f_back
 
-    flow = flow_of(frame.f_code)
+    flow = control_flow(frame.f_code)
     next_instruction = flow.instructions[flow.index(frame.f_lasti) + 1]
     if next_instruction.opname == "UNPACK_SEQUENCE":
-        return (NOTHING,) * next_instruction.argval
-    return NOTHING
+        return (PLACEHOLDER,) * next_instruction.argval
+    return PLACEHOLDER
 
 
-def _changes_remotely(name: str, given: dict[str, Any]) -> bool:
+def _is_remote_write(name: str, variables: dict[str, Any]) -> bool:
     """Return whether this function of fsspec writes a remote file, or runs a coroutine that does not only read."""
     if name == "open":
-        is_write = "r" not in str(given.get("mode", "r"))
-        return is_write and "file" not in getattr(given.get("self"), "protocol", "file")
+        is_write = "r" not in str(variables.get("mode", "r"))
+        return is_write and "file" not in getattr(variables.get("self"), "protocol", "file")
 
-    coroutine_name = getattr(given.get("func"), "__name__", "")
-    arguments = given.get("args", ())
+    coroutine_name = getattr(variables.get("func"), "__name__", "")
+    arguments = variables.get("args", ())
     if coroutine_name.startswith("_call") and arguments:
         operation = str(arguments[0])
     else:
         operation = coroutine_name
-    return name == "sync" and not _READS_REMOTELY.match(operation)
+    return name == "sync" and not _REMOTE_READ_NAME.match(operation)
 
 
 def _is_cache(path: str) -> bool:
     """Return whether a path is in a well-known cache, or a compiler is writing it. Its cache may be anywhere."""
-    if _CACHES.search(path):
+    if _CACHE_PATH.search(path):
         return True
     frame: FrameType | None = sys._getframe()
     while frame is not None:
-        if module_of(frame).startswith(_COMPILERS):
+        if module_of(frame).startswith(_COMPILER_MODULES):
             return True
         frame = frame.f_back
     return False
 
 
-def _is_below(frame: FrameType | None, modules: tuple[str, ...]) -> bool:
+def _is_called_from(frame: FrameType | None, modules: tuple[str, ...]) -> bool:
     """Return whether one of these modules has led to this frame, after the last frame of the program or a library."""
-    callers = stack(frame)
+    callers = program_stack(frame)
     innermost_caller = callers[-1] if callers else None
     while frame is not None and frame is not innermost_caller:
         if module_of(frame).startswith(modules) and frame.f_globals is not globals():

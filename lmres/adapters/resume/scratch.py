@@ -20,7 +20,7 @@ from lmres.adapters.resume import stateful_files
 from lmres.adapters.variables.write_tensors import restarted_files
 
 
-class _Scratch(NamedTuple):
+class _ScratchFile(NamedTuple):
     """Stands for the file ``path``. ``is_copy``: it began with the real contents, since the program reads it too."""
 
     path: str
@@ -32,114 +32,114 @@ class ScratchFiles:
     """Knows the files that the program has open for writing, and the scratch files behind them."""
 
     def __init__(self) -> None:
-        self._open = builtins.open
-        self._written: weakref.WeakKeyDictionary[IO[bytes], bool] = weakref.WeakKeyDictionary()
+        self._original_open = builtins.open
+        self._writable_files: weakref.WeakKeyDictionary[IO[bytes], bool] = weakref.WeakKeyDictionary()
         """The files that the program writes, and whether it does so at their ends."""
         self.positioned: Collection[str] | None = None
         """The files whose positions the snapshot has, because variables hold them. None: that is not known."""
-        self._by_inode: dict[int, _Scratch] = {}
-        self._folder: tempfile.TemporaryDirectory[str] | None = None
+        self._by_inode: dict[int, _ScratchFile] = {}
+        self._directory: tempfile.TemporaryDirectory[str] | None = None
 
-    def note_written(self, file: IO[bytes], *, is_at_end: bool) -> None:
-        self._written[file] = is_at_end
+    def track(self, file: IO[bytes], *, is_at_end: bool) -> None:
+        self._writable_files[file] = is_at_end
 
     def opener(self, path: str, flags: int) -> int:
         """Return a descriptor of a new scratch file for this path. It is an ``opener`` for ``open``."""
         scratch = tempfile.TemporaryFile()  # noqa: SIM115
         is_copy = not flags & os.O_CREAT
         inode = os.fstat(scratch.fileno()).st_ino
-        self._by_inode[inode] = _Scratch(os.path.abspath(path), scratch, is_copy)  # noqa: PTH100
+        self._by_inode[inode] = _ScratchFile(os.path.abspath(path), scratch, is_copy)  # noqa: PTH100
         if is_copy:
-            with self._open(path, "rb") as real:
+            with self._original_open(path, "rb") as real:
                 shutil.copyfileobj(real, scratch)
             scratch.flush()
         return os.open(f"/proc/self/fd/{scratch.fileno()}", flags & ~os.O_EXCL)
 
     def path_for(self, path: str) -> str:
         """Return a path with the same name in a scratch folder."""
-        if self._folder is None:
-            self._folder = tempfile.TemporaryDirectory(prefix="lmres-")
-        return f"{self._folder.name}/{Path(path).name}"
+        if self._directory is None:
+            self._directory = tempfile.TemporaryDirectory(prefix="lmres-")
+        return f"{self._directory.name}/{Path(path).name}"
 
-    def divert(self) -> None:
+    def redirect_open_files(self) -> None:
         """Put a scratch file behind each file that the program has open only for writing."""
         for file in self._open_files():
             fd = file.fileno()
-            flags = _flags(fd)
+            flags = _access_flags(fd)
             if flags & (os.O_APPEND | os.O_WRONLY) and os.fstat(fd).st_nlink:
                 file.flush()
                 path = os.readlink(f"/proc/self/fd/{fd}")  # noqa: PTH115
-                if self._is_plain(path, fd):
-                    _replace(fd, self.opener(path, flags | os.O_CREAT))
+                if self._is_appendable(path, fd):
+                    _redirect_fd(fd, self.opener(path, flags | os.O_CREAT))
                 else:  # the writer needs all of its bytes in one file
-                    _note_restart(fd)
+                    _mark_restarted(fd)
 
-    def give_back(self) -> None:
+    def restore_real_files(self) -> None:
         """Let each open descriptor of a scratch file go on in the real file, and remove all scratch files."""
-        if not all(self._is_plain(scratch.path, fd) for fd, scratch in self._descriptors()):
+        if not all(self._is_appendable(scratch.path, fd) for fd, scratch in self._descriptors()):
             gc.collect()  # a writer that a warm-up iteration has left behind must not replace a finished file
 
-        with self.at_ends():
+        with self.seek_to_end_after():
             for fd, scratch in self._descriptors():
-                if not self._is_plain(scratch.path, fd):
-                    self._adopt(fd, scratch)
+                if not self._is_appendable(scratch.path, fd):
+                    self._promote_to_real_file(fd, scratch)
                     continue
-                real_fd = os.open(scratch.path, os.O_CREAT | _flags(fd), 0o666)
+                real_fd = os.open(scratch.path, os.O_CREAT | _access_flags(fd), 0o666)
                 if scratch.is_copy:
                     offset = os.lseek(fd, 0, os.SEEK_CUR)
                     os.lseek(real_fd, offset, os.SEEK_SET)
                 else:
                     os.lseek(real_fd, 0, os.SEEK_END)
-                _replace(fd, real_fd)
+                _redirect_fd(fd, real_fd)
 
         for scratch in self._by_inode.values():
             scratch.file.close()
-        if self._folder is not None:
-            self._folder.cleanup()
+        if self._directory is not None:
+            self._directory.cleanup()
         self._by_inode = {}
-        self._folder = None
+        self._directory = None
 
-    def _is_plain(self, path: str, number: int) -> bool:
+    def _is_appendable(self, path: str, fd: int) -> bool:
         """Return whether what the program writes to this descriptor is valid after the file's earlier contents."""
         if stateful_files.has_stateful_format(path):
             return False
-        is_text = any(hasattr(file, "encoding") and file.fileno() == number for file in self._open_files())
-        if is_text or _flags(number) != os.O_WRONLY:
+        is_text = any(hasattr(file, "encoding") and file.fileno() == fd for file in self._open_files())
+        if is_text or _access_flags(fd) != os.O_WRONLY:
             return True
         if self.positioned is None or os.path.realpath(path) in self.positioned:
             return True
         return not stateful_files.is_binary(path)
 
-    def _adopt(self, number: int, scratch: _Scratch) -> None:
+    def _promote_to_real_file(self, fd: int, scratch: _ScratchFile) -> None:
         """Let a descriptor go on in a real file that has all bytes of its scratch file."""
-        is_append = bool(_flags(number) & os.O_APPEND)
-        if not is_append or stateful_files.is_torn_stream(scratch.path):
-            stateful_files.set_aside(scratch.path)
+        is_append = bool(_access_flags(fd) & os.O_APPEND)
+        if not is_append or stateful_files.is_truncated_stream(scratch.path):
+            stateful_files.move_to_backup(scratch.path)
 
         scratch.file.seek(0)
-        with self._open(scratch.path, "ab") as target:
+        with self._original_open(scratch.path, "ab") as target:
             shutil.copyfileobj(scratch.file, target)
 
-        real_fd = os.open(scratch.path, _flags(number))
-        offset = os.lseek(number, 0, os.SEEK_CUR)
+        real_fd = os.open(scratch.path, _access_flags(fd))
+        offset = os.lseek(fd, 0, os.SEEK_CUR)
         os.lseek(real_fd, offset, os.SEEK_SET)
-        _replace(number, real_fd)
-        _note_restart(number)
+        _redirect_fd(fd, real_fd)
+        _mark_restarted(fd)
 
     @contextlib.contextmanager
-    def at_ends(self) -> Iterator[None]:
+    def seek_to_end_after(self) -> Iterator[None]:
         """Flush the files that the program writes. After the block, in which they may grow, it writes at their ends."""
         files = self._open_files()
         for file in files:
             file.flush()
         yield
-        for file in filter(self._written.get, files):
+        for file in filter(self._writable_files.get, files):
             file.seek(0, os.SEEK_END)
 
     def _open_files(self) -> list[IO[bytes]]:
-        return [file for file in self._written if not file.closed and file.seekable()]
+        return [file for file in self._writable_files if not file.closed and file.seekable()]
 
-    def _descriptors(self) -> Iterator[tuple[int, _Scratch]]:
+    def _descriptors(self) -> Iterator[tuple[int, _ScratchFile]]:
         """Yield the program's descriptors of scratch files."""
         internal_fds = {scratch.file.fileno() for scratch in self._by_inode.values()}
         if not internal_fds:
@@ -154,16 +154,16 @@ class ScratchFiles:
                     yield fd, scratch
 
 
-def _note_restart(number: int) -> None:
-    status = os.fstat(number)
+def _mark_restarted(fd: int) -> None:
+    status = os.fstat(fd)
     restarted_files.add((status.st_dev, status.st_ino))
 
 
-def _flags(number: int) -> int:
-    return fcntl.fcntl(number, fcntl.F_GETFL) & (os.O_APPEND | os.O_ACCMODE)
+def _access_flags(fd: int) -> int:
+    return fcntl.fcntl(fd, fcntl.F_GETFL) & (os.O_APPEND | os.O_ACCMODE)
 
 
-def _replace(number: int, other: int) -> None:
+def _redirect_fd(fd: int, new_fd: int) -> None:
     """Let a descriptor stand for the file of another one, which is closed."""
-    os.dup2(other, number, inheritable=os.get_inheritable(number))
-    os.close(other)
+    os.dup2(new_fd, fd, inheritable=os.get_inheritable(fd))
+    os.close(new_fd)

@@ -17,37 +17,37 @@ from types import FrameType
 from typing import Any, Protocol
 
 from lmres.adapters.interpose import training_thread
-from lmres.adapters.interpose.lines import instructions_kept
-from lmres.adapters.interpose.tracing import OnEvent, TraceFunction, Tracing
+from lmres.adapters.interpose.line_watcher import preserve_opcode_events
+from lmres.adapters.interpose.tracing import TraceFunction, TraceHandler, Tracing
 from lmres.adapters.program import loop_end
-from lmres.adapters.program.route import Route, Site, calls_to
-from lmres.adapters.program.source import SourceLoop, Statement, Text, function_of
+from lmres.adapters.program.call_path import CallPath, LoopSite, calling_statements
+from lmres.adapters.program.source import SourceLoop, Statement, StatementId, function_for_frame
+from lmres.adapters.resume.deferred_reads import DeferredReads
 from lmres.adapters.resume.sandbox import Sandbox
-from lmres.adapters.resume.unread import UnreadTensors
-from lmres.adapters.resume.untraced_setup import IMPORTER, UntracedSetup
+from lmres.adapters.resume.untraced_setup import IMPORT_FUNCTION, UntracedSetup
 from lmres.adapters.variables import frames
 from lmres.adapters.variables.scopes import module_of
 
-MAX_GUARDED = 5000
+MAX_GUARDED_EVENTS = 5000
 """So many instructions of a function beside the route are traced, for the sandbox. Its callers stay guarded."""
-_WATCHED = Sandbox.WATCHED | UnreadTensors.WATCHED
+_WATCHED = Sandbox.WATCHED | DeferredReads.WATCHED
 _COMPUTE_ONLY = frozenset({"_no_grad_wrapper", "_propagate_op_sharding_dispatch_slow_path"})
 """Functions of torch that run much Python code without outside effects: gradient clipping, and DTensor's planning."""
 
 
-class Stops(Protocol):
+class SeekListener(Protocol):
     """What happens on the way. Each method gets the frame of the loop, and may stop the seeker."""
 
-    def at_first_loop(self, frame: FrameType) -> None:
+    def on_first_loop(self, frame: FrameType) -> None:
         """The set-up has ended."""
 
-    def at_ended(self, frame: FrameType, loop: SourceLoop, number: int) -> None:
+    def on_loop_skipped(self, frame: FrameType, loop: SourceLoop, index: int) -> None:
         """This one of the route's ended loops is left out."""
 
-    def at_head(self, frame: FrameType, loop: SourceLoop, *, is_last: bool) -> None:
+    def on_loop_head(self, frame: FrameType, loop: SourceLoop, *, is_last: bool) -> None:
         """The body of a running loop begins. At the last one the program has arrived."""
 
-    def is_lost(self, site: Site) -> None:
+    def on_loop_exited(self, site: LoopSite) -> None:
         """The program has left this running loop without arriving."""
 
 
@@ -62,98 +62,100 @@ class Seeker:
 
     def __init__(
         self,
-        route: Route,
-        stops: Stops,
+        call_path: CallPath,
+        listener: SeekListener,
         sandbox: Sandbox,
-        unread: UnreadTensors | None = None,
+        deferred_reads: DeferredReads | None = None,
         *,
-        is_loose: bool,
-        after_refusal: Callable[[FrameType], None] = lambda frame: None,
+        match_any_caller: bool,
+        after_blocked_call: Callable[[FrameType], None] = lambda frame: None,
     ) -> None:
-        self._on_call_in_loop: Callable[[FrameType], None] | None = None
-        self._follow_round: Callable[[FrameType], None] | None = None
-        self._unread = unread
-        self._after_refusal = after_refusal
-        self.route = route
-        self._stops = stops
+        self._on_loop_instruction: Callable[[FrameType], None] | None = None
+        self._on_warmup_line: Callable[[FrameType], None] | None = None
+        self._deferred_reads = deferred_reads
+        self._after_blocked_call = after_blocked_call
+        self.call_path = call_path
+        self._listener = listener
         self._sandbox = sandbox
-        self._is_loose = is_loose
+        self._match_any_caller = match_any_caller
 
-        sites = (*route.running, *route.ended)
+        sites = (*call_path.running, *call_path.ended)
         texts = [text for site in sites for text in (*site.calls, site.loop)]
         self._functions = {(text.module, text.function) for text in texts}
-        self._names = {name for _, name in self._functions}
+        self._function_names = {name for _, name in self._functions}
         self._tracing = Tracing()
-        self._untraced = UntracedSetup(self._tracing, texts, is_loose=is_loose)
+        self._untraced = UntracedSetup(self._tracing, texts, match_any_caller=match_any_caller)
         self._loop_functions = {(site.loop.module, site.loop.function) for site in sites}
 
-        self._is_on = False
-        self._has_begun = False
-        self._traced: dict[int, int] = {}
-        self._while_on = contextlib.ExitStack()
+        self._is_active = False
+        self._is_past_setup = False
+        self._event_counts: dict[int, int] = {}
+        self._cleanup = contextlib.ExitStack()
 
     @property
-    def has_route(self) -> bool:
-        return bool(self.route.running)
+    def has_call_path(self) -> bool:
+        return bool(self.call_path.running)
 
     def watch_all_calls(self) -> bool:
         """Trace the rest of the setup without pauses. Return whether that works."""
         self._untraced.stop()
-        return self._tracing.sees_calls
+        return self._tracing.is_tracing_calls
 
     @property
-    def is_running(self) -> bool:
+    def is_in_warmup(self) -> bool:
         """Whether the program runs a round."""
-        return self._is_on and self._follow_round is not None
+        return self._is_active and self._on_warmup_line is not None
 
-    def aim_at(self, route: Route) -> None:
+    def set_call_path(self, call_path: CallPath) -> None:
         """Lead to another place in the same functions."""
-        self.route = route
+        self.call_path = call_path
 
-    def show_loops(self, on_instruction: Callable[[FrameType], None] | None) -> None:
+    def set_loop_instruction_hook(self, on_instruction: Callable[[FrameType], None] | None) -> None:
         """Call this function at each instruction of a frame on the route that is in a loop. None ends that."""
-        self._on_call_in_loop = on_instruction
+        self._on_loop_instruction = on_instruction
 
-    def let_run(self, follow: Callable[[FrameType], None]) -> None:
-        """Leave no loop out and write nothing, until ``follow`` calls ``seek_again``. It gets the route's lines."""
-        self._follow_round = follow
+    def begin_warmup(self, on_line: Callable[[FrameType], None]) -> None:
+        """Leave no loop out and write nothing, until ``follow`` calls ``resume_seeking``. It gets the route's lines."""
+        self._on_warmup_line = on_line
 
-    def seek_again(self, frame: FrameType, loop: SourceLoop, *, is_at_head: bool) -> None:
+    def resume_seeking(self, frame: FrameType, loop: SourceLoop, *, is_at_head: bool) -> None:
         """Go on in a frame that is at the head of this loop, or else at its first line."""
-        self._follow_round = None
-        self.keep_tracing()
-        tracer = self._follower_of(frame)
+        self._on_warmup_line = None
+        self.refresh_tracing()
+        tracer = self._tracer_of(frame)
         assert tracer is not None
-        tracer.forget(frame, loop, is_inside=is_at_head or not loop.has(frame.f_lineno))
+        tracer.reset_loop(frame, loop, is_inside=is_at_head or not loop.contains_line(frame.f_lineno))
 
-    def keep_tracing(self) -> None:
+    def refresh_tracing(self) -> None:
         """Trace again after Python has dropped our function. But a round computes untraced."""
-        if self._is_on:
-            is_traced = self._follow_round is None or self._sandbox.is_guarding
-            self._tracing.keep_on(is_paused=not is_traced)
-            self._sandbox.watch_calls(is_on=is_traced)
+        if self._is_active:
+            is_traced = self._on_warmup_line is None or self._sandbox.is_guarding
+            self._tracing.reinstall(is_paused=not is_traced)
+            self._sandbox.watch_c_calls(enabled=is_traced)
 
     def end_loop(self, frame: FrameType, loop: SourceLoop) -> None:
         """Let a ``while`` loop in any running frame end with its present round."""
-        tracer = self._follower_of(frame) or _Follower(self, is_on_route=False)
-        tracer.ending.add(loop)
-        self._tracing.follow(frame, tracer, needs_opcodes=True)
+        tracer = self._tracer_of(frame) or _FrameTracer(self, is_on_path=False)
+        tracer.loops_to_end.add(loop)
+        self._tracing.trace_frame(frame, tracer, needs_opcodes=True)
 
-    def drop_route(self) -> None:
-        self.route = Route((), ())
-        self._names = set()
-        self._tracing.leave_all()
+    def clear_call_path(self) -> None:
+        self.call_path = CallPath((), ())
+        self._function_names = set()
+        self._tracing.untrace_all()
 
     def start(self) -> None:
-        self._is_on = True
-        self._while_on.enter_context(instructions_kept())
+        self._is_active = True
+        self._cleanup.enter_context(preserve_opcode_events())
         sys._getframe().f_trace_opcodes = True  # Python 3.12 traces no instructions unless a frame has asked before
-        self._sandbox.after_refusals(self.keep_tracing)
-        self._sandbox.before_new_tracers(self._tracing.expect_guest)
+        self._sandbox.set_blocked_call_hook(self.refresh_tracing)
+        self._sandbox.set_new_tracer_hook(self._tracing.expect_guest)
 
-        self._tracing.only_names = _WATCHED | self._names | {IMPORTER}  # the set-up must stay quick
-        self._tracing.start(self._choose, self._on_call)
-        if self.has_route and ("__main__", "<module>") not in self._functions:
+        self._tracing.function_filter = (
+            _WATCHED | self._function_names | {IMPORT_FUNCTION}
+        )  # the set-up must stay quick
+        self._tracing.start(self._select_tracer, self._on_call)
+        if self.has_call_path and ("__main__", "<module>") not in self._functions:
             self._watch_new_threads()
 
     def _watch_new_threads(self) -> None:
@@ -161,15 +163,15 @@ class Seeker:
         previous_trace: Any = threading.gettrace()
 
         def on_call(frame: FrameType, event: str, argument: object) -> TraceFunction | None:
-            if not self._is_on or self._has_begun:
+            if not self._is_active or self._is_past_setup:
                 sys.settrace(previous_trace)
                 return frame.f_trace
 
             name = frame.f_code.co_name
-            if name in self._names and (module_of(frame), name) in self._loop_functions:
+            if name in self._function_names and (module_of(frame), name) in self._loop_functions:
                 sys.settrace(previous_trace)
                 training_thread.claim()
-                self._tracing.start(self._choose, self._on_call)
+                self._tracing.start(self._select_tracer, self._on_call)
             return frame.f_trace
 
         def restore_trace() -> None:
@@ -177,253 +179,263 @@ class Seeker:
                 threading.settrace(previous_trace)
 
         threading.settrace(on_call)
-        self._while_on.callback(restore_trace)
+        self._cleanup.callback(restore_trace)
 
     def stop(self) -> None:
-        if self._is_on:
-            self._is_on = False
+        if self._is_active:
+            self._is_active = False
             self._tracing.stop()
-            self._while_on.close()
+            self._cleanup.close()
 
-    def _on_call(self, frame: FrameType) -> tuple[OnEvent, bool] | None:
+    def _on_call(self, frame: FrameType) -> tuple[TraceHandler, bool] | None:
         if self._untraced.is_import(frame):
-            return self._untraced.at_import_event, True
+            return self._untraced.on_import_event, True
 
         name = frame.f_code.co_name
-        if name in _COMPUTE_ONLY and self.is_running and module_of(frame).startswith("torch."):
+        if name in _COMPUTE_ONLY and self.is_in_warmup and module_of(frame).startswith("torch."):
             return self._sandbox.exempt_call, True
         if name in self._sandbox.WATCHED:
-            self._sandbox.at_call(frame)
-        if name in UnreadTensors.WATCHED and self._unread is not None:
-            self._unread.at_call(frame)
-        return self._choose(frame)
+            self._sandbox.on_call(frame)
+        if name in DeferredReads.WATCHED and self._deferred_reads is not None:
+            self._deferred_reads.on_call(frame)
+        return self._select_tracer(frame)
 
-    def _choose(self, frame: FrameType) -> tuple[_Follower, bool] | None:
-        tracer = self._follower_of(frame)  # a generator is called again after each yield
+    def _select_tracer(self, frame: FrameType) -> tuple[_FrameTracer, bool] | None:
+        tracer = self._tracer_of(frame)  # a generator is called again after each yield
         if tracer is None:
             name = frame.f_code.co_name
-            is_on_path = name in self._names and (module_of(frame), name) in self._functions
+            is_on_path = name in self._function_names and (module_of(frame), name) in self._functions
             if not is_on_path:
-                needs_guard = self.has_route and self._sandbox.guards(frame)
+                needs_guard = self.has_call_path and self._sandbox.guards(frame)
                 if not needs_guard or not self.may_trace(frame):
                     return None
-            tracer = _Follower(self, is_on_route=is_on_path)
-        return tracer, self._has_begun
+            tracer = _FrameTracer(self, is_on_path=is_on_path)
+        return tracer, self._is_past_setup
 
-    def _follower_of(self, frame: FrameType) -> _Follower | None:
-        handler = self._tracing.handler_of(frame)
-        return handler if isinstance(handler, _Follower) else None
+    def _tracer_of(self, frame: FrameType) -> _FrameTracer | None:
+        handler = self._tracing.get_handler(frame)
+        return handler if isinstance(handler, _FrameTracer) else None
 
     def may_trace(self, frame: FrameType) -> bool:
-        count = self._traced.get(id(frame.f_code), 0) + 1
-        self._traced[id(frame.f_code)] = count
-        return count < MAX_GUARDED
+        count = self._event_counts.get(id(frame.f_code), 0) + 1
+        self._event_counts[id(frame.f_code)] = count
+        return count < MAX_GUARDED_EVENTS
 
-    def enter(self, frame: FrameType, loop: SourceLoop) -> Site | None:
+    def enter_loop(self, frame: FrameType, loop: SourceLoop) -> LoopSite | None:
         """Handle the beginning of a loop statement. Return its site if it is on the route."""
-        site = self.site_of(frame, loop)
+        site = self.find_site(frame, loop)
         if site is None:
             return None
 
-        if not self._has_begun:
-            self._has_begun = True
-            self._tracing.only_names = None
+        if not self._is_past_setup:
+            self._is_past_setup = True
+            self._tracing.function_filter = None
             self._untraced.stop()
-            self._stops.at_first_loop(frame)
-            if self._is_on:
+            self._listener.on_first_loop(frame)
+            if self._is_active:
                 self._trace_opcodes_of_stack(frame)
         if self.should_skip(site):
-            self._stops.at_ended(frame, loop, self.route.ended.index(site))
+            self._listener.on_loop_skipped(frame, loop, self.call_path.ended.index(site))
         return site
 
     def _trace_opcodes_of_stack(self, frame: FrameType) -> None:
         for caller, _ in traceback.walk_stack(frame):
-            tracer = self._follower_of(caller)
+            tracer = self._tracer_of(caller)
             if tracer is not None:
-                self._tracing.follow(caller, tracer, needs_opcodes=True)
+                self._tracing.trace_frame(caller, tracer, needs_opcodes=True)
 
-    def should_skip(self, site: Site) -> bool:
+    def should_skip(self, site: LoopSite) -> bool:
         """Return whether this loop had ended before the snapshot, and must not run now."""
-        return site not in self.route.running and self._is_on and not self.is_running
+        return site not in self.call_path.running and self._is_active and not self.is_in_warmup
 
-    def site_of(self, frame: FrameType, loop: SourceLoop) -> Site | None:
-        calls = calls_to(frame)
-        running = [site for site in self.route.running if is_loop(site, frame, loop)]
-        ended = [site for site in self.route.ended if is_loop(site, frame, loop) and _leads(calls, site.calls)]
+    def find_site(self, frame: FrameType, loop: SourceLoop) -> LoopSite | None:
+        calls = calling_statements(frame)
+        running = [site for site in self.call_path.running if matches_loop(site, frame, loop)]
+        ended = [
+            site
+            for site in self.call_path.ended
+            if matches_loop(site, frame, loop) and _matches_calls(calls, site.calls)
+        ]
 
         for site in running:
-            if _leads(calls, site.calls):
+            if _matches_calls(calls, site.calls):
                 return site
         if ended:
             return ended[0]
         for site in running:
-            if self._is_loose or _leads(calls, site.calls, is_exact=False):
+            if self._match_any_caller or _matches_calls(calls, site.calls, is_exact=False):
                 return site
         return None
 
-    def is_on_the_way(self, frame: FrameType) -> bool:
+    def is_on_call_path(self, frame: FrameType) -> bool:
         """Return whether the frame's present statement leads to the captured head."""
-        function = function_of(frame)
+        function = function_for_frame(frame)
         module = module_of(frame)
         name = frame.f_code.co_name
         statement = function.statement_at(frame.f_lineno or 0)
         if statement is None:
             return False
 
-        for text in self.route.running[-1].calls:
+        for text in self.call_path.running[-1].calls:
             if text.module == module and text.function == name:
                 call = function.find(text)
-                if call is statement or (call is not None and call.excludes(statement)):
+                if call is statement or (call is not None and call.is_exclusive_with(statement)):
                     return True
         return False
 
 
-class _Follower:
+class _FrameTracer:
     """Gets the trace events of one frame."""
 
-    def __init__(self, seeker: Seeker, *, is_on_route: bool) -> None:
+    def __init__(self, seeker: Seeker, *, is_on_path: bool) -> None:
         self._seeker = seeker
-        self._is_on_route = is_on_route
-        self._inside: dict[SourceLoop, Site | None] = {}
-        self._begun: set[SourceLoop] = set()
+        self._is_on_path = is_on_path
+        self._entered_loops: dict[SourceLoop, LoopSite | None] = {}
+        self._visited_heads: set[SourceLoop] = set()
         self._gates: dict[int, object] = {}
-        self.ending: set[SourceLoop] = set()
-        self._exit: tuple[int, SourceLoop] | None = None
-        self._is_guarded = not is_on_route
+        self.loops_to_end: set[SourceLoop] = set()
+        self._pending_exit: tuple[int, SourceLoop] | None = None
+        self._is_guarded = not is_on_path
 
     def __call__(self, frame: FrameType, event: str) -> None:
         seeker = self._seeker
-        if not seeker._is_on or not (self._is_on_route or self.ending or seeker.may_trace(frame)):
-            seeker._tracing.leave(frame)
+        if not seeker._is_active or not (self._is_on_path or self.loops_to_end or seeker.may_trace(frame)):
+            seeker._tracing.untrace_frame(frame)
             return
-        if not seeker._has_begun and self._is_before_path(frame, event):
+        if not seeker._is_past_setup and self._is_before_path(frame, event):
             return
 
-        if self.ending and event == "line":
+        if self.loops_to_end and event == "line":
             self._end_loops(frame)
-        if self._is_on_route and event == "line":
-            if seeker._follow_round is not None:
-                seeker._follow_round(frame)
-            elif seeker._sandbox.excuses:
-                seeker._after_refusal(frame)
-            self._follow_line(frame)
-            self._is_guarded = not seeker.is_on_the_way(frame)
+        if self._is_on_path and event == "line":
+            if seeker._on_warmup_line is not None:
+                seeker._on_warmup_line(frame)
+            elif seeker._sandbox.skip_count:
+                seeker._after_blocked_call(frame)
+            self._track_loops(frame)
+            self._is_guarded = not seeker.is_on_call_path(frame)
 
         if event in ("line", "opcode"):
-            self._follow_heads(frame)
-        if event == "opcode" and seeker._is_on:
+            self._check_loop_heads(frame)
+        if event == "opcode" and seeker._is_active:
             if frame.f_lasti in self._gates:
-                frames.put_on_top(frame, self._gates[frame.f_lasti])
+                frames.replace_operand(frame, self._gates[frame.f_lasti])
             elif self._is_guarded:
                 seeker._sandbox.guard_call(frame)
-            if self._inside and seeker._on_call_in_loop is not None:
-                seeker._on_call_in_loop(frame)
+            if self._entered_loops and seeker._on_loop_instruction is not None:
+                seeker._on_loop_instruction(frame)
 
     def _is_before_path(self, frame: FrameType, event: str) -> bool:
         """Handle an event of the setup, if its line cannot lead to the loop. Return whether that is so."""
         untraced = self._seeker._untraced
         is_covered = untraced.covers_line(frame)
         if event == "line":
-            self._seeker._tracing.follow(frame, self, needs_opcodes=is_covered)
+            self._seeker._tracing.trace_frame(frame, self, needs_opcodes=is_covered)
         elif event == "opcode" and is_covered:
-            untraced.at_instruction(frame)
+            untraced.on_instruction(frame)
         return is_covered
 
-    def forget(self, frame: FrameType, loop: SourceLoop, *, is_inside: bool) -> None:
+    def reset_loop(self, frame: FrameType, loop: SourceLoop, *, is_inside: bool) -> None:
         """Wait for the head of this loop again, and unless ``is_inside`` also for its beginning."""
-        nested_loops = {other for other in self._inside if loop.has(other.statement.first)}
-        self._begun = {other for other in self._begun if not loop.has(other.statement.first)}
+        nested_loops = {other for other in self._entered_loops if loop.contains_line(other.statement.first_line)}
+        self._visited_heads = {
+            other for other in self._visited_heads if not loop.contains_line(other.statement.first_line)
+        }
         remaining_loops = [
-            other for other in self._inside if other not in nested_loops or (is_inside and other is loop)
+            other for other in self._entered_loops if other not in nested_loops or (is_inside and other is loop)
         ]
-        self._inside = {other: self._seeker.site_of(frame, other) for other in remaining_loops}
+        self._entered_loops = {other: self._seeker.find_site(frame, other) for other in remaining_loops}
 
     def _end_loops(self, frame: FrameType) -> None:
-        for loop in list(self.ending):
-            if not loop.has(frame.f_lineno):
-                self.ending.remove(loop)
+        for loop in list(self.loops_to_end):
+            if not loop.contains_line(frame.f_lineno):
+                self.loops_to_end.remove(loop)
                 self._gates = {}
-            elif frame.f_lineno <= loop.statement.last and not self._gates:
+            elif frame.f_lineno <= loop.statement.last_line and not self._gates:
                 with contextlib.suppress(ValueError):  # only the first copy of its test has gates
-                    frame.f_lineno = loop.statement.first  # type: ignore[misc]
-                self._leave_out(frame, loop)
+                    frame.f_lineno = loop.statement.first_line  # type: ignore[misc]
+                self._skip_loop(frame, loop)
 
-    def _follow_line(self, frame: FrameType) -> None:
+    def _track_loops(self, frame: FrameType) -> None:
         seeker = self._seeker
         line = frame.f_lineno
-        for loop in function_of(frame).loops:
-            if loop in self._inside and not loop.has(line) and loop.statement.node.end_lineno != line:
+        for loop in function_for_frame(frame).loops:
+            if loop in self._entered_loops and not loop.contains_line(line) and loop.statement.node.end_lineno != line:
                 self._gates = {}
-                site = self._inside.pop(loop)
-                if site is not None and site in seeker.route.running and seeker._is_on:
-                    seeker._stops.is_lost(site)
-            elif loop not in self._inside and loop.has(line) and seeker._is_on:
-                site = seeker.enter(frame, loop)
-                self._inside[loop] = site
+                site = self._entered_loops.pop(loop)
+                if site is not None and site in seeker.call_path.running and seeker._is_active:
+                    seeker._listener.on_loop_exited(site)
+            elif loop not in self._entered_loops and loop.contains_line(line) and seeker._is_active:
+                site = seeker.enter_loop(frame, loop)
+                self._entered_loops[loop] = site
                 if site is not None and seeker.should_skip(site):
-                    self._leave_out(frame, loop)
+                    self._skip_loop(frame, loop)
                     return
 
-    def _leave_out(self, frame: FrameType, loop: SourceLoop) -> None:
-        self._gates = loop.gates
-        if not loop.gates:
+    def _skip_loop(self, frame: FrameType, loop: SourceLoop) -> None:
+        self._gates = loop.exit_values
+        if not loop.exit_values:
             loop.jump_out(frame)
 
-    def _follow_heads(self, frame: FrameType) -> None:
+    def _check_loop_heads(self, frame: FrameType) -> None:
         seeker = self._seeker
-        call_path = seeker.route
-        for loop, site in list(self._inside.items()):
-            if loop in self._begun or site is None or site not in call_path.running or not seeker._is_on:
+        call_path = seeker.call_path
+        for loop, site in list(self._entered_loops.items()):
+            if loop in self._visited_heads or site is None or site not in call_path.running or not seeker._is_active:
                 continue
-            is_last = site == call_path.running[-1] and not seeker.is_running
+            is_last = site == call_path.running[-1] and not seeker.is_in_warmup
             if is_last and call_path.exit == call_path.running[-1].loop:
-                if loop.target is None or frame.f_lasti in loop.gates:
-                    with loop_end.at_header(frame, loop):
-                        seeker._stops.at_head(frame, loop, is_last=True)
-            elif loop.head == frame.f_lasti:
-                self._begun.add(loop)
+                if loop.target is None or frame.f_lasti in loop.exit_values:
+                    with loop_end.restoring_at_header(frame, loop):
+                        seeker._listener.on_loop_head(frame, loop, is_last=True)
+            elif loop.head_offset == frame.f_lasti:
+                self._visited_heads.add(loop)
                 if is_last and call_path.exit:
                     self._go_to_exit(frame, loop, site, call_path.exit)
                 else:
-                    self._exit = None
-                    seeker._stops.at_head(frame, loop, is_last=is_last)
+                    self._pending_exit = None
+                    seeker._listener.on_loop_head(frame, loop, is_last=is_last)
 
-        if self._exit is not None:
-            exit_line, exit_loop = self._exit
-            if exit_line == frame.f_lineno and seeker._is_on:
-                seeker._stops.at_head(frame, exit_loop, is_last=True)
+        if self._pending_exit is not None:
+            exit_line, exit_loop = self._pending_exit
+            if exit_line == frame.f_lineno and seeker._is_active:
+                seeker._listener.on_loop_head(frame, exit_loop, is_last=True)
 
-    def _go_to_exit(self, frame: FrameType, loop: SourceLoop, site: Site, exit_text: Text) -> None:
+    def _go_to_exit(self, frame: FrameType, loop: SourceLoop, site: LoopSite, exit_text: StatementId) -> None:
         """Move from the loop head to the statement at which the captured process left the loop."""
-        listener = self._seeker._stops
-        line = loop_end.go_to(frame, loop, function_of(frame).find(exit_text))
+        listener = self._seeker._listener
+        line = loop_end.jump_to_exit(frame, loop, function_for_frame(frame).find(exit_text))
         if line < 0:  # the statement is unreachable
-            listener.is_lost(site)
+            listener.on_loop_exited(site)
         elif line == 0:  # the jump succeeded
-            self._exit = None
-            listener.at_head(frame, loop, is_last=True)
+            self._pending_exit = None
+            listener.on_loop_head(frame, loop, is_last=True)
         else:  # the program must run up to that line
-            self._exit = (line, loop)
-            listener.at_head(frame, loop, is_last=False)
+            self._pending_exit = (line, loop)
+            listener.on_loop_head(frame, loop, is_last=False)
 
 
-def is_loop(site: Site, frame: FrameType, loop: SourceLoop) -> bool:
-    text = loop.statement.text
+def matches_loop(site: LoopSite, frame: FrameType, loop: SourceLoop) -> bool:
+    text = loop.statement.id
     is_same_function = site.loop.module == text.module and site.loop.function == text.function
-    return is_same_function and function_of(frame).find(site.loop) is loop.statement
+    return is_same_function and function_for_frame(frame).find(site.loop) is loop.statement
 
 
-def _leads(calls: Sequence[tuple[FrameType, Statement]], wanted: Sequence[Text], *, is_exact: bool = True) -> bool:
+def _matches_calls(
+    calls: Sequence[tuple[FrameType, Statement]], expected: Sequence[StatementId], *, is_exact: bool = True
+) -> bool:
     """Return whether these frames run the wanted calls. If not ``is_exact``, another call counts once the wanted one
     cannot come any more: the program may take another branch after it has loaded its own checkpoint."""
-    functions = [(statement.text.module, statement.text.function) for _, statement in calls]
-    if functions != [(text.module, text.function) for text in wanted]:
+    functions = [(statement.id.module, statement.id.function) for _, statement in calls]
+    if functions != [(text.module, text.function) for text in expected]:
         return False
 
-    for (frame, statement), text in zip(calls, wanted, strict=True):
-        expected_call = function_of(frame).find(text)
+    for (frame, statement), text in zip(calls, expected, strict=True):
+        expected_call = function_for_frame(frame).find(text)
         is_unreachable = (
-            expected_call is None or expected_call.first < statement.first or expected_call.excludes(statement)
+            expected_call is None
+            or expected_call.first_line < statement.first_line
+            or expected_call.is_exclusive_with(statement)
         )
         if expected_call is not statement and (is_exact or not is_unreachable):
             return False

@@ -21,41 +21,41 @@ from typing import Any
 
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.variables import frames
-from lmres.adapters.variables.names import REPORTERS
-from lmres.adapters.variables.scopes import module_of, stack
+from lmres.adapters.variables.names import LOGGING_PACKAGES
+from lmres.adapters.variables.scopes import module_of, program_stack
 from lmres.system.thread_frames import current_frames
 
-SETTLE_S = 2.0
+THREAD_IDLE_TIMEOUT_S = 2.0
 """How long the threads that a round has started may take to come to a wait."""
-_REPORTS = frozenset({"log", "log_metric", "log_metrics", "log_artifact", "log_model", "report_scalar"})
-_WAITING = ("threading", "queue", "selectors", "concurrent.futures", "multiprocessing")
-WATCHED = frozenset({"put", "get", "submit", "apply_async", "start", *_REPORTS})
-"""The names of the functions that ``at_call`` looks at."""
+_TRACKER_METHODS = frozenset({"log", "log_metric", "log_metrics", "log_artifact", "log_model", "report_scalar"})
+_CONCURRENCY_MODULES = ("threading", "queue", "selectors", "concurrent.futures", "multiprocessing")
+WATCHED = frozenset({"put", "get", "submit", "apply_async", "start", *_TRACKER_METHODS})
+"""The names of the functions that ``on_call`` looks at."""
 
 
-class RoundSilence(contextlib.ExitStack):
+class WarmupSilencer(contextlib.ExitStack):
     """Silences one round, until it is closed. ``refuse`` ends the program's call. ``guards``: whether a frame is the
     program's, or a callback. Other code of libraries may hand its computing to threads."""
 
-    def __init__(self, refuse: Callable[[str], None], guards: Callable[[FrameType], bool]) -> None:
+    def __init__(self, block: Callable[[str], None], guards: Callable[[FrameType], bool]) -> None:
         super().__init__()
-        self.has_forward = False
-        self._has_refused_item = False
-        self._refuse = refuse
+        self.has_seen_forward = False
+        self._has_dropped_item = False
+        self._block = block
         self._guards = guards
-        self._threads = set(threading.enumerate())
+        self._existing_threads = set(threading.enumerate())
         if not isinstance(getattr(sys.gettrace(), "__self__", None), bdb.Bdb):
-            self.enter_context(patches.Within(table.BREAKPOINTS, bdb.Bdb, {"set_trace": _do_nothing}))
+            self.enter_context(patches.TemporaryPatch(table.BREAKPOINTS, bdb.Bdb, {"set_trace": _do_nothing}))
             self._hide_output()
 
     def _hide_output(self) -> None:
-        _flush()
+        _flush_stdout()
         with contextlib.suppress(OSError), open(os.devnull, "rb+") as devnull:  # it may have no output
             stdout_fd = os.dup(1)
             self.callback(os.close, stdout_fd)
             self.callback(os.dup2, stdout_fd, 1)
             os.dup2(devnull.fileno(), 1)
-        self.callback(_flush)
+        self.callback(_flush_stdout)
 
         for stream in (sys.stderr, sys.__stderr__):
             if hasattr(stream, "__dict__") and "write" not in vars(stream):
@@ -65,15 +65,15 @@ class RoundSilence(contextlib.ExitStack):
         self.callback(logging.disable, logging.root.manager.disable)
         logging.disable()
 
-    def at_call(self, frame: FrameType) -> None:
+    def on_call(self, frame: FrameType) -> None:
         module = module_of(frame)
         name = frame.f_code.co_name
         caller = frame.f_back
-        if name in _REPORTS:
+        if name in _TRACKER_METHODS:
             package, _, _ = module.partition(".")
-            if package in REPORTERS:
-                self._refuse(f"logging to {package}")
-        if not (module.startswith(_WAITING) and caller is not None and self._is_held(caller)):
+            if package in LOGGING_PACKAGES:
+                self._block(f"logging to {package}")
+        if not (module.startswith(_CONCURRENCY_MODULES) and caller is not None and self._should_suppress(caller)):
             return
 
         owner: Any = frames.variables(frame).get("self")
@@ -82,40 +82,40 @@ class RoundSilence(contextlib.ExitStack):
         elif name == "apply_async":
             frames.assign(frame, "func", _do_nothing)
         elif name == "put":
-            self.at_put(caller)
-        elif name == "get" and self._has_refused_item and module.endswith(("queue", "queues")) and owner.empty():
-            self._refuse("waiting for the reply to a dropped queue item")
+            self.on_queue_put(caller)
+        elif name == "get" and self._has_dropped_item and module.endswith(("queue", "queues")) and owner.empty():
+            self._block("waiting for the reply to a dropped queue item")
         elif name == "start" and hasattr(owner, "run") and not (module == "threading" and owner.daemon):
             vars(owner)["run"] = _do_nothing
 
-    def at_put(self, caller: FrameType) -> None:
-        if self._is_held(caller):
-            self._has_refused_item = True
-            self._refuse("queuing an item for another thread or process")
+    def on_queue_put(self, caller: FrameType) -> None:
+        if self._should_suppress(caller):
+            self._has_dropped_item = True
+            self._block("queuing an item for another thread or process")
 
-    def _is_held(self, caller: FrameType) -> bool:
+    def _should_suppress(self, caller: FrameType) -> bool:
         while caller.f_back is not None:
             is_wrapper = module_of(caller).startswith("lmres.") or caller.f_code.co_name.endswith("_nowait")
             if not is_wrapper:
                 break
             caller = caller.f_back
-        return self.has_forward and self._guards(caller) and not is_loading(caller)
+        return self.has_seen_forward and self._guards(caller) and not is_loading_data(caller)
 
-    def settle(self) -> None:
-        """Wait until the new threads have ended or wait themselves, but at most ``SETTLE_S``."""
-        deadline_s = time.monotonic() + SETTLE_S
+    def wait_for_new_threads(self) -> None:
+        """Wait until the new threads have ended or wait themselves, but at most ``THREAD_IDLE_TIMEOUT_S``."""
+        deadline_s = time.monotonic() + THREAD_IDLE_TIMEOUT_S
         while time.monotonic() < deadline_s:
             frames_by_thread = current_frames()
-            new_threads = set(threading.enumerate()) - self._threads
+            new_threads = set(threading.enumerate()) - self._existing_threads
             top_frames = (frames_by_thread.get(thread.ident or 0) for thread in new_threads)
-            if all(frame is None or module_of(frame).startswith(_WAITING) for frame in top_frames):
+            if all(frame is None or module_of(frame).startswith(_CONCURRENCY_MODULES) for frame in top_frames):
                 return
             time.sleep(0.005)
 
 
-def is_loading(frame: FrameType) -> bool:
+def is_loading_data(frame: FrameType) -> bool:
     """Return whether an iterator of the program makes this call."""
-    for caller in stack(frame):
+    for caller in program_stack(frame):
         if caller.f_code.co_name in ("__next__", "__iter__", "__getitem__"):
             return True
         is_generator = caller.f_code.co_flags & CO_GENERATOR
@@ -128,7 +128,7 @@ def _do_nothing(*args: object, **kwargs: object) -> None:
     """Stands for the work of a thread, or for a breakpoint."""
 
 
-def _flush() -> None:
+def _flush_stdout() -> None:
     for stream in (sys.stdout, sys.__stdout__):
         with contextlib.suppress(AttributeError, OSError, ValueError):  # the program meets that error itself
             stream.flush()  # type: ignore[union-attr]

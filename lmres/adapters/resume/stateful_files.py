@@ -15,63 +15,73 @@ from pathlib import Path
 from typing import Any
 
 from lmres.adapters.program.outputs import places
-from lmres.system.log_output import say
+from lmres.system.log_output import write_log_line
 
-_STREAMS = {b"\x1f\x8b": "gzip", b"BZh": "bz2", b"\xfd7zXZ": "lzma"}
+_STREAM_MODULES = {b"\x1f\x8b": "gzip", b"BZh": "bz2", b"\xfd7zXZ": "lzma"}
 """The signatures of formats that allow one complete stream after another, each with its module."""
-_REWRITTEN = (b"PAR1", b"ARROW1")
+_ARROW_SIGNATURES = (b"PAR1", b"ARROW1")
 """Parquet and Arrow. Their writers open the file in C, and always begin it anew."""
-_SIGNATURES = (*_STREAMS, *_REWRITTEN, b"PK\x03\x04", b"\x28\xb5\x2f\xfd", b"\x04\x22\x4d\x18", b"\x89HDF", b"Obj\x01")
+_SIGNATURES = (
+    *_STREAM_MODULES,
+    *_ARROW_SIGNATURES,
+    b"PK\x03\x04",
+    b"\x28\xb5\x2f\xfd",
+    b"\x04\x22\x4d\x18",
+    b"\x89HDF",
+    b"Obj\x01",
+)
 _SUFFIXES = (".gz", ".tgz", ".bz2", ".xz", ".lzma", ".zst", ".lz4", ".br", ".zip", ".npz", ".tar", ".parquet", ".wav")
 _RECORD_WRITERS = {"zipfile": ("write", "writestr"), "tarfile": ("addfile",)}
 
 
 def has_stateful_format(path: str) -> bool:
     """Return whether the name or the first bytes of a file show a format whose writer has a state."""
-    return path.lower().endswith(_SUFFIXES) or _head(path).startswith(_SIGNATURES)
+    return path.lower().endswith(_SUFFIXES) or _read_header(path).startswith(_SIGNATURES)
 
 
 def is_binary(path: str) -> bool:
     """Return whether a file is neither text nor a sequence of TensorBoard's independent records."""
-    return b"\0" in _head(path) and "tfevents" not in path
+    return b"\0" in _read_header(path) and "tfevents" not in path
 
 
-def is_torn_stream(path: str) -> bool:
+def is_truncated_stream(path: str) -> bool:
     """Return whether a compressed file ends inside a stream. Nothing that is appended to it could be read."""
-    name = next((module for signature, module in _STREAMS.items() if _head(path).startswith(signature)), None)
+    name = next(
+        (module for signature, module in _STREAM_MODULES.items() if _read_header(path).startswith(signature)), None
+    )
     if name is None:
         return False
 
     module = importlib.import_module(name)
     try:
         with module.open(path, "rb") as file:
-            while file.read(places.PIECE_BYTES):
+            while file.read(places.CHUNK_BYTES):
                 places.mark_progress()
     except (EOFError, OSError, zlib.error, getattr(module, "LZMAError", OSError)):
         return True
     return False
 
 
-def set_aside(path: str) -> None:
+def move_to_backup(path: str) -> None:
     """Rename a file so that a new writer can begin a valid one, and tell the user."""
-    if not _head(path):
+    if not _read_header(path):
         return
 
     candidates = (f"{path}.before-restart-{number}" for number in itertools.count(1))
     backup_path = next(name for name in candidates if not os.path.lexists(name))
     with contextlib.suppress(FileNotFoundError):  # another rank has renamed it
         Path(path).rename(backup_path)
-        say(
+        write_log_line(
             f"lmres: cannot append to {path} after the restart, because its file format does not allow it. The program"
             f" starts a new file, and the earlier contents are in {backup_path}"
         )
 
 
-def set_aside_before_setup(paths: Iterable[str], is_of_loop: Callable[[str], bool]) -> None:
+def back_up_before_setup(paths: Iterable[str], is_loop_output: Callable[[str], bool]) -> None:
     """Save the files that the setup will truncate from C code. ``paths``: those that the earlier setup left open."""
     for path in paths:
-        if is_of_loop(path) and _head(path).startswith(_REWRITTEN):
-            set_aside(path)
+        if is_loop_output(path) and _read_header(path).startswith(_ARROW_SIGNATURES):
+            move_to_backup(path)
 
 
 @contextlib.contextmanager
@@ -80,15 +90,15 @@ def muted_writers(objects: Iterable[Any]) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         for obj in objects:
             for name in _RECORD_WRITERS.get(type(obj).__module__, ()):
-                _shadow(stack, obj, name, lambda *args, **kwargs: None)
-            if type(obj) is io.TextIOWrapper and type(obj.buffer).__module__ in _STREAMS.values():
+                _override_method(stack, obj, name, lambda *args, **kwargs: None)
+            if type(obj) is io.TextIOWrapper and type(obj.buffer).__module__ in _STREAM_MODULES.values():
                 _flush(obj)
-                _shadow(stack, obj.buffer, "write", len)
+                _override_method(stack, obj.buffer, "write", len)
                 stack.callback(_flush, obj)
         yield
 
 
-def _shadow(stack: contextlib.ExitStack, owner: object, name: str, method: Callable[..., object]) -> None:
+def _override_method(stack: contextlib.ExitStack, owner: object, name: str, method: Callable[..., object]) -> None:
     if hasattr(type(owner), name) and hasattr(owner, "__dict__"):
         vars(owner)[name] = method
         stack.callback(vars(owner).pop, name, None)
@@ -99,7 +109,7 @@ def _flush(text: io.TextIOWrapper) -> None:
         text.flush()
 
 
-def _head(path: str) -> bytes:
+def _read_header(path: str) -> bytes:
     if not Path(path).is_file():
         return b""
     try:

@@ -16,21 +16,21 @@ import itertools
 from collections.abc import Sequence
 from types import FrameType
 
-from lmres.adapters.interpose.lines import SUSPENDS
-from lmres.adapters.interpose.tracing import EndsPause, Tracing
-from lmres.adapters.program.source import Statement, Text, function_of
+from lmres.adapters.interpose.line_watcher import SUSPENDABLE_FLAGS
+from lmres.adapters.interpose.tracing import PauseToken, Tracing
+from lmres.adapters.program.source import Statement, StatementId, function_for_frame
 from lmres.adapters.variables import frames
-from lmres.adapters.variables.bytecode import flow_of
+from lmres.adapters.variables.bytecode import control_flow
 
-IMPORTER = "_find_and_load"
+IMPORT_FUNCTION = "_find_and_load"
 """The function of importlib that runs for each import of a new module."""
 
 
-class _Call(EndsPause, functools.partial[object]):
+class _UntracedCall(PauseToken, functools.partial[object]):
     pass
 
 
-class _Loop(EndsPause, itertools.chain):  # type: ignore[type-arg]
+class _UntracedIterator(PauseToken, itertools.chain):  # type: ignore[type-arg]
     pass
 
 
@@ -43,75 +43,78 @@ class UntracedSetup:
         is_loose: The loop may be reached by other calls, so only imports are left out.
     """
 
-    def __init__(self, tracing: Tracing, path: Sequence[Text], *, is_loose: bool) -> None:
+    def __init__(self, tracing: Tracing, path: Sequence[StatementId], *, match_any_caller: bool) -> None:
         self._tracing = tracing
         self._path = path
-        self._is_loose = is_loose
-        self._is_on = frames.has_known_layout()
+        self._match_any_caller = match_any_caller
+        self._is_active = frames.has_known_layout()
         self._trains_in_import = any(text.function == "<module>" and text.module != "__main__" for text in path)
-        self._verdicts: dict[tuple[int, int], bool] = {}
+        self._covered_lines: dict[tuple[int, int], bool] = {}
 
     def stop(self) -> None:
         """End the present pause, and begin no other."""
-        if self._is_on:
-            self._is_on = False
+        if self._is_active:
+            self._is_active = False
             self._tracing.end_pause()
 
     def is_import(self, frame: FrameType) -> bool:
-        """Return whether ``at_import_event`` needs the instructions of this frame."""
-        return self._is_on and frame.f_code.co_name == IMPORTER and not self._trains_in_import
+        """Return whether ``on_import_event`` needs the instructions of this frame."""
+        return self._is_active and frame.f_code.co_name == IMPORT_FUNCTION and not self._trains_in_import
 
-    def at_import_event(self, frame: FrameType, event: str) -> None:
+    def on_import_event(self, frame: FrameType, event: str) -> None:
         if event != "opcode":
             return
         slot = frames.callee_slot(frame)
-        if slot is not None and getattr(frames.on_stack(frame, slot), "__name__", "") == f"{IMPORTER}_unlocked":
-            self.at_instruction(frame)
+        if (
+            slot is not None
+            and getattr(frames.read_stack(frame, slot), "__name__", "") == f"{IMPORT_FUNCTION}_unlocked"
+        ):
+            self.on_instruction(frame)
 
     def covers_line(self, frame: FrameType) -> bool:
-        """Return whether ``at_instruction`` needs the instructions of the frame's present line."""
-        if not self._is_on or self._is_loose or frame.f_code.co_flags & SUSPENDS:
+        """Return whether ``on_instruction`` needs the instructions of the frame's present line."""
+        if not self._is_active or self._match_any_caller or frame.f_code.co_flags & SUSPENDABLE_FLAGS:
             return False
 
         key = id(frame.f_code), frame.f_lineno
-        if key not in self._verdicts:
-            statement = function_of(frame).statement_at(frame.f_lineno or 0)
-            self._verdicts[key] = statement is not None and self._is_before_path(frame, statement)
-        return self._verdicts[key]
+        if key not in self._covered_lines:
+            statement = function_for_frame(frame).statement_at(frame.f_lineno or 0)
+            self._covered_lines[key] = statement is not None and self._is_before_path(frame, statement)
+        return self._covered_lines[key]
 
-    def at_instruction(self, frame: FrameType) -> None:
+    def on_instruction(self, frame: FrameType) -> None:
         """Pause if the frame is about to make a call or to begin a ``for`` loop."""
-        if not self._is_on or not self._tracing.may_pause():
+        if not self._is_active or not self._tracing.can_pause():
             return
 
-        flow = flow_of(frame.f_code)
+        flow = control_flow(frame.f_code)
         slot = frames.callee_slot(frame)
-        if slot is not None and callable(frames.on_stack(frame, slot)):
-            replacement: EndsPause = _Call(frames.on_stack(frame, slot))
-        elif (slot := flow.asked_iterator(frame.f_lasti)) is not None:
-            replacement = _Loop(frames.on_stack(frame, slot))
+        if slot is not None and callable(frames.read_stack(frame, slot)):
+            replacement: PauseToken = _UntracedCall(frames.read_stack(frame, slot))
+        elif (slot := flow.for_iter_slot(frame.f_lasti)) is not None:
+            replacement = _UntracedIterator(frames.read_stack(frame, slot))
         else:
             return
 
-        frames.put_on_stack(frame, slot, replacement)
+        frames.write_stack(frame, slot, replacement)
         self._tracing.pause_for(replacement)
 
     def _is_before_path(self, frame: FrameType, statement: Statement) -> bool:
-        function = function_of(frame)
-        if any(loop.target is None and loop.has(statement.first) for loop in function.loops):
+        function = function_for_frame(frame)
+        if any(loop.target is None and loop.contains_line(statement.first_line) for loop in function.loops):
             return False  # to pause in each iteration of a ``while`` loop costs more than it saves
 
         if isinstance(statement.node, ast.For):
             last_line = statement.node.end_lineno
         else:
-            last_line = statement.last
+            last_line = statement.last_line
 
         for text in self._path:
-            if text.module != statement.text.module or text.function != statement.text.function:
+            if text.module != statement.id.module or text.function != statement.id.function:
                 continue
             on_path = function.find(text)
-            if on_path is None or on_path.text.text != text.text:  # the source was edited
+            if on_path is None or on_path.id.text != text.text:  # the source was edited
                 return False
-            if on_path.first <= (last_line or 0) or on_path.excludes(statement):
+            if on_path.first_line <= (last_line or 0) or on_path.is_exclusive_with(statement):
                 return False
         return True

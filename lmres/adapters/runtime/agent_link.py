@@ -19,7 +19,7 @@ import struct
 import time
 
 from lmres.link import page as layout
-from lmres.link.modules import ImportOrder
+from lmres.link.modules import ImportOrderRecorder
 
 TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
 if TYPE_CHECKING:
@@ -30,9 +30,9 @@ if TYPE_CHECKING:
 HOLD_VARIABLE = "LMRES_HOLD_S"
 DEFAULT_HOLD_S = 60.0
 
-_SEND_MS = 200
-_ANSWER_S = 60.0
-_NUMBER = struct.Struct("i")
+_SEND_TIMEOUT_MS = 200
+_ATTACH_TIMEOUT_S = 60.0
+_FD_STRUCT = struct.Struct("i")
 _S_IFMT = 0o170000
 _S_IFSOCK = 0o140000
 
@@ -46,25 +46,25 @@ class WorkerSession:
         self.may_be_helper = may_be_helper
         """Whether this process runs below a wrapper and has made no step yet."""
         self.attachment: Any = None
-        self.managed: Any = None
+        self.manager_handoff: Any = None
         """The ``ResumeSettings`` and the ``StepCounter``, until a ``lmres.quorum.Manager`` takes them."""
-        self.named_modules: list[str] = []
+        self.requested_modules: list[str] = []
         """The modules of lmres that this worker has imported because its agent named them."""
         self.watch: Any = None
         self.signals: Any = None
         self.environment = dict(os.environ)
         """The environment with which the program began."""
         self.start_folder = os.path.realpath("/proc/self/cwd")
-        self.import_order = ImportOrder()
-        self.events = itertools.count(1)
+        self.import_order = ImportOrderRecorder()
+        self.event_counter = itertools.count(1)
         """Numbers of the events on the page, other than steps."""
         self._channel = channel
-        self._identity = _identity(channel)
+        self._channel_identity = _file_identity(channel)
 
     @property
     def step(self) -> int:
         """Completed optimizer steps."""
-        step, _ = layout.COUNTERS.unpack_from(self.page, layout.COUNTERS_AT)
+        step, _ = layout.COUNTERS.unpack_from(self.page, layout.COUNTERS_OFFSET)
         return int(step)
 
     @property
@@ -72,7 +72,7 @@ class WorkerSession:
         return self._channel >= 0
 
     @property
-    def has_page(self) -> bool:
+    def owns_page(self) -> bool:
         """False in a forked child, and in a launcher while the agent has attached its child."""
         if not self.attached:
             return False
@@ -80,36 +80,36 @@ class WorkerSession:
         _, _, writer_pid = layout.HEADER.unpack_from(self.page)
         return writer_pid == os.getpid()
 
-    def protect_with(self, attachment: object) -> None:
+    def set_attachment(self, attachment: object) -> None:
         self.attachment = attachment
 
-    def keep_for_manager(self, managed: object) -> None:
+    def set_manager_handoff(self, handoff: object) -> None:
         """Keep what a ``Manager`` needs. None: one has taken it."""
-        self.managed = managed
+        self.manager_handoff = handoff
 
-    def watch_with(self, watch: object) -> None:
+    def set_watch(self, watch: object) -> None:
         self.watch = watch
 
-    def hold_signals_with(self, signals: object) -> None:
+    def set_signals(self, signals: object) -> None:
         self.signals = signals
 
-    def note_step(self) -> None:
+    def on_step(self) -> None:
         self.may_be_helper = False
         if self.signals is not None:
-            self.signals.at_step()
+            self.signals.on_step()
         if self.watch is not None:
-            self.watch.places.stepped()
+            self.watch.call_sites.on_step_end()
 
-    def note_crash(self) -> None:
+    def mark_crashing(self) -> None:
         self.crashing = True
 
     def send(self, message: LinkMessage) -> bool:
-        """Send a message; drop it if the agent is not ready within ``_SEND_MS``. Return whether it was sent."""
+        """Send a message; drop it if the agent is not ready within ``_SEND_TIMEOUT_MS``. Return whether it was sent."""
         return self.send_line(message.encode())
 
     def send_line(self, line: bytes) -> bool:
         """Send an encoded message, like ``send``."""
-        if not self._usable():
+        if not self._is_channel_valid():
             return False
         sock = None
         try:
@@ -121,7 +121,7 @@ class WorkerSession:
                     sent_bytes = sock.send(unsent, _socket.MSG_NOSIGNAL | _socket.MSG_DONTWAIT)
                     unsent = unsent[sent_bytes:]
                 except BlockingIOError:
-                    if not _poll(self._channel, select.POLLOUT, _SEND_MS):
+                    if not _poll(self._channel, select.POLLOUT, _SEND_TIMEOUT_MS):
                         return False
         except OSError:
             return False
@@ -130,14 +130,14 @@ class WorkerSession:
                 sock.detach()
         return True
 
-    def hold(self) -> None:
+    def wait_for_release(self) -> None:
         """Report that this failed process waits. Block until the agent releases it, the agent closes its end, or
         the time of ``HOLD_VARIABLE`` has passed."""
         try:
-            from lmres.link.messages import Holding, LinkReader, Release
+            from lmres.link.messages import AwaitingRelease, LinkReader, Release
         except Exception:  # then the exception was not reported either, and the exit code must speak for it
             return
-        if not self.send(Holding()):
+        if not self.send(AwaitingRelease()):
             return
 
         try:
@@ -147,7 +147,7 @@ class WorkerSession:
         deadline_s = time.monotonic() + hold_s
 
         reader = LinkReader()
-        while self._usable():
+        while self._is_channel_valid():
             remaining_s = deadline_s - time.monotonic()
             if not remaining_s > 0:
                 return
@@ -167,21 +167,21 @@ class WorkerSession:
     def mark_progress(self) -> None:
         """Record progress without an optimizer step."""
         now_ns = time.monotonic_ns()
-        layout.COUNTERS.pack_into(self.page, layout.COUNTERS_AT, self.step, now_ns)
-        layout.EVENT.pack_into(self.page, layout.EVENT_AT, next(self.events), now_ns)
+        layout.COUNTERS.pack_into(self.page, layout.COUNTERS_OFFSET, self.step, now_ns)
+        layout.EVENT.pack_into(self.page, layout.EVENT_OFFSET, next(self.event_counter), now_ns)
 
     def detach(self) -> None:
         """Detach a forked child: it is not the worker."""
-        if self._usable():
+        if self._is_channel_valid():
             os.close(self._channel)
         self._channel = -1
         self.page = bytearray(layout.PAGE_BYTES)
         if self.watch is not None:
             self.watch.detach()
 
-    def _usable(self) -> bool:
+    def _is_channel_valid(self) -> bool:
         try:
-            return self._channel >= 0 and _identity(self._channel) == self._identity
+            return self._channel >= 0 and _file_identity(self._channel) == self._channel_identity
         except OSError:
             return False
 
@@ -197,16 +197,16 @@ def current() -> WorkerSession | None:
     return None
 
 
-def connect(numbers: str, *, may_be_helper: bool = False) -> WorkerSession | None:
+def connect(descriptors: str, *, may_be_helper: bool = False) -> WorkerSession | None:
     """Connect to the agent through the descriptors in ``numbers``, written as ``REPORT,PAGE``.
 
     Raises ``ValueError`` or ``OSError`` if they are not from an agent. Returns None if this process is not the worker:
     the page already has another writer, or the descriptors are closed.
     """
     global _session
-    channel, page_fd = (int(number) for number in numbers.split(","))
+    channel, page_fd = (int(number) for number in descriptors.split(","))
     try:
-        file_type, _, _ = _identity(channel)
+        file_type, _, _ = _file_identity(channel)
         page = mmap.mmap(page_fd, layout.PAGE_BYTES)
     except OSError:
         return None  # a process in between closed the descriptors, so this is not the worker
@@ -229,23 +229,23 @@ def connect(numbers: str, *, may_be_helper: bool = False) -> WorkerSession | Non
     return session
 
 
-def ask_agent(link: str) -> list[int]:
+def request_attach(socket_name: str) -> list[int]:
     """Ask to be attached at the socket with this name. Return the descriptors that the agent sends: channel, page, and
     below a wrapper the file for the exit code. Empty if the agent refuses. Raises OSError if it cannot be reached."""
     global _agent_pid
-    _agent_pid = int(link.split("-")[1])
+    _agent_pid = int(socket_name.split("-")[1])
     sock = _socket.socket(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
     try:
-        sock.settimeout(_ANSWER_S)
-        sock.connect("\0" + link)
+        sock.settimeout(_ATTACH_TIMEOUT_S)
+        sock.connect("\0" + socket_name)
         sock.send(b"%d" % os.getpid(), _socket.MSG_NOSIGNAL)
-        _, ancillary_data, _, _ = sock.recvmsg(1, _socket.CMSG_SPACE(3 * _NUMBER.size), _socket.MSG_CMSG_CLOEXEC)
+        _, ancillary_data, _, _ = sock.recvmsg(1, _socket.CMSG_SPACE(3 * _FD_STRUCT.size), _socket.MSG_CMSG_CLOEXEC)
     finally:
         sock.close()
 
     descriptors: list[int] = []
     for _, _, data in ancillary_data:
-        descriptors.extend(descriptor for (descriptor,) in _NUMBER.iter_unpack(data))
+        descriptors.extend(descriptor for (descriptor,) in _FD_STRUCT.iter_unpack(data))
     return descriptors
 
 
@@ -254,16 +254,16 @@ def agent_pid() -> int:
     return _agent_pid or os.getppid()
 
 
-def report_fact(name: str, value: str) -> None:
+def report_status_value(name: str, value: str) -> None:
     """Let ``lmres status`` show this value for the worker's node. Without an agent, do nothing."""
-    from lmres.link.messages import WorkerFact
+    from lmres.link.messages import WorkerStatusEntry
 
     session = current()
     if session is not None:
-        session.send(WorkerFact(name, value))
+        session.send(WorkerStatusEntry(name, value))
 
 
-def _identity(descriptor: int) -> tuple[int, int, int]:
+def _file_identity(descriptor: int) -> tuple[int, int, int]:
     """Return the descriptor's file type, device and inode."""
     status = os.fstat(descriptor)
     return status.st_mode & _S_IFMT, status.st_dev, status.st_ino

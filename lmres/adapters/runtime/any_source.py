@@ -6,19 +6,19 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-_open: list[None] = []
+_active_blocks: list[None] = []
 
 
 @contextmanager
 def any_source() -> Iterator[None]:
     """Mark the broadcasts within this block."""
-    _open.append(None)
+    _active_blocks.append(None)
     try:
         yield
     finally:
-        _open.pop()
+        _active_blocks.pop()
 
 
-def may_come_from_any() -> bool:
+def is_any_source_allowed() -> bool:
     """Return whether the program is within such a block."""
-    return bool(_open)
+    return bool(_active_blocks)

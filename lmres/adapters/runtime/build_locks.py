@@ -18,12 +18,12 @@ from typing import Protocol
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.imports import when_imported
 from lmres.errors import ProgramError
-from lmres.system.log_output import say
+from lmres.system.log_output import write_log_line
 
-BEAT_S = 0.25
+HEARTBEAT_INTERVAL_S = 0.25
 STALE_S = 10.0
-_MARK = "lmres-"
-_BEATING = "_lmres_beating"
+_HEARTBEAT_PREFIX = "lmres-"
+_HEARTBEAT_ATTRIBUTE = "_lmres_beating"
 
 
 class _Baton(Protocol):
@@ -44,24 +44,26 @@ def _patch(module: ModuleType) -> None:
     def try_acquire(baton: _Baton) -> bool:
         path = Path(baton.lock_file_path)
         if not original_acquire(baton):
-            stale_heartbeat = _stale_count(path)
+            stale_heartbeat = _detect_stale_heartbeat(path)
             if not stale_heartbeat:
                 return False
             try:
                 path.with_name(f".{path.name}-{stale_heartbeat}").touch(exist_ok=False)
             except OSError:  # another process was first to take it over
                 return False
-            say(f"lmres: the extension build that locked {path} was interrupted; taking over the lock and rebuilding")
+            write_log_line(
+                f"lmres: the extension build that locked {path} was interrupted; taking over the lock and rebuilding"
+            )
 
         released = threading.Event()
-        thread = threading.Thread(target=_beat, args=(path, released), name="lmres-lock", daemon=True)
+        thread = threading.Thread(target=_write_heartbeats, args=(path, released), name="lmres-lock", daemon=True)
         thread.start()
-        vars(baton)[_BEATING] = released, thread
+        vars(baton)[_HEARTBEAT_ATTRIBUTE] = released, thread
         return True
 
     @patches.replacing(table.BUILD_LOCKS, baton_class, "release")
     def release(baton: _Baton) -> None:
-        released, thread = vars(baton).pop(_BEATING, (None, None))
+        released, thread = vars(baton).pop(_HEARTBEAT_ATTRIBUTE, (None, None))
         if released is not None:
             released.set()
             thread.join(STALE_S)
@@ -69,8 +71,8 @@ def _patch(module: ModuleType) -> None:
 
     @patches.replacing(table.BUILD_LOCKS, baton_class, "wait")
     def wait(baton: _Baton) -> None:
-        while _count(path := Path(baton.lock_file_path)):
-            if _stale_count(path):  # the caller would take the build for complete. Its next start builds
+        while _read_heartbeat(path := Path(baton.lock_file_path)):
+            if _detect_stale_heartbeat(path):  # the caller would take the build for complete. Its next start builds
                 raise ProgramError(
                     f"the extension build that locked {path} was interrupted while this process waited for it;"
                     " the next start will rebuild it"
@@ -78,31 +80,31 @@ def _patch(module: ModuleType) -> None:
         original_wait(baton)
 
 
-def _beat(path: Path, ended: threading.Event) -> None:
-    owner_id = _MARK + os.urandom(8).hex()
+def _write_heartbeats(path: Path, released: threading.Event) -> None:
+    owner_id = _HEARTBEAT_PREFIX + os.urandom(8).hex()
     for count in itertools.count():
         with contextlib.suppress(OSError), path.open("r+") as file:  # other hosts see it once it is closed
             file.write(f"{owner_id}-{count:012}")
-        if ended.wait(BEAT_S):
+        if released.wait(HEARTBEAT_INTERVAL_S):
             return
 
 
-def _stale_count(path: Path) -> str:
+def _detect_stale_heartbeat(path: Path) -> str:
     """Wait for the holder's next count. Return the last one if none comes, else an empty text."""
-    heartbeat = _count(path)
+    heartbeat = _read_heartbeat(path)
     deadline_s = time.monotonic() + STALE_S
-    while heartbeat and _count(path) == heartbeat:
+    while heartbeat and _read_heartbeat(path) == heartbeat:
         if time.monotonic() >= deadline_s:
             return heartbeat
-        time.sleep(BEAT_S / 5)
+        time.sleep(HEARTBEAT_INTERVAL_S / 5)
     return ""
 
 
-def _count(path: Path) -> str:
+def _read_heartbeat(path: Path) -> str:
     try:
         text = path.read_text(errors="replace")
     except OSError:  # it was released
         return ""
-    if re.fullmatch(rf"{_MARK}[0-9a-f]+-[0-9]+", text):
+    if re.fullmatch(rf"{_HEARTBEAT_PREFIX}[0-9a-f]+-[0-9]+", text):
         return text
     return ""

@@ -9,13 +9,13 @@ import time
 
 import torch
 
-from lmres.adapters.runtime import graphs
+from lmres.adapters.runtime import cuda_graphs
 
 _devices: set[torch.device] = set()
 """The GPUs that the program trains on. Touching any other one would create a CUDA context there."""
 
 
-def note_device(device: torch.device) -> None:
+def register_device(device: torch.device) -> None:
     if device.type == "cuda":
         _devices.add(device)
 
@@ -26,7 +26,7 @@ def has_device() -> bool:
 
 def is_device_busy() -> bool:
     """Return whether this thread's current streams have unfinished work."""
-    if graphs.is_recording():
+    if cuda_graphs.is_recording():
         return False
     try:
         return not all(torch.cuda.current_stream(device).query() for device in tuple(_devices))

@@ -22,11 +22,11 @@ def install(environment: Mapping[str, str]) -> None:
         if environment.get("RANK") == "0":
             for old_generation in range(1, generation):
                 with contextlib.suppress(OSError):  # torch reports a folder that cannot be written
-                    Path(_path_of(path, old_generation)).unlink()
-        return original(_path_of(path, generation), world_size)
+                    Path(_generation_path(path, old_generation)).unlink()
+        return original(_generation_path(path, generation), world_size)
 
-    patches.put(table.FILE_STORE, module, "FileStore", create)
+    patches.set_attribute(table.FILE_STORE, module, "FileStore", create)
 
 
-def _path_of(path: str, generation: int) -> str:
+def _generation_path(path: str, generation: int) -> str:
     return path if generation == 1 else f"{path}.{generation}"

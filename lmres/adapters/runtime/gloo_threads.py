@@ -19,8 +19,8 @@ import torch.distributed as dist
 
 from lmres.adapters.interpose import patches, table
 
-LIMIT_S = 2.0
-_PAUSE_S = 0.001
+IDLE_TIMEOUT_S = 2.0
+_POLL_INTERVAL_S = 0.001
 _RUNNABLE = b"(pt_gloo_runloop) R"
 
 
@@ -29,7 +29,7 @@ def install() -> None:
         return
     original = dist.destroy_process_group
 
-    @patches.replacing(table.END_OF_GROUPS, dist, "destroy_process_group", dist.distributed_c10d)
+    @patches.replacing(table.DESTROY_GROUPS, dist, "destroy_process_group", dist.distributed_c10d)
     def destroy_process_group(*args: object, **kwargs: object) -> None:
         original(*args, **kwargs)
         wait_until_idle()
@@ -38,11 +38,11 @@ def install() -> None:
 
 
 def wait_until_idle() -> None:
-    """Wait without the interpreter lock until no thread of gloo can run, for at most ``LIMIT_S``."""
-    deadline_s = time.monotonic() + LIMIT_S
+    """Wait without the interpreter lock until no thread of gloo can run, for at most ``IDLE_TIMEOUT_S``."""
+    deadline_s = time.monotonic() + IDLE_TIMEOUT_S
     # Twice, since a thread may wake one that was just read.
     while (_any_runnable() or _any_runnable()) and time.monotonic() < deadline_s:
-        time.sleep(_PAUSE_S)
+        time.sleep(_POLL_INTERVAL_S)
 
 
 def _any_runnable() -> bool:

@@ -8,9 +8,9 @@ from collections.abc import Mapping
 from lmres.adapters.interpose import patches, table
 from lmres.link.environment import COMMAND_PORT_VARIABLE
 
-LIMIT_S = 5.0
+POLL_TIMEOUT_S = 5.0
 """After that torch waits, and reports errors."""
-TRIES_PER_S = 5000
+ATTEMPTS_PER_S = 5000
 """Of all ranks together."""
 
 
@@ -26,9 +26,9 @@ def install(environment: Mapping[str, str]) -> None:
             hostname = environment.get("MASTER_ADDR", hostname)
             port = int(environment.get("MASTER_PORT", port))
 
-        deadline_s = time.monotonic() + LIMIT_S
+        deadline_s = time.monotonic() + POLL_TIMEOUT_S
         while rank and time.monotonic() < deadline_s and _is_refused(hostname, port):
-            retry_delay_s = min(1.0, max(0.005, world_size / TRIES_PER_S))
+            retry_delay_s = min(1.0, max(0.005, world_size / ATTEMPTS_PER_S))
             time.sleep(retry_delay_s)
         return original(hostname, port, rank, world_size, *args, **kwargs)
 

@@ -7,11 +7,11 @@ received the interrupted frame as an argument.
 
 from types import FrameType
 
-_HOLDERS = ("/runtime/signals.py", "/snapshots/handlers.py")
+_SIGNAL_DISPATCH_FILES = ("/runtime/signals.py", "/snapshots/signal_changes.py")
 """Their frames stand between an interrupted one and the program's handler."""
 
 
-def pass_on(error: BaseException) -> None:
+def reraise_if_from_signal(error: BaseException) -> None:
     """Raise the exception in this chain that the program's signal handler raised. Call this first in our handlers."""
     seen: list[BaseException] = []
     current: BaseException | None = error
@@ -24,7 +24,7 @@ def pass_on(error: BaseException) -> None:
             traceback = traceback.tb_next
             if any(_is_handler(frame, caller) for caller in callers):
                 raise current
-            if frame.f_code.co_filename.endswith(_HOLDERS):
+            if frame.f_code.co_filename.endswith(_SIGNAL_DISPATCH_FILES):
                 callers = [*callers, frame]
             else:
                 callers = [frame]

@@ -13,7 +13,7 @@ import torch
 from lmres.adapters.interpose import patches, table
 from lmres.link.environment import COMMAND_PORT_VARIABLE
 
-_POSITIONAL = (
+_TCP_STORE_PARAMETERS = (
     "host_name",
     "port",
     "world_size",
@@ -39,7 +39,7 @@ def install(environment: Mapping[str, str]) -> None:
     kept_servers = []
 
     def create(self: object, *args: Any, **kwargs: Any) -> None:
-        options = dict(zip(_POSITIONAL, args, strict=False)) | kwargs
+        options = dict(zip(_TCP_STORE_PARAMETERS, args, strict=False)) | kwargs
         if options.get("port") not in redirected_ports:
             original(self, *args, **kwargs)
             return
@@ -49,4 +49,4 @@ def install(environment: Mapping[str, str]) -> None:
         options.update(host_name=environment["MASTER_ADDR"], port=master_port, is_master=is_server, multi_tenant=True)
         original(self, **options)
 
-    patches.put(table.MASTER_PORT, torch.distributed.TCPStore, "__init__", create)
+    patches.set_attribute(table.MASTER_PORT, torch.distributed.TCPStore, "__init__", create)

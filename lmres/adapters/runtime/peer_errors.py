@@ -11,17 +11,17 @@ from lmres.scout.evidence import was_closed_by_peer
 
 DELAY_S = 30.0
 """After this time the program gets the error, because no recovery seems to be coming."""
-_is_due = False
+_should_delay = False
 
 
 def delay_next() -> None:
-    global _is_due
-    _is_due = True
+    global _should_delay
+    _should_delay = True
 
 
-def before_raise(error: RuntimeError) -> None:
+def delay_if_peer_lost(error: RuntimeError) -> None:
     """Wait for the agent if a peer has closed its connection, at most once."""
-    global _is_due
-    if _is_due and "gloo" in str(error) and was_closed_by_peer(str(error)):
-        _is_due = False
+    global _should_delay
+    if _should_delay and "gloo" in str(error) and was_closed_by_peer(str(error)):
+        _should_delay = False
         time.sleep(DELAY_S)

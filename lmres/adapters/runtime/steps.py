@@ -2,7 +2,7 @@
 
 The ``step`` of each optimizer is wrapped. A program may have several optimizers (GANs, one per
 parameter, a second phase). **A new step begins when an optimizer steps that has already stepped in the current one**
-(``Rounds``). The time of the last step is that of the last optimizer. A step that a gradient scaler skips is not
+(``MultiOptimizerCounter``). The time of the last step is that of the last optimizer. A step that a gradient scaler skips is not
 counted. For a step inside a compiled graph, see ``compiled_steps``.
 """
 
@@ -19,57 +19,66 @@ from torch.compiler import is_compiling
 from torch.optim.optimizer import Optimizer
 
 from lmres.adapters.interpose import compiled_steps, patches, table
-from lmres.adapters.interpose.imports import take_out
-from lmres.adapters.runtime import graphs
+from lmres.adapters.interpose.imports import remove_finder
+from lmres.adapters.runtime import cuda_graphs
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.reporter import report_modules
-from lmres.link.files import checksum, written_files
-from lmres.link.messages import FirstStep, KeptOpen
-from lmres.link.page import COUNTERS, COUNTERS_AT, FIRST, FIRST_AT, NOTE, SAVES_AT
+from lmres.link.files import files_open_for_writing, path_checksum
+from lmres.link.messages import FilesKeptOpen, FirstStep
+from lmres.link.page import (
+    ACTIVE_SAVES_OFFSET,
+    COUNTERS,
+    COUNTERS_OFFSET,
+    FIRST_STEP_TIME,
+    FIRST_STEP_TIME_OFFSET,
+    WORD,
+)
 from lmres.system.classes import subclasses
 
-MAX_KEPT_OPEN = 2000
-_LEAST_PAUSE_S = 0.2
-_PAUSE_FACTOR = 5000
+MAX_OPEN_FILES = 2000
+_MIN_SCAN_INTERVAL_S = 0.2
+_SCAN_INTERVAL_FACTOR = 5000
 """The pause between two looks at the open files, as a multiple of the time that a look takes."""
-_layers: weakref.WeakSet[Callable[..., object]] = weakref.WeakSet()
-"""The wrappers that ``around_steps`` has made."""
+_step_wrappers: weakref.WeakSet[Callable[..., object]] = weakref.WeakSet()
+"""The wrappers that ``wrap_optimizer_steps`` has made."""
 
 
-def around_steps(make: Callable[[Any], Any]) -> None:
+def wrap_optimizer_steps(make_wrapper: Callable[[Any], Any]) -> None:
     """Put ``make(step)`` in the place of each optimizer's ``step``, inside the hooks that torch adds to it."""
     add_torch_hooks = Optimizer.profile_hook_step
 
     def wrap(step: Callable[..., object]) -> object:
-        wrapper = patches.layer(step, make(step))
-        _layers.add(wrapper)
+        wrapper = patches.as_wrapper(step, make_wrapper(step))
+        _step_wrappers.add(wrapper)
         return add_torch_hooks(wrapper)
 
-    add_all_hooks = patches.layer(add_torch_hooks, wrap)
-    patches.put(table.OPTIMIZERS, Optimizer, "profile_hook_step", staticmethod(add_all_hooks))
+    add_all_hooks = patches.as_wrapper(add_torch_hooks, wrap)
+    patches.set_attribute(table.OPTIMIZERS, Optimizer, "profile_hook_step", staticmethod(add_all_hooks))
     for cls in subclasses(Optimizer):  # an import for a warm start may have used one already
         if getattr(vars(cls).get("step"), "hooked", False):
-            unwrapped = inspect.unwrap(vars(cls)["step"].__wrapped__, stop=lambda function: function not in _layers)
+            unwrapped = inspect.unwrap(
+                vars(cls)["step"].__wrapped__, stop=lambda function: function not in _step_wrappers
+            )
             step = add_all_hooks(unwrapped)
             step.hooked = True
-            patches.put(table.INHERITED_STEPS, cls, "step", step)
+            patches.set_attribute(table.INHERITED_STEPS, cls, "step", step)
 
 
-class Rounds:
+class MultiOptimizerCounter:
     """Count training steps, however many optimizers the program has."""
 
-    __slots__ = ("count", "stepped")
+    __slots__ = ("count", "stepped_optimizers")
 
     def __init__(self, count: int = 0) -> None:
         self.count = count
-        self.stepped: set[int] = set()
+        self.stepped_optimizers: set[int] = set()
 
-    def add(self, optimizer: int) -> bool:
+    def record_step(self, optimizer_id: int) -> bool:
         """Record that an optimizer has stepped. Return whether this began a new step."""
-        if self.stepped and optimizer not in self.stepped:
-            self.stepped.add(optimizer)
+        if self.stepped_optimizers and optimizer_id not in self.stepped_optimizers:
+            self.stepped_optimizers.add(optimizer_id)
             return False
-        self.stepped = {optimizer}
+        self.stepped_optimizers = {optimizer_id}
         self.count += 1
         return True
 
@@ -82,92 +91,94 @@ class StepCounter:
     be cheap and must not raise.
     """
 
-    def __init__(self, session: WorkerSession, each_step: Callable[[], None]) -> None:
+    def __init__(self, session: WorkerSession, on_step: Callable[[], None]) -> None:
         self._session = session
-        self._each_step = each_step
+        self._on_step = on_step
         self._step = 0
-        self._made = 0
-        self._rounds = Rounds()
-        self._is_led = False
-        self._next_look_s = 0.0
-        self._kept_open: KeptOpen | None = None
+        self._steps_in_process = 0
+        self._counter = MultiOptimizerCounter()
+        self._is_external = False
+        self._next_scan_s = 0.0
+        self._reported_open_files: FilesKeptOpen | None = None
 
     def install(self) -> None:
         """Start counting."""
-        around_steps(self._counting)
-        compiled_steps.listeners.append(self.stepped)
-        torch.cuda._lazy_call(lambda: graphs.install(torch.cuda.graphs))
+        wrap_optimizer_steps(self._wrap_step)
+        compiled_steps.listeners.append(self.on_optimizer_step)
+        torch.cuda._lazy_call(lambda: cuda_graphs.install(torch.cuda.graphs))
 
-    def follow(self, step: int) -> None:
+    def use_external_count(self, step: int) -> None:
         """From now on only ``reached`` sets the count. ``step`` steps are complete already."""
-        self._is_led = True
+        self._is_external = True
         self._step = step
-        COUNTERS.pack_into(self._session.page, COUNTERS_AT, step, 0)
+        COUNTERS.pack_into(self._session.page, COUNTERS_OFFSET, step, 0)
 
-    def count(self) -> None:
+    def use_optimizer_count(self) -> None:
         """Count the steps that optimizers complete again, continuing from the current count."""
-        self._is_led = False
-        self._rounds = Rounds(self._step)
+        self._is_external = False
+        self._counter = MultiOptimizerCounter(self._step)
 
-    def reached(self, step: int) -> None:
+    def advance_to(self, step: int) -> None:
         """Record that ``step`` steps are complete, one more than before."""
         now_ns = time.monotonic_ns()
-        self._rise(step, now_ns)
-        COUNTERS.pack_into(self._session.page, COUNTERS_AT, step, now_ns)
+        self._record_step(step, now_ns)
+        COUNTERS.pack_into(self._session.page, COUNTERS_OFFSET, step, now_ns)
 
-    def stepped(self, optimizer: object) -> None:
+    def on_optimizer_step(self, optimizer: object) -> None:
         """Record that an optimizer has completed a step."""
-        if graphs.with_replays(lambda: self.stepped(optimizer)) or self._is_led:
+        if cuda_graphs.defer_to_replays(lambda: self.on_optimizer_step(optimizer)) or self._is_external:
             return
         now_ns = time.monotonic_ns()
-        if self._rounds.add(id(optimizer)):
-            self._rise(self._rounds.count, now_ns)
-        COUNTERS.pack_into(self._session.page, COUNTERS_AT, self._step, now_ns)
+        if self._counter.record_step(id(optimizer)):
+            self._record_step(self._counter.count, now_ns)
+        COUNTERS.pack_into(self._session.page, COUNTERS_OFFSET, self._step, now_ns)
 
-    def _counting(self, original: Callable[..., object]) -> Callable[..., object]:
+    def _wrap_step(self, original: Callable[..., object]) -> Callable[..., object]:
         """Wrap a ``step``. A global post-step hook would be traced with a compiled step, and add graph breaks."""
 
         def step(optimizer: Optimizer, /, *args: object, **kwargs: object) -> object:
             result = original(optimizer, *args, **kwargs)
             if is_compiling():
-                compiled_steps.note(optimizer)
+                compiled_steps.record_traced_step(optimizer)
             else:
-                self.stepped(optimizer)
+                self.on_optimizer_step(optimizer)
             return result
 
         return step
 
-    def _rise(self, step: int, moment: int) -> None:
+    def _record_step(self, step: int, now_ns: int) -> None:
         self._step = step
-        self._made += 1
-        self._each_step()
+        self._steps_in_process += 1
+        self._on_step()
         session = self._session
         if not session.attached:
             return
 
-        if time.monotonic() >= self._next_look_s:
-            (active_saves,) = NOTE.unpack_from(session.page, SAVES_AT)
+        if time.monotonic() >= self._next_scan_s:
+            (active_saves,) = WORD.unpack_from(session.page, ACTIVE_SAVES_OFFSET)
             if not active_saves:
                 self._report_open_files()  # not while another thread saves
 
-        if self._made == 1:
-            FIRST.pack_into(session.page, FIRST_AT, moment)
+        if self._steps_in_process == 1:
+            FIRST_STEP_TIME.pack_into(session.page, FIRST_STEP_TIME_OFFSET, now_ns)
             session.send(FirstStep(step))
-        elif self._made == 2 and session.import_order in sys.meta_path:  # a program that execs must not start warm
+        elif (
+            self._steps_in_process == 2 and session.import_order in sys.meta_path
+        ):  # a program that execs must not start warm
             report_modules(session)
-            take_out(session.import_order)
+            remove_finder(session.import_order)
 
     def _report_open_files(self) -> None:
         """Report the files that the program keeps open, if they have changed."""
         start_s = time.monotonic()
         start_cpu_s = time.thread_time()
-        paths = written_files(os.getpid())[:MAX_KEPT_OPEN]
-        message = KeptOpen(frozenset(map(checksum, paths)))
+        paths = files_open_for_writing(os.getpid())[:MAX_OPEN_FILES]
+        message = FilesKeptOpen(frozenset(map(path_checksum, paths)))
         scan_cpu_s = time.thread_time() - start_cpu_s
-        self._next_look_s = start_s + max(_LEAST_PAUSE_S, _PAUSE_FACTOR * scan_cpu_s)
+        self._next_scan_s = start_s + max(_MIN_SCAN_INTERVAL_S, _SCAN_INTERVAL_FACTOR * scan_cpu_s)
 
-        if message != self._kept_open and self._session.send(message):
-            self._kept_open = message
+        if message != self._reported_open_files and self._session.send(message):
+            self._reported_open_files = message
 
 
-patches.untraced(StepCounter.stepped.__code__, all_below=True)
+patches.skip_compilation(StepCounter.on_optimizer_step.__code__, recursive=True)

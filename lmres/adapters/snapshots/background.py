@@ -9,50 +9,50 @@ import weakref
 from collections.abc import Sequence
 from concurrent.futures import Future, wait
 
-SOON_S = 0.5
+INITIAL_WAIT_S = 0.5
 """A capture waits so long for futures that it meets for the first time. They may only fetch the next batch."""
-OTHER_S = 5.0
+MAX_DEFER_S = 5.0
 """How long captures are deferred if no background save has begun."""
-SAVE_S = 3600.0
+MAX_SAVE_DEFER_S = 3600.0
 """How long captures are deferred if a background save has begun."""
-_REASON = "the program has unfinished background work, such as an asynchronous checkpoint save"
+_DEFER_REASON = "the program has unfinished background work, such as an asynchronous checkpoint save"
 
 
 class BackgroundWork:
     """Knows the futures that the captures of this process wait for."""
 
     def __init__(self) -> None:
-        self._awaited: Sequence[Future[object]] = ()
+        self._pending: Sequence[Future[object]] = ()
         self._ignored: weakref.WeakSet[Future[object]] = weakref.WeakSet()
-        self._since_s: float | None = None
-        self._has_saved = False  # since the last capture
+        self._deferred_since_s: float | None = None
+        self._has_background_save = False  # since the last capture
 
-    def note_save(self, is_in_background: bool) -> None:
-        self._has_saved |= is_in_background
+    def on_save(self, is_in_background: bool) -> None:
+        self._has_background_save |= is_in_background
 
-    def objection(self) -> str:
+    def defer_reason(self) -> str:
         """Return why no state is captured now, or an empty text."""
-        if not self._is_overdue() and not all(future.done() for future in self._awaited):
-            return _REASON
+        if not self._has_timed_out() and not all(future.done() for future in self._pending):
+            return _DEFER_REASON
         return ""
 
-    def accepts(self, unfinished: Sequence[Future[object]]) -> bool:
+    def allows_capture(self, unfinished: Sequence[Future[object]]) -> bool:
         """Return whether a state may be captured in which these futures have no result."""
         pending = [future for future in unfinished if future not in self._ignored]
-        if pending and not self._is_overdue():
-            self._awaited = pending
-            self._since_s = self._since_s or time.monotonic()
-            wait(pending, SOON_S)
+        if pending and not self._has_timed_out():
+            self._pending = pending
+            self._deferred_since_s = self._deferred_since_s or time.monotonic()
+            wait(pending, INITIAL_WAIT_S)
             return False
 
         self._ignored.update(pending)
-        self._awaited = ()
-        self._since_s = None
-        self._has_saved = False
+        self._pending = ()
+        self._deferred_since_s = None
+        self._has_background_save = False
         return True
 
-    def _is_overdue(self) -> bool:
-        if self._since_s is None:
+    def _has_timed_out(self) -> bool:
+        if self._deferred_since_s is None:
             return False
-        timeout_s = SAVE_S if self._has_saved else OTHER_S
-        return time.monotonic() > self._since_s + timeout_s
+        timeout_s = MAX_SAVE_DEFER_S if self._has_background_save else MAX_DEFER_S
+        return time.monotonic() > self._deferred_since_s + timeout_s

@@ -18,20 +18,20 @@ from lmres.adapters.capture.layout import read
 from lmres.adapters.capture.reshard import Resharding
 from lmres.adapters.capture.tensors import as_bytes
 from lmres.adapters.capture.values import decode
+from lmres.adapters.program.call_path import CallPath
 from lmres.adapters.program.loaders.sources import SourceCount
-from lmres.adapters.program.route import Route
 from lmres.adapters.program.structure import StructureChange
 from lmres.adapters.variables import nodes
 from lmres.adapters.variables.nodes import Graph
-from lmres.gemini.client.mapped import Restored
+from lmres.gemini.client.mapped import RestoredSnapshot
 
 GRAPH = "graph of the variables"
-FIRST_GRAPH = "graph at the end of the set-up"
-FIRST_RNG = "generators at the first start"
+BASELINE_GRAPH = "graph at the end of the set-up"
+INITIAL_RNG = "generators at the first start"
 
 
 @dataclass(frozen=True, kw_only=True)
-class SetUpNotes:
+class SetupMetadata:
     """What a process notes at the end of its set-up. The record is false until then."""
 
     built: Mapping[str, object] = field(default_factory=dict)
@@ -56,10 +56,10 @@ class SetUpNotes:
 
 
 @dataclass(frozen=True, kw_only=True)
-class SnapshotNotes:
+class SnapshotMetadata:
     """The notes of one snapshot."""
 
-    route: Route
+    route: CallPath
     is_in_loop: bool = False
     changes: Sequence[StructureChange] | None = None
     """What the loop has changed in the structure. None before format 11."""
@@ -67,7 +67,7 @@ class SnapshotNotes:
     """The counted sources of items. None before format 11."""
     updated: Sequence[tuple[int, int]] = ()
     """The key and the node of each tensor in the fingerprint that the loop updates in place."""
-    set_up: SetUpNotes
+    set_up: SetupMetadata
     learned: dict[str, Any] = field(default_factory=dict)
     lost_times: Sequence[tuple[float, float]] = ()
     time: float | None = None
@@ -93,31 +93,31 @@ class SnapshotNotes:
         return json.dumps(vars(self) | {"set_up": vars(self.set_up)}, separators=(",", ":"))
 
     @staticmethod
-    def read(stored: Mapping[str, Any]) -> SnapshotNotes:
+    def from_dict(stored: Mapping[str, Any]) -> SnapshotMetadata:
         """Return the notes in a decoded JSON object. Raises KeyError, TypeError or ValueError if it is damaged."""
-        values = _fields_in(stored, SnapshotNotes)
-        values["route"] = Route.read(stored.get("route", ((), ())))
-        values["set_up"] = SetUpNotes(**_fields_in(stored["set_up"], SetUpNotes))
+        values = _known_fields(stored, SnapshotMetadata)
+        values["route"] = CallPath.from_stored(stored.get("route", ((), ())))
+        values["set_up"] = SetupMetadata(**_known_fields(stored["set_up"], SetupMetadata))
         if "changes" in stored:
             values["changes"] = [StructureChange(*entry) for entry in stored["changes"]]
         if "taken" in stored:
             values["taken"] = [SourceCount(*entry) for entry in stored["taken"]]
-        return SnapshotNotes(**values)
+        return SnapshotMetadata(**values)
 
 
-def _fields_in(stored: Mapping[str, Any], record: type[SetUpNotes | SnapshotNotes]) -> dict[str, Any]:
+def _known_fields(stored: Mapping[str, Any], record_type: type[SetupMetadata | SnapshotMetadata]) -> dict[str, Any]:
     """Formats 1 to 4 have further notes, which ``resume.old`` reads."""
-    return {spec.name: stored[spec.name] for spec in fields(record) if spec.name in stored}
+    return {spec.name: stored[spec.name] for spec in fields(record_type) if spec.name in stored}
 
 
-class Captured:
+class SnapshotReader:
     """One snapshot that was read. Its notes and graphs raise KeyError, TypeError or ValueError if they are damaged."""
 
-    def __init__(self, restored: Restored, lacking: Collection[str] = ()) -> None:
+    def __init__(self, restored: RestoredSnapshot, omitted_tensors: Collection[str] = ()) -> None:
         """``lacking``: the tensors that it only describes. They are empty here. Raises CaptureError."""
-        loaded = read(restored.own, restored.shared, own_only=restored.rest is not None)
+        loaded = read(restored.own, restored.shared, own_only=restored.await_remainder is not None)
         self.step: int = restored.step
-        placeholders = dict.fromkeys(lacking, torch.empty(0, device="cpu"))
+        placeholders = dict.fromkeys(omitted_tensors, torch.empty(0, device="cpu"))
         self.loaded = replace(loaded, tensors={**placeholders, **loaded.tensors})
 
     def reshard(self, resharding: Resharding) -> None:
@@ -125,59 +125,59 @@ class Captured:
         self.loaded = resharding.loaded
 
     @functools.cached_property
-    def items(self) -> dict[str, str]:
+    def item_names(self) -> dict[str, str]:
         """The item of each of the program's tensors."""
         return dict(self.loaded.meta["extra_tensors"])
 
     @property
     def has_graph(self) -> bool:
         """Formats 1 to 4 have none."""
-        return GRAPH in self.items
+        return GRAPH in self.item_names
 
     @functools.cached_property
-    def stored_notes(self) -> dict[str, Any]:
+    def raw_metadata(self) -> dict[str, Any]:
         return dict(json.loads(self.loaded.meta["extra"]))
 
     @functools.cached_property
-    def notes(self) -> SnapshotNotes:
-        return SnapshotNotes.read(self.stored_notes)
+    def metadata(self) -> SnapshotMetadata:
+        return SnapshotMetadata.from_dict(self.raw_metadata)
 
-    def check_notes(self) -> None:
+    def validate_metadata(self) -> None:
         """Raise KeyError if the default of a note stands for a damaged one, and not for an older format."""
         required = ["learned", "lost_times"]
         if self.has_graph:
             required += ["lifetime", "settings"]
         for name in required:
-            if name not in self.stored_notes:
+            if name not in self.raw_metadata:
                 raise KeyError(name)
 
     @property
-    def route(self) -> Route:
-        return self.notes.route
+    def call_path(self) -> CallPath:
+        return self.metadata.route
 
     @functools.cached_property
     def graph(self) -> Graph:
-        return nodes.decode(self.note(GRAPH), Graph)
+        return nodes.decode(self.read_blob(GRAPH), Graph)
 
     @functools.cached_property
-    def first(self) -> Graph:
-        return nodes.decode(self.note(FIRST_GRAPH), Graph)
+    def baseline_graph(self) -> Graph:
+        return nodes.decode(self.read_blob(BASELINE_GRAPH), Graph)
 
     @property
     def initial_rng(self) -> bytes:
-        return self.note(FIRST_RNG)
+        return self.read_blob(INITIAL_RNG)
 
     def tensors(self) -> tuple[dict[str, torch.Tensor], dict[str, list[int]]]:
         """Return the program's tensors by name, and the strides of those that were not contiguous."""
         item_metadata = self.loaded.meta["changing_items"]
-        items = self.items
+        items = self.item_names
         strides = {}
         for name, item in items.items():
             if "stride" in item_metadata.get(item, ()):
                 strides[name] = item_metadata[item]["stride"]
         return {name: self.loaded.tensors[item] for name, item in items.items()}, strides
 
-    def step_of_optimizers(self) -> int | None:
+    def optimizer_step_count(self) -> int | None:
         """Return the highest step count in the optimizers' state, None if they keep none."""
         meta = self.loaded.meta
         tensors = self.loaded.tensors
@@ -187,5 +187,5 @@ class Captured:
         states = (decode(encoded, lambda item, _: tensors[item]) for encoded in encoded_states)
         return max((int(state["step"]) for state in states if "step" in state), default=None)
 
-    def note(self, name: str) -> bytes:
-        return as_bytes(self.loaded.tensors[self.items[name]])
+    def read_blob(self, name: str) -> bytes:
+        return as_bytes(self.loaded.tensors[self.item_names[name]])

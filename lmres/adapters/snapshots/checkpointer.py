@@ -13,38 +13,38 @@ from types import FrameType
 
 import torch
 
-from lmres.adapters.capture.arriving import Guess
+from lmres.adapters.capture.async_reads import DeviceAssumption
 from lmres.adapters.capture.collect import Collector
 from lmres.adapters.capture.layout import plan_layout
 from lmres.adapters.capture.state import CollectedState
-from lmres.adapters.numbers.watch import NumberWatch
-from lmres.adapters.program.engine import Arguments, Moment, ProgramEngine
+from lmres.adapters.numbers.monitor import NumericsMonitor
+from lmres.adapters.program.engine import CapturePoint, ForwardArguments, ProgramEngine
 from lmres.adapters.program.outputs import places
-from lmres.adapters.proof import ranks
-from lmres.adapters.proof.proof import ResumeProof
-from lmres.adapters.proof.step_hashes import StepHashes, awaited, hash_of_batch
-from lmres.adapters.runtime import device_waits, graphs
-from lmres.adapters.runtime.interrupts import pass_on
+from lmres.adapters.runtime import cuda_graphs, device_waits
+from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.runtime.profiling import profiled
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.snapshots.background import BackgroundWork
-from lmres.adapters.snapshots.contents import Gradients, ProgramContents
-from lmres.adapters.snapshots.divergence import Divergence
-from lmres.adapters.snapshots.handlers import HandlerChanges
-from lmres.adapters.snapshots.identity import IDENTITY, describe_setup
-from lmres.adapters.snapshots.own_checkpoint import OwnCheckpoints, step_of_optimizers
-from lmres.adapters.snapshots.pause import CanNotSave, WorkerPause
+from lmres.adapters.snapshots.contents import GradientDropTracker, ProgramContents
+from lmres.adapters.snapshots.divergence import DivergenceDetector
+from lmres.adapters.snapshots.identity import IDENTITY_KEY, describe_setup
+from lmres.adapters.snapshots.pause import CannotSave, WorkerPause
 from lmres.adapters.snapshots.replays import ReplayRunner
-from lmres.adapters.snapshots.retry import CaptureRetry, is_permanent, reason_of
+from lmres.adapters.snapshots.retry import CaptureRetry, failure_reason, is_permanent
 from lmres.adapters.snapshots.schedule import SnapshotSchedule, Urgency
-from lmres.adapters.snapshots.writer import POLL_S, SnapshotWriter, WriterState, settle_all
+from lmres.adapters.snapshots.signal_changes import SignalChangeTracker
+from lmres.adapters.snapshots.user_checkpoints import UserCheckpointHooks, optimizer_step_count
+from lmres.adapters.snapshots.writer import POLL_S, SnapshotWriter, WriterState, verify_assumptions
 from lmres.adapters.spi.released import ReleasedCheckpointer
+from lmres.adapters.verification import ranks
+from lmres.adapters.verification.step_hashes import StepHashes, hash_batch, resolve_hash
+from lmres.adapters.verification.verifier import ResumeVerifier
 from lmres.errors import VaultAway, VaultError
-from lmres.gemini.client.mapped import Restored
+from lmres.gemini.client.mapped import RestoredSnapshot
 from lmres.gemini.client.worker import WorkerVault
 from lmres.link.settings import ResumeSettings
 
-SETTLE_S = 3.0
+FLUSH_TIMEOUT_S = 3.0
 """How long a program that has failed waits for its device to finish a capture. The device may hang."""
 
 
@@ -53,7 +53,7 @@ class _Activity(Enum):
 
     SNAPSHOTS = auto()
     STEP_HASHES = auto()
-    NUMBERS = auto()
+    NUMERICS = auto()
 
 
 class Checkpointer(ReleasedCheckpointer):
@@ -81,62 +81,62 @@ class Checkpointer(ReleasedCheckpointer):
         engine: ProgramEngine,
         settings: ResumeSettings,
         vault: WorkerVault,
-        report: Reporter,
+        reporter: Reporter,
         contents: ProgramContents,
-        own: OwnCheckpoints,
+        user_checkpoints: UserCheckpointHooks,
         hashes: StepHashes,
-        proof: ResumeProof,
-        handlers: HandlerChanges,
+        verifier: ResumeVerifier,
+        handlers: SignalChangeTracker,
         *,
-        before_bad_end: Callable[[], None],
+        before_fault_exit: Callable[[], None],
     ) -> None:
-        self.is_at_forwards = settings.resume == "env"
+        self.captures_at_forward = settings.resume == "env"
         """Capture at forwards and not at heads, since the program starts its loop at the step by itself."""
-        self.states = contents.added
+        self.states = contents.added_states
         """The objects that the program has added, by name."""
         self._handlers = handlers
-        self._before_bad_end = before_bad_end
+        self._before_fault_exit = before_fault_exit
         self._engine = engine
-        self._report = report
+        self._reporter = reporter
         self._contents = contents
         self._hashes = hashes
-        self._proof = proof
+        self._verifier = verifier
 
-        self.replays = ReplayRunner(engine, settings, vault, report)
+        self.replays = ReplayRunner(engine, settings, vault, reporter)
         self._schedule = SnapshotSchedule(settings, vault, on_intervals=self.replays.set_intervals)
         self._collector = Collector()
-        self.numbers = NumberWatch(engine, settings, report, on_masks=self._collector.forget)
-        self.divergence = Divergence(engine.objects.roots, self._report_divergence)
-        self._is_compared = settings.compares_replicas and os.environ.get("WORLD_SIZE", "1") != "1"
-        self.retry = CaptureRetry(report)
-        self._resting: set[_Activity] = set()
+        self.numerics = NumericsMonitor(engine, settings, reporter, on_masks_changed=self._collector.clear_cache)
+        self.divergence = DivergenceDetector(engine.objects.roots, self._report_divergence)
+        self._compares_replicas = settings.compares_replicas and os.environ.get("WORLD_SIZE", "1") != "1"
+        self.retry = CaptureRetry(reporter)
+        self._suspended: set[_Activity] = set()
         self._writer = SnapshotWriter(
             engine,
             vault,
-            report,
+            reporter,
             self._schedule,
             hashes,
-            self.numbers,
+            self.numerics,
             self.divergence,
             topology=settings.topology,
-            on_sealed=self.retry.succeeded,
+            on_sealed=self.retry.record_success,
         )
 
-        self._pause = WorkerPause(report, round_s=lambda: vault.round_s)
-        self._gradients = Gradients(engine)
+        self._pause = WorkerPause(reporter, snapshot_timeout_s=lambda: vault.snapshot_timeout_s)
+        self._gradients = GradientDropTracker(engine)
         self._background = BackgroundWork()
-        self._unstarted = own if settings.steps_made else None
+        self._pending_user_checkpoints = user_checkpoints if settings.steps_made else None
         """Until the first forward, if an earlier process has made steps that the program's checkpoint may have."""
-        self._is_trial_due = True
-        """True until the first step boundary, where ``_try_guesses`` collects the state once without capturing it."""
-        self._trial_guesses: list[Guess] = []
+        self._is_probe_due = True
+        """True until the first step boundary, where ``_probe_assumptions`` collects the state once without capturing it."""
+        self._probed_assumptions: list[DeviceAssumption] = []
         """The guesses of that trial, until the device has confirmed or corrected them."""
-        self._objected = ""
-        self._unsought = ""
+        self._defer_reason = ""
+        self._inexact_reason = ""
 
-        own.register_training_save_hook(self._after_own_save)
-        own.register_save_hook(self._background.note_save)
-        own.register_save_hook(self._before_own_save)
+        user_checkpoints.register_training_save_hook(self._on_training_save)
+        user_checkpoints.register_save_hook(self._background.on_save)
+        user_checkpoints.register_save_hook(self._check_before_save)
 
     @property
     def saved_step(self) -> int:
@@ -146,13 +146,13 @@ class Checkpointer(ReleasedCheckpointer):
     @property
     def interval(self) -> int:
         """The steps between two snapshots."""
-        return self._schedule.pace.interval
+        return self._schedule.tuner.interval
 
     def note_difference(self, reason: str) -> None:
         """Note why the run differs from the one before the restart."""
-        self._proof.differs(reason)
+        self._verifier.record_difference(reason)
 
-    def reserve_like(self, restored: Restored) -> None:
+    def reserve_for(self, restored: RestoredSnapshot) -> None:
         """Request the memory of a restored state at once, so that the next step is captured."""
         with contextlib.suppress(VaultError):  # the next capture meets the same error and reports it
             self._writer.reserve(len(restored.shared), len(restored.own), "restored")
@@ -162,37 +162,37 @@ class Checkpointer(ReleasedCheckpointer):
     def capture_soon(self) -> None:
         """Take a snapshot at the next boundary, if a buffer is free. All ranks must call this in the same step."""
         self._schedule.request()
-        if not self.is_at_forwards:
+        if not self.captures_at_forward:
             self._engine.stop_at_head()
 
-    def capture_last(self, step: int, moment: Moment) -> bool:
+    def capture_now(self, step: int, capture_point: CapturePoint) -> bool:
         """Force a snapshot of exactly this step, now. All ranks must call this at the same step.
 
         Return True when the vault has the step and has sent its copies. Return False if the state is not finite or not
         protected, or if the vault takes longer than a pause may. Training may go on afterwards.
         """
-        if self._engine.is_protected and not self._contents.set_up:
-            frame, _ = moment
-            self._guarded(lambda: self._end_set_up(frame))
-        return self._force(step, moment, waits_for_copies=True)
+        if self._engine.is_protected and not self._contents.setup_metadata:
+            frame, _ = capture_point
+            self._run_guarded(lambda: self._end_setup(frame))
+        return self._force_snapshot(step, capture_point, wait_for_replication=True)
 
-    def _after_own_save(self) -> None:
+    def _on_training_save(self) -> None:
         """Let a snapshot follow, so that the newest one is not older than the program's own checkpoint."""
         engine = self._engine
         if not engine.is_protected:
             return
 
-        self._guarded(
+        self._run_guarded(
             lambda: self._hashes.add("saved", engine.steps, self._contents.fingerprint()), _Activity.STEP_HASHES
         )
-        if not ranks.has_others():
+        if not ranks.has_peers():
             self.capture_soon()
         elif engine.is_protected and not engine.is_followed:
-            self._guarded(lambda: self._schedule.after_own_save(engine.steps))
+            self._run_guarded(lambda: self._schedule.on_user_save(engine.steps))
 
     # -- the engine's reports, in the order of a step ------------------------------------------------------------------
 
-    def at_boundary(self, step: int, moment: Moment | None) -> None:
+    def on_boundary(self, step: int, capture_point: CapturePoint | None) -> None:
         """Do what is due between this step and the next. Between two snapshots that is next to nothing.
 
         ``moment``: None if no state can be captured here.
@@ -200,110 +200,116 @@ class Checkpointer(ReleasedCheckpointer):
         schedule = self._schedule
         writer = self._writer
         if self.retry.resume_if_due():
-            self._resting.clear()
-            self._guarded(lambda: schedule.request_from_group(step))
+            self._suspended.clear()
+            self._run_guarded(lambda: schedule.request_from_group(step))
 
         state = writer.state
         if state is WriterState.COPYING:  # copies from a device were not finished at the step
-            self._guarded(lambda: writer.seal_if_done(step), _Activity.SNAPSHOTS)
+            self._run_guarded(lambda: writer.seal_if_done(step), _Activity.SNAPSHOTS)
             state = writer.state
-        if state is not WriterState.COPYING and not writer.copier.keeps(writer.vault.memories):
+        if state is not WriterState.COPYING and not writer.copier.has_buffers(writer.vault.buffer_views):
             # Drop the buffers that the vault has freed.
-            self._guarded(lambda: writer.copier.keep(writer.vault.memories), _Activity.SNAPSHOTS)
+            self._run_guarded(lambda: writer.copier.set_buffers(writer.vault.buffer_views), _Activity.SNAPSHOTS)
 
-        if schedule.has_news():
-            self._guarded(schedule.send_pace)
+        if schedule.is_report_due():
+            self._run_guarded(schedule.report_interval)
         if state is not WriterState.COPYING:
-            missed_step = schedule.missed_before(step, self._engine.started_at or 0)
+            missed_step = schedule.last_missed_step(step, self._engine.started_at or 0)
             if missed_step:
-                self._guarded(
+                self._run_guarded(
                     lambda: schedule.report_missed(
-                        missed_step, step, is_put_off=bool(self._objected), is_suspended=self.retry.is_suspended
+                        missed_step, step, is_deferred=bool(self._defer_reason), is_suspended=self.retry.is_suspended
                     )
                 )
 
-        if moment is None:
+        if capture_point is None:
             return
-        frame, _ = moment
-        if not self._contents.set_up:
-            self._guarded(lambda: self._end_set_up(frame))
-        if self._is_trial_due or self._trial_guesses:
-            self._guarded(lambda: self._try_guesses(moment), _Activity.SNAPSHOTS)
+        frame, _ = capture_point
+        if not self._contents.setup_metadata:
+            self._run_guarded(lambda: self._end_setup(frame))
+        if self._is_probe_due or self._probed_assumptions:
+            self._run_guarded(lambda: self._probe_assumptions(capture_point), _Activity.SNAPSHOTS)
 
         urgency = self._urgency(step, state)
-        is_pause_requested = self._pause.is_asked(step)
+        is_pause_requested = self._pause.is_requested(step)
         if urgency is not Urgency.NONE or is_pause_requested:
-            self._objected = self._handlers.objection(frame) or self._background.objection()
-        if self._pause.is_beyond() or (self._proof.is_proving and not schedule.is_forced(step)):
-            schedule.left_out(step)
-        elif urgency is not Urgency.NONE and not self._objected:
-            self._take(step, moment, urgency)
+            self._defer_reason = self._handlers.defer_reason(frame) or self._background.defer_reason()
+        if self._pause.is_past_saved_step() or (self._verifier.is_verifying and not schedule.is_forced(step)):
+            schedule.record_skipped(step)
+        elif urgency is not Urgency.NONE and not self._defer_reason:
+            self._take_snapshot(step, capture_point, urgency)
 
-        if self._engine.is_protected and self._pause.is_asked(step):
-            self._guarded(lambda: self._pause.pause(step, lambda: self._save_for_pause(step, moment)))
+        if self._engine.is_protected and self._pause.is_requested(step):
+            self._run_guarded(lambda: self._pause.pause(step, lambda: self._save_for_pause(step, capture_point)))
 
-    def at_forward(self, frame: FrameType, arguments: Arguments, *, is_in_loop: bool) -> None:
+    def on_forward(self, frame: FrameType, arguments: ForwardArguments, *, is_in_loop: bool) -> None:
         """Handle the first training forward of a step."""
         engine = self._engine
         player = self.replays.player
-        if self._unstarted is not None:
-            user_checkpoints = self._unstarted
-            self._unstarted = None
+        if self._pending_user_checkpoints is not None:
+            user_checkpoints = self._pending_user_checkpoints
+            self._pending_user_checkpoints = None
             with engine.ours:  # it may wait for another rank
                 self._find_first_step(user_checkpoints)
-        if not self._contents.set_up and is_in_loop:
-            self._guarded(lambda: self._end_set_up(frame))
+        if not self._contents.setup_metadata and is_in_loop:
+            self._run_guarded(lambda: self._end_setup(frame))
 
-        self._proof.before_step()
-        if is_in_loop and not (engine.is_followed or self.is_at_forwards):
-            self._guarded(lambda: self._contents.watch_sources(frame, arguments))
-        if self._gradients.are_watched:
-            self._guarded(lambda: self._check_gradients((frame, arguments)))
-        if engine.steps < self._hashes.until:
-            self._guarded(
-                lambda: self._proof.note_batch(engine.steps + 1, hash_of_batch(arguments)), _Activity.STEP_HASHES
+        self._verifier.before_step()
+        if is_in_loop and not (engine.is_followed or self.captures_at_forward):
+            self._run_guarded(lambda: self._contents.watch_sources(frame, arguments))
+        if self._gradients.is_check_pending:
+            self._run_guarded(lambda: self._check_gradients((frame, arguments)))
+        if engine.steps < self._hashes.hash_until_step:
+            self._run_guarded(
+                lambda: self._verifier.record_batch(engine.steps + 1, hash_batch(arguments)), _Activity.STEP_HASHES
             )
 
         if player is not None:
-            self._schedule.meter.replay_s += self.replays.at_forward(player, arguments)
+            self._schedule.meter.replay_s += self.replays.on_forward(player, arguments)
         if self.divergence.is_observing:
-            self._guarded(self.divergence.before_forward)
+            self._run_guarded(self.divergence.before_forward)
 
-    def at_work(self) -> None:
+    def poll_capture(self) -> None:
         """Seal a capture whose copy has ended, unless a forward or a backward of this step may still withdraw it."""
-        if not self.numbers.has_begun and self._engine.phase == "live" and not graphs.is_recording():
-            self._guarded(self.numbers.begin, _Activity.NUMBERS)
-        if self.numbers.is_overdue and not graphs.is_recording():
-            self.check_numbers()
-        if self._writer.state is not WriterState.COPYING or self._gradients.are_watched or graphs.is_recording():
+        if not self.numerics.is_model_inspected and self._engine.phase == "live" and not cuda_graphs.is_recording():
+            self._run_guarded(self.numerics.inspect_new_model, _Activity.NUMERICS)
+        if self.numerics.is_check_due and not cuda_graphs.is_recording():
+            self.check_numerics()
+        if (
+            self._writer.state is not WriterState.COPYING
+            or self._gradients.is_check_pending
+            or cuda_graphs.is_recording()
+        ):
             return
         if not self._engine.boundaries.may_be_crossed(len(self._engine.objects.optimizers)):
-            self._guarded(self._writer.seal_early, _Activity.SNAPSHOTS)
+            self._run_guarded(self._writer.seal_early, _Activity.SNAPSHOTS)
 
-    def at_backward(self, tensors: Sequence[torch.Tensor], *, is_of_loss: bool) -> None:
+    def on_backward(self, tensors: Sequence[torch.Tensor], *, accumulates_grad: bool) -> None:
         """Handle the beginning of a backward from these tensors. ``is_of_loss``: it adds to the gradients."""
-        self.at_work()
+        self.poll_capture()
         if self.divergence.is_observing:
-            self._guarded(self.divergence.before_backward)
-        if is_of_loss and self._engine.phase == "live" and not graphs.is_recording():
-            self._watch(lambda: self.numbers.at_backward(tensors))
-        if self._engine.steps < self._hashes.until and not graphs.is_recording():
-            self._guarded(lambda: self._proof.note_loss(tensors), _Activity.STEP_HASHES)
+            self._run_guarded(self.divergence.before_backward)
+        if accumulates_grad and self._engine.phase == "live" and not cuda_graphs.is_recording():
+            self._run_numerics_check(lambda: self.numerics.on_backward(tensors))
+        if self._engine.steps < self._hashes.hash_until_step and not cuda_graphs.is_recording():
+            self._run_guarded(lambda: self._verifier.record_loss(tensors), _Activity.STEP_HASHES)
 
-    def before_step(self, void: Sequence[int]) -> None:
+    def before_step(self, invalid_steps: Sequence[int]) -> None:
         """Prepare for a change of the parameters. ``void``: captured steps that turned out not to be restorable."""
-        if void:
-            self._guarded(lambda: self._writer.withdraw(void))
+        if invalid_steps:
+            self._run_guarded(lambda: self._writer.withdraw(invalid_steps))
         if self._writer.state is WriterState.COPYING:
-            self._guarded(self._writer.seal_if_done, _Activity.SNAPSHOTS)
-        if self._is_compared:
-            self._guarded(self.divergence.changes.before_update)
+            self._run_guarded(self._writer.seal_if_done, _Activity.SNAPSHOTS)
+        if self._compares_replicas:
+            self._run_guarded(self.divergence.changes.before_update)
 
-    def updated(self, optimizer: torch.optim.Optimizer | None, *, is_new: bool) -> None:
+    def on_optimizer_step(self, optimizer: torch.optim.Optimizer | None, *, is_new_step: bool) -> None:
         """Handle the end of each optimizer's step. ``is_new``: it is this step's first, and ``stepped`` follows."""
-        self._watch(lambda: self.numbers.updated(self._engine.steps, optimizer, is_new=is_new))
-        if self._is_compared and self._engine.is_protected:
-            self._guarded(lambda: self._count_update(optimizer))
+        self._run_numerics_check(
+            lambda: self.numerics.on_optimizer_step(self._engine.steps, optimizer, is_new_step=is_new_step)
+        )
+        if self._compares_replicas and self._engine.is_protected:
+            self._run_guarded(lambda: self._count_update(optimizer))
 
     def _count_update(self, optimizer: torch.optim.Optimizer | None) -> None:
         changes = self.divergence.changes
@@ -311,91 +317,91 @@ class Checkpointer(ReleasedCheckpointer):
             changes.watch(optimizer)
         changes.after_update(optimizer)
 
-    def stepped(self, step: int) -> None:
+    def on_step(self, step: int) -> None:
         """Handle the end of a step."""
-        self._schedule.stepped()
+        self._schedule.on_step()
         self.divergence.changes.after_step()
         try:
-            if step <= self._hashes.until or self._hashes.has_pending:
-                self._guarded(lambda: self._hash_step(step), _Activity.STEP_HASHES)
+            if step <= self._hashes.hash_until_step or self._hashes.has_pending:
+                self._run_guarded(lambda: self._hash_step(step), _Activity.STEP_HASHES)
             if not (self._engine.is_followed or device_waits.has_device()):
-                self._schedule.saves.stepped()
+                self._schedule.user_saves.on_step()
         finally:  # the other ranks wait for this one's findings
-            self._proof.stepped()
-        self.replays.stepped(step)
+            self._verifier.after_step()
+        self.replays.on_step(step)
 
     def _hash_step(self, step: int) -> None:
-        if step <= self._hashes.until:
-            self._proof.note_step(step, self._contents.fingerprint(with_buffers=True))
+        if step <= self._hashes.hash_until_step:
+            self._verifier.record_step(step, self._contents.fingerprint(with_buffers=True))
         self._hashes.poll()
 
-    def wants_head(self, step: int) -> bool:
+    def needs_loop_head(self, step: int) -> bool:
         """Return whether the boundary after this step must be at the head of the loop."""
-        if self.is_at_forwards:
+        if self.captures_at_forward:
             return False
         is_due = self._urgency(step, self._writer.state) is not Urgency.NONE
-        return is_due or self._pause.is_asked(step) or self._is_trial_due
+        return is_due or self._pause.is_requested(step) or self._is_probe_due
 
     # -- the engine's other reports ------------------------------------------------------------------------------------
 
-    def check_numbers(self) -> None:
+    def check_numerics(self) -> None:
         """End this worker if bad numbers have damaged its parameters. The program is about to use them."""
         if self._engine.is_protected:
-            self._watch(self.numbers.check)
+            self._run_numerics_check(self.numerics.check)
 
-    def check_numbers_at_end(self, when: str) -> None:
+    def check_numerics_at_end(self, when: str) -> None:
         """End this worker if the program ends without having repaired its model. ``when``: for the message."""
         if self._engine.is_protected and self._engine.phase == "live":
-            self._watch(lambda: self.numbers.check_at_end(when))
+            self._run_numerics_check(lambda: self.numerics.check_at_end(when))
 
-    def _before_own_save(self, _: bool) -> None:
+    def _check_before_save(self, _: bool) -> None:
         if self._engine.is_protected and self._engine.phase == "live" and self._engine.outside():
-            self._watch(self.numbers.before_save)
+            self._run_numerics_check(self.numerics.before_save)
 
     def _report_divergence(self, reason: str) -> None:
-        self._report.compared(f"the program's replicas can differ by design: {reason}", armed=False)
+        self._reporter.report_comparison_status(f"the program's replicas can differ by design: {reason}", armed=False)
 
-    def _watch(self, work: Callable[[], None]) -> None:
-        self._guarded(work, _Activity.NUMBERS)
-        fault = self.numbers.take_found()
+    def _run_numerics_check(self, work: Callable[[], None]) -> None:
+        self._run_guarded(work, _Activity.NUMERICS)
+        fault = self.numerics.pop_fault()
         if fault is not None:
-            self._guarded(self._before_bad_end)
-            self._report.end_for(fault)
+            self._run_guarded(self._before_fault_exit)
+            self._reporter.report_and_exit(fault)
 
-    def forget(self) -> None:
+    def drop_references(self) -> None:
         """Drop references to the program's objects: it has a new model, and may have dropped another."""
-        self.numbers.note_new_model()
-        self.divergence.note_new_model()
-        self._contents.forget()
-        self._collector.forget()
-        self._guarded(self._contents.structure.look)
+        self.numerics.on_new_model()
+        self.divergence.on_new_model()
+        self._contents.drop_references()
+        self._collector.clear_cache()
+        self._run_guarded(self._contents.structure.describe_all)
         if self.replays.player is not None:
-            self.replays.player.forget()
+            self.replays.player.reset()
 
     def release(self) -> None:
         """Release the tensors of a model or an optimizer that the program has dropped.
 
         The program may need their memory at once. This may run at any moment, also in another thread.
         """
-        self.numbers.readings.forget()
-        self.divergence.changes.forget()
-        self._contents.forget()
-        self._collector.forget()
+        self.numerics.readings.drop_references()
+        self.divergence.changes.drop_references()
+        self._contents.drop_references()
+        self._collector.clear_cache()
         if self._engine.outside():
             model_count = len(self._engine.objects.roots)
             player = self.replays.player
             if self._writer.state is WriterState.COPYING and not model_count:
-                self._guarded(self._writer.seal, _Activity.SNAPSHOTS)
-            if player is not None and model_count < player.models:
-                player.forget()
+                self._run_guarded(self._writer.seal, _Activity.SNAPSHOTS)
+            if player is not None and model_count < player.model_count:
+                player.reset()
 
-    def settle(self) -> None:
+    def flush(self) -> None:
         """Seal the capture that a device still works on, if that ends soon. Call it after ``before_step``."""
-        deadline_s = time.monotonic() + SETTLE_S
+        deadline_s = time.monotonic() + FLUSH_TIMEOUT_S
         while self._writer.state is WriterState.COPYING and time.monotonic() < deadline_s:
             time.sleep(POLL_S)
-            self._guarded(self._writer.seal_if_done, _Activity.SNAPSHOTS)
-        self._watch(lambda: self.numbers.check(waits=False))
+            self._run_guarded(self._writer.seal_if_done, _Activity.SNAPSHOTS)
+        self._run_numerics_check(lambda: self.numerics.check(block=False))
 
     # -- taking a snapshot ---------------------------------------------------------------------------------------------
 
@@ -405,161 +411,167 @@ class Checkpointer(ReleasedCheckpointer):
         if self.retry.is_suspended and urgency is not Urgency.FORCED:
             return Urgency.NONE
         if urgency is Urgency.NONE and state is WriterState.UNSIZED:
-            return Urgency.WANTED
+            return Urgency.BEST_EFFORT
         return urgency
 
-    def _take(self, step: int, moment: Moment, urgency: Urgency) -> None:
+    def _take_snapshot(self, step: int, capture_point: CapturePoint, urgency: Urgency) -> None:
         if urgency is Urgency.FORCED:
             with profiled("lmres::capture"):
-                if not self._force(step, moment, waits_for_copies=False):
-                    self._schedule.waited_in_vain()
+                if not self._force_snapshot(step, capture_point, wait_for_replication=False):
+                    self._schedule.record_force_failure()
             return
 
         state = self._writer.state
-        is_size_uncertain = bool(self._trial_guesses) or self._gradients.are_unknown
+        is_size_uncertain = bool(self._probed_assumptions) or self._gradients.is_undecided
         is_ready = state is WriterState.IDLE or (state is WriterState.UNSIZED and not is_size_uncertain)
         if is_ready and self._engine.is_protected:
-            self._schedule.tried()
+            self._schedule.clear_request()
             with profiled("lmres::capture"):
-                collect = functools.partial(self._collect, moment)
-                self._guarded(lambda: self._writer.capture(step, collect), _Activity.SNAPSHOTS)
-                self.at_work()
+                collect = functools.partial(self._collect_if_ready, capture_point)
+                self._run_guarded(lambda: self._writer.capture(step, collect), _Activity.SNAPSHOTS)
+                self.poll_capture()
 
-    def _force(self, step: int, moment: Moment, *, waits_for_copies: bool) -> bool:
+    def _force_snapshot(self, step: int, capture_point: CapturePoint, *, wait_for_replication: bool) -> bool:
         """Wait until the vault has this step, at most as long as a pause. Return whether it has."""
-        self._guarded(device_waits.wait_for_device)
+        self._run_guarded(device_waits.wait_for_device)
         start_s = time.monotonic()
         while self._engine.is_protected and self._writer.nonfinite_step != step:
-            if self._poll_forced(step, moment, waits_for_copies=waits_for_copies):
+            if self._poll_forced(step, capture_point, wait_for_replication=wait_for_replication):
                 return True
-            if _Activity.SNAPSHOTS in self._resting or time.monotonic() >= start_s + self._pause.limit_s:
+            if _Activity.SNAPSHOTS in self._suspended or time.monotonic() >= start_s + self._pause.timeout_s:
                 break
-            self._report.alive()
+            self._reporter.mark_progress()
             time.sleep(POLL_S)
         return False
 
-    def _save_for_pause(self, step: int, moment: Moment) -> bool:
+    def _save_for_pause(self, step: int, capture_point: CapturePoint) -> bool:
         """Force this step while the pause waits. Return True when the vault is done with it. Raises CanNotSave."""
-        if self._objected:
-            raise CanNotSave(self._objected)
+        if self._defer_reason:
+            raise CannotSave(self._defer_reason)
         if self._writer.nonfinite_step == step:
-            raise CanNotSave(f"the state of step {step} has infinite or NaN values")
-        if self._poll_forced(step, moment, waits_for_copies=True):
+            raise CannotSave(f"the state of step {step} has infinite or NaN values")
+        if self._poll_forced(step, capture_point, wait_for_replication=True):
             return True
-        if _Activity.SNAPSHOTS in self._resting or not self._engine.is_protected:
-            raise CanNotSave(self.retry.reason or "its state is not protected by snapshots")
+        if _Activity.SNAPSHOTS in self._suspended or not self._engine.is_protected:
+            raise CannotSave(self.retry.reason or "its state is not protected by snapshots")
         return False
 
-    def _poll_forced(self, step: int, moment: Moment, *, waits_for_copies: bool) -> bool:
+    def _poll_forced(self, step: int, capture_point: CapturePoint, *, wait_for_replication: bool) -> bool:
         """Advance a forced snapshot, and return whether it is done. It is tried even during a backoff."""
-        self._resting.discard(_Activity.SNAPSHOTS)
-        collect = functools.partial(self._collect, moment)
-        poll = functools.partial(self._writer.poll_forced, step, collect, waits_for_copies=waits_for_copies)
-        return bool(self._guarded(poll, _Activity.SNAPSHOTS))
+        self._suspended.discard(_Activity.SNAPSHOTS)
+        collect = functools.partial(self._collect_if_ready, capture_point)
+        poll = functools.partial(self._writer.poll_forced, step, collect, waits_for_copies=wait_for_replication)
+        return bool(self._run_guarded(poll, _Activity.SNAPSHOTS))
 
-    def _guarded(self, work: Callable[[], object], activity: _Activity | None = None) -> object:
+    def _run_guarded(self, work: Callable[[], object], activity: _Activity | None = None) -> object:
         """Run internal code and return its result, or None if it fails. Without an activity, that ends protection."""
-        if self._resting and activity in self._resting:
+        if self._suspended and activity in self._suspended:
             return None
         try:
             return self._engine.guarded(work)
         except VaultAway:  # this capture is lost; a later one goes to the next vault
             self._writer.abandon()
-            self._writer.copier.forget_soon()  # release the memory of the old vault
+            self._writer.copier.release_buffers_async()  # release the memory of the old vault
         except Exception as error:
-            pass_on(error)
+            reraise_if_from_signal(error)
             with self._engine.ours:
                 self._writer.abandon()
                 if activity is None or is_permanent(error):
-                    self._engine.give_up(reason_of(error))
+                    self._engine.give_up(failure_reason(error))
                 else:
-                    self._resting.add(activity)
-                    self._collector.forget()
-                    self.retry.failed(error)
+                    self._suspended.add(activity)
+                    self._collector.clear_cache()
+                    self.retry.record_failure(error)
         return None
 
     # -- the program's state -------------------------------------------------------------------------------------------
 
-    def snapshot(self, moment: Moment, guesses: list[Guess] | None = None) -> CollectedState:
+    def collect_state(
+        self, capture_point: CapturePoint, assumptions: list[DeviceAssumption] | None = None
+    ) -> CollectedState:
         """Return the present state, without a copy. ``guesses``: see ``Collector.collect``."""
         contents = self._contents
-        _, forward_arguments = moment
-        problem = "" if self.is_at_forwards else self._engine.loops.problem
+        _, forward_arguments = capture_point
+        problem = "" if self.captures_at_forward else self._engine.loops.problem
         inexact_reason = ""
         if problem:
             inexact_reason = f"the position in the training loop cannot be restored: {problem}"
 
-        with contents.shown():
+        with contents.expose_framework_state():
             # Such a state is only measured. With a device that waits for the next forward: pinning twice costs more.
             is_unsized = self._writer.state is WriterState.UNSIZED
-            is_sizing_only = is_unsized and guesses is not None and not torch.cuda.is_initialized()
-            omit_gradients = forward_arguments is None and self._gradients.are_spent(if_unknown=is_sizing_only)
-            state = contents.state(
-                moment,
-                guesses,
-                edit_graph=self._handlers.hide,
-                process_id=self._hashes.process,
-                unsought=inexact_reason,
+            is_sizing_only = is_unsized and assumptions is not None and not torch.cuda.is_initialized()
+            omit_gradients = forward_arguments is None and self._gradients.should_omit(if_unknown=is_sizing_only)
+            state = contents.training_state(
+                capture_point,
+                assumptions,
+                edit_graph=self._handlers.revert_in_graph,
+                process_id=self._hashes.process_id,
+                seek_problem=inexact_reason,
             )
-            snapshot = self._collector.collect(state, guesses, are_spent=omit_gradients)
+            snapshot = self._collector.collect(state, assumptions, discard_gradients=omit_gradients)
 
-        if not inexact_reason and contents.hidden:
-            inexact_reason = f"{contents.hidden} changes during training, but lmres cannot read its internal state"
-        if inexact_reason != self._unsought:
-            self._unsought = inexact_reason
-            self._report.unsought(self._unsought)
+        if not inexact_reason and contents.opaque_summary:
+            inexact_reason = (
+                f"{contents.opaque_summary} changes during training, but lmres cannot read its internal state"
+            )
+        if inexact_reason != self._inexact_reason:
+            self._inexact_reason = inexact_reason
+            self._reporter.report_cannot_seek(self._inexact_reason)
         return snapshot
 
-    def _collect(self, moment: Moment, guesses: list[Guess]) -> CollectedState | None:
+    def _collect_if_ready(
+        self, capture_point: CapturePoint, assumptions: list[DeviceAssumption]
+    ) -> CollectedState | None:
         """Return the state to capture, or None while the program has unfinished work in the background."""
         for _ in range(2):  # ``accepts`` waits a moment, so the second state may have the work's result
-            guesses.clear()
-            state = self.snapshot(moment, guesses)
-            if self._background.accepts(self._contents.unfinished):
+            assumptions.clear()
+            state = self.collect_state(capture_point, assumptions)
+            if self._background.allows_capture(self._contents.unfinished_futures):
                 return state
-            if self._background.objection():
+            if self._background.defer_reason():
                 break
         return None
 
-    def _try_guesses(self, moment: Moment) -> None:
+    def _probe_assumptions(self, capture_point: CapturePoint) -> None:
         """Try the guesses once before memory is requested: a wrong one would cost a capture, and larger memory."""
-        if self._is_trial_due:
-            self._is_trial_due = False
+        if self._is_probe_due:
+            self._is_probe_due = False
             if torch.cuda.is_initialized():
-                self._writer.copier.prepare_for(self.snapshot(moment, self._trial_guesses))
-        if all(assumption.is_there for assumption in self._trial_guesses):
-            settle_all(self._trial_guesses)
-            self._trial_guesses = []
+                self._writer.copier.prepare_for(self.collect_state(capture_point, self._probed_assumptions))
+        if all(assumption.is_ready for assumption in self._probed_assumptions):
+            verify_assumptions(self._probed_assumptions)
+            self._probed_assumptions = []
 
-    def _check_gradients(self, moment: Moment) -> None:
+    def _check_gradients(self, capture_point: CapturePoint) -> None:
         """If the program still has the gradients that a snapshot has left out, withdraw it and make room for them."""
-        if not self._gradients.were_dropped():
+        if not self._gradients.confirm_omission():
             self._writer.withdraw([self._engine.steps])
             if self._writer.state is not WriterState.UNSIZED:
-                state = self.snapshot(moment, [])
-                self._writer.make_room(state, plan_layout(state))
+                state = self.collect_state(capture_point, [])
+                self._writer.ensure_capacity(state, plan_layout(state))
 
-    def _end_set_up(self, frame: FrameType) -> None:
-        self._contents.begin(frame)
-        if IDENTITY not in self._engine.learned:
-            self._engine.learned[IDENTITY] = vars(describe_setup(self._engine.objects, self._contents.inputs))
-        places.note_loop(self._engine)
+    def _end_setup(self, frame: FrameType) -> None:
+        self._contents.take_baseline(frame)
+        if IDENTITY_KEY not in self._engine.learned:
+            self._engine.learned[IDENTITY_KEY] = vars(describe_setup(self._engine.objects, self._contents.inputs))
+        places.record_loop_start(self._engine)
 
-    def _find_first_step(self, own: OwnCheckpoints) -> None:
+    def _find_first_step(self, user_checkpoints: UserCheckpointHooks) -> None:
         """Find the step at which a program begins whose state is not restored. Rank 0 decides for all."""
         engine = self._engine
         step = 0
-        is_loaded = own.before_load is not None
+        is_loaded = user_checkpoints.variables_before_load is not None
         if engine.resume_step:
             return
 
-        if not ranks.decides():
-            step = ranks.ask()
+        if not ranks.is_primary():
+            step = ranks.wait_for_start_step()
             is_loaded = step > 0
         elif is_loaded:
-            saved_step = self._hashes.step_saved_with(awaited(self._contents.fingerprint()))
-            step = saved_step or step_of_optimizers(engine.objects, engine.objects.roots) or 0
+            saved_step = self._hashes.step_saved_with(resolve_hash(self._contents.fingerprint()))
+            step = saved_step or optimizer_step_count(engine.objects, engine.objects.roots) or 0
 
-        ranks.tell(step)
-        self._report.began(step, loaded=is_loaded and step > 0)
-        engine.go_on(engine.steps + step)
+        ranks.publish_start_step(step)
+        self._reporter.report_program_start(step, loaded=is_loaded and step > 0)
+        engine.start_training(engine.steps + step)

@@ -22,34 +22,40 @@ from typing import Any
 import torch
 
 from lmres.adapters.capture import rng
-from lmres.adapters.capture.arriving import Guess
+from lmres.adapters.capture.async_reads import DeviceAssumption
 from lmres.adapters.capture.copy_cuda import wait_for_streams
-from lmres.adapters.capture.fingerprint import Late, Sample, spread
+from lmres.adapters.capture.fingerprint import AsyncFingerprint, ParameterSample, pick_evenly
 from lmres.adapters.capture.state import TrainingState
-from lmres.adapters.program import generators, process, tuning
-from lmres.adapters.program.engine import ROUND_BEGAN, SETUP_DEPTH, Arguments, Moment, ProgramEngine
+from lmres.adapters.program import hyperparameters, process, rng_seeds
+from lmres.adapters.program.call_path import CallPath
+from lmres.adapters.program.engine import (
+    ITERATION_START_KEY,
+    SETUP_DEPTH_KEY,
+    CapturePoint,
+    ForwardArguments,
+    ProgramEngine,
+)
 from lmres.adapters.program.inputs import SetupInputs
-from lmres.adapters.program.loaders.passes import Passes
-from lmres.adapters.program.loaders.sources import Sources
+from lmres.adapters.program.loaders.passes import LoaderTracker
+from lmres.adapters.program.loaders.sources import SourceTracker
 from lmres.adapters.program.outputs import places
-from lmres.adapters.program.registry import KINDS
-from lmres.adapters.program.route import Route
-from lmres.adapters.program.structure import Structure, StructureChange
-from lmres.adapters.proof.step_hashes import hash_of_batch
+from lmres.adapters.program.registry import REGISTRY_NAMES
+from lmres.adapters.program.structure import StructureChange, StructureTracker
 from lmres.adapters.replay import machine
-from lmres.adapters.snapshots.captured import FIRST_GRAPH, FIRST_RNG, GRAPH, SetUpNotes, SnapshotNotes
-from lmres.adapters.spi.registry import framework_of, managed
+from lmres.adapters.snapshots.captured import BASELINE_GRAPH, GRAPH, INITIAL_RNG, SetupMetadata, SnapshotMetadata
+from lmres.adapters.spi.registry import framework_of, managed_modules
 from lmres.adapters.variables import nodes, opaque
 from lmres.adapters.variables.baseline import Baseline
-from lmres.adapters.variables.nodes import BESIDE, Kind
-from lmres.adapters.variables.scopes import is_program, scopes
+from lmres.adapters.variables.nodes import SYNTHETIC_PREFIX, Kind
+from lmres.adapters.variables.scopes import is_user_file, scopes
 from lmres.adapters.variables.tensors import ValueSource
-from lmres.adapters.variables.walk import Walk, walk
+from lmres.adapters.variables.walk import WalkResult, walk
+from lmres.adapters.verification.step_hashes import hash_batch
 from lmres.errors import CaptureError
 
-ARGUMENTS = f"{BESIDE}arguments"
-LEFT = f"{BESIDE}left by ended loops"
-LIFE_VARIABLES = (
+ARGUMENTS_ROOT = f"{SYNTHETIC_PREFIX}arguments"
+ENDED_LOOPS_ROOT = f"{SYNTHETIC_PREFIX}left by ended loops"
+PER_PROCESS_ENV_VARS = (
     "MASTER_ADDR",
     "MASTER_PORT",
     "TORCHELASTIC_RESTART_COUNT",
@@ -62,156 +68,165 @@ LIFE_VARIABLES = (
     "LMRES_RESTART_CONTEXT",
     "LM_RESILIENCY_GENERATION",
 )
-UPDATED_BYTES = 1 << 20
+MAX_INPLACE_TENSOR_BYTES = 1 << 20
 _MAX_OPAQUE_NAMES = 3
-_ARE_DROPPED = "the loop begins by dropping its gradients"
+_DROPS_GRADIENTS_KEY = "the loop begins by dropping its gradients"
 """A key of ``learned``."""
 
 
 class ProgramContents:
     """Collects the program's state. ``initial_rng``: the packed random generators from the first start."""
 
-    def __init__(self, engine: ProgramEngine, passes: Passes, initial_rng: bytes) -> None:
-        self.added: dict[str, Any] = {}
+    def __init__(self, engine: ProgramEngine, passes: LoaderTracker, initial_rng: bytes) -> None:
+        self.added_states: dict[str, Any] = {}
         """Objects that the program has added, by name."""
         self.passes = passes
         self.initial_rng = initial_rng
         self.baseline = Baseline()
         self.inputs = SetupInputs()
-        self.sources = Sources(engine)
-        self.structure = Structure(engine)
-        self.unfinished: list[Future[object]] = []
+        self.sources = SourceTracker(engine)
+        self.structure = StructureTracker(engine)
+        self.unfinished_futures: list[Future[object]] = []
         """The futures in the last snapshot that the loop has made, and that were not done."""
-        self.set_up = SetUpNotes()
-        self.hidden = ""
+        self.setup_metadata = SetupMetadata()
+        self.opaque_summary = ""
         """What the last snapshot holds that changes and cannot be restored."""
         self._engine = engine
-        self._first_graph = b""
-        self._epoch_began = 0
-        self._later_baselines: dict[int, Baseline] = {}
+        self._encoded_baseline = b""
+        self._epoch_start_step = 0
+        self._baselines_by_depth: dict[int, Baseline] = {}
         """If a setup loop repeats, the setup ends where that loop begins. The key is the number of setup calls."""
-        self._first_settings: dict[str, object] = {}
-        self._coming_folders: list[str] = []
-        self._hidden_labels: list[str] = []
-        self._updated: dict[int, torch.Tensor] = {}
-        self._stored_before: Mapping[int, torch.Tensor] = {}
-        self._samples: dict[bool, tuple[weakref.ref[torch.nn.Module], Sample]] = {}
+        self._setup_settings: dict[str, object] = {}
+        self._expected_folders: list[str] = []
+        self._opaque_labels: list[str] = []
+        self._inplace_tensors: dict[int, torch.Tensor] = {}
+        self._previous_candidates: Mapping[int, torch.Tensor] = {}
+        self._samples: dict[bool, tuple[weakref.ref[torch.nn.Module], ParameterSample]] = {}
 
-    def seed_as_at_first(self, initial_rng: bytes) -> None:
+    def restore_initial_rng(self, initial_rng: bytes) -> None:
         """Give the process the random generators that the first start of the run had."""
         self.initial_rng = initial_rng
         rng.set_rng(rng.unpack(initial_rng))
 
-    def begin(self, frame: FrameType) -> Walk:
+    def take_baseline(self, frame: FrameType) -> WalkResult:
         """Take the baseline, at the end of the set-up."""
         self.inputs.stop()
         self.structure.end_setup()
-        for calls in self._engine.loops.setup.later_calls():
+        for calls in self._engine.loops.setup.possible_future_calls():
             self.baseline = Baseline()
-            self._later_baselines[len(calls)] = self.baseline
-            self.walk(scopes(frame, of_set_up=True, setup_calls=calls) | self.beside())
+            self._baselines_by_depth[len(calls)] = self.baseline
+            self.walk(scopes(frame, setup_only=True, setup_calls=calls) | self.registered_roots())
 
         self.baseline = Baseline()
-        walked = self.walk(scopes(frame, of_set_up=True) | self.beside())
-        self._first_graph = nodes.encode(walked.graph)
-        self._first_settings = process.settings()
-        self._coming_folders = places.coming_folders(walked.graph)
+        walked = self.walk(scopes(frame, setup_only=True) | self.registered_roots())
+        self._encoded_baseline = nodes.encode(walked.graph)
+        self._setup_settings = process.read_settings()
+        self._expected_folders = places.find_pending_dirs(walked.graph)
 
-        process_variables = {name: os.environ.get(name, "") for name in LIFE_VARIABLES}
+        process_variables = {name: os.environ.get(name, "") for name in PER_PROCESS_ENV_VARS}
         source_hashes = _source_hashes(scope.names for scope in scopes(frame).values() if scope.names is not None)
-        self.set_up = SetUpNotes(
-            built=tuning.built_settings(self._engine.objects),
-            numbers=command_numbers(),
+        self.setup_metadata = SetupMetadata(
+            built=hyperparameters.initial_settings(self._engine.objects),
+            numbers=numeric_cli_options(),
             life={**process_variables, "pid": str(os.getpid()), "host": socket.gethostname()},
-            generators=generators.origins(generators.states({})),
+            generators=rng_seeds.seed_digests(rng_seeds.collect_states({})),
             files=places.written_files(),
             source=functools.reduce(operator.xor, set(source_hashes.values()), 0),
             sources=source_hashes,
-            machine=machine.kind(),
+            machine=machine.signature(),
         )
         return walked
 
-    def has_edited_source(self, earlier: SetUpNotes) -> bool:
+    def has_edited_source(self, earlier: SetupMetadata) -> bool:
         """Return whether one of the program's modules differs from that of an earlier process.
 
         The two setups end at different moments, so each may know modules that the other does not.
         """
         if earlier.sources is None:
-            return earlier.source != self.set_up.source
+            return earlier.source != self.setup_metadata.source
 
-        current = dict(self.set_up.sources or {})
+        current = dict(self.setup_metadata.sources or {})
         unhashed = earlier.sources.keys() - current
         current |= _source_hashes(vars(sys.modules[name]) for name in unhashed if name in sys.modules)
         return any(current.get(name, digest) != digest for name, digest in earlier.sources.items())
 
-    def watch_sources(self, frame: FrameType, arguments: Arguments) -> None:
+    def watch_sources(self, frame: FrameType, arguments: ForwardArguments) -> None:
         """Call it at the first forward of each step in a loop."""
         engine = self._engine
-        if len(engine.loops.training) > 1 and engine.learned.get(ROUND_BEGAN) == engine.steps:
-            if engine.steps > self._epoch_began + 1:  # else each step has its own iteration of the outermost loop
-                self.sources.note_new_epoch()
-            self._epoch_began = engine.steps
-        if self.sources.are_stale:
-            batch_hash = functools.cache(lambda: hash_of_batch(arguments))
+        if len(engine.loops.training_loops) > 1 and engine.learned.get(ITERATION_START_KEY) == engine.steps:
+            if engine.steps > self._epoch_start_step + 1:  # else each step has its own iteration of the outermost loop
+                self.sources.on_new_epoch()
+            self._epoch_start_step = engine.steps
+        if self.sources.needs_scan:
+            batch_hash = functools.cache(lambda: hash_batch(arguments))
             self.sources.watch(self.walk(scopes(frame), []), batch_hash)
-        self.sources.at_forward()
+        self.sources.on_forward()
 
-    def other_structure(
+    def structure_differences(
         self, changes: Sequence[StructureChange], frame: FrameType, *, has_new_settings: bool
     ) -> list[str]:
         """Return how the structure of this process differs from that of a snapshot with these changes."""
         walked = self.walk(scopes(frame), []) if changes else None
         return self.structure.differences(changes, walked, has_new_settings=has_new_settings)
 
-    def beside(self) -> dict[str, object]:
+    def registered_roots(self) -> dict[str, object]:
         """Return the objects that lmres knows of, whether a variable holds them or not."""
-        objects_by_kind = {kind: list(getattr(self._engine.objects, kind)) for kind in KINDS}
+        objects_by_kind = {kind: list(getattr(self._engine.objects, kind)) for kind in REGISTRY_NAMES}
         objects_by_kind["passes"] = list(self.passes)
         return {
-            f"{BESIDE}{kind} {index}": obj
+            f"{SYNTHETIC_PREFIX}{kind} {index}": obj
             for kind, objects in objects_by_kind.items()
             for index, obj in enumerate(objects)
         }
 
-    def walk(self, roots: Mapping[str, object], guesses: list[Guess] | None = None) -> Walk:
+    def walk(self, roots: Mapping[str, object], assumptions: list[DeviceAssumption] | None = None) -> WalkResult:
         objects = self._engine.objects
         modules = objects.modules()
         model_tensors = list(objects.parameters(modules))
         model_tensors += [buffer for module in modules for buffer in module._buffers.values() if buffer is not None]
         model_tensors += [shard for module in modules for _, shard in framework_of(module).shards(module)]
         optimizer_states = [
-            entry for index, optimizer in enumerate(objects.optimizers) for entry in states_of(optimizer, index)
+            entry
+            for index, optimizer in enumerate(objects.optimizers)
+            for entry in optimizer_state_tensors(optimizer, index)
         ]
         captured_separately = [*zip(model_tensors, itertools.repeat(None)), *optimizer_states]
         scratch = [obj for root in objects.roots for obj in framework_of(root).scratch(root)]
 
         # An added object restores its own memory.
-        attributes = (value for added in self.added.values() for value in getattr(added, "__dict__", {}).values())
+        attributes = (
+            value for added in self.added_states.values() for value in getattr(added, "__dict__", {}).values()
+        )
         excluded = [value for value in attributes if isinstance(value, bytearray)]
 
         walked = walk(
-            roots, self.baseline, kept=captured_separately, scratch=scratch, left_out=excluded, guesses=guesses
+            roots,
+            self.baseline,
+            model_tensors=captured_separately,
+            scratch=scratch,
+            excluded=excluded,
+            guesses=assumptions,
         )
         if torch.cuda.is_initialized():
             wait_for_streams([obj for obj in walked.objects if issubclass(type(obj), torch.cuda.Stream)])
         return walked
 
     @contextlib.contextmanager
-    def shown(self) -> Iterator[None]:
+    def expose_framework_state(self) -> Iterator[None]:
         """Let the frameworks show all of their state, while it is captured or restored."""
         with contextlib.ExitStack() as stack:
             for root in self._engine.objects.roots:
                 stack.enter_context(framework_of(root).shown(root))
             yield
 
-    def state(
+    def training_state(
         self,
-        moment: Moment,
-        guesses: list[Guess] | None,
+        capture_point: CapturePoint,
+        assumptions: list[DeviceAssumption] | None,
         *,
-        edit_graph: Callable[[Walk], None],
+        edit_graph: Callable[[WalkResult], None],
         process_id: int,
-        unsought: str,
+        seek_problem: str,
     ) -> TrainingState:
         """Return the training state for a snapshot.
 
@@ -222,57 +237,62 @@ class ProgramContents:
             process_id: Identifies this process in the log of step hashes.
             unsought: Why the position in the training loop cannot be restored, or an empty string.
         """
-        frame, arguments = moment
+        frame, arguments = capture_point
         engine = self._engine
         objects = self._engine.objects
-        call_path, ended_loop_values = engine.loops.route(frame)
+        call_path, ended_loop_values = engine.loops.get_call_path(frame)
         is_in_loop = bool(call_path.running)
-        self._follow_setup_loops()
+        self._select_baseline()
 
-        walked = self.walk(scopes(frame) | self.beside() | {LEFT: ended_loop_values, ARGUMENTS: arguments}, guesses)
+        walked = self.walk(
+            scopes(frame) | self.registered_roots() | {ENDED_LOOPS_ROOT: ended_loop_values, ARGUMENTS_ROOT: arguments},
+            assumptions,
+        )
         edit_graph(walked)
-        source_counts = self.sources.taken(walked)
+        source_counts = self.sources.counts(walked)
         encoded_graph = nodes.encode(walked.graph)
         if arguments is not None:
-            call_path = Route((), call_path.ended)
-        self._note_hidden(walked.graph, [count.node for count in source_counts])
-        self.unfinished = self._unfinished_futures(walked)
-        places.note_folders(engine, self._coming_folders)
+            call_path = CallPath((), call_path.ended)
+        self._record_opaque_objects(walked.graph, [count.node for count in source_counts])
+        self.unfinished_futures = self._unfinished_futures(walked)
+        places.record_created_dirs(engine, self._expected_folders)
 
         stepped_positions = self._stepped_optimizer_positions()
-        notes = SnapshotNotes(
+        notes = SnapshotMetadata(
             route=call_path,
             is_in_loop=is_in_loop,
-            changes=self.structure.changes(walked, call_path, encoded_graph, self._first_graph),
+            changes=self.structure.record_changes(walked, call_path, encoded_graph, self._encoded_baseline),
             taken=source_counts,
-            updated=self.note_updated(walked),
-            set_up=self.set_up,
+            updated=self.track_inplace_tensors(walked),
+            set_up=self.setup_metadata,
             learned=engine.learned,
             lost_times=engine.lost_times,
             time=time.time(),
             lifetime=process.lifetime(),
-            settings=process.changed_since(self._first_settings),
-            used={kind: [last_used for _, last_used, _ in getattr(objects, kind).all()] for kind in KINDS},
+            settings=process.changed_since(self._setup_settings),
+            used={kind: [last_used for _, last_used, _ in getattr(objects, kind).all()] for kind in REGISTRY_NAMES},
             stepped=stepped_positions,
-            evaluation_counts=engine.rounds.evaluation_counts,
-            internals=[[framework.internals(part) for framework, part in managed(root)] for root in objects.roots],
+            evaluation_counts=engine.step_state.eval_is_training,
+            internals=[
+                [framework.internals(part) for framework, part in managed_modules(root)] for root in objects.roots
+            ],
             process=process_id,
-            unsought=unsought,
+            unsought=seek_problem,
         )
 
-        blobs = {GRAPH: encoded_graph, FIRST_GRAPH: self._first_graph, FIRST_RNG: self.initial_rng}
+        blobs = {GRAPH: encoded_graph, BASELINE_GRAPH: self._encoded_baseline, INITIAL_RNG: self.initial_rng}
         return TrainingState(
-            **{kind: tuple(getattr(objects, kind)) for kind in KINDS},
+            **{kind: tuple(getattr(objects, kind)) for kind in REGISTRY_NAMES},
             extra_tensors={
                 **{name: tensor.detach() for name, tensor in walked.tensors.items()},
                 **{name: torch.frombuffer(bytearray(data), dtype=torch.uint8) for name, data in blobs.items()},
             },
             extra=notes.encode(),
-            states=dict(self.added),
-            parts=walked.parts,
+            states=dict(self.added_states),
+            device_rows=walked.parts,
         )
 
-    def _unfinished_futures(self, walked: Walk) -> list[Future[object]]:
+    def _unfinished_futures(self, walked: WalkResult) -> list[Future[object]]:
         """Return the futures that were created after setup and had no result during the walk, unless they failed."""
         inert = (obj for node, obj in zip(walked.graph, walked.objects, strict=True) if node.kind is Kind.INERT)
         unfinished = []
@@ -284,22 +304,26 @@ class ProgramContents:
         return unfinished
 
     def _stepped_optimizer_positions(self) -> list[int]:
-        """Return the value of ``SnapshotNotes.stepped``."""
-        live_numbers = [number for number, _, _ in self._engine.objects.optimizers.all()]
-        stepped_numbers = (number for number in self._engine.rounds.stepped if number >= 0)
+        """Return the value of ``SnapshotMetadata.stepped``."""
+        live_numbers = [number for number, _, _ in self._engine.objects.optimizers.entries()]
+        stepped_numbers = (number for number in self._engine.step_state.stepped_optimizers if number >= 0)
         return [live_numbers.index(number) if number in live_numbers else -1 for number in stepped_numbers]
 
-    def _follow_setup_loops(self) -> None:
+    def _select_baseline(self) -> None:
         """Switch to the baseline that fits the present setup loops."""
         depth = len(self._engine.loops.setup.calls)
-        self._engine.learned[SETUP_DEPTH] = depth
-        if depth in self._later_baselines:
-            self.baseline = self._later_baselines.pop(depth)
-            self._first_graph = nodes.encode(self.baseline.graph)
+        self._engine.learned[SETUP_DEPTH_KEY] = depth
+        if depth in self._baselines_by_depth:
+            self.baseline = self._baselines_by_depth.pop(depth)
+            self._encoded_baseline = nodes.encode(self.baseline.graph)
 
-    def _note_hidden(self, graph: nodes.Graph, counted: Sequence[int]) -> None:
+    def _record_opaque_objects(self, graph: nodes.Graph, counted_sources: Sequence[int]) -> None:
         baseline_graph = self.baseline.graph
-        reread_ids = {id(graph[inner_index]) for index in counted for inner_index, _ in opaque.inside(graph, [index])}
+        reread_ids = {
+            id(graph[inner_index])
+            for index in counted_sources
+            for inner_index, _ in opaque.iter_upstream(graph, [index])
+        }
 
         def is_opaque(node: nodes.GraphNode) -> bool:
             is_hashed = node.kind in (Kind.UNKNOWN, Kind.LONG)
@@ -307,16 +331,18 @@ class ProgramContents:
             return (node.kind is Kind.HIDDEN or has_changed) and id(node) not in reread_ids
 
         labels = sorted({node.label for node in graph if node.kind >= Kind.LONG and is_opaque(node)})
-        if labels != self._hidden_labels:
-            self._hidden_labels = labels
+        if labels != self._opaque_labels:
+            self._opaque_labels = labels
             descriptions = (
                 f"{path} (a {_class_name(node)})"
-                for path, node in nodes.below(graph, [0])
-                if is_opaque(node) and BESIDE not in path[:1]
+                for path, node in nodes.reachable_nodes(graph, [0])
+                if is_opaque(node) and SYNTHETIC_PREFIX not in path[:1]
             )
-            self.hidden = ", ".join(itertools.islice(descriptions, _MAX_OPAQUE_NAMES))
+            self.opaque_summary = ", ".join(itertools.islice(descriptions, _MAX_OPAQUE_NAMES))
 
-    def note_updated(self, found: Walk, chosen: Mapping[int, int] | None = None) -> list[tuple[int, int]]:
+    def track_inplace_tensors(
+        self, walked: WalkResult, chosen: Mapping[int, int] | None = None
+    ) -> list[tuple[int, int]]:
         """Choose some small tensors on a device that the loop updates in place, such as the scales of FP8, for the
         fingerprint. Return a key for each, which stays while it is chosen, and its node. ``chosen``: the same from a
         restored snapshot, with the nodes of this walk."""
@@ -324,50 +350,52 @@ class ProgramContents:
             return []
 
         candidates = {}
-        for index, (node, obj) in enumerate(zip(found.graph, found.objects, strict=True)):
+        for index, (node, obj) in enumerate(zip(walked.graph, walked.objects, strict=True)):
             if node.kind is not Kind.TENSOR:
                 continue
             value_source = node.data[0]
             if value_source != ValueSource.STORED or type(obj) is not torch.Tensor:
                 continue
-            if obj.is_cuda and not obj.requires_grad and obj.untyped_storage().nbytes() <= UPDATED_BYTES:
+            if obj.is_cuda and not obj.requires_grad and obj.untyped_storage().nbytes() <= MAX_INPLACE_TENSOR_BYTES:
                 candidates[index] = obj
 
         if chosen is None:
-            existing_keys = {id(tensor): key for key, tensor in self._updated.items()}
+            existing_keys = {id(tensor): key for key, tensor in self._inplace_tensors.items()}
             new_key_base = self._engine.steps << 32
-            long_lived = spread([index for index, tensor in candidates.items() if id(tensor) in self._stored_before])
+            long_lived = pick_evenly(
+                [index for index, tensor in candidates.items() if id(tensor) in self._previous_candidates]
+            )
             chosen = {existing_keys.get(id(candidates[index]), new_key_base + index): index for index in long_lived}
 
         updated = {key: candidates[index] for key, index in chosen.items() if index in candidates}
-        is_same_count = len(updated) == len(self._updated)
-        if not is_same_count or any(self._updated.get(key) is not tensor for key, tensor in updated.items()):
+        is_same_count = len(updated) == len(self._inplace_tensors)
+        if not is_same_count or any(self._inplace_tensors.get(key) is not tensor for key, tensor in updated.items()):
             self._samples.pop(True, None)  # the sample for ``with_buffers=True``
-        self._updated = updated
-        self._stored_before = weakref.WeakValueDictionary({id(tensor): tensor for tensor in candidates.values()})
+        self._inplace_tensors = updated
+        self._previous_candidates = weakref.WeakValueDictionary({id(tensor): tensor for tensor in candidates.values()})
         return [(key, chosen[key]) for key in updated]
 
-    def fingerprint(self, *, with_buffers: bool = False) -> int | Late:
-        """Return the fingerprint of the parameters, or a ``Late`` one from a device. 0 if they have none."""
-        root = self._engine.objects.roots.in_use()
+    def fingerprint(self, *, with_buffers: bool = False) -> int | AsyncFingerprint:
+        """Return the fingerprint of the parameters, or a ``AsyncFingerprint`` one from a device. 0 if they have none."""
+        root = self._engine.objects.roots.active_root()
         cached = self._samples.get(with_buffers)
         if root is None:
             return 0
 
         if cached is not None:
             root_ref, sample = cached
-            if root_ref() is root and sample.holds():
+            if root_ref() is root and sample.is_valid():
                 return sample.read()
 
         try:
-            sample = Sample((root,), beside=self._updated if with_buffers else None)
+            sample = ParameterSample((root,), extra_tensors=self._inplace_tensors if with_buffers else None)
         except CaptureError:
             return 0
         self._samples[with_buffers] = (weakref.ref(root), sample)
         del cached  # release the previous sample before reading
         return sample.read()
 
-    def forget(self) -> None:
+    def drop_references(self) -> None:
         self._samples = {}
 
 
@@ -382,13 +410,15 @@ def _source_hashes(modules: Iterable[Mapping[str, object]]) -> dict[str, int]:
     hashes = {}
     for module_globals in modules:
         path = module_globals.get("__file__")
-        if type(path) is str and is_program(path):
+        if type(path) is str and is_user_file(path):
             with contextlib.suppress(OSError):
                 hashes[str(module_globals.get("__name__"))] = zlib.crc32(Path(path).read_bytes())
     return hashes
 
 
-def states_of(optimizer: torch.optim.Optimizer, number: int) -> Iterator[tuple[torch.Tensor, tuple[int, int, str]]]:
+def optimizer_state_tensors(
+    optimizer: torch.optim.Optimizer, optimizer_index: int
+) -> Iterator[tuple[torch.Tensor, tuple[int, int, str]]]:
     """Yield the tensors of an optimizer's state, each with its place."""
     parameters = (parameter for group in optimizer.param_groups for parameter in group["params"])
     positions = {id(parameter): position for position, parameter in enumerate(parameters)}
@@ -397,10 +427,10 @@ def states_of(optimizer: torch.optim.Optimizer, number: int) -> Iterator[tuple[t
             continue
         for key, value in state.items():
             if isinstance(value, torch.Tensor):
-                yield value, (number, positions.get(id(parameter), -1), str(key))
+                yield value, (optimizer_index, positions.get(id(parameter), -1), str(key))
 
 
-def command_numbers() -> dict[str, float]:
+def numeric_cli_options() -> dict[str, float]:
     """Return the numbers in the command line, by their options. The rest is not captured, since it may hold secrets."""
     numbers = {}
     for previous, argument in itertools.pairwise(sys.argv):
@@ -417,39 +447,39 @@ def command_numbers() -> dict[str, float]:
     return numbers
 
 
-class Gradients:
+class GradientDropTracker:
     """Learns whether a loop drops its gradients between its head and its first forward.
 
     Many loops begin with ``zero_grad()``. At the head they still have the last gradients, which are as large as the
     model and would be stored for each rank. A state has zeros in their place. The next forward confirms that, for each
-    state: while ``are_watched``, call ``were_dropped`` there."""
+    state: while ``is_check_pending``, call ``confirm_omission`` there."""
 
     def __init__(self, engine: ProgramEngine) -> None:
-        self.are_watched = False
-        self._are_left_out = False
+        self.is_check_pending = False
+        self._were_omitted = False
         self._engine = engine
 
     @property
-    def are_unknown(self) -> bool:
-        return self.are_watched and _ARE_DROPPED not in self._engine.learned
+    def is_undecided(self) -> bool:
+        return self.is_check_pending and _DROPS_GRADIENTS_KEY not in self._engine.learned
 
-    def are_spent(self, *, if_unknown: bool) -> bool:
+    def should_omit(self, *, if_unknown: bool) -> bool:
         """Return whether the state at this head does without the gradients."""
-        are_dropped = self._engine.learned.get(_ARE_DROPPED)
-        self.are_watched = are_dropped is not False and self._exist()
+        are_dropped = self._engine.learned.get(_DROPS_GRADIENTS_KEY)
+        self.is_check_pending = are_dropped is not False and self._has_gradients()
         if are_dropped is None:
             are_dropped = if_unknown
-        self._are_left_out = self.are_watched and are_dropped
-        return self._are_left_out
+        self._were_omitted = self.is_check_pending and are_dropped
+        return self._were_omitted
 
-    def were_dropped(self) -> bool:
+    def confirm_omission(self) -> bool:
         """Return False if the last state lacks gradients that the program still has."""
-        self.are_watched = False
-        are_dropped = not self._exist()
-        self._engine.learned[_ARE_DROPPED] = are_dropped
-        return are_dropped or not self._are_left_out
+        self.is_check_pending = False
+        are_dropped = not self._has_gradients()
+        self._engine.learned[_DROPS_GRADIENTS_KEY] = are_dropped
+        return are_dropped or not self._were_omitted
 
-    def _exist(self) -> bool:
+    def _has_gradients(self) -> bool:
         objects = self._engine.objects
         return any(
             parameter.is_leaf and parameter.grad is not None for parameter in objects.parameters(objects.modules())

@@ -4,7 +4,7 @@ Replicas are equal after each step only if all of them make the same steps, and 
 are averaged, changes their parameters. A program that breaks this may keep its replicas equal for a long time, so
 waiting for the first difference would take a healthy run for a corrupt one.
 
-``Divergence`` finds lasting reasons, with which replicas are not compared at all. ``ChangeCounter`` counts occasions,
+``DivergenceDetector`` finds lasting reasons, with which replicas are not compared at all. ``ChangeCounter`` counts occasions,
 such as an evaluation with averaged weights. The replicas are still compared after those, but a difference that appears
 then is the program's (``lmres.gemini.protocol.program_changes``).
 """
@@ -14,15 +14,15 @@ from dataclasses import replace
 
 import torch
 
-from lmres.adapters.capture.program import walk
+from lmres.adapters.capture.program import walk_modules
 from lmres.adapters.runtime import agent_link
 from lmres.adapters.snapshots.rewrites import RewriteCounter
-from lmres.adapters.spi.registry import managed
+from lmres.adapters.spi.registry import managed_modules
 from lmres.gemini.protocol.program_changes import RATES_MODULUS, ProgramChanges
 
 OBSERVED_STEPS = 3
 """The forwards of a process's first steps are observed. Some modules initialize themselves in the very first one."""
-MAX_WATCHED = 1024
+MAX_WATCHED_PARAMETERS = 1024
 """The version counters of at most this many parameters are read twice in each step."""
 
 
@@ -38,11 +38,11 @@ class ChangeCounter:
     def __init__(self, roots: Iterable[torch.nn.Module]) -> None:
         self._roots = roots
         self._totals = ProgramChanges()
-        self._rates = 0
+        self._learning_rate_hash = 0
         self._updates = 0
         self._watched: list[torch.Tensor] | None = None
         self._versions: list[int] | None = None
-        self._written_last: set[int] = set()
+        self._previously_written: set[int] = set()
         self._reductions = 0
         self._was_reduced = False
         self._rewrites = RewriteCounter()
@@ -58,18 +58,20 @@ class ChangeCounter:
 
     def deferred_totals(self) -> Callable[[], ProgramChanges]:
         """Return a function that gives the totals as of now. It waits for the work that a GPU has queued by now."""
-        totals = replace(self._with_write(self._written()), rates=self._rates, updates=self._updates)
+        totals = replace(
+            self._totals_including(self._written_indices()), rates=self._learning_rate_hash, updates=self._updates
+        )
         count_rewrites = self._rewrites.deferred_count()
         return lambda: replace(totals, rewrites=count_rewrites())
 
     def after_update(self, optimizer: torch.optim.Optimizer | None) -> None:
         """Call this after each step of an optimizer."""
-        self._versions = _versions(self._watched or ())
+        self._versions = _version_counters(self._watched or ())
         self._rewrites.after_update()
         if isinstance(optimizer, torch.optim.Optimizer):
             rates = (group.get("lr") for group in optimizer.param_groups)
             plain_rates = tuple(rate for rate in rates if isinstance(rate, float))  # a tensor may be on a device
-            self._rates = (self._rates + hash(plain_rates)) % RATES_MODULUS
+            self._learning_rate_hash = (self._learning_rate_hash + hash(plain_rates)) % RATES_MODULUS
             self._updates += 1
 
     def after_step(self) -> None:
@@ -93,32 +95,32 @@ class ChangeCounter:
         """Call this before each step of an optimizer."""
         self._rewrites.before_update()
         if self._versions is not None:
-            written = self._written()
-            self._totals = self._with_write(written)
-            self._written_last = written
+            written = self._written_indices()
+            self._totals = self._totals_including(written)
+            self._previously_written = written
             self._versions = None
 
-    def forget(self) -> None:
+    def drop_references(self) -> None:
         """Release the parameters, because the program has a new model or has dropped one."""
-        self._totals = self._with_write(self._written())
+        self._totals = self._totals_including(self._written_indices())
         self._watched = None
         self._rewrites.watch(())
         self._versions = None
-        self._written_last = set()
+        self._previously_written = set()
 
-    def _written(self) -> set[int]:
+    def _written_indices(self) -> set[int]:
         """Return the indices of the watched parameters that have changed since the last update."""
         before = self._versions
         if before is None:
             return set()
-        current = _versions(self._watched or ())
+        current = _version_counters(self._watched or ())
         if current == before:
             return set()
         return {index for index, (old, new) in enumerate(zip(before, current, strict=False)) if old != new}
 
-    def _with_write(self, written: set[int]) -> ProgramChanges:
+    def _totals_including(self, written: set[int]) -> ProgramChanges:
         totals = self._totals
-        newly_written = written - self._written_last
+        newly_written = written - self._previously_written
         if newly_written:
             totals = replace(totals, writes=totals.writes + 1)
         if len(newly_written) > 1:
@@ -129,7 +131,7 @@ class ChangeCounter:
         """Choose the model's parameters that the optimizer updates itself. A framework whose optimizer has
         copies of them writes the originals after each step."""
         optimized_ids = {id(tensor) for group in optimizer.param_groups for tensor in group["params"]}
-        modules = (module for root in self._roots for _, module in walk(root))
+        modules = (module for root in self._roots for _, module in walk_modules(root))
         parameters = (parameter for module in modules for parameter in module._parameters.values())
         optimized = {id(parameter): parameter for parameter in parameters if id(parameter) in optimized_ids}
         plain = [
@@ -138,12 +140,12 @@ class ChangeCounter:
             if type(parameter) is torch.nn.Parameter and not parameter.is_inference()
         ]
 
-        stride = len(plain) // MAX_WATCHED + 1
+        stride = len(plain) // MAX_WATCHED_PARAMETERS + 1
         self._watched = plain[::stride]
         self._rewrites.watch(plain)
 
 
-class Divergence:
+class DivergenceDetector:
     """Observes the program's models for reasons why its replicas may differ.
 
     Args:
@@ -155,11 +157,11 @@ class Divergence:
         changes: Counts what else the program does to its parameters.
     """
 
-    def __init__(self, roots: Iterable[torch.nn.Module], on_found: Callable[[str], None]) -> None:
+    def __init__(self, roots: Iterable[torch.nn.Module], on_detected: Callable[[str], None]) -> None:
         self.reason = ""
         self.changes = ChangeCounter(roots)
         self._roots = roots
-        self._on_found = on_found
+        self._on_detected = on_detected
         self._steps_left = OBSERVED_STEPS
         self._versions: dict[str, int] | None = None
         self._always_written: set[str] | None = None
@@ -168,8 +170,8 @@ class Divergence:
     def is_observing(self) -> bool:
         return self._steps_left > 0 and not self.reason
 
-    def note_new_model(self) -> None:
-        self.changes.forget()
+    def on_new_model(self) -> None:
+        self.changes.drop_references()
         self._steps_left = OBSERVED_STEPS
         self._versions = None
         self._always_written = None
@@ -195,30 +197,30 @@ class Divergence:
             self._always_written = self._always_written & written
 
         if self._steps_left == 0 and self._always_written:
-            self._found(f"its forward pass modifies the parameter {min(self._always_written)}")
+            self._record_reason(f"its forward pass modifies the parameter {min(self._always_written)}")
 
     def check_frameworks(self) -> None:
         """Ask the frameworks that wrap the models. Call this before a comparison."""
         for root in self._roots:
-            for framework, module in managed(root):
-                self._found(framework.why_replicas_differ(module))
+            for framework, module in managed_modules(root):
+                self._record_reason(framework.why_replicas_differ(module))
 
-    def _found(self, reason: str) -> None:
+    def _record_reason(self, reason: str) -> None:
         if reason and not self.reason:
             self.reason = reason
-            self._on_found(reason)
+            self._on_detected(reason)
 
     def _read_versions(self) -> dict[str, int]:
         """Return the version counters of the parameters. Those of sharded ones also change when they are gathered."""
         parameters = {}
         for root in self._roots:
-            for prefix, module in walk(root):
+            for prefix, module in walk_modules(root):
                 for name, parameter in module._parameters.items():
                     if type(parameter) is torch.nn.Parameter and not parameter.is_inference():
                         parameters[f"{prefix}{name}"] = parameter
-        return dict(zip(parameters, _versions(list(parameters.values())), strict=True))
+        return dict(zip(parameters, _version_counters(list(parameters.values())), strict=True))
 
 
-def _versions(tensors: Sequence[torch.Tensor]) -> list[int]:
+def _version_counters(tensors: Sequence[torch.Tensor]) -> list[int]:
     with torch._C.DisableTorchFunction():  # a function mode of the program must not see this
         return [tensor._version for tensor in tensors]

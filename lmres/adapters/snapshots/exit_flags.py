@@ -13,78 +13,84 @@ from collections.abc import Iterable, Iterator, Mapping
 from types import CodeType, FrameType
 from typing import Any
 
-from lmres.adapters.program.source import function_of
+from lmres.adapters.program.source import function_for_frame
 from lmres.adapters.variables.nodes import Kind, is_node
-from lmres.adapters.variables.scopes import stack
-from lmres.adapters.variables.walk import Walk
+from lmres.adapters.variables.scopes import program_stack
+from lmres.adapters.variables.walk import WalkResult
 
-Variable = tuple[str, str]
+VariableKey = tuple[str, str]
 """The class or function that holds a variable, and its name."""
-_EXITS = frozenset({"exit", "_exit", "quit", "SystemExit"})
+_EXIT_NAMES = frozenset({"exit", "_exit", "quit", "SystemExit"})
 
 
 class ExitFlags:
     """The flags of the loops around ``frame``, as they are in ``found``."""
 
-    def __init__(self, frame: FrameType | None, found: Walk) -> None:
-        callers = stack(frame)
-        loops = [loop.statement.node for caller in callers for loop in function_of(caller).running(caller)]
-        conditions = [node.test for loop in loops for node in _ends(loop)]
+    def __init__(self, frame: FrameType | None, walked: WalkResult) -> None:
+        callers = program_stack(frame)
+        loops = [loop.statement.node for caller in callers for loop in function_for_frame(caller).active_loops(caller)]
+        conditions = [node.test for loop in loops for node in _exit_statements(loop)]
 
-        classes = {base for cls in set(map(type, found.objects)) for base in cls.__mro__}
+        classes = {base for cls in set(map(type, walked.objects)) for base in cls.__mro__}
         namespaces: list[Mapping[str, object]] = [caller.f_globals for caller in callers]
         namespaces += map(vars, classes)
-        exiting_code = [code for code in _codes(_names(loops), namespaces) if _EXITS.intersection(code.co_names)]
-        self._names = _read_by(conditions, namespaces).union(*(code.co_names for code in exiting_code))
+        exiting_code = [
+            code for code in _find_code_objects(_names_in(loops), namespaces) if _EXIT_NAMES.intersection(code.co_names)
+        ]
+        self._names = _names_read_by(conditions, namespaces).union(*(code.co_names for code in exiting_code))
 
-        innermost_conditions = [node.test for loop in loops[-1:] for node in _ends(loop)]
+        innermost_conditions = [node.test for loop in loops[-1:] for node in _exit_statements(loop)]
         outer_conditions = [condition for condition in conditions if condition not in innermost_conditions]
-        self._of_each_step = _read_by(innermost_conditions, namespaces) - _read_by(outer_conditions, namespaces)
-        self._numbers = _names(operand for condition in conditions for operand in _deciding(condition))
+        self._innermost_only_names = _names_read_by(innermost_conditions, namespaces) - _names_read_by(
+            outer_conditions, namespaces
+        )
+        self._numeric_flag_names = _names_in(
+            operand for condition in conditions for operand in _deciding_operands(condition)
+        )
         """A number is a flag only where it decides alone. Elsewhere it is a count."""
 
         nodes = [node for loop in loops for node in ast.walk(loop)]
-        counters = _names(node.target for node in nodes if isinstance(node, (ast.AugAssign, ast.For)))
-        self._limits = _names(conditions) - counters
-        self._before, self._lowest = self._read(found)
+        counters = _names_in(node.target for node in nodes if isinstance(node, (ast.AugAssign, ast.For)))
+        self._limit_names = _names_in(conditions) - counters
+        self._initial_flags, self._initial_limits = self._read(walked)
 
-    def pass_innermost(self) -> None:
+    def drop_innermost_flags(self) -> None:
         """Forget the flags that only the innermost loop reads: it has had its time to end by them."""
-        self._names -= self._of_each_step
+        self._names -= self._innermost_only_names
 
-    def changed(self, found: Walk) -> str:
+    def changed_flag(self, walked: WalkResult) -> str:
         """Return the name of a flag that has a value which it did not have before, "" if there is none."""
-        flags, limits = self._read(found)
-        changed = [key for key, values in flags.items() if values - (self._before.get(key) or {False})]
-        changed += [key for key, limit in limits.items() if limit < self._lowest.get(key, limit)]
+        flags, limits = self._read(walked)
+        changed = [key for key, values in flags.items() if values - (self._initial_flags.get(key) or {False})]
+        changed += [key for key, limit in limits.items() if limit < self._initial_limits.get(key, limit)]
         if not changed:
             return ""
         _, name = changed[0]
         return name
 
-    def _read(self, found: Walk) -> tuple[dict[Variable, set[bool]], dict[Variable, int]]:
+    def _read(self, walked: WalkResult) -> tuple[dict[VariableKey, set[bool]], dict[VariableKey, int]]:
         """Return the values of the flags, and the lowest value of each limit."""
-        flags: dict[Variable, set[bool]] = {}
-        limits: dict[Variable, int] = {}
-        for node in found.graph[1:]:
+        flags: dict[VariableKey, set[bool]] = {}
+        limits: dict[VariableKey, int] = {}
+        for node in walked.graph[1:]:
             attributes = zip(node.names, node.values, strict=True)
             entries = zip(node.keys or (), node.items, strict=False)
             for name, value in [*attributes, *entries]:
                 if type(name) is str and name in self._names:
                     key = node.label, name
-                    flags.setdefault(key, set()).update(_truths(value, found, name in self._numbers))
-                    if type(value) is int and name in self._limits:
+                    flags.setdefault(key, set()).update(_truth_values(value, walked, name in self._numeric_flag_names))
+                    if type(value) is int and name in self._limit_names:
                         limits[key] = min(value, limits.get(key, value))
         return flags, limits
 
 
-def _truths(part: Any, found: Walk, may_be_number: bool) -> Iterator[bool]:
-    if part is None or type(part) is bool or (may_be_number and not is_node(part)):
-        yield bool(part)
-    elif is_node(part):
-        index = part[0]
-        node = found.graph[index]
-        value = found.objects[index]
+def _truth_values(encoded: Any, walked: WalkResult, may_be_number: bool) -> Iterator[bool]:
+    if encoded is None or type(encoded) is bool or (may_be_number and not is_node(encoded)):
+        yield bool(encoded)
+    elif is_node(encoded):
+        index = encoded[0]
+        node = walked.graph[index]
+        value = walked.objects[index]
         if node.kind is Kind.TENSOR and value is not None and value.numel() == 1 and not value.is_meta:
             number = value.item()
             if number.real % 1 == 0 or may_be_number:  # a loss is no flag
@@ -93,50 +99,50 @@ def _truths(part: Any, found: Walk, may_be_number: bool) -> Iterator[bool]:
             yield from (item for item in node.items if type(item) is bool)
 
 
-def _ends(loop: ast.AST) -> Iterator[ast.If | ast.While]:
+def _exit_statements(loop: ast.AST) -> Iterator[ast.If | ast.While]:
     for node in ast.walk(loop):
-        exits = (type(child) in (ast.Break, ast.Return) or _name(child) in _EXITS for child in ast.walk(node))
+        exits = (type(child) in (ast.Break, ast.Return) or _node_name(child) in _EXIT_NAMES for child in ast.walk(node))
         if isinstance(node, ast.While) or (isinstance(node, ast.If) and any(exits)):
             yield node
 
 
-def _deciding(test: ast.expr) -> Iterator[ast.expr]:
+def _deciding_operands(test: ast.expr) -> Iterator[ast.expr]:
     """Yield ``x`` for the conditions ``x``, ``x.item()``, ``x > 0``, ``x == 1``, ``x is not None`` and ``x or y``."""
     match test:
         case ast.Call(func=ast.Attribute(value=value, attr="item")):
-            yield from _deciding(value)
+            yield from _deciding_operands(value)
         case ast.BoolOp(op=ast.Or(), values=values):
-            yield from (operand for value in values for operand in _deciding(value))
+            yield from (operand for value in values for operand in _deciding_operands(value))
         case ast.Compare(left=left, comparators=[ast.Constant(value=0 | None)]):
-            yield from _deciding(left)
+            yield from _deciding_operands(left)
         case ast.Compare(left=left, ops=[ast.Eq()], comparators=[ast.Constant(value=1)]):
-            yield from _deciding(left)
+            yield from _deciding_operands(left)
         case ast.Name() | ast.Attribute() | ast.Subscript():
             yield test
 
 
-def _name(node: ast.AST) -> object:
+def _node_name(node: ast.AST) -> object:
     """Return the name of a variable or an attribute, or a text, which may be a key."""
     if isinstance(node, ast.Constant):
         return node.value
     return getattr(node, "id", None) or getattr(node, "attr", None)
 
 
-def _names(trees: Iterable[ast.AST]) -> set[str]:
-    candidates = (_name(node) for tree in trees for node in ast.walk(tree))
+def _names_in(trees: Iterable[ast.AST]) -> set[str]:
+    candidates = (_node_name(node) for tree in trees for node in ast.walk(tree))
     return {name for name in candidates if type(name) is str}
 
 
-def _read_by(tests: list[ast.expr], owners: list[Mapping[str, object]]) -> set[str]:
+def _names_read_by(conditions: list[ast.expr], namespaces: list[Mapping[str, object]]) -> set[str]:
     """Return the names in these conditions, and in the functions that they name."""
-    names = _names(tests)
-    return names.union(*(code.co_names for code in _codes(names, owners)))
+    names = _names_in(conditions)
+    return names.union(*(code.co_names for code in _find_code_objects(names, namespaces)))
 
 
-def _codes(names: set[str], owners: list[Mapping[str, object]]) -> list[CodeType]:
+def _find_code_objects(names: set[str], namespaces: list[Mapping[str, object]]) -> list[CodeType]:
     """Return the code of the functions, methods and properties with these names."""
     code_objects = []
-    for namespace in owners:
+    for namespace in namespaces:
         for name in names.intersection(namespace):
             member = namespace[name]
             if type(member) is property:

@@ -7,15 +7,15 @@ from dataclasses import dataclass
 
 import torch
 
-from lmres.adapters.capture.fingerprint import sample_of, sampled, spread
-from lmres.adapters.capture.tensors import quiet
-from lmres.adapters.program.inputs import MAX_FILES, SetupInputs, digests_of_files
+from lmres.adapters.capture.fingerprint import pick_evenly, signature_elements, strided_sample
+from lmres.adapters.capture.tensors import plain_tensor_ops
+from lmres.adapters.program.inputs import MAX_FILES, SetupInputs, hash_files
 from lmres.adapters.program.registry import ProgramObjects
-from lmres.adapters.proof import ranks
+from lmres.adapters.verification import ranks
 from lmres.errors import CaptureError
-from lmres.link.named_variables import value_digests
+from lmres.link.referenced_env import value_digests
 
-IDENTITY = "identity of the training"
+IDENTITY_KEY = "identity of the training"
 """The key in ``ProgramEngine.learned``. Snapshots have it since format 12."""
 SAMPLED_ELEMENTS = 4
 
@@ -44,29 +44,29 @@ class TrainingIdentity:
 def describe_setup(objects: ProgramObjects, inputs: SetupInputs, *, with_weights: bool = True) -> TrainingIdentity:
     """Return the identity of this process's training. Call it at the end of the setup."""
     return TrainingIdentity(
-        rank=ranks.own(),
+        rank=ranks.env_rank(),
         seed=objects.optimizers.first_seed,
         weights=_sample_weights(objects) if with_weights else (),
-        variables=value_digests(inputs.variables()) if inputs.is_watched else None,
+        variables=value_digests(inputs.variables()) if inputs.is_started else None,
         files=inputs.file_digests(),
-        sources=digests_of_files(inputs.sources()[:MAX_FILES]),
+        sources=hash_files(inputs.source_files()[:MAX_FILES]),
     )
 
 
 def _sample_weights(objects: ProgramObjects) -> list[list[float]]:
     groups = (group for optimizer in objects.optimizers for group in optimizer.param_groups)
     samples = []
-    with quiet():
+    with plain_tensor_ops():
         parameters = [parameter for group in groups for parameter in group["params"]]
-        for parameter in spread(parameters):
+        for parameter in pick_evenly(parameters):
             values = []
             with contextlib.suppress(CaptureError, RuntimeError, ValueError):  # lazy, or on the meta device
-                if parameter.is_floating_point() and _has_memory(parameter):
-                    values = sample_of(sampled(parameter).cpu(), SAMPLED_ELEMENTS).double().tolist()
+                if parameter.is_floating_point() and _has_storage(parameter):
+                    values = strided_sample(signature_elements(parameter).cpu(), SAMPLED_ELEMENTS).double().tolist()
             samples.append([float(f"{value:.5g}") for value in values if math.isfinite(value)])
     return samples
 
 
-def _has_memory(parameter: torch.Tensor) -> bool:
+def _has_storage(parameter: torch.Tensor) -> bool:
     """Return False for a parameter whose storage a sharding framework has freed."""
     return type(parameter) is not torch.nn.Parameter or parameter.untyped_storage().nbytes() > 0

@@ -1,6 +1,6 @@
 """Pause the worker at a boundary when the agent requests it, so that all ranks stop at the same saved step.
 
-The agent writes its request to the progress page: the step to pause at, ``NEXT`` for the next boundary, or 0 for none.
+The agent writes its request to the progress page: the step to pause at, ``NEXT_BOUNDARY`` for the next boundary, or 0 for none.
 The worker reads it once a step. While it is paused it still marks progress, so that it does not look hung. It continues
 when the request changes, or after a time limit, even if the agent is gone.
 
@@ -14,93 +14,96 @@ from lmres.adapters.runtime import device_waits
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.errors import VaultAway
 
-NEXT = 1
+NEXT_BOUNDARY = 1
 MAX_PAUSE_S = 10.0
-PAUSE_ROUNDS = 3
+SNAPSHOTS_PER_PAUSE = 3
 """One until a buffer is free, one for this step, and one for the vault of a host that is about to go."""
 _POLL_S = 0.005
-_MARK_S = 0.05
+_PROGRESS_INTERVAL_S = 0.05
 
 
-class CanNotSave(Exception):
+class CannotSave(Exception):
     """The worker cannot save the requested step. The message says why."""
 
 
 class WorkerPause:
-    """Pauses this worker when the agent requests it. ``round_s``: returns ``WorkerVault.round_s``."""
+    """Pauses this worker when the agent requests it. ``round_s``: returns ``WorkerVault.snapshot_timeout_s``."""
 
-    def __init__(self, agent: Reporter, *, round_s: Callable[[], float] = lambda: 0.0) -> None:
-        self._agent = agent
-        self._round_s = round_s
-        self._ignored = 0
+    def __init__(self, reporter: Reporter, *, snapshot_timeout_s: Callable[[], float] = lambda: 0.0) -> None:
+        self._reporter = reporter
+        self._snapshot_timeout_s = snapshot_timeout_s
+        self._ignored_request = 0
         """A request that came too late, or has lasted too long."""
-        self._saved = 0
+        self._rehearsal_saved_step = 0
         """In a rehearsal, the step that is saved."""
-        self._last = 0
+        self._rehearsal_pause_step = 0
         """In a rehearsal, the step at which the worker pauses."""
 
     @property
-    def limit_s(self) -> float:
+    def timeout_s(self) -> float:
         """How long a pause may last. That grows with the time that the state needs to become safe."""
-        return MAX_PAUSE_S + PAUSE_ROUNDS * self._round_s()
+        return MAX_PAUSE_S + SNAPSHOTS_PER_PAUSE * self._snapshot_timeout_s()
 
-    def is_beyond(self) -> bool:
+    def is_past_saved_step(self) -> bool:
         """Return whether the worker has gone on from the saved step, which must stay the newest one."""
-        return self._saved > 0 and self._agent.pause_at() in (NEXT, self._saved)
+        return self._rehearsal_saved_step > 0 and self._reporter.requested_pause_step() in (
+            NEXT_BOUNDARY,
+            self._rehearsal_saved_step,
+        )
 
-    def is_asked(self, step: int) -> bool:
-        requested_step = self._agent.pause_at()
-        return requested_step not in (0, self._ignored) and requested_step <= max(step, NEXT)
+    def is_requested(self, step: int) -> bool:
+        requested_step = self._reporter.requested_pause_step()
+        return requested_step not in (0, self._ignored_request) and requested_step <= max(step, NEXT_BOUNDARY)
 
     def pause(self, step: int, save: Callable[[], bool]) -> None:
         """Pause until the agent lets go. ``save`` is called until it returns True (saved) or raises CanNotSave."""
-        reporter = self._agent
+        reporter = self._reporter
         has_reported = False
         last_progress_s = float("-inf")
         start_s = time.monotonic()
 
-        while 0 < (requested_step := reporter.pause_at()) <= step:
+        while 0 < (requested_step := reporter.requested_pause_step()) <= step:
             now_s = time.monotonic()
-            is_rehearsal = requested_step == self._saved
-            is_past = NEXT < requested_step < step
-            if is_rehearsal and step < self._last:
+            is_rehearsal = requested_step == self._rehearsal_saved_step
+            is_past = NEXT_BOUNDARY < requested_step < step
+            if is_rehearsal and step < self._rehearsal_pause_step:
                 return
 
-            if now_s >= start_s + self.limit_s or (is_past and not is_rehearsal):
-                self._ignored = requested_step
-                self._saved = 0
+            if now_s >= start_s + self.timeout_s or (is_past and not is_rehearsal):
+                self._ignored_request = requested_step
+                self._rehearsal_saved_step = 0
                 if is_past:
-                    reporter.paused(step, not_before=step + 1)
+                    reporter.report_paused(step, not_before=step + 1)
                 elif has_reported:
-                    reporter.goes_on(step)
+                    reporter.report_pause_timeout(step)
                 return
 
             if is_rehearsal and not has_reported:
-                reporter.paused(requested_step)
+                reporter.report_paused(requested_step)
                 has_reported = True
             elif requested_step == step and not has_reported:
                 start_s += device_waits.wait_for_device()
-                has_reported = self._save(step, save)
+                has_reported = self._try_save(step, save)
 
-            if now_s - last_progress_s >= _MARK_S:
+            if now_s - last_progress_s >= _PROGRESS_INTERVAL_S:
                 last_progress_s = now_s
-                reporter.alive()
+                reporter.mark_progress()
             time.sleep(_POLL_S)
-        self._saved = 0
+        self._rehearsal_saved_step = 0
 
-    def _save(self, step: int, save: Callable[[], bool]) -> bool:
+    def _try_save(self, step: int, save: Callable[[], bool]) -> bool:
         """Try to save the step once. Return whether that is over, with or without success."""
         try:
             if not save():
                 return False
         except VaultAway:  # try again with the next vault
             return False
-        except CanNotSave as error:
-            self._agent.paused(step, problem=str(error))
+        except CannotSave as error:
+            self._reporter.report_paused(step, problem=str(error))
         else:
-            if extra_steps := self._agent.beyond():
-                self._saved = step
-                self._last = step + extra_steps
+            if extra_steps := self._reporter.extra_steps_before_pause():
+                self._rehearsal_saved_step = step
+                self._rehearsal_pause_step = step + extra_steps
             else:
-                self._agent.paused(step)
+                self._reporter.report_paused(step)
         return True

@@ -4,75 +4,75 @@ import contextlib
 import time
 from collections.abc import Callable
 
-from lmres.adapters.program.engine import Arguments, ProgramEngine
-from lmres.adapters.replay.player import Player
-from lmres.adapters.runtime.interrupts import pass_on
+from lmres.adapters.program.engine import ForwardArguments, ProgramEngine
+from lmres.adapters.replay.player import Replayer
+from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.runtime.profiling import profiled
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.errors import VaultError
 from lmres.gemini.client.worker import WorkerVault
-from lmres.gemini.protocol.pace import replay_interval
+from lmres.gemini.protocol.interval import replay_interval
 from lmres.link.settings import ResumeSettings
-from lmres.system.torch_names import describe
+from lmres.system.torch_support import explain_error
 
 
 class ReplayRunner:
-    """Runs a ``Player``, whose results go to the vault. If a replay fails, replays end, but snapshots continue."""
+    """Runs a ``Replayer``, whose results go to the vault. If a replay fails, replays end, but snapshots continue."""
 
-    def __init__(self, engine: ProgramEngine, settings: ResumeSettings, vault: WorkerVault, report: Reporter) -> None:
+    def __init__(self, engine: ProgramEngine, settings: ResumeSettings, vault: WorkerVault, reporter: Reporter) -> None:
         self._engine = engine
         self._vault = vault
-        self._report = report
-        self._least_interval = settings.replay_every
+        self._reporter = reporter
+        self._min_interval = settings.replay_every
         self._replayed_step = -1
-        self.player: Player | None = None
+        self.player: Replayer | None = None
         if settings.replay_every:
-            self.player = Player(
+            self.player = Replayer(
                 settings.replay_every,
-                learns=settings.interval_steps > 0,
-                learns_stand_ins=True,
-                tell=vault.replayed,
-                covered=self._covered,
+                calibrates=settings.interval_steps > 0,
+                calibrates_stand_ins=True,
+                on_result=vault.report_replay,
+                on_coverage=self._report_coverage,
             )
 
-    def use(self, player: Player) -> None:
+    def set_player(self, player: Replayer) -> None:
         """Run another player, whose owner sets its interval and compares its results."""
         self.player = player
-        self._least_interval = 0
+        self._min_interval = 0
 
-    def set_intervals(self, of_snapshots: int, of_replays: int) -> None:
+    def set_intervals(self, snapshot_steps: int, replay_steps: int) -> None:
         """Follow the group's intervals. Replays come at steps that have a snapshot."""
-        if self.player is not None and self._least_interval:
-            self.player.every = replay_interval(of_snapshots, max(self._least_interval, of_replays))
+        if self.player is not None and self._min_interval:
+            self.player.interval_steps = replay_interval(snapshot_steps, max(self._min_interval, replay_steps))
 
-    def at_forward(self, player: Player, arguments: Arguments) -> float:
+    def on_forward(self, player: Replayer, arguments: ForwardArguments) -> float:
         """Replay if that is due at this first forward of a step. Return the seconds that it has cost."""
         step = self._engine.steps
-        if player.is_looking:
-            self._guarded(player.end_looking)
+        if player.is_recording_inputs:
+            self._run_guarded(player.stop_recording_inputs)
         if not step or not player.is_due(step) or step == self._replayed_step:
             return 0.0
 
         self._replayed_step = step
         start_s = time.perf_counter()
         with profiled("lmres::replay"):
-            self._guarded(lambda: player.at_boundary(step, list(self._engine.objects.roots), arguments))
+            self._run_guarded(lambda: player.on_step_boundary(step, list(self._engine.objects.roots), arguments))
         return time.perf_counter() - start_s + player.take_device_s()
 
-    def stepped(self, step: int) -> None:
+    def on_step(self, step: int) -> None:
         if step == self._replayed_step + 1 and self.player is not None and self.player.devices:
-            self.player.note_peak()
+            self.player.record_peak_memory()
 
-    def _covered(self, covered: int, modules: int, reason: str) -> None:
-        self._report.replays(covered, modules, reason)
+    def _report_coverage(self, covered: int, modules: int, reason: str) -> None:
+        self._reporter.report_replay_coverage(covered, modules, reason)
         with contextlib.suppress(VaultError):  # the next capture meets the same error and reports it
-            self._vault.can_replay(self.player is not None and self.player.has_parts)
+            self._vault.set_can_replay(self.player is not None and self.player.has_parts)
 
-    def _guarded(self, work: Callable[[], None]) -> None:
+    def _run_guarded(self, work: Callable[[], None]) -> None:
         try:
             self._engine.guarded(work)
         except Exception as error:
-            pass_on(error)
+            reraise_if_from_signal(error)
             with self._engine.ours:
                 self.player = None
-                self._report.replays(0, 0, f"the replay failed: {describe(error):.300}")
+                self._reporter.report_replay_coverage(0, 0, f"the replay failed: {explain_error(error):.300}")

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from lmres.adapters.program.limits import TookTooLong
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.errors import LmresError, UnsupportedState, VaultError
-from lmres.system.torch_names import describe
+from lmres.system.torch_support import explain_error
 
-FIRST_DELAY_S = 2.0
+INITIAL_BACKOFF_S = 2.0
 MAX_DOUBLINGS = 7
 
 
@@ -17,10 +17,10 @@ def is_permanent(error: Exception) -> bool:
     return isinstance(error, (UnsupportedState, VaultError))
 
 
-def reason_of(error: Exception) -> str:
+def failure_reason(error: Exception) -> str:
     if isinstance(error, LmresError):
         return str(error)
-    return f"failed to capture a snapshot: {describe(error)}"
+    return f"failed to capture a snapshot: {explain_error(error)}"
 
 
 class CaptureRetry:
@@ -31,21 +31,21 @@ class CaptureRetry:
         is_suspended: Whether a backoff is running, during which no periodic snapshot is taken.
     """
 
-    def __init__(self, report: Reporter, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, reporter: Reporter, clock: Callable[[], float] = time.monotonic) -> None:
         self.reason = ""
         self.is_suspended = False
-        self._report = report
+        self._reporter = reporter
         self._clock = clock
         self._failures = 0
         self._retry_at_s = 0.0
 
-    def failed(self, error: Exception) -> None:
+    def record_failure(self, error: Exception) -> None:
         if not self.reason:
-            self._report.off(f"{reason_of(error)}. Snapshots will be retried", is_final=False)
-        self.reason = reason_of(error)
+            self._reporter.report_protection_off(f"{failure_reason(error)}. Snapshots will be retried", is_final=False)
+        self.reason = failure_reason(error)
 
         # An attempt that times out blocks the training, so such attempts must be rarer.
-        first_delay_s = error.seconds if isinstance(error, TookTooLong) else FIRST_DELAY_S
+        first_delay_s = error.seconds if isinstance(error, TookTooLong) else INITIAL_BACKOFF_S
         delay_s = first_delay_s * 2 ** min(self._failures, MAX_DOUBLINGS)
         self._retry_at_s = self._clock() + delay_s
         self._failures += 1
@@ -58,7 +58,7 @@ class CaptureRetry:
             self.is_suspended = False
         return is_due
 
-    def succeeded(self) -> None:
+    def record_success(self) -> None:
         if not self.is_suspended:
             self.reason = ""
             self._failures = 0

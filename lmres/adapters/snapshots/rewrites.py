@@ -14,8 +14,8 @@ from dataclasses import dataclass
 
 import torch
 
-from lmres.adapters.capture.arriving import Arriving
-from lmres.adapters.capture.tensors import as_bytes, quiet
+from lmres.adapters.capture.async_reads import AsyncRead
+from lmres.adapters.capture.tensors import as_bytes, plain_tensor_ops
 
 SAMPLED_TENSORS = 8
 SAMPLED_ELEMENTS = 64
@@ -25,16 +25,16 @@ SAMPLED_ELEMENTS = 64
 class _Sample:
     """Some elements of several parameters. ``sizes``: how many bytes of ``values`` belong to each parameter."""
 
-    values: torch.Tensor | Arriving
+    values: torch.Tensor | AsyncRead
     sizes: list[int]
 
     @property
-    def has_arrived(self) -> bool:
-        return not isinstance(self.values, Arriving) or self.values.is_there
+    def is_ready(self) -> bool:
+        return not isinstance(self.values, AsyncRead) or self.values.is_ready
 
     def read(self) -> bytes:
         with torch._C.DisableTorchFunction():
-            return as_bytes(self.values.wait() if isinstance(self.values, Arriving) else self.values)
+            return as_bytes(self.values.wait() if isinstance(self.values, AsyncRead) else self.values)
 
 
 class RewriteCounter:
@@ -42,7 +42,7 @@ class RewriteCounter:
 
     def __init__(self) -> None:
         self._parameters: list[torch.Tensor] = []
-        self._after_update: _Sample | None = None
+        self._post_update_sample: _Sample | None = None
         self._pending: deque[tuple[_Sample, _Sample]] = deque()
         self._count = 0
 
@@ -54,27 +54,27 @@ class RewriteCounter:
         distinct = list(by_address.values())
         count = min(SAMPLED_TENSORS, len(distinct))
         self._parameters = [distinct[index * len(distinct) // count] for index in range(count)]
-        self._after_update = None
+        self._post_update_sample = None
 
     def after_update(self) -> None:
-        self._after_update = self._take_sample()
+        self._post_update_sample = self._take_sample()
 
     def before_update(self) -> None:
-        self._pending.extend(self._present_gap())
-        self._after_update = None
-        while self._pending and all(sample.has_arrived for sample in self._pending[0]):
+        self._pending.extend(self._sample_current_gap())
+        self._post_update_sample = None
+        while self._pending and all(sample.is_ready for sample in self._pending[0]):
             if _is_rewritten(*self._pending.popleft()):
                 self._count += 1
 
     def deferred_count(self) -> Callable[[], int]:
         """Return a function that gives the count as of now. Only that function may wait for a GPU."""
         count = self._count
-        gaps = [*self._pending, *self._present_gap()]
+        gaps = [*self._pending, *self._sample_current_gap()]
         return lambda: count + sum(1 for gap in gaps if _is_rewritten(*gap))
 
-    def _present_gap(self) -> list[tuple[_Sample, _Sample]]:
+    def _sample_current_gap(self) -> list[tuple[_Sample, _Sample]]:
         """Return the sample after the last update together with a new one, if there are both."""
-        before = self._after_update
+        before = self._post_update_sample
         if before is None:
             return []
         current = self._take_sample()
@@ -88,15 +88,15 @@ class RewriteCounter:
         if len(parameters) < 2:
             return None
 
-        with quiet():
+        with plain_tensor_ops():
             try:
-                views = [_spread_elements(parameter) for parameter in parameters]
+                views = [_strided_sample(parameter) for parameter in parameters]
                 values = torch.cat(views)
             except RuntimeError:  # the program has freed parameters, or has them on several devices
                 return None
             sizes = [view.numel() * values.element_size() for view in views]
             if values.is_cuda:
-                return _Sample(Arriving(values), sizes)
+                return _Sample(AsyncRead(values), sizes)
             return _Sample(values, sizes) if values.is_cpu else None
 
 
@@ -104,7 +104,7 @@ def _can_sample(parameter: torch.Tensor) -> bool:
     return bool(parameter.requires_grad and parameter.layout is torch.strided and parameter.numel())
 
 
-def _spread_elements(parameter: torch.Tensor) -> torch.Tensor:
+def _strided_sample(parameter: torch.Tensor) -> torch.Tensor:
     """Return a view of evenly spaced elements, in the order of the tensor's memory."""
     elements = parameter.numel()
     count = min(elements, SAMPLED_ELEMENTS)

@@ -7,43 +7,43 @@ import os
 from collections.abc import Callable
 from enum import Enum, auto
 
-from lmres.adapters.proof import ranks
 from lmres.adapters.runtime import device_waits
-from lmres.adapters.snapshots.meter import INNER_CALL_S, STEP_S, Meter
+from lmres.adapters.snapshots.meter import STEP_OVERHEAD_S, SUBMODULE_CALL_OVERHEAD_S, OverheadMeter
+from lmres.adapters.verification import ranks
 from lmres.gemini.client.worker import WorkerVault
-from lmres.gemini.protocol.coordinator import AgreedSteps
-from lmres.gemini.protocol.messages import Missed, Overdue
-from lmres.gemini.protocol.pace import BufferShortage, CapturePace, PaceRules
+from lmres.gemini.protocol.coordinator import GroupSchedule
+from lmres.gemini.protocol.interval import BufferShortage, IntervalConfig, IntervalTuner
+from lmres.gemini.protocol.messages import CaptureMissed, CaptureOverdue
 from lmres.link.settings import ResumeSettings
 
-STALE_S = 10.0
+OVERHEAD_REPORT_INTERVAL_S = 10.0
 
 
 class Urgency(Enum):
     """How much a snapshot of a step is worth."""
 
     NONE = auto()
-    WANTED = auto()
+    BEST_EFFORT = auto()
     """It is taken if a buffer is free. Training does not wait."""
     FORCED = auto()
     """Training waits until the vault has it, at most as long as a pause."""
 
 
-def pace_of(settings: ResumeSettings) -> CapturePace:
+def create_interval_tuner(settings: ResumeSettings) -> IntervalTuner:
     """Return a new pace that follows these settings."""
-    rules = PaceRules(
+    rules = IntervalConfig(
         interval_steps=settings.interval_steps,
         overhead_budget=settings.overhead_budget,
         max_interval_s=settings.max_interval_s,
         keep_every=settings.keep_every,
-        files_s=settings.files_s,
-        files_steps=settings.files_steps,
+        checkpoint_interval_s=settings.files_s,
+        checkpoint_interval_steps=settings.files_steps,
         replay_steps=settings.replay_every,
         run_s=settings.run_s,
         failures=settings.run_failures,
-        is_of_replica=settings.is_of_replica,
+        is_quorum_mode=settings.is_of_replica,
     )
-    return CapturePace(rules)
+    return IntervalTuner(rules)
 
 
 class SnapshotSchedule:
@@ -55,52 +55,52 @@ class SnapshotSchedule:
     def __init__(
         self, settings: ResumeSettings, vault: WorkerVault, *, on_intervals: Callable[[int, int], None]
     ) -> None:
-        self.pace = pace_of(settings)
-        self.meter = Meter(vault, int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
-        self.saves = ranks.Saves()
+        self.tuner = create_interval_tuner(settings)
+        self.meter = OverheadMeter(vault, int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
+        self.user_saves = ranks.SaveAnnouncer()
         self._settings = settings
         self._vault = vault
         self._on_intervals = on_intervals
-        self._agreed: AgreedSteps | None = None
+        self._agreed: GroupSchedule | None = None
         self._is_requested = False
         self._requested_step = 0
         self._may_force = True  # not after a wait in vain, until a snapshot is sealed again
-        self._steps = 0  # since the last capture began
+        self._steps_since_capture = 0  # since the last capture began
         self._is_measuring = False  # the time before the first capture says nothing about a step
         self._last_step = 0  # the last one whose capture began, or was left out on purpose
-        self._held_by: int | None = None  # the pid of the vault that has that step, or does not need it
+        self._holder_pid: int | None = None  # the pid of the vault that has that step, or does not need it
         self._reported_miss = 0
         self._replaced_miss = 0
         self._has_reported_overdue = False
         self._shortage: BufferShortage | None = None
-        self._told_s = 0.0  # from the last capture to the last report of the pace
+        self._last_report_s = 0.0  # from the last capture to the last report of the pace
 
     def urgency(self, step: int) -> Urgency:
         """Return whether the boundary after this step gets a snapshot. This runs twice in every step."""
-        agreed = self._vault.agreed
+        agreed = self._vault.agreed_steps
         if agreed is not self._agreed:
             self._agreed = agreed
-            self.pace.follow(agreed.interval)
-            if self.pace.is_measured:
-                self._on_intervals(self.pace.interval, agreed.replay_interval)
+            self.tuner.set_group_interval(agreed.interval)
+            if self.tuner.is_adaptive:
+                self._on_intervals(self.tuner.interval, agreed.replay_interval)
 
         if self.is_forced(step):
             if self._may_force:
                 return Urgency.FORCED
-            return Urgency.WANTED
-        if self.pace.is_due(step) or self._is_requested:
-            return Urgency.WANTED
-        if step == self.saves.step:  # rank 0 has written the program's own checkpoint
-            return Urgency.WANTED
+            return Urgency.BEST_EFFORT
+        if self.tuner.is_due(step) or self._is_requested:
+            return Urgency.BEST_EFFORT
+        if step == self.user_saves.step:  # rank 0 has written the program's own checkpoint
+            return Urgency.BEST_EFFORT
         if step == agreed.extra_step:  # some rank has missed a snapshot, or has asked for one
-            return Urgency.WANTED
+            return Urgency.BEST_EFFORT
         return Urgency.NONE
 
     def is_forced(self, step: int) -> bool:
         """Return whether exactly this step must have a snapshot."""
         if step == self._settings.differed_at_step:
             return True
-        return self.pace.is_kept(step)  # a multiple of ``keep_every``
+        return self.tuner.is_permanent(step)  # a multiple of ``keep_every``
 
     def request(self) -> None:
         """Want a snapshot at the next boundary that can have one."""
@@ -108,131 +108,136 @@ class SnapshotSchedule:
 
     # -- what has become of a step
 
-    def stepped(self) -> None:
-        self._steps += 1
-        if self._steps == 1 and not self._is_measuring:  # the set-up and the resume say nothing about a step
-            self.meter.cut(steps=1, steps_s=0.0)
+    def on_step(self) -> None:
+        self._steps_since_capture += 1
+        if (
+            self._steps_since_capture == 1 and not self._is_measuring
+        ):  # the set-up and the resume say nothing about a step
+            self.meter.end_span(steps=1, step_overhead_s=0.0)
 
-    def tried(self) -> None:
+    def clear_request(self) -> None:
         """Note that a wanted snapshot is tried now, which fulfils a request."""
         self._is_requested = False
 
-    def left_out(self, step: int) -> None:
+    def record_skipped(self, step: int) -> None:
         """Note that all ranks leave this step out, so that it does not count as missed."""
         self._last_step = step
-        self._held_by = self._vault.pid
+        self._holder_pid = self._vault.pid
 
-    def withdrawn(self, step: int) -> None:
+    def record_withdrawn(self, step: int) -> None:
         """Note that a sealed snapshot is of no use after all."""
         if step == self._last_step:
-            self._held_by = None
+            self._holder_pid = None
 
-    def waited_in_vain(self) -> None:
+    def record_force_failure(self) -> None:
         """Note that a forced snapshot has failed. Training does not wait for the next one."""
         self._may_force = False
 
-    def began(self, step: int, modules: int) -> None:
+    def on_capture_start(self, step: int, module_count: int) -> None:
         """Note that a capture begins, and measure what protection has cost since the last one."""
         self._shortage = None
-        patch_overhead_s = self._steps * (modules * INNER_CALL_S + STEP_S)
-        span = self.meter.cut(steps=max(1, self._steps), steps_s=patch_overhead_s)
+        patch_overhead_s = self._steps_since_capture * (module_count * SUBMODULE_CALL_OVERHEAD_S + STEP_OVERHEAD_S)
+        span = self.meter.end_span(steps=max(1, self._steps_since_capture), step_overhead_s=patch_overhead_s)
         if self._is_measuring:
-            self.pace.passed(span)
-            if self.pace.choice.steps > self.pace.interval:
+            self.tuner.add_sample(span)
+            if self.tuner.choice.steps > self.tuner.interval:
                 self._request_step(step)  # a slower rank hears of the longer interval first, and would skip this step
-            self.send_pace()
+            self.report_interval()
 
         self._is_measuring = True
-        self._steps = 0
+        self._steps_since_capture = 0
         self._last_step = step
-        self._held_by = None
+        self._holder_pid = None
 
-    def sealed(self, *, blocking_s: float, beside_s: float) -> None:
+    def on_sealed(self, *, blocking_s: float, background_s: float) -> None:
         """Note that the vault has a snapshot, for which the program has waited and a thread has worked so long."""
         self._may_force = True
-        self._held_by = self._vault.pid
+        self._holder_pid = self._vault.pid
         self.meter.capture_s += blocking_s
-        self.meter.copy_s += beside_s
+        self.meter.copy_s += background_s
 
     # -- requests to the group
 
-    def after_own_save(self, step: int) -> None:
+    def on_user_save(self, step: int) -> None:
         """Have all ranks take a snapshot soon after the program has saved a checkpoint at this step."""
-        if not ranks.decides():
+        if not ranks.is_primary():
             return
         if device_waits.has_device():
             self.request_from_group(step)
         else:  # no rank can finish its next step before this one joins it
-            self.saves.announce(step + 1)
+            self.user_saves.announce(step + 1)
             self._request_step(step + 1)
 
     def request_from_group(self, step: int) -> None:
         """Have all ranks take a snapshot shortly after this step, unless one is due by then anyway."""
-        extra_step = self.pace.extra_step(step, self._step_s())
-        if extra_step is not None and max(self._vault.agreed.extra_step, self._requested_step) <= step:
+        extra_step = self.tuner.extra_step(step, self._step_time_s())
+        if extra_step is not None and max(self._vault.agreed_steps.extra_step, self._requested_step) <= step:
             self._request_step(extra_step)
 
     def _request_step(self, step: int) -> None:
         """Ask through the vaults. A rank that hears of it too late reports a miss, and so asks for a later step."""
         if step > self._requested_step:
             self._requested_step = step
-            self._vault.report(Missed(0, extra_step=step))
+            self._vault.report(CaptureMissed(0, extra_step=step))
 
-    def _step_s(self) -> float:
-        return self.pace.choice.step_s or self.meter.since_s / max(1, self._steps)
+    def _step_time_s(self) -> float:
+        return self.tuner.choice.step_s or self.meter.elapsed_s / max(1, self._steps_since_capture)
 
-    def has_news(self) -> bool:
-        """Return whether steps have become too slow for the interval, or the cost is stale. Then call ``send_pace``."""
-        elapsed_s = self.meter.since_s
-        return self.pace.is_late(steps=self._steps, since_s=elapsed_s) or elapsed_s > self._told_s + STALE_S
+    def is_report_due(self) -> bool:
+        """Return whether steps have become too slow for the interval, or the cost is stale. Then call ``report_interval``."""
+        elapsed_s = self.meter.elapsed_s
+        return (
+            self.tuner.shorten_if_late(steps=self._steps_since_capture, since_s=elapsed_s)
+            or elapsed_s > self._last_report_s + OVERHEAD_REPORT_INTERVAL_S
+        )
 
-    def send_pace(self) -> None:
+    def report_interval(self) -> None:
         meter = self.meter
-        self._told_s = self.meter.since_s
-        overhead = self.pace.overhead(self._told_s, meter.capture_s, meter.replay_s)
-        self._vault.pace(choice=self.pace.choice, overhead=overhead)
+        self._last_report_s = self.meter.elapsed_s
+        overhead = self.tuner.overhead(self._last_report_s, meter.capture_s, meter.replay_s)
+        self._vault.report_intervals(choice=self.tuner.choice, overhead=overhead)
 
-    def missed_before(self, step: int, started_at: int) -> int:
+    def last_missed_step(self, step: int, start_step: int) -> int:
         """Return the last step before this one that all ranks were to capture, if this rank has not, or has
         discarded it, or has a new vault; else 0. No capture may be in progress."""
-        extra_step = self._vault.agreed.extra_step
+        extra_step = self._vault.agreed_steps.extra_step
         past_extra_step = extra_step if extra_step < step else 0
-        due_step = max(self.pace.due_before(step), past_extra_step)
-        if due_step > max(self._last_step, started_at):
+        due_step = max(self.tuner.previous_due_step(step), past_extra_step)
+        if due_step > max(self._last_step, start_step):
             return due_step
-        if self._held_by != self._vault.pid:
+        if self._holder_pid != self._vault.pid:
             return self._last_step
         return 0
 
-    def report_missed(self, missed: int, step: int, *, is_put_off: bool, is_suspended: bool = False) -> None:
+    def report_missed(self, missed_step: int, step: int, *, is_deferred: bool, is_suspended: bool = False) -> None:
         """At the boundary of ``step``, have the other ranks drop a ``missed`` one, and ask for an extra step as soon as
         a buffer is free. ``is_put_off``: the state is unfit for a snapshot, which the user learns in another way.
         ``is_suspended``: this rank could not capture an extra step yet."""
-        pace = self.pace
+        pace = self.tuner
         vault = self._vault
         if self._last_step > 0 and not self._has_reported_overdue:
-            self._watch_shortage(step, is_put_off=is_put_off or is_suspended)
+            self._track_buffer_shortage(step, is_deferred=is_deferred or is_suspended)
 
-        extra_step = pace.extra_step(step, self._step_s())
-        if extra_step is None or missed == self._replaced_miss:
+        extra_step = pace.extra_step(step, self._step_time_s())
+        if extra_step is None or missed_step == self._replaced_miss:
             return
         if vault.has_grant() and not is_suspended:
-            self._replaced_miss = missed
-            vault.report(Missed(step, extra_step=extra_step))
-        elif missed != self._reported_miss:
-            self._reported_miss = missed
-            vault.report(Missed(step))
+            self._replaced_miss = missed_step
+            vault.report(CaptureMissed(step, extra_step=extra_step))
+        elif missed_step != self._reported_miss:
+            self._reported_miss = missed_step
+            vault.report(CaptureMissed(step))
 
-    def _watch_shortage(self, step: int, *, is_put_off: bool) -> None:
+    def _track_buffer_shortage(self, step: int, *, is_deferred: bool) -> None:
         """Report once that training has gone on for far longer than planned while no buffer was free."""
-        if is_put_off or self._vault.has_grant():
+        if is_deferred or self._vault.has_grant():
             self._shortage = None
             return
 
         if self._shortage is None:
-            self._shortage = BufferShortage(step, self.meter.since_s)
+            self._shortage = BufferShortage(step, self.meter.elapsed_s)
         shortage = self._shortage
-        shortage.extend(step, self.meter.since_s)
-        if self.pace.is_overdue(steps=shortage.steps, work_s=shortage.work_s):
+        shortage.extend(step, self.meter.elapsed_s)
+        if self.tuner.is_overdue(steps=shortage.steps, work_s=shortage.work_s):
             self._has_reported_overdue = True
-            self._vault.report(Overdue(steps=shortage.steps, work_s=shortage.work_s))
+            self._vault.report(CaptureOverdue(steps=shortage.steps, work_s=shortage.work_s))

@@ -11,16 +11,16 @@ from collections.abc import Callable
 from types import FrameType
 
 from lmres.adapters.program.engine import ProgramEngine
-from lmres.adapters.program.loop_end import Exit
+from lmres.adapters.program.loop_end import LoopExit
 from lmres.adapters.runtime.reporter import Reporter
-from lmres.adapters.runtime.signals import Signals
+from lmres.adapters.runtime.signals import SignalDeferrer
 from lmres.adapters.snapshots.checkpointer import Checkpointer
 from lmres.adapters.snapshots.contents import ProgramContents
-from lmres.adapters.snapshots.handlers import HandlerChanges
-from lmres.adapters.snapshots.self_stop import STOP, Causes, Stop
+from lmres.adapters.snapshots.signal_changes import SignalChangeTracker
+from lmres.adapters.snapshots.stop_cause import STOP_CAUSE_KEY, LoopStop, LoopStopClassifier
 
 
-class TrainingEnd:
+class TrainingEndHandler:
     """Forces a snapshot of the last step when the program leaves its loop, unless a signal has ended that.
 
     Args:
@@ -37,21 +37,21 @@ class TrainingEnd:
         engine: ProgramEngine,
         checkpointer: Checkpointer,
         contents: ProgramContents,
-        report: Reporter,
-        signals: Signals | None,
-        handlers: HandlerChanges,
+        reporter: Reporter,
+        signals: SignalDeferrer | None,
+        handlers: SignalChangeTracker,
     ) -> None:
         self.has_vault = True
         self.has_failed = False
         """Whether the program has raised an exception that it did not catch."""
         self._engine = engine
         self._checkpointer = checkpointer
-        self._report = report
+        self._reporter = reporter
         self._signals = signals
         self._handlers = handlers
         self._on_empty_loop: Callable[[], None] | None = None
-        self._causes = Causes(contents)
-        self._captured_at = -1
+        self._classifier = LoopStopClassifier(contents)
+        self._captured_step = -1
         """The step at which the end of an inner loop was captured."""
 
     def set_empty_loop_callback(self, callback: Callable[[], None]) -> None:
@@ -63,66 +63,70 @@ class TrainingEnd:
         if self._on_empty_loop is not None:
             self._on_empty_loop()
 
-    def at_forward(self, frame: FrameType) -> None:
+    def on_forward(self, frame: FrameType) -> None:
         if self._signals is not None:
-            self._signals.at_forward(frame)
+            self._signals.on_forward(frame)
 
-    def left_loop(self, frame: FrameType, found: Exit) -> None:
+    def on_loop_exit(self, frame: FrameType, loop_exit: LoopExit) -> None:
         engine = self._engine
         checkpointer = self._checkpointer
         signals = self._signals
         step = engine.steps
         made_no_steps = engine.steps == engine.started_at
-        if found.is_inner:
-            if self._captured_at != step and not (signals is not None and signals.is_interrupted):
-                self._capture(self._causes.of_inner, frame, found)
+        if loop_exit.is_inner:
+            if self._captured_step != step and not (signals is not None and signals.is_interrupted):
+                self._capture_final_step(self._classifier.classify_inner, frame, loop_exit)
             return
 
         if signals is not None:
             changed_flag = self._handlers.changed_flag(frame)
             if changed_flag or signals.is_interrupted:
                 has_changes = bool(changed_flag) or self._handlers.has_changes(frame)
-                if self._was_ended_by_signal(signals, found, has_changes=has_changes):
+                if self._was_ended_by_signal(signals, loop_exit, has_changes=has_changes):
                     if checkpointer.saved_step != step:  # a capture that is under way may hold what follows from a flag
                         checkpointer.before_step([step])
                     signals.report_interruption()
                     return
-                signals.forget()
+                signals.clear_received()
 
         if made_no_steps:
             self.notify_empty_loop()
         if made_no_steps and self.has_vault:
-            self._report.loop_ended(step, is_stopped=Stop.of(engine.learned, step).cause == "clock")
-        elif self._captured_at != step:
-            self._capture(self._causes.of, frame, found)
+            self._reporter.report_loop_end(
+                step, is_stopped=LoopStop.from_learned(engine.learned, step).cause == "clock"
+            )
+        elif self._captured_step != step:
+            self._capture_final_step(self._classifier.classify, frame, loop_exit)
 
-        if found.is_counted or not checkpointer.numbers.has_just_begun:
-            checkpointer.check_numbers()
+        if loop_exit.is_count_exhausted or not checkpointer.numerics.is_suspicion_recent:
+            checkpointer.check_numerics()
         if signals is not None:
-            signals.has_trained = True
+            signals.has_finished_training = True
             signals.deliver(frame)
 
-    def _was_ended_by_signal(self, signals: Signals, loop_exit: Exit, *, has_changes: bool) -> bool:
+    def _was_ended_by_signal(self, signals: SignalDeferrer, loop_exit: LoopExit, *, has_changes: bool) -> bool:
         """Return whether a loop that ended after a signal was interrupted, rather than complete."""
-        if self._engine.loops.may_cut_rounds():
-            was_cut_short = has_changes or not signals.has_own
+        if self._engine.loops.inner_loop_may_exit_early():
+            was_cut_short = has_changes or not signals.has_local_signal
         else:
             was_cut_short = has_changes and not loop_exit.iterators
         # The program has long since dealt with a request such as "save now", and has trained on.
-        was_handled = signals.is_long_ago and self._handlers.has_seen_changes and not has_changes
-        return was_cut_short or not (loop_exit.is_counted or was_handled)
+        was_handled = signals.has_expired and self._handlers.has_seen_changes and not has_changes
+        return was_cut_short or not (loop_exit.is_count_exhausted or was_handled)
 
-    def at_exit(self) -> None:
+    def on_exit(self) -> None:
         """Handle the exit of the interpreter. After a signal or an exception, the training has not reached its end."""
         is_interrupted = self._signals is not None and self._signals.is_interrupted
         if not is_interrupted and not self.has_failed:
-            self._checkpointer.check_numbers_at_end("at the end of the program")
+            self._checkpointer.check_numerics_at_end("at the end of the program")
 
-    def _capture(self, why: Callable[[FrameType, Exit, int], Stop | None], frame: FrameType, found: Exit) -> None:
+    def _capture_final_step(
+        self, classify: Callable[[FrameType, LoopExit, int], LoopStop | None], frame: FrameType, loop_exit: LoopExit
+    ) -> None:
         engine = self._engine
-        stop = engine.tried("failed to inspect the training loop", why, frame, found, engine.steps)
+        stop = engine.run_or_give_up("failed to inspect the training loop", classify, frame, loop_exit, engine.steps)
         if stop is not None and self.has_vault:
-            engine.learned[STOP] = stop
-            if self._checkpointer.capture_last(stop.step, (frame, None)):
-                self._captured_at = stop.step if found.is_inner else -1
-                self._report.loop_ended(stop.step, is_stopped=stop.cause == "clock")
+            engine.learned[STOP_CAUSE_KEY] = stop
+            if self._checkpointer.capture_now(stop.step, (frame, None)):
+                self._captured_step = stop.step if loop_exit.is_inner else -1
+                self._reporter.report_loop_end(stop.step, is_stopped=stop.cause == "clock")

@@ -11,35 +11,35 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from lmres.adapters.capture.arriving import Guess
+from lmres.adapters.capture.async_reads import DeviceAssumption
 from lmres.adapters.capture.copy import Copier, PendingCopy
-from lmres.adapters.capture.layout import Layout, equals, plan_layout
+from lmres.adapters.capture.layout import Layout, plan_layout, replica_signature
 from lmres.adapters.capture.state import CollectedState
-from lmres.adapters.numbers.validation import Verdict
-from lmres.adapters.numbers.watch import NumberWatch
+from lmres.adapters.numbers.monitor import NumericsMonitor
+from lmres.adapters.numbers.validation import SnapshotVerdict
 from lmres.adapters.program.engine import ProgramEngine
-from lmres.adapters.proof import ranks
-from lmres.adapters.proof.step_hashes import StepHashes
 from lmres.adapters.replay import machine
 from lmres.adapters.runtime.reporter import Reporter
-from lmres.adapters.snapshots.divergence import Divergence
+from lmres.adapters.snapshots.divergence import DivergenceDetector
 from lmres.adapters.snapshots.schedule import SnapshotSchedule
-from lmres.adapters.spi.registry import PLAIN, framework_of, remarks
+from lmres.adapters.spi.registry import PLAIN_PYTORCH, compatibility_warnings, framework_of
+from lmres.adapters.verification import ranks
+from lmres.adapters.verification.step_hashes import StepHashes
 from lmres.gemini.client.mapped import Grant
 from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.protocol.messages import Seal, StepNotFinite, Withdraw
 from lmres.gemini.protocol.program_changes import ProgramChanges
 
-RESERVE_ROOM = 1.25
+RESERVE_HEADROOM = 1.25
 RESERVE_EXTRA_BYTES = 256 * 1024
-MAX_SEALED = 16
+MAX_SEALED_HISTORY = 16
 """Sealed steps that a later backward may still show to be not restorable."""
-GROWS_AFTER = 3
+DOUBLE_AFTER_REQUESTS = 3
 """After so many requests for more memory, a part of the state is assumed to grow with each step."""
-GROWTH_S = 1.0
+RESIZE_TIMEOUT_S = 1.0
 """How long a capture waits for more memory when the state has outgrown what it has."""
 POLL_S = 0.005
-Collect = Callable[[list[Guess]], CollectedState | None]
+CollectFn = Callable[[list[DeviceAssumption]], CollectedState | None]
 """Returns the program's state, or None if it must not be captured now. It adds its guesses to the list."""
 
 
@@ -54,7 +54,7 @@ class WriterState(Enum):
 
 
 @dataclass(slots=True)
-class _Capture:
+class _PendingCapture:
     """The data of ``WriterState.COPYING``.
 
     ``equals``: see ``layout`` in ``WorkerVault.seal``. ``blocked_s``: how long the program waited before the copy
@@ -64,10 +64,10 @@ class _Capture:
     grant: Grant
     step: int
     layout: Layout
-    equals: str
+    comparison_key: str
     copy: PendingCopy
     blocked_s: float
-    guesses: Sequence[Guess]
+    assumptions: Sequence[DeviceAssumption]
     changes: Callable[[], ProgramChanges]
     is_withdrawn: bool = False
 
@@ -77,27 +77,27 @@ class _Reservation:
     """The size of a buffer as last requested, and how often that was."""
 
     shared_bytes: int = 0
-    own_bytes: int = 0
+    local_bytes: int = 0
     requests: int = 0
     shared_growths: int = 0
 
     def fits(self, layout: Layout) -> bool:
-        return self.requests > 0 and layout.shared_bytes <= self.shared_bytes and layout.own_bytes <= self.own_bytes
+        return self.requests > 0 and layout.shared_bytes <= self.shared_bytes and layout.own_bytes <= self.local_bytes
 
-    def grow(self, shared_bytes: int, own_bytes: int, varying_bytes: int) -> None:
+    def grow(self, shared_bytes: int, local_bytes: int, varying_bytes: int) -> None:
         """Take these sizes with some room, or twice the size if the state keeps growing (LBFGS collects a history).
 
         ``varying_bytes`` of the own part get more room, since new memory would have to be pinned again.
         """
         if not self.requests or shared_bytes > self.shared_bytes:  # it is the larger part by far, as a rule
             self.shared_growths += 1
-            if self.shared_growths > GROWS_AFTER:
+            if self.shared_growths > DOUBLE_AFTER_REQUESTS:
                 shared_bytes *= 2
 
         self.requests += 1
-        headroom = 2 if self.requests > GROWS_AFTER else RESERVE_ROOM
+        headroom = 2 if self.requests > DOUBLE_AFTER_REQUESTS else RESERVE_HEADROOM
         self.shared_bytes = shared_bytes
-        self.own_bytes = int(own_bytes * headroom) + varying_bytes + RESERVE_EXTRA_BYTES
+        self.local_bytes = int(local_bytes * headroom) + varying_bytes + RESERVE_EXTRA_BYTES
 
 
 class SnapshotWriter:
@@ -110,11 +110,11 @@ class SnapshotWriter:
         self,
         engine: ProgramEngine,
         vault: WorkerVault,
-        report: Reporter,
+        reporter: Reporter,
         schedule: SnapshotSchedule,
         hashes: StepHashes,
-        numbers: NumberWatch,
-        divergence: Divergence,
+        numerics: NumericsMonitor,
+        divergence: DivergenceDetector,
         *,
         topology: str,
         on_sealed: Callable[[], None],
@@ -124,16 +124,16 @@ class SnapshotWriter:
         """The last step that has no snapshot because its parameters are not finite."""
         self._engine = engine
         self.vault = vault
-        self._report = report
+        self._reporter = reporter
         self._schedule = schedule
         self._hashes = hashes
-        self._numbers = numbers
+        self._numerics = numerics
         self._topology = topology
         self._divergence = divergence
         self._on_sealed = on_sealed
         self._reservation = _Reservation()
-        self._capture: _Capture | None = None
-        self._sealed: deque[int] = deque(maxlen=MAX_SEALED)
+        self._capture: _PendingCapture | None = None
+        self._sealed_steps: deque[int] = deque(maxlen=MAX_SEALED_HISTORY)
         self._remarks = ""
 
     @property
@@ -147,36 +147,38 @@ class SnapshotWriter:
     @property
     def saved_step(self) -> int:
         """The newest step that this process has handed to the vault, -1 before the first."""
-        return self._sealed[-1] if self._sealed else -1
+        return self._sealed_steps[-1] if self._sealed_steps else -1
 
     # -- memory
 
-    def reserve(self, shared_bytes: int, own_bytes: int, layout: str, *, varying_bytes: int = 0) -> None:
+    def reserve(self, shared_bytes: int, local_bytes: int, layout: str, *, varying_bytes: int = 0) -> None:
         """Request buffers for a state of these sizes. ``layout``: see ``WorkerVault.reserve``."""
         reservation = self._reservation
-        reservation.grow(shared_bytes, own_bytes, varying_bytes)
-        self.vault.reserve(shared_bytes=reservation.shared_bytes, own_bytes=reservation.own_bytes, layout=layout)
+        reservation.grow(shared_bytes, local_bytes, varying_bytes)
+        self.vault.reserve(shared_bytes=reservation.shared_bytes, own_bytes=reservation.local_bytes, layout=layout)
 
-    def make_room(self, state: CollectedState, layout: Layout) -> None:
+    def ensure_capacity(self, state: CollectedState, layout: Layout) -> None:
         """Request larger buffers if this state does not fit."""
         if not self._reservation.fits(layout):
             self.copier.prepare_for(state)
             # The batch and the program's variables on a device may have other shapes each time.
             variable_items = {item for _, item in state.meta["extra_tensors"]}
-            on_device = (item for item in state.own if item.tensor.is_cuda or item.parts)
+            on_device = (item for item in state.own if item.tensor.is_cuda or item.device_rows)
             varying_bytes = sum(item.tensor.nbytes for item in on_device if item.name in variable_items)
-            self.reserve(layout.shared_bytes, layout.own_bytes, self._replica_kind(state), varying_bytes=varying_bytes)
+            self.reserve(
+                layout.shared_bytes, layout.own_bytes, self._comparison_key(state), varying_bytes=varying_bytes
+            )
 
-    def _replica_kind(self, state: CollectedState) -> str:
+    def _comparison_key(self, state: CollectedState) -> str:
         """Return a text that is equal on the ranks whose states must be equal. Only those are compared."""
         self._divergence.check_frameworks()
         if self._divergence.reason:
-            return equals(state, f"{machine.kind()} rank {ranks.own()}")
-        return equals(state, machine.kind())
+            return replica_signature(state, f"{machine.signature()} rank {ranks.env_rank()}")
+        return replica_signature(state, machine.signature())
 
     # -- a capture begins
 
-    def poll_forced(self, step: int, collect: Collect, *, waits_for_copies: bool) -> bool:
+    def poll_forced(self, step: int, collect: CollectFn, *, waits_for_copies: bool) -> bool:
         """Capture exactly this step. Call it until it returns True: see ``WorkerVault.poll_forced``."""
 
         def capture_and_seal() -> bool:
@@ -187,14 +189,14 @@ class SnapshotWriter:
         self.seal()
         return self.vault.poll_forced(step, capture_and_seal, waits_for_copies=waits_for_copies)
 
-    def capture(self, step: int, collect: Collect) -> bool:
+    def capture(self, step: int, collect: CollectFn) -> bool:
         """Begin to capture this step, and return whether a buffer was free. If it is too small, request memory."""
         start_s = time.perf_counter()
         grant = self.vault.poll_grant(step)
         if grant is None and self.state is not WriterState.UNSIZED:
             return False
 
-        assumptions: list[Guess] = []
+        assumptions: list[DeviceAssumption] = []
         state = collect(assumptions)
         if state is None:
             if grant is not None:
@@ -205,20 +207,20 @@ class SnapshotWriter:
         if not self._reservation.fits(layout):
             if grant is not None:
                 self.vault.discard(grant)
-            self.make_room(state, layout)
+            self.ensure_capacity(state, layout)
             if grant is not None:
                 grant = self._await_grant(step)
         if grant is None:
             return False
 
         roots = self._engine.objects.roots
-        if not self._sealed:
-            self._remarks = remarks(roots)
-        self._schedule.began(step, modules=sum(1 for root in roots for _ in root.modules()))
+        if not self._sealed_steps:
+            self._remarks = compatibility_warnings(roots)
+        self._schedule.on_capture_start(step, module_count=sum(1 for root in roots for _ in root.modules()))
         blocked_s = time.perf_counter() - start_s
-        self._hashes.follow(step)
+        self._hashes.hash_steps_after(step)
 
-        comparison_key = self._replica_kind(state)
+        comparison_key = self._comparison_key(state)
         changes = self._divergence.changes.deferred_totals()  # queued before the copy, so ready when that is
         copy = self.copier.start(
             state,
@@ -228,18 +230,18 @@ class SnapshotWriter:
             stores_shared=grant.stores_shared,
             wants_checksum=grant.wants_checksum,
         )
-        self._capture = _Capture(grant, step, layout, comparison_key, copy, blocked_s, assumptions, changes)
+        self._capture = _PendingCapture(grant, step, layout, comparison_key, copy, blocked_s, assumptions, changes)
         return True
 
     def _await_grant(self, step: int) -> Grant | None:
         """Return the larger buffer if it comes soon. Else an extra step replaces this one."""
         vault = self.vault
-        deadline_s = time.monotonic() + GROWTH_S
+        deadline_s = time.monotonic() + RESIZE_TIMEOUT_S
         while True:
             grant = vault.poll_grant(step)
             if grant is not None:
                 return grant
-            if vault.agreed.not_before > step or time.monotonic() >= deadline_s:
+            if vault.agreed_steps.not_before > step or time.monotonic() >= deadline_s:
                 return None
             time.sleep(POLL_S)
 
@@ -255,7 +257,7 @@ class SnapshotWriter:
         if at_step is not None:
             self._schedule.meter.copy_steps = at_step - capture.step
         capture.copy.before_step()
-        if capture.copy.done and all(assumption.is_there for assumption in capture.guesses):
+        if capture.copy.done and all(assumption.is_ready for assumption in capture.assumptions):
             self.seal()
 
     def seal_early(self) -> None:
@@ -264,7 +266,7 @@ class SnapshotWriter:
         if (
             capture is not None
             and capture.copy.can_finish_early
-            and all(assumption.is_there for assumption in capture.guesses)
+            and all(assumption.is_ready for assumption in capture.assumptions)
         ):
             self.seal()
 
@@ -279,13 +281,18 @@ class SnapshotWriter:
             return False
 
         copy_result = capture.copy.finish()
-        numbers = self._numbers
-        verdict = numbers.validator.judge_snapshot(capture.step, copy_result, is_forced=is_forced)
-        assumptions_hold = settle_all(capture.guesses)
-        if not assumptions_hold or capture.is_withdrawn or copy_result.torn or verdict is not Verdict.GOOD:
+        numbers = self._numerics
+        verdict = numbers.validator.validate(capture.step, copy_result, is_forced=is_forced)
+        assumptions_hold = verify_assumptions(capture.assumptions)
+        if (
+            not assumptions_hold
+            or capture.is_withdrawn
+            or copy_result.torn_reason
+            or verdict is not SnapshotVerdict.GOOD
+        ):
             self.vault.discard(capture.grant)
-            if verdict not in (Verdict.GOOD, Verdict.RETAKE) and not capture.is_withdrawn:
-                self._leave_out(capture, verdict)
+            if verdict not in (SnapshotVerdict.GOOD, SnapshotVerdict.RETAKE) and not capture.is_withdrawn:
+                self._record_rejection(capture, verdict)
             return False
 
         blocking_ms = capture.blocked_s * 1000 + copy_result.blocking_ms
@@ -295,42 +302,46 @@ class SnapshotWriter:
             own_length=capture.layout.own_bytes,
             finite=True,
             all_finite=copy_result.all_finite or numbers.has_accepted_values,
-            layout=capture.equals,
+            layout=capture.comparison_key,
             changes=capture.changes(),
             topology=self._topology,
             blocking_ms=blocking_ms,
             checksum=copy_result.checksum,
-            is_calm=numbers.is_calm,
+            is_calm=numbers.is_loss_stable,
         )
         self.vault.seal(capture.grant, seal_message)
 
-        if not self._sealed:
+        if not self._sealed_steps:
             frameworks = map(framework_of, self._engine.objects.roots)
-            framework = next((candidate for candidate in frameworks if candidate is not PLAIN), PLAIN)
-            self._report.armed(framework.name, ["model", "optimizer", "rng", "loader", "program"], self._remarks)
-        self._sealed.append(capture.step)
+            framework = next((candidate for candidate in frameworks if candidate is not PLAIN_PYTORCH), PLAIN_PYTORCH)
+            self._reporter.report_protection_on(
+                framework.name, ["model", "optimizer", "rng", "loader", "program"], self._remarks
+            )
+        self._sealed_steps.append(capture.step)
         self._on_sealed()
-        self._schedule.sealed(blocking_s=blocking_ms / 1000, beside_s=copy_result.beside_s)
-        self._report.captured(capture.step, capture.layout.total_bytes, blocking_ms)
+        self._schedule.on_sealed(blocking_s=blocking_ms / 1000, background_s=copy_result.background_cpu_s)
+        self._reporter.report_snapshot(capture.step, capture.layout.total_bytes, blocking_ms)
         return True
 
-    def _leave_out(self, capture: _Capture, verdict: Verdict) -> None:
+    def _record_rejection(self, capture: _PendingCapture, verdict: SnapshotVerdict) -> None:
         """Note that a step has no snapshot because of its numbers. An extra step would be no better."""
-        self._schedule.left_out(capture.step)
-        if verdict is not Verdict.DOUBTED:
+        self._schedule.record_skipped(capture.step)
+        if verdict is not SnapshotVerdict.SUSPECT:
             self.nonfinite_step = capture.step
-        if verdict is Verdict.NOT_FINITE:
-            self.vault.report(StepNotFinite(capture.step, layout=capture.equals, trains_on=self._numbers.trains_on))
-            if self._numbers.only_reports:
-                self._report.nonfinite(capture.step)
+        if verdict is SnapshotVerdict.NOT_FINITE:
+            self.vault.report(
+                StepNotFinite(capture.step, layout=capture.comparison_key, trains_on=self._numerics.continues_training)
+            )
+            if self._numerics.report_only:
+                self._reporter.report_nonfinite(capture.step)
 
     def withdraw(self, steps: Sequence[int]) -> None:
         """Make sure that no snapshot of these steps is restored, whether it is sealed already or not."""
         if self._capture is not None and self._capture.step in steps:
             self._capture.is_withdrawn = True
-        for step in set(steps).intersection(self._sealed):
+        for step in set(steps).intersection(self._sealed_steps):
             self.vault.report(Withdraw(step))
-            self._schedule.withdrawn(step)
+            self._schedule.record_withdrawn(step)
 
     def abandon(self) -> None:
         """Forget the present capture. The next one uses its buffer."""
@@ -338,7 +349,7 @@ class SnapshotWriter:
         self._capture = None
 
 
-def settle_all(guesses: Sequence[Guess]) -> bool:
+def verify_assumptions(assumptions: Sequence[DeviceAssumption]) -> bool:
     """Settle each guess, also after a wrong one. Return whether all were right."""
-    results = [assumption.settle() for assumption in guesses]
+    results = [assumption.verify() for assumption in assumptions]
     return all(results)

@@ -15,7 +15,7 @@ _R = TypeVar("_R")
 
 Phase = Literal["setup", "seek", "live"]
 
-NO_REPEAT = "the program has continued from a newer checkpoint of its own"
+NO_REPEATED_STEPS_KEY = "the program has continued from a newer checkpoint of its own"
 """A key of ``learned``: this process repeats no lost steps."""
 
 

@@ -6,12 +6,12 @@ from dataclasses import dataclass
 
 import torch
 
-SHARDED = "it is sharded"
+SHARDED_REASON = "it is sharded"
 """How a reason begins for which a module is not replayed."""
 
 
 @dataclass(frozen=True, slots=True)
-class Like:
+class TensorSpec:
     """The properties of a tensor to generate. ``grad``: it has floating-point numbers."""
 
     shape: tuple[int, ...]
@@ -20,10 +20,10 @@ class Like:
     grad: bool
 
     @staticmethod
-    def of(tensor: torch.Tensor) -> Like:
+    def of(tensor: torch.Tensor) -> TensorSpec:
         """Return the form of a tensor; for a distributed one, that of this rank's piece."""
         local = getattr(tensor, "_local_tensor", tensor)
-        return Like(tuple(local.shape), local.dtype, local.device, local.is_floating_point())
+        return TensorSpec(tuple(local.shape), local.dtype, local.device, local.is_floating_point())
 
     def without_values(self) -> torch.Tensor:
         """Return a tensor of this form on the meta device."""
@@ -38,3 +38,7 @@ def is_sharded(parameter: torch.Tensor) -> bool:
 def is_flattened(module: torch.nn.Module) -> bool:
     """Return whether FSDP1 keeps the module's parameters as pieces of a larger one."""
     return any(getattr(parameter, "_fsdp_flattened", False) for parameter in module._parameters.values())
+
+
+Like = TensorSpec
+"""Deprecated alias of ``TensorSpec``, for adapters that were written for an earlier release."""

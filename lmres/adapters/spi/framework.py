@@ -31,7 +31,7 @@ small trainer. Most adapters only patch some functions, with these means:
 - ``engine.refuse("reason")``: end protection, because something cannot be restored.
 
 If a patch of your adapter fails, no state is captured or restored, and the program trains on. Give ``after_import`` a
-lower ``cost`` if less is lost without the patch (``spi.fit``).
+lower ``cost`` if less is lost without the patch (``spi.compatibility``).
 """
 
 import functools
@@ -50,10 +50,10 @@ from torch.nn import Module
 
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.imports import when_imported
-from lmres.adapters.spi import copies
+from lmres.adapters.spi import replay_copy
+from lmres.adapters.spi.compatibility import COST_DESCRIPTIONS, AdapterCompatibility, Cost
 from lmres.adapters.spi.engine import Engine, Forwards, Position
-from lmres.adapters.spi.fit import COSTS, Cost, Fit
-from lmres.adapters.spi.forms import Like
+from lmres.adapters.spi.forms import TensorSpec
 from lmres.adapters.spi.released import ReleasedFramework
 
 Running = Sequence[tuple[str, Mapping[str, Any]]]
@@ -94,9 +94,9 @@ class Framework(ReleasedFramework):
     """What is lost if a patch does not fit the installed version, unless the patch has a cost of its own."""
 
     @functools.cached_property
-    def fit(self) -> Fit:
+    def fit(self) -> AdapterCompatibility:
         """The parts of this adapter that do not fit the installed version."""
-        return Fit()
+        return AdapterCompatibility()
 
     def installed(self) -> Iterator[tuple[str, str]]:
         """Yield the packages of the framework that the program has imported, each with its version."""
@@ -121,10 +121,10 @@ class Framework(ReleasedFramework):
     def misfits(self) -> dict[Cost, str]:
         """Return a sentence for each cost of the parts that do not fit."""
         if self.version_remark():  # a tested version may lack a module that it does not need
-            self.fit.note_lost_modules()
+            self.fit.record_missing_modules()
         return {
             cost: f"the adapter for {self.name} is incompatible with the installed version ({problem}),"
-            f" so {COSTS[cost]}"
+            f" so {COST_DESCRIPTIONS[cost]}"
             for cost, problem in self.fit.problems.items()
         }
 
@@ -170,7 +170,7 @@ class Framework(ReleasedFramework):
         patch_cost = cost or self.cost
 
         def apply_patch(imported: ModuleType) -> None:
-            self.fit.awaited.pop(names, None)
+            self.fit.pending_imports.pop(names, None)
             try:
                 patch(imported)
             except Exception as error:
@@ -183,7 +183,7 @@ class Framework(ReleasedFramework):
                 engine.refuse(problem)
 
         if patch_cost != "protection":
-            self.fit.awaited[names] = patch_cost
+            self.fit.pending_imports[names] = patch_cost
         for name in names:
             when_imported(name, apply_patch, f"the adapter for {self.name} is not active")
 
@@ -262,14 +262,14 @@ class Framework(ReleasedFramework):
         so ranks with different states compare too. None to replay with ``replay_copy``, among replicas."""
         return None
 
-    def gathered_forms(self, module: Module) -> Iterable[tuple[Module, str, Like]]:
+    def gathered_forms(self, module: Module) -> Iterable[tuple[Module, str, TensorSpec]]:
         """Yield the parameters that are gathered for this module's forward: owner, name, and the form that they have
         then."""
         return ()
 
     def replay_problem(self, module: Module) -> str:
         """Return why this module cannot be computed separately; empty if it can."""
-        return copies.problem_of(module)
+        return replay_copy.find_replay_problem(module)
 
     def is_gathered(self, module: Module) -> bool:
         """Return whether the module cannot be computed now, because its parameters are gathered for the program."""
@@ -278,7 +278,7 @@ class Framework(ReleasedFramework):
     def replay_copy(self, module: Module, *, dtype: torch.dtype | None, device: torch.device | None) -> Module | None:
         """Return a module that computes the same as this one with the parameters that this rank holds, and may be
         changed. None if this rank has nothing to compute. ``dtype`` and ``device`` are those of the inputs."""
-        return copies.copy_of(module)
+        return replay_copy.copy_for_replay(module)
 
 
 def objects_on_stack(running: Running) -> Iterator[Any]:
@@ -293,7 +293,7 @@ def shield(engine: Position, owner: object, name: str) -> None:
     """Let the forwards and steps inside a function not count as the program's. Raises AttributeError."""
     original = getattr(owner, name)
 
-    @patches.replacing(table.EMPTY_STEPS, owner, name)
+    @patches.replacing(table.STATE_INIT_STEPS, owner, name)
     def call(*args: object, **kwargs: object) -> object:
         with nullcontext() if torch.compiler.is_compiling() else engine.ours:
             return original(*args, **kwargs)

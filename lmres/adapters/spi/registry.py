@@ -7,10 +7,10 @@ from collections.abc import Iterable, Sequence
 
 from torch.nn import Module
 
-from lmres.adapters.spi.fit import Cost
+from lmres.adapters.spi.compatibility import Cost
 from lmres.adapters.spi.framework import Framework
 
-PLAIN = Framework()
+PLAIN_PYTORCH = Framework()
 _frameworks: list[Framework] = []
 
 
@@ -21,13 +21,13 @@ def add(*frameworks: Framework) -> None:
 
 def framework_of(module: Module) -> Framework:
     """Return the framework that manages this module."""
-    return next((framework for framework in _frameworks if framework.manages(module)), PLAIN)
+    return next((framework for framework in _frameworks if framework.manages(module)), PLAIN_PYTORCH)
 
 
-def managed(root: Module) -> list[tuple[Framework, Module]]:
+def managed_modules(root: Module) -> list[tuple[Framework, Module]]:
     """Return the modules in ``root`` that are not plain PyTorch, with their frameworks."""
     pairs = [(framework_of(module), module) for module in root.modules()]
-    return [(framework, module) for framework, module in pairs if framework is not PLAIN]
+    return [(framework, module) for framework, module in pairs if framework is not PLAIN_PYTORCH]
 
 
 def model_files(root: Module) -> list[tuple[Module, dict[str, str]]]:
@@ -35,13 +35,13 @@ def model_files(root: Module) -> list[tuple[Module, dict[str, str]]]:
     return [(module, dict(files)) for framework in _frameworks for module, files in framework.model_files(root)]
 
 
-def has_finished(things: Sequence[object]) -> bool:
+def has_finished(objects: Sequence[object]) -> bool:
     """Return whether one of the program's objects shows to a framework that the training is over."""
     overriding = [framework for framework in _frameworks if type(framework).has_finished is not Framework.has_finished]
-    return any(framework.has_finished(obj) for framework in overriding for obj in things)
+    return any(framework.has_finished(obj) for framework in overriding for obj in objects)
 
 
-def remarks(roots: Iterable[Module]) -> str:
+def compatibility_warnings(roots: Iterable[Module]) -> str:
     """Return the untested versions that the program has imported, and what does not fit in the frameworks that it
     trains with. Call it at the start of a training forward."""
     warnings = []
@@ -58,7 +58,7 @@ def used_frameworks(roots: Iterable[Module]) -> list[Framework]:
     return [framework for framework in _frameworks if "torch" not in framework.packages and framework.is_used(roots)]
 
 
-def misfits(roots: Iterable[Module], *costs: Cost) -> list[str]:
+def incompatibilities(roots: Iterable[Module], *costs: Cost) -> list[str]:
     """Return what does not fit in the frameworks that the program trains with, and has one of these costs."""
     problems = []
     for framework in used_frameworks(roots):

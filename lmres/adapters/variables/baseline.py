@@ -14,20 +14,20 @@ from typing import Any
 import torch
 import xxhash
 
-from lmres.adapters.capture.arriving import Guess
-from lmres.adapters.capture.fingerprint import guess_trace, trace
+from lmres.adapters.capture.async_reads import DeviceAssumption
+from lmres.adapters.capture.fingerprint import assume_signature, value_signature
 from lmres.adapters.capture.tensors import is_freed
 from lmres.adapters.variables.nodes import ATOMS, Graph
 from lmres.errors import CaptureError
 
 SAMPLED_ITEMS = 128
 """Of a long container, so many items are looked into."""
-COMPARED_ITEMS = 1 << 16
+MAX_COMPARED_ITEMS = 1 << 16
 """Up to this length, every item of a container must be the same object."""
-HASHED_BYTES = 16 << 20
+MAX_HASHED_BYTES = 16 << 20
 """Of a larger array only ``SAMPLED_ELEMENTS`` are hashed."""
 SAMPLED_ELEMENTS = 4096
-_TRACED_ITEMS = 4
+_SAMPLED_TENSORS = 4
 _MAX_CHILDREN = 8
 _SEQUENCES = (list, tuple, deque)
 
@@ -39,7 +39,7 @@ class Baseline:
         self.graph: Graph = []
         self._nodes: dict[int, tuple[int, type, weakref.ref[object] | None]] = {}
         self._tensors: dict[int, tuple[int, bytes]] = {}
-        self._long: dict[int, tuple[object, list[weakref.ref[object]]]] = {}
+        self._long_containers: dict[int, tuple[object, list[weakref.ref[object]]]] = {}
 
     def add(self, value: Any, index: int) -> None:
         cls = type(value)
@@ -61,11 +61,11 @@ class Baseline:
 
     def add_tensor(self, tensor: torch.Tensor) -> int:
         """Remember a tensor's values, and return a hash of their sample."""
-        sample = _traced(tensor)
+        sample = _sample_bytes(tensor)
         self._tensors[id(tensor)] = version_of(tensor), sample
         return xxhash.xxh3_64_intdigest(sample)
 
-    def is_constant(self, tensor: torch.Tensor, guesses: list[Guess] | None) -> bool:
+    def is_constant(self, tensor: torch.Tensor, guesses: list[DeviceAssumption] | None) -> bool:
         """Return whether a tensor of the set-up is unchanged. With ``guesses`` the sample of a tensor on a device is
         not awaited: it counts as unchanged, and that guess is added to the list."""
         key = id(tensor)
@@ -73,22 +73,22 @@ class Baseline:
         if version != version_of(tensor) or (sample and is_freed(tensor)):
             return False
         if sample and guesses is not None and tensor.is_cuda:
-            guesses.append(guess_trace(tensor, sample, on_wrong=lambda: self._tensors.pop(key, None)))
+            guesses.append(assume_signature(tensor, sample, on_violation=lambda: self._tensors.pop(key, None)))
             return True
-        return not sample or sample == trace(tensor)
+        return not sample or sample == value_signature(tensor)
 
-    def add_long(self, container: Any) -> None:
+    def add_long_container(self, container: Any) -> None:
         sample = sample_of(container)
-        sampled_tensors = (leaf for leaf in leaves(sample) if isinstance(leaf, torch.Tensor))
-        tensors = list(islice(sampled_tensors, _TRACED_ITEMS))
+        sampled_tensors = (leaf for leaf in nested_items(sample) if isinstance(leaf, torch.Tensor))
+        tensors = list(islice(sampled_tensors, _SAMPLED_TENSORS))
         for tensor in tensors:
             self.add_tensor(tensor)
-        self._long[id(container)] = _signature(container, sample), list(map(weakref.ref, tensors))
+        self._long_containers[id(container)] = _signature(container, sample), list(map(weakref.ref, tensors))
 
-    def is_constant_long(self, container: Any, guesses: list[Guess] | None) -> bool:
-        signature, tensor_references = self._long.get(id(container), (None, []))
+    def is_constant_container(self, container: Any, guesses: list[DeviceAssumption] | None) -> bool:
+        signature, tensor_references = self._long_containers.get(id(container), (None, []))
         if signature is None or signature != _signature(container, sample_of(container)):
-            self._long.pop(id(container), None)
+            self._long_containers.pop(id(container), None)
             return False
         for reference in tensor_references:
             tensor = reference()
@@ -122,7 +122,7 @@ def sample_of(container: Any) -> Sequence[object]:
     return sample
 
 
-def leaves(items: Iterable[Any], depth: int = 2) -> Iterator[Any]:
+def nested_items(items: Iterable[Any], depth: int = 2) -> Iterator[Any]:
     """Yield these items, and the first parts of those that have some."""
     for item in items:
         yield item
@@ -132,14 +132,14 @@ def leaves(items: Iterable[Any], depth: int = 2) -> Iterator[Any]:
                 children = item
             else:
                 children = getattr(item, "__dict__", ())
-            yield from leaves(islice(_items(children), _MAX_CHILDREN), depth - 1)
+            yield from nested_items(islice(_items(children), _MAX_CHILDREN), depth - 1)
 
 
 def objects_in(container: Any) -> Iterable[object]:
     """Return the items of a long container and those of its records, unless a sample shows only plain data."""
     if not container:
         return ()
-    sample = leaves(sample_of(container), depth=1)
+    sample = nested_items(sample_of(container), depth=1)
     if all(type(item).__module__ in ("builtins", "torch", "numpy") for item in sample):
         return ()
     items = list(_items(container))
@@ -149,14 +149,14 @@ def objects_in(container: Any) -> Iterable[object]:
 
 def _signature(container: Any, sample: Sequence[object]) -> object:
     parts = []
-    for leaf in leaves(sample):
+    for leaf in nested_items(sample):
         if type(leaf) in ATOMS:
             parts.append(leaf)
         elif isinstance(leaf, torch.Tensor):
             parts.append((id(leaf), version_of(leaf)))
         else:
             parts.append((id(leaf), _size(leaf)))
-    if len(container) > COMPARED_ITEMS or isinstance(container, (str, bytes)):
+    if len(container) > MAX_COMPARED_ITEMS or isinstance(container, (str, bytes)):
         return len(container), parts
 
     items = tuple(_items(container))
@@ -173,26 +173,26 @@ def _size(value: Any) -> int:
     return 0
 
 
-def digest_of_long(container: Any) -> int:
+def digest_of_container(container: Any) -> int:
     """Return a hash that is the same in the next process. The order of a set is not."""
     hasher = xxhash.xxh3_64(b"%d" % len(container))
     if isinstance(container, (set, frozenset)):
         return hasher.intdigest()
-    for leaf in leaves(sample_of(container)[::_TRACED_ITEMS]):
+    for leaf in nested_items(sample_of(container)[::_SAMPLED_TENSORS]):
         if type(leaf) in ATOMS:
             hasher.update(ascii(leaf).encode())
         elif type(leaf) is torch.Tensor and leaf.is_cpu and leaf.layout is torch.strided:
-            hasher.update(_traced(leaf))
+            hasher.update(_sample_bytes(leaf))
     return hasher.intdigest()
 
 
 def digest_of_tensor(tensor: torch.Tensor) -> int:
-    return xxhash.xxh3_64_intdigest(_traced(tensor))
+    return xxhash.xxh3_64_intdigest(_sample_bytes(tensor))
 
 
-def _traced(tensor: torch.Tensor) -> bytes:
+def _sample_bytes(tensor: torch.Tensor) -> bytes:
     try:
-        return trace(tensor)
+        return value_signature(tensor)
     except CaptureError:  # then only its counter is compared
         return b""
 
@@ -200,12 +200,12 @@ def _traced(tensor: torch.Tensor) -> bytes:
 def digest_of_array(array: Any) -> int:
     if type(array).__name__ != "ndarray":
         raw = memoryview(array).cast("B")
-        if raw.nbytes <= HASHED_BYTES:
+        if raw.nbytes <= MAX_HASHED_BYTES:
             return xxhash.xxh3_64_intdigest(raw)
         odd_stride = (raw.nbytes >> 16) | 1
         return xxhash.xxh3_64_intdigest(bytes(raw[::odd_stride]))
 
-    if array.nbytes > HASHED_BYTES:
+    if array.nbytes > MAX_HASHED_BYTES:
         odd_stride = (array.size // SAMPLED_ELEMENTS) | 1
         array = array.flat[::odd_stride]
     if array.flags.c_contiguous:

@@ -11,28 +11,28 @@ from collections.abc import Iterable, Mapping
 from inspect import CO_OPTIMIZED
 from types import CodeType
 
-from lmres.adapters.spi.outside import inner_code
+from lmres.adapters.spi.side_effects import nested_code
 
 ITERATOR_SLOTS = 2 if sys.version_info >= (3, 15) else 1
 """Since Python 3.15 a loop keeps an iterator and a null pointer on the stack, or a sequence and an index."""
 _JUMPS = frozenset(dis.hasjrel + dis.hasjabs)
 _GOTOS = ("JUMP_FORWARD", "JUMP_ABSOLUTE", "JUMP_BACKWARD", "JUMP_BACKWARD_NO_INTERRUPT")
-_ENDS = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE", *_GOTOS)
+_TERMINATORS = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE", *_GOTOS)
 _CALLS = ("CALL", "CALL_KW", "CALL_METHOD", "CALL_FUNCTION", "CALL_FUNCTION_KW", "CALL_FUNCTION_EX")
 _VARIABLES = ("FAST", "NAME", "GLOBAL", "DEREF")
 _READS_ALL = frozenset({"locals", "globals", "vars", "eval", "exec"})
-_flows: dict[int, Flow] = {}
+_flows: dict[int, ControlFlow] = {}
 
 
-def flow_of(code: CodeType) -> Flow:
+def control_flow(code: CodeType) -> ControlFlow:
     """Return the analysis of this code, which is made once. It is found by id, since to hash code is slow."""
     flow = _flows.get(id(code))
     if flow is None:
-        flow = _flows.setdefault(id(code), Flow(code))
+        flow = _flows.setdefault(id(code), ControlFlow(code))
     return flow
 
 
-class Flow:
+class ControlFlow:
     """The control flow of one code object. An ``offset`` is a frame's ``f_lasti``; a slot counts from the bottom of the
     stack."""
 
@@ -43,15 +43,15 @@ class Flow:
         """The depth of the stack before each instruction that can be reached, by its index."""
         self._offsets = [instruction.offset for instruction in self.instructions]
         self._iterators: dict[int, tuple[int, ...]] = {}
-        self._next: dict[int, list[int]] = {}
-        self._next_without_exception: dict[int, list[int]] = {}
+        self._successors: dict[int, list[int]] = {}
+        self._normal_successors: dict[int, list[int]] = {}
         self._variables: dict[int, tuple[frozenset[str], frozenset[str]]] = {}
-        self._follow(getattr(dis.Bytecode(code), "exception_entries", ()))
+        self._build_graph(getattr(dis.Bytecode(code), "exception_entries", ()))
 
     def index(self, offset: int) -> int:
         return max(0, bisect_right(self._offsets, offset) - 1)
 
-    def _follow(self, handlers: Iterable[tuple[int, int, int, int, bool]]) -> None:
+    def _build_graph(self, handlers: Iterable[tuple[int, int, int, int, bool]]) -> None:
         handler_by_index = {}
         for start, end, target, depth, pushes_offset in handlers:
             handler_depth = depth + 1  # the exception
@@ -69,25 +69,25 @@ class Flow:
             slots = tuple(slot for slot in slots if slot < depth)
             if instruction.opname == "FOR_ITER":
                 slots = (*slots, depth - ITERATOR_SLOTS)
-            elif begins_delegation(instruction):
+            elif starts_yield_from(instruction):
                 slots = (*slots, depth - 1)
             self.depths[index] = depth
             self._iterators[index] = slots
 
             successors = []
             if instruction.opcode in _JUMPS:
-                successors.append((self.index(instruction.argval), depth + _effect(instruction, jump=True)))
-            if instruction.opname not in _ENDS and index + 1 < len(self.instructions):
-                successors.append((index + 1, depth + _effect(instruction, jump=False)))
+                successors.append((self.index(instruction.argval), depth + _stack_effect(instruction, jump=True)))
+            if instruction.opname not in _TERMINATORS and index + 1 < len(self.instructions):
+                successors.append((index + 1, depth + _stack_effect(instruction, jump=False)))
             pending += [(target, target_depth, slots) for target, target_depth in successors]
-            self._next_without_exception[index] = [target for target, _ in successors]
+            self._normal_successors[index] = [target for target, _ in successors]
 
             if index in handler_by_index:
                 target, handler_depth = handler_by_index[index]
                 handler_slots = tuple(slot for slot in slots if slot < handler_depth - 1)
                 pending.insert(0, (target, handler_depth, handler_slots))
                 successors.append(handler_by_index[index])
-            self._next[index] = [target for target, _ in successors]
+            self._successors[index] = [target for target, _ in successors]
 
     @functools.cached_property
     def lines(self) -> list[int]:
@@ -98,21 +98,21 @@ class Flow:
                 lines[index] = line or 0
         return lines
 
-    def iterators(self, offset: int) -> tuple[int, ...]:
+    def iterator_slots(self, offset: int) -> tuple[int, ...]:
         """Return the slots with the iterators of the running ``for`` loops and ``yield from``, outermost first."""
         if offset >= 0:
             return self._iterators.get(self.index(offset), ())
         return ()
 
-    def callee(self, offset: int) -> int | None:
+    def callee_slot(self, offset: int) -> int | None:
         """Return the lowest slot that this instruction uses if it is a call."""
         index = self.index(offset)
         instruction = self.instructions[index]
         if instruction.opname in _CALLS:
-            return self.depths[index] + _effect(instruction, jump=False) - 1
+            return self.depths[index] + _stack_effect(instruction, jump=False) - 1
         return None
 
-    def asked_iterator(self, offset: int) -> int | None:
+    def for_iter_slot(self, offset: int) -> int | None:
         """Return the slot of the iterator from which this instruction takes the next item of a ``for`` loop."""
         index = self.index(offset)
         while self.instructions[index].opname == "EXTENDED_ARG":
@@ -123,10 +123,10 @@ class Flow:
 
     def yield_number(self, offset: int) -> int:
         """Return at which ``yield`` of the code a suspended generator waits, from 1. An edit may keep that number."""
-        return next((number for number, yield_offset in enumerate(self.yields, 1) if offset <= yield_offset), 0)
+        return next((number for number, yield_offset in enumerate(self.yield_offsets, 1) if offset <= yield_offset), 0)
 
     @functools.cached_property
-    def yields(self) -> list[int]:
+    def yield_offsets(self) -> list[int]:
         """The last offset at which a generator may wait for each ``yield``. It differs between versions of Python."""
         return [
             instruction.offset + 2
@@ -136,61 +136,61 @@ class Flow:
 
     def shared_loops(self, offset: int, other: int) -> int:
         """Return how many of the iterators at ``offset`` belong to loops that also run at the ``other`` one."""
-        loops = self._loops(offset)
-        other_loops = self._loops(other)
+        loops = self._loop_starts(offset)
+        other_loops = self._loop_starts(other)
         return sum(1 for loop, other_loop in zip(loops, other_loops, strict=False) if loop == other_loop)
 
-    def _loops(self, offset: int) -> list[int]:
+    def _loop_starts(self, offset: int) -> list[int]:
         by_slot = {}
         for index, instruction in enumerate(self.instructions[: self.index(offset) + 1]):
-            if index in self._iterators and (instruction.opname == "FOR_ITER" or begins_delegation(instruction)):
+            if index in self._iterators and (instruction.opname == "FOR_ITER" or starts_yield_from(instruction)):
                 innermost_slot = self._iterators[index][-1]
                 by_slot[innermost_slot] = index
-        return [by_slot.get(slot, -1) for slot in self.iterators(offset)]
+        return [by_slot.get(slot, -1) for slot in self.iterator_slots(offset)]
 
     def is_in_loop(self, offset: int) -> bool:
         index = self.index(offset)
-        return index in _reached(list(self._next[index]), self._next)
+        return index in _reachable(list(self._successors[index]), self._successors)
 
     def repeats_without_exception(self, offset: int) -> bool:
         """Return whether the instruction can run again if nothing raises. That of a retry loop cannot."""
         index = self.index(offset)
-        return index in _reached([index], self._next_without_exception)
+        return index in _reachable([index], self._normal_successors)
 
-    def variables(self, offset: int) -> tuple[frozenset[str], frozenset[str]]:
+    def assigned_and_dead(self, offset: int) -> tuple[frozenset[str], frozenset[str]]:
         """Return the variables that the running loops assign, and those whose present values are never read."""
         index = self.index(offset)
         if index not in self._variables:
-            in_loops = _reached([index], self._next) & _reached([index], self._previous)
-            accesses = (_used(self.instructions[member]) for member in in_loops)
+            in_loops = _reachable([index], self._successors) & _reachable([index], self._predecessors)
+            accesses = (_variable_accesses(self.instructions[member]) for member in in_loops)
             assigned = frozenset(name for stored, _ in accesses for name in stored)
             if self.code.co_flags & CO_OPTIMIZED:
                 local_names = frozenset(self.code.co_varnames)
             else:
                 local_names = assigned
-            dead = local_names - self._read_elsewhere - self._live.get(index, local_names)
+            dead = local_names - self._read_by_nested_code - self._live_variables.get(index, local_names)
             self._variables[index] = assigned, dead
         return self._variables[index]
 
     @functools.cached_property
-    def _previous(self) -> dict[int, list[int]]:
-        predecessors: dict[int, list[int]] = {index: [] for index in self._next}
-        for index, targets in self._next.items():
+    def _predecessors(self) -> dict[int, list[int]]:
+        predecessors: dict[int, list[int]] = {index: [] for index in self._successors}
+        for index, targets in self._successors.items():
             for target in targets:
                 predecessors[target].append(index)
         return predecessors
 
     @functools.cached_property
-    def _live(self) -> dict[int, frozenset[str]]:
+    def _live_variables(self) -> dict[int, frozenset[str]]:
         """For each instruction the variables that may be read before they are assigned. Empty if any may be."""
         if not _READS_ALL.isdisjoint(self.code.co_names):
             return {}
-        live = dict.fromkeys(self._next, frozenset[str]())
-        accesses = {index: _used(self.instructions[index]) for index in live}
+        live = dict.fromkeys(self._successors, frozenset[str]())
+        accesses = {index: _variable_accesses(self.instructions[index]) for index in live}
         pending = sorted(live)
         while pending:
             index = pending.pop()
-            targets = self._next[index]
+            targets = self._successors[index]
             stored, read = accesses[index]
             if len(targets) == 1:
                 live_in = live[targets[0]]
@@ -200,22 +200,22 @@ class Flow:
                 live_in = live_in.difference(stored).union(read)
             if live_in != live[index]:
                 live[index] = live_in
-                pending += self._previous[index]
+                pending += self._predecessors[index]
         return live
 
     @functools.cached_property
-    def _read_elsewhere(self) -> frozenset[str]:
+    def _read_by_nested_code(self) -> frozenset[str]:
         if self.code.co_flags & CO_OPTIMIZED:
             return frozenset(self.code.co_cellvars)
-        return frozenset(name for inner in inner_code(self.code) for name in inner.co_names)
+        return frozenset(name for inner in nested_code(self.code) for name in inner.co_names)
 
 
-def begins_delegation(instruction: dis.Instruction) -> bool:
+def starts_yield_from(instruction: dis.Instruction) -> bool:
     """Return whether the instruction gets the iterator of a ``yield from``."""
     return instruction.opname == "GET_YIELD_FROM_ITER" or (instruction.opname == "GET_ITER" and bool(instruction.arg))
 
 
-def _effect(instruction: dis.Instruction, *, jump: bool) -> int:
+def _stack_effect(instruction: dis.Instruction, *, jump: bool) -> int:
     if instruction.opname == "RETURN_GENERATOR":  # the value that starts a generator, which is dropped next
         return 1
     if instruction.opname == "GEN_START":
@@ -223,7 +223,7 @@ def _effect(instruction: dis.Instruction, *, jump: bool) -> int:
     return dis.stack_effect(instruction.opcode, instruction.arg, jump=jump)
 
 
-def _used(instruction: dis.Instruction) -> tuple[tuple[str, ...], tuple[str, ...]]:
+def _variable_accesses(instruction: dis.Instruction) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return the variables that an instruction assigns, and those that it reads."""
     opname = instruction.opname
     if not opname.startswith(("LOAD", "STORE", "DELETE")) or not any(kind in opname for kind in _VARIABLES):
@@ -243,10 +243,10 @@ def _used(instruction: dis.Instruction) -> tuple[tuple[str, ...], tuple[str, ...
     return (), names
 
 
-def _reached(todo: list[int], edges: Mapping[int, list[int]]) -> set[int]:
+def _reachable(pending: list[int], edges: Mapping[int, list[int]]) -> set[int]:
     reached: set[int] = set()
-    while todo:
-        unvisited = [target for target in edges.get(todo.pop(), ()) if target not in reached]
+    while pending:
+        unvisited = [target for target in edges.get(pending.pop(), ()) if target not in reached]
         reached.update(unvisited)
-        todo += unvisited
+        pending += unvisited
     return reached

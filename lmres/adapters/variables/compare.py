@@ -7,15 +7,25 @@ from typing import Any, NamedTuple
 from lmres.adapters.variables import nodes
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.names import is_walked
-from lmres.adapters.variables.nodes import BESIDE, IMMUTABLE, Graph, GraphNode, Kind, Part, PartKey, is_node, same
+from lmres.adapters.variables.nodes import (
+    IMMUTABLE,
+    SYNTHETIC_PREFIX,
+    Graph,
+    GraphNode,
+    Kind,
+    Part,
+    PartKey,
+    is_node,
+    same_value,
+)
 from lmres.adapters.variables.opaque import is_opaque
-from lmres.adapters.variables.scopes import OF_ANYONE, is_own_module
-from lmres.adapters.variables.tensors import Described, ValueSource
-from lmres.adapters.variables.values import SHARED
-from lmres.adapters.variables.views import REFERENCE
+from lmres.adapters.variables.scopes import GENERIC_MODULES, is_user_module
+from lmres.adapters.variables.tensors import TensorNodeData, ValueSource
+from lmres.adapters.variables.values import SHARED_VALUE_LABEL
+from lmres.adapters.variables.views import WEAK_REFERENCE
 
 _WITH_PARTS = (Kind.OBJECT, Kind.TUPLE, Kind.SCOPE, Kind.GENERATOR, Kind.ITERATOR)
-_SHOWN = 80
+_MAX_REPR_CHARS = 80
 
 
 class VariableDifference(NamedTuple):
@@ -31,17 +41,17 @@ class VariableDifference(NamedTuple):
     """
 
     path: str
-    then: Any
-    now: Any
-    first: Any = MISSING
-    is_settled: bool = True
-    is_own: bool = True
+    saved: Any
+    live: Any
+    initial: Any = MISSING
+    is_from_setup: bool = True
+    is_user_code: bool = True
     is_lost_object: bool = False
 
     def __str__(self) -> str:
-        if self.now is MISSING and not self.is_settled:
-            return f"{self.path} ({_short(self.then)}) could not be restored"
-        return f"{self.path} was {_short(self.then)}, is {_short(self.now)}"
+        if self.live is MISSING and not self.is_from_setup:
+            return f"{self.path} ({_short_repr(self.saved)}) could not be restored"
+        return f"{self.path} was {_short_repr(self.saved)}, is {_short_repr(self.live)}"
 
 
 class Description(str):
@@ -51,15 +61,17 @@ class Description(str):
         return self
 
 
-def pairs(then: Graph, now: Graph) -> dict[int, int]:
+def match_nodes(old_graph: Graph, new_graph: Graph) -> dict[int, int]:
     """Return for the nodes of one graph those of the other that are of the same class and in the same place."""
     matches = {0: 0}
     matched_indices = {0}
-    old_roots = then[0].parts()
-    new_roots = now[0].parts()
+    old_roots = old_graph[0].parts()
+    new_roots = new_graph[0].parts()
     for is_extra_root in (False, True):
         pending: deque[tuple[Part, Part]] = deque(
-            (part, new_roots.get(name)) for name, part in old_roots.items() if (name[0] == BESIDE) is is_extra_root
+            (part, new_roots.get(name))
+            for name, part in old_roots.items()
+            if (name[0] == SYNTHETIC_PREFIX) is is_extra_root
         )
         while pending:
             old_part, new_part = pending.popleft()
@@ -67,8 +79,8 @@ def pairs(then: Graph, now: Graph) -> dict[int, int]:
                 continue
             old_index = old_part[0]
             new_index = new_part[0]
-            old_node = then[old_index]
-            if old_index in matches or old_node.label != now[new_index].label:
+            old_node = old_graph[old_index]
+            if old_index in matches or old_node.label != new_graph[new_index].label:
                 continue
             if new_index in matched_indices and old_node.kind not in IMMUTABLE:
                 continue
@@ -76,40 +88,40 @@ def pairs(then: Graph, now: Graph) -> dict[int, int]:
             matches[old_index] = new_index
             matched_indices.add(new_index)
             if not old_node.is_plain:
-                new_parts = now[new_index].parts()
+                new_parts = new_graph[new_index].parts()
                 pending += [(part, new_parts.get(key)) for key, part in old_node.parts().items() if is_node(part)]
     return matches
 
 
-def first_of(graph: Graph, part: list[int], first: Graph, was: Part) -> GraphNode | None:
+def find_baseline_node(graph: Graph, part: list[int], baseline: Graph, baseline_part: Part) -> GraphNode | None:
     """Return the node that the object in this part had in the baseline. ``was``: what the baseline has in its place."""
     node = graph[part[0]]
     if node.kind not in IMMUTABLE:
         index = node.first
-    elif is_node(was):
-        index = was[0]
+    elif is_node(baseline_part):
+        index = baseline_part[0]
     else:
         return None
-    if index is not None and index < len(first) and first[index].label == node.label:
-        return first[index]
+    if index is not None and index < len(baseline) and baseline[index].label == node.label:
+        return baseline[index]
     return None
 
 
-def is_unchanged(graph: Graph, part: Part, first: Graph, was: Part) -> bool:
+def is_unchanged(graph: Graph, part: Part, baseline: Graph, baseline_part: Part) -> bool:
     """Return whether a place has the same value or object as in the baseline. The object's parts may have changed."""
-    if not (is_node(part) and is_node(was)):
-        return same(part, was)
+    if not (is_node(part) and is_node(baseline_part)):
+        return same_value(part, baseline_part)
     node = graph[part[0]]
-    baseline_node = first[was[0]]
+    baseline_node = baseline[baseline_part[0]]
     if node.kind not in IMMUTABLE:
-        return bool(node.first == was[0])
-    has_same_data = node.kind is Kind.SCOPE or same(node.data, baseline_node.data)
+        return bool(node.first == baseline_part[0])
+    has_same_data = node.kind is Kind.SCOPE or same_value(node.data, baseline_node.data)
     return node.label == baseline_node.label and len(node.items) == len(baseline_node.items) and has_same_data
 
 
-def unassigned(node: GraphNode, first: GraphNode | None) -> dict[PartKey, Part]:
+def parts_from_setup(node: GraphNode, baseline_node: GraphNode | None) -> dict[PartKey, Part]:
     """Return the parts of the baseline's node, without the variables that a running loop assigns."""
-    parts = parts_or_empty(first)
+    parts = parts_or_empty(baseline_node)
     if node.kind is not Kind.SCOPE:
         return parts
     loop_variables = node.data or ()
@@ -134,11 +146,11 @@ class _Visit(NamedTuple):
     """One place to compare, with its part in each graph. ``was``: as ``began``, unless a running loop assigns it."""
 
     path: str
-    then: Part
-    now: Part
-    was: Part
-    began: Part
-    is_own: bool
+    saved: Part
+    live: Part
+    from_setup: Part
+    initial: Part
+    is_user_code: bool
 
 
 def _root_visits(saved: Graph, baseline: Graph, live: Graph) -> Iterator[_Visit]:
@@ -146,19 +158,19 @@ def _root_visits(saved: Graph, baseline: Graph, live: Graph) -> Iterator[_Visit]
     live_roots = live[0].parts()
     baseline_roots = root_parts(baseline)
     for name, part in saved[0].parts().items():
-        if name[0] != BESIDE and name in live_roots:
+        if name[0] != SYNTHETIC_PREFIX and name in live_roots:
             path = nodes.path_of("", saved[0], name)
-            is_user_code = is_own_module(name.partition(":")[0])
+            is_user_code = is_user_module(name.partition(":")[0])
             yield _Visit(path, part, live_roots[name], baseline_roots.get(name, MISSING), MISSING, is_user_code)
 
 
 def differences(
-    then: Graph,
-    first: Graph,
-    now: Graph,
-    left: Collection[int] = (),
+    saved: Graph,
+    baseline: Graph,
+    live: Graph,
+    skipped: Collection[int] = (),
     lost: Collection[int] = (),
-    unseen: list[str] | None = None,
+    opaque_warnings: list[str] | None = None,
 ) -> Iterator[VariableDifference]:
     """Yield what is not in the graph ``now`` as it was in the captured one, ``then``, whose baseline is ``first``.
 
@@ -167,18 +179,18 @@ def differences(
         lost: Those that are known to differ.
         unseen: Gets the objects that the loop has made, and that cannot be compared.
     """
-    pending = deque(_root_visits(then, first, now))
-    seen = set(left)
+    pending = deque(_root_visits(saved, baseline, live))
+    seen = set(skipped)
     while pending:
         path, saved_part, live_part, setup_part, initial_part, is_user_code = pending.popleft()
         if not is_node(saved_part):
-            if not same(saved_part, live_part):
+            if not same_value(saved_part, live_part):
                 yield VariableDifference(
                     path,
                     saved_part,
-                    _shown(now, live_part),
-                    _shown(first, initial_part),
-                    same(saved_part, setup_part),
+                    _describe(live, live_part),
+                    _describe(baseline, initial_part),
+                    same_value(saved_part, setup_part),
                     is_user_code,
                 )
             continue
@@ -186,43 +198,47 @@ def differences(
         if index in seen:
             continue
 
-        node = then[index]
-        live_node = now[live_part[0]] if is_node(live_part) else None
-        if unseen is not None and node.first is None and is_opaque(node) and node.label != "numpy:memmap":
-            unseen.append(f"{path} ({_shown(then, saved_part)}) is opaque, so any state it holds was not restored")
+        node = saved[index]
+        live_node = live[live_part[0]] if is_node(live_part) else None
+        if opaque_warnings is not None and node.first is None and is_opaque(node) and node.label != "numpy:memmap":
+            opaque_warnings.append(
+                f"{path} ({_describe(saved, saved_part)}) is opaque, so any state it holds was not restored"
+            )
         if node.kind is Kind.INERT:
             continue
         # The target of a weak reference may be gone in either process.
-        if live_node is not None and (node.label == REFERENCE or (node.is_plain and _is_equal(node, live_node))):
+        if live_node is not None and (
+            node.label == WEAK_REFERENCE or (node.is_plain and _records_equal(node, live_node))
+        ):
             continue
 
-        baseline_node = first_of(then, saved_part, first, setup_part)
-        if live_node is None or not _is_alike(node, live_node):
-            matches_baseline = baseline_node is None or node.kind is Kind.OBJECT or _is_alike(node, baseline_node)
-            is_from_setup = matches_baseline and is_unchanged(then, saved_part, first, setup_part)
+        baseline_node = find_baseline_node(saved, saved_part, baseline, setup_part)
+        if live_node is None or not _shallow_equal(node, live_node):
+            matches_baseline = baseline_node is None or node.kind is Kind.OBJECT or _shallow_equal(node, baseline_node)
+            is_from_setup = matches_baseline and is_unchanged(saved, saved_part, baseline, setup_part)
             is_lost = (
                 node.kind is Kind.OBJECT
                 and node.first is None
                 and is_walked(node.label.partition(":")[0])
                 and (live_node is None or live_node.label != node.label)
             )
-            descriptions = _shown(then, saved_part), _shown(now, live_part), _shown(first, initial_part)
+            descriptions = _describe(saved, saved_part), _describe(live, live_part), _describe(baseline, initial_part)
             yield VariableDifference(path, *descriptions, is_from_setup, is_user_code, is_lost)
             continue
 
         seen.add(index)
         module, separator, _ = node.label.partition(":")
-        if separator and module not in OF_ANYONE:
-            is_user_code = is_own_module(module)
+        if separator and module not in GENERIC_MODULES:
+            is_user_code = is_user_module(module)
         if index in lost or _is_lost(node, baseline_node, live_node):
-            yield VariableDifference(path, _shown(then, saved_part), MISSING, is_settled=False)
+            yield VariableDifference(path, _describe(saved, saved_part), MISSING, is_from_setup=False)
         elif node.kind in _WITH_PARTS:
-            live_parts = _parts(now, live_node)
-            setup_parts = unassigned(node, baseline_node)
+            live_parts = _comparable_parts(live, live_node)
+            setup_parts = parts_from_setup(node, baseline_node)
             initial_parts = parts_or_empty(baseline_node)
-            for key, part in _parts(then, node).items():
+            for key, part in _comparable_parts(saved, node).items():
                 live_child = live_parts.get(key, MISSING)
-                if is_node(part) or not same(part, live_child):
+                if is_node(part) or not same_value(part, live_child):
                     child_path = nodes.path_of(path, node, key)
                     setup_part = setup_parts.get(key, MISSING)
                     initial_part = initial_parts.get(key, MISSING)
@@ -236,20 +252,20 @@ def differences(
                 )
 
 
-def _is_equal(record: GraphNode, now: GraphNode) -> bool:
-    has_same_types = list(map(type, record.items)) == list(map(type, now.items))
-    return has_same_types and (record.label, record.keys, record.items) == (now.label, now.keys, now.items)
+def _records_equal(record: GraphNode, live: GraphNode) -> bool:
+    has_same_types = list(map(type, record.items)) == list(map(type, live.items))
+    return has_same_types and (record.label, record.keys, record.items) == (live.label, live.keys, live.items)
 
 
-def _is_lost(then: GraphNode, first: GraphNode | None, now: GraphNode) -> bool:
+def _is_lost(saved: GraphNode, baseline: GraphNode | None, live: GraphNode) -> bool:
     """Return whether an object that was not walked had changed, so that nothing could be written into it."""
-    if then.kind is Kind.LONG:
-        return now.kind is not Kind.LONG and (first is None or then.data != first.data)
-    has_changed = first is not None and first.data != then.data != now.data
-    return then.kind is Kind.HIDDEN or (then.kind is Kind.UNKNOWN and has_changed)
+    if saved.kind is Kind.LONG:
+        return live.kind is not Kind.LONG and (baseline is None or saved.data != baseline.data)
+    has_changed = baseline is not None and baseline.data != saved.data != live.data
+    return saved.kind is Kind.HIDDEN or (saved.kind is Kind.UNKNOWN and has_changed)
 
 
-def _parts(graph: Graph, node: GraphNode) -> dict[Any, Part]:
+def _comparable_parts(graph: Graph, node: GraphNode) -> dict[Any, Part]:
     """Return the parts without the inert items of a list, which may be missing now."""
     if node.keys is not None or node.kind is not Kind.OBJECT or not node.items:
         return node.parts()
@@ -263,42 +279,42 @@ def _parts(graph: Graph, node: GraphNode) -> dict[Any, Part]:
     return dict(zip(node.names, node.values, strict=True)) | dict(enumerate(items))
 
 
-def _is_alike(then: GraphNode, now: GraphNode) -> bool:
+def _shallow_equal(saved_node: GraphNode, live_node: GraphNode) -> bool:
     """Return whether two nodes are equal, apart from their parts."""
-    if then.kind is Kind.GENERATOR and not then.label:  # it has ended
-        return now.kind is Kind.GENERATOR and not now.label
-    if then.label != now.label:
+    if saved_node.kind is Kind.GENERATOR and not saved_node.label:  # it has ended
+        return live_node.kind is Kind.GENERATOR and not live_node.label
+    if saved_node.label != live_node.label:
         return False
-    if Kind.LONG in (then.kind, now.kind):  # one that has changed is walked in both graphs
-        return then.kind is not now.kind or then.data == now.data
-    if then.kind is not now.kind:
+    if Kind.LONG in (saved_node.kind, live_node.kind):  # one that has changed is walked in both graphs
+        return saved_node.kind is not live_node.kind or saved_node.data == live_node.data
+    if saved_node.kind is not live_node.kind:
         return False
-    if then.kind in (Kind.TENSOR, Kind.ARRAY):
-        saved = Described(*then.data)
-        live = Described(*now.data)
-        if saved.holds == ValueSource.KEPT:
+    if saved_node.kind in (Kind.TENSOR, Kind.ARRAY):
+        saved = TensorNodeData(*saved_node.data)
+        live = TensorNodeData(*live_node.data)
+        if saved.source == ValueSource.KEPT:
             return True
-        is_other_constant = saved.holds == live.holds == ValueSource.CONSTANT and saved.where != live.where
+        is_other_constant = saved.source == live.source == ValueSource.CONSTANT and saved.where != live.where
         return saved.shape == live.shape and saved.dtype == live.dtype and not is_other_constant
-    if then.kind is Kind.FILE:
-        _, mode, _, saved_position, *_ = then.data
-        _, _, _, live_position, *_ = now.data
-        return "r" not in mode or same(saved_position, live_position)
-    is_compared = then.kind in (Kind.VALUE, Kind.STATE, Kind.GENERATOR)  # the loaders report for themselves
-    return not is_compared or then.label == SHARED or same(then.data, now.data)
+    if saved_node.kind is Kind.FILE:
+        _, mode, _, saved_position, *_ = saved_node.data
+        _, _, _, live_position, *_ = live_node.data
+        return "r" not in mode or same_value(saved_position, live_position)
+    is_compared = saved_node.kind in (Kind.VALUE, Kind.STATE, Kind.GENERATOR)  # the loaders report for themselves
+    return not is_compared or saved_node.label == SHARED_VALUE_LABEL or same_value(saved_node.data, live_node.data)
 
 
-def _shown(graph: Graph, part: Part) -> object:
+def _describe(graph: Graph, part: Part) -> object:
     if not is_node(part):
         return part
     node = graph[part[0]]
     if node.kind is Kind.VALUE and isinstance(node.data, str):
         return node.data
     if node.kind in (Kind.TENSOR, Kind.ARRAY):
-        info = Described(*node.data)
+        info = TensorNodeData(*node.data)
         noun = "a tensor" if node.kind is Kind.TENSOR else "an array"
         text = f"{noun} {list(info.shape)}"
-        if info.holds == ValueSource.CONSTANT:
+        if info.source == ValueSource.CONSTANT:
             digest = f"{info.where:016x}"
             text += f" with hash {digest[:6]}"
         return Description(text)
@@ -309,8 +325,8 @@ def _shown(graph: Graph, part: Part) -> object:
     return Description(f"a {class_name}")
 
 
-def _short(value: object) -> str:
+def _short_repr(value: object) -> str:
     text = repr(value)
-    if len(text) <= _SHOWN:
+    if len(text) <= _MAX_REPR_CHARS:
         return text
-    return text[: _SHOWN - 3] + "..."
+    return text[: _MAX_REPR_CHARS - 3] + "..."

@@ -8,10 +8,10 @@ from typing import Any
 from lmres.adapters.interpose import training_thread
 
 UNKNOWN_START = -1
-"""The value of ``Counted.since`` if the count does not give the source's position."""
+"""The value of ``CountedSource.since`` if the count does not give the source's position."""
 
 
-class Counted:
+class CountedSource:
     """Stands for an iterator, or for the ``get`` of a queue. ``on_end``: called when the program has dropped it."""
 
     __slots__ = (
@@ -36,10 +36,10 @@ class Counted:
         self.first_batch = 0
         self.first_sketch = 0
         """Identifies the first batch up to rounding errors, if it has floats on a GPU."""
-        self.feeds: list[Counted] = []
+        self.feeds: list[CountedSource] = []
         """The counted iterators from which this one may take its items directly, past their stand-ins."""
 
-    def __iter__(self) -> Counted:
+    def __iter__(self) -> CountedSource:
         return self
 
     def __next__(self) -> object:
@@ -63,7 +63,7 @@ class Counted:
             self.since = UNKNOWN_START
         return self._count(self.source.send(value), self.feeds)
 
-    def _count(self, item: object, feeds: list[Counted]) -> object:
+    def _count(self, item: object, feeds: list[CountedSource]) -> object:
         if training_thread.is_current():
             self.taken += 1
             for feed in feeds:
@@ -80,6 +80,6 @@ class Counted:
         self.on_end(self.since)
 
 
-def bare(value: Any) -> Any:
+def unwrap_proxy(value: Any) -> Any:
     """Return the object for which this one stands."""
-    return value.source if type(value) is Counted else value
+    return value.source if type(value) is CountedSource else value

@@ -16,7 +16,7 @@ from typing import Any
 from lmres.adapters.variables import frames
 from lmres.adapters.variables.frames import MISSING
 
-_WORD = ctypes.sizeof(ctypes.c_void_p)
+_WORD_BYTES = ctypes.sizeof(ctypes.c_void_p)
 _HAS_REDUCE = sys.version_info < (3, 14)
 _FIELDS: dict[type, tuple[str, ...]] = {
     itertools.cycle: ("source", "saved", "index"),
@@ -38,13 +38,13 @@ def reduce(iterator: Any) -> tuple[Any, ...]:
     if cls not in _FIELDS or not _has_known_layout():
         raise TypeError(f"the position of {cls.__name__} cannot be read")
     if cls is itertools.repeat:
-        remaining = _number(iterator, "left").value
-        item = _object(iterator, "item")
+        remaining = _int_field(iterator, "left").value
+        item = _object_field(iterator, "item")
         if remaining < 0:  # it repeats forever
             return cls, (item,)
         return cls, (item, remaining)
 
-    source = _object(iterator, "source")
+    source = _object_field(iterator, "source")
     if cls is itertools.cycle:
         return _reduce_cycle(iterator, source)
     if source is MISSING:  # it is used up
@@ -52,17 +52,17 @@ def reduce(iterator: Any) -> tuple[Any, ...]:
             return cls, ()
         return cls, (iter([]), 0), 0
     if cls is itertools.chain:
-        active = _object(iterator, "active")
+        active = _object_field(iterator, "active")
         if active is MISSING:
             return cls, (), (source,)
         return cls, (), (source, active)
     if cls is itertools.islice:
-        start = _number(iterator, "next").value
-        raw_stop = _number(iterator, "stop").value
+        start = _int_field(iterator, "next").value
+        raw_stop = _int_field(iterator, "stop").value
         stop = None if raw_stop == -1 else raw_stop
-        step = _number(iterator, "step").value
-        return cls, (source, start, stop, step), _number(iterator, "taken").value
-    return cls, (_object(iterator, "function"), source)
+        step = _int_field(iterator, "step").value
+        return cls, (source, start, stop, step), _int_field(iterator, "taken").value
+    return cls, (_object_field(iterator, "function"), source)
 
 
 def set_state(iterator: Any, state: Any) -> None:
@@ -73,10 +73,10 @@ def set_state(iterator: Any, state: Any) -> None:
     elif not _has_known_layout():
         raise TypeError(f"the position of {cls.__name__} cannot be set")
     elif cls is itertools.islice:
-        _number(iterator, "taken").value = state
+        _int_field(iterator, "taken").value = state
     elif cls is itertools.chain and all(hasattr(type(source), "__next__") for source in state):
         for name, value in zip(_FIELDS[cls], state, strict=False):
-            frames.write_pointer(_address(iterator, name), value)
+            frames.write_pointer(_field_address(iterator, name), value)
     elif cls is itertools.cycle and type(state[0]) is list:
         _set_cycle(iterator, *state)
     else:
@@ -84,20 +84,20 @@ def set_state(iterator: Any, state: Any) -> None:
 
 
 def _reduce_cycle(cycle: object, source: object) -> tuple[Any, ...]:
-    saved = _object(cycle, "saved")
+    saved = _object_field(cycle, "saved")
     if source is not MISSING:
         return itertools.cycle, (source,), (saved, False)
     rest = iter(saved)
-    rest.__setstate__(_number(cycle, "index").value)
+    rest.__setstate__(_int_field(cycle, "index").value)
     return itertools.cycle, (rest,), (saved, True)
 
 
 def _set_cycle(cycle: object, saved: list[object], is_complete: bool) -> None:
-    frames.write_pointer(_address(cycle, "saved"), saved)
+    frames.write_pointer(_field_address(cycle, "saved"), saved)
     if is_complete:
-        remaining = _object(cycle, "source").__length_hint__()
-        frames.write_pointer(_address(cycle, "source"), MISSING)
-        _number(cycle, "index").value = (len(saved) - remaining) % max(1, len(saved))
+        remaining = _object_field(cycle, "source").__length_hint__()
+        frames.write_pointer(_field_address(cycle, "source"), MISSING)
+        _int_field(cycle, "index").value = (len(saved) - remaining) % max(1, len(saved))
 
 
 def _arguments_of_count(count: object) -> tuple[object, ...]:
@@ -108,16 +108,16 @@ def _arguments_of_count(count: object) -> tuple[object, ...]:
         raise TypeError("the position of an itertools.count can only be read if it counts built-in numbers") from error
 
 
-def _address(iterator: object, name: str) -> int:
-    return id(iterator) + object.__basicsize__ + _FIELDS[type(iterator)].index(name) * _WORD
+def _field_address(iterator: object, name: str) -> int:
+    return id(iterator) + object.__basicsize__ + _FIELDS[type(iterator)].index(name) * _WORD_BYTES
 
 
-def _number(iterator: object, name: str) -> ctypes.c_ssize_t:
-    return ctypes.c_ssize_t.from_address(_address(iterator, name))
+def _int_field(iterator: object, name: str) -> ctypes.c_ssize_t:
+    return ctypes.c_ssize_t.from_address(_field_address(iterator, name))
 
 
-def _object(iterator: object, name: str) -> Any:
-    return frames.read_pointer(_address(iterator, name))
+def _object_field(iterator: object, name: str) -> Any:
+    return frames.read_pointer(_field_address(iterator, name))
 
 
 @functools.cache
@@ -144,7 +144,7 @@ def _has_known_layout() -> bool:
         itertools.filterfalse(abs, source): [id(abs), id(source)],
     }
     for probe, expected_words in expected.items():
-        words = [_number(probe, name).value for name in _FIELDS[type(probe)]]
+        words = [_int_field(probe, name).value for name in _FIELDS[type(probe)]]
         if words != expected_words:
             return False
     return True

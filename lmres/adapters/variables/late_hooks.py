@@ -19,8 +19,8 @@ PREFIX = "late hook "
 """Begins the attribute names of these hooks in a graph."""
 MAX_COPIES = 3
 """Of one hook. A library may add it again in each step, as TRL's DPO does. If that matters, a repeated step differs."""
-OF_TENSORS = ("_backward_hooks", "_post_accumulate_grad_hooks")
-OF_MODULES_AND_OPTIMIZERS = {
+TENSOR_HOOK_TABLES = ("_backward_hooks", "_post_accumulate_grad_hooks")
+HOOK_TABLES = {
     "_forward_pre_hooks": "forward pre-hook",
     "_forward_hooks": "forward hook",
     "_backward_pre_hooks": "backward pre-hook",
@@ -28,7 +28,7 @@ OF_MODULES_AND_OPTIMIZERS = {
     "_optimizer_step_pre_hooks": "step pre-hook",
     "_optimizer_step_post_hooks": "step hook",
 }
-_WITH_ADAPTER = ("torch", "deepspeed", "megatron")
+_PACKAGES_WITH_ADAPTER = ("torch", "deepspeed", "megatron")
 """The hooks of these packages lead to internals that their adapters capture."""
 _first_late_id: int | None = None
 
@@ -39,7 +39,7 @@ def end_setup() -> None:
     _first_late_id = RemovableHandle.next_id
 
 
-def find(attributes: dict[str, Any], is_shown: Callable[[object], bool]) -> dict[str, tuple[dict[int, object], int]]:
+def find(attributes: dict[str, Any], is_in_graph: Callable[[object], bool]) -> dict[str, tuple[dict[int, object], int]]:
     """Return the late hooks of a module and its parameters, or of an optimizer.
 
     Args:
@@ -56,7 +56,7 @@ def find(attributes: dict[str, Any], is_shown: Callable[[object], bool]) -> dict
         copies: Counter[str] = Counter()
         for key, hook in reversed(hooks.items()):
             is_late = type(key) is int and key >= _first_late_id
-            if not is_late or not _may_hold_state(hook) or (table_name in attributes and is_shown(hook)):
+            if not is_late or not _may_hold_state(hook) or (table_name in attributes and is_in_graph(hook)):
                 continue
             name = getattr(definition_of(hook), "__name__", "")
             copies[name] += 1
@@ -75,11 +75,11 @@ def definition_of(hook: object) -> object:
 
 
 def _hook_tables(attributes: dict[str, Any]) -> Iterator[tuple[str, dict[int, object]]]:
-    for table_name in OF_MODULES_AND_OPTIMIZERS:
+    for table_name in HOOK_TABLES:
         if attributes.get(table_name):
             yield table_name, attributes[table_name]
     for name, parameter in attributes.get("_parameters", {}).items():
-        for table_name in OF_TENSORS:
+        for table_name in TENSOR_HOOK_TABLES:
             if hooks := getattr(parameter, table_name, None):
                 yield f"{name}.{table_name}", hooks
 
@@ -88,4 +88,4 @@ def _may_hold_state(hook: object) -> bool:
     if type(hook) is types.FunctionType and not (hook.__closure__ or hook.__defaults__):
         return False
     module = str(definition_of(hook).__module__)
-    return is_walked(module) and module.partition(".")[0] not in _WITH_ADAPTER
+    return is_walked(module) and module.partition(".")[0] not in _PACKAGES_WITH_ADAPTER

@@ -13,13 +13,13 @@ from typing import Any
 
 import torch
 
-from lmres.adapters.spi.outside import inner_code
-from lmres.adapters.variables.frames import MISSING, contents
-from lmres.adapters.variables.scopes import is_own_module, stack
+from lmres.adapters.spi.side_effects import nested_code
+from lmres.adapters.variables.frames import MISSING, cell_contents
+from lmres.adapters.variables.scopes import is_user_module, program_stack
 from lmres.system.classes import subclasses
 
-_OF_PYTHON = frozenset({"builtins", "collections", "types", "argparse", "dataclasses"})
-_OF_TORCH = (
+_WALKED_STDLIB_MODULES = frozenset({"builtins", "collections", "types", "argparse", "dataclasses"})
+_WALKED_TORCH_MODULES = (
     "torch.nn",
     "torch.optim",
     "torch.utils.data",
@@ -29,16 +29,16 @@ _OF_TORCH = (
     "torch.distributed.algorithms.ddp_comm_hooks",
     "torch.distributed.algorithms.model_averaging",
 )
-_NOT_OF_TORCH = ("torch.nn.parallel", "torch.utils.data._utils", "torch.utils.data.datapipes")
-REPORTERS = frozenset(
+_EXCLUDED_TORCH_MODULES = ("torch.nn.parallel", "torch.utils.data._utils", "torch.utils.data.datapipes")
+LOGGING_PACKAGES = frozenset(
     {
         *("tqdm", "rich", "loguru", "structlog", "absl", "colorama", "click", "typer", "hydra", "psutil", "pynvml"),
         *("tensorboard", "tensorboardX", "wandb", "mlflow", "clearml", "comet_ml", "neptune", "aim", "swanlab"),
         *("trackio", "opentelemetry", "prometheus_client", "matplotlib"),
     }
 )
-LEFT_OUT = {
-    *REPORTERS,
+EXCLUDED_MODULES = {
+    *LOGGING_PACKAGES,
     *("lmres", "numpy", "scipy", "pandas", "pyarrow", "datasets", "h5py", "lmdb", "PIL", "cv2"),
     *("tokenizers", "tiktoken", "sentencepiece", "regex", "jinja2", "yaml", "triton", "sympy", "typing_extensions"),
     *("fsspec", "s3fs", "gcsfs", "adlfs", "boto3", "botocore", "s3transfer", "aiobotocore", "google", "azure"),
@@ -47,8 +47,8 @@ LEFT_OUT = {
 }
 """Packages whose objects are not walked. They hold connections, files and threads of one process, or only report. An
 adapter may add modules of its framework."""
-_COMPUTING = ("torch.nn.functional", "torch.utils.data._utils.collate", "math")
-_OPERATOR = "torch:_VariableFunctionsClass."
+_MATH_MODULES = ("torch.nn.functional", "torch.utils.data._utils.collate", "math")
+_OPERATOR_PREFIX = "torch:_VariableFunctionsClass."
 _PLAIN_TYPES = {f"builtins:{cls.__name__}": cls for cls in (int, float, bool, str, list, dict, set, tuple)}
 
 
@@ -56,14 +56,14 @@ _PLAIN_TYPES = {f"builtins:{cls.__name__}": cls for cls in (int, float, bool, st
 def is_walked(module: str) -> bool:
     """Return whether the objects of this module's classes are walked."""
     package = module.partition(".")[0]
-    if is_own_module(module) and package not in LEFT_OUT:
+    if is_user_module(module) and package not in EXCLUDED_MODULES:
         return True
     if package in sys.stdlib_module_names:
-        return module in _OF_PYTHON
+        return module in _WALKED_STDLIB_MODULES
     if package == "torch":
-        return module.startswith(_OF_TORCH) and not module.startswith(_NOT_OF_TORCH)
+        return module.startswith(_WALKED_TORCH_MODULES) and not module.startswith(_EXCLUDED_TORCH_MODULES)
     parts = module.split(".")
-    return LEFT_OUT.isdisjoint(".".join(parts[:count]) for count in range(1, len(parts) + 1))
+    return EXCLUDED_MODULES.isdisjoint(".".join(parts[:count]) for count in range(1, len(parts) + 1))
 
 
 def label_of(named: object) -> str:
@@ -74,7 +74,7 @@ def label_of(named: object) -> str:
 def find(label: str) -> Any:
     """Return the class or function of this name, if its module is imported and walked."""
     module, _, name = label.partition(":")
-    if is_walked(module) or module in _COMPUTING:
+    if is_walked(module) or module in _MATH_MODULES:
         target = sys.modules.get(module, MISSING)
     else:
         target = MISSING
@@ -90,12 +90,12 @@ def find_class(label: str) -> object:
     """Return what ``find`` does, or else the only class of this name: a function may have made it."""
     cls = find(label)
     if cls is MISSING and is_walked(label.partition(":")[0]):
-        return _search(label)
+        return _search_class(label)
     return cls
 
 
 @functools.cache
-def _search(label: str) -> object:
+def _search_class(label: str) -> object:
     name = label.partition(":")[2]
     candidates = [cls for cls in subclasses(object) if cls.__qualname__ == name and label_of(cls) == label]
     # A function defines its class again in each call. They are interchangeable if they have bound the same values.
@@ -115,13 +115,13 @@ def _bound_values(kind: type) -> tuple[object, ...]:
         if type(function) is types.FunctionType:
             bound.append(function.__code__)
             bound.extend(function.__defaults__ or ())
-            bound.extend(map(contents, function.__closure__ or ()))
+            bound.extend(map(cell_contents, function.__closure__ or ()))
         elif not name.startswith(("__", "_abc_")):
             bound.append(member)
     return tuple(id(value) for value in bound if value is not kind)
 
 
-forget_classes = _search.cache_clear
+clear_class_cache = _search_class.cache_clear
 
 
 def _unbound(member: Any) -> Any:
@@ -141,13 +141,13 @@ def _package(label: str) -> str:
 
 def _may_be_called(label: str, libraries: Collection[str]) -> bool:
     module = label.partition(":")[0]
-    return is_own_module(module) or module in _COMPUTING or (_package(label) in libraries and is_walked(module))
+    return is_user_module(module) or module in _MATH_MODULES or (_package(label) in libraries and is_walked(module))
 
 
 def find_callable(label: str, libraries: Collection[str] = ()) -> object:
     """Return what ``find`` does, if a state may put it where the program calls it."""
-    if label.startswith(_OPERATOR) and not label.endswith("from_file"):
-        operator = vars(torch).get(label.removeprefix(_OPERATOR))
+    if label.startswith(_OPERATOR_PREFIX) and not label.endswith("from_file"):
+        operator = vars(torch).get(label.removeprefix(_OPERATOR_PREFIX))
         return operator if label_of(operator) == label else MISSING
     if _may_be_called(label, libraries):
         return find(label)
@@ -170,9 +170,9 @@ def new_closure(label: str, code_label: str, libraries: Collection[str]) -> obje
     if module is None or not _may_be_called(code_label, libraries):
         return MISSING
 
-    outer_codes = {frame.f_code for frame in stack(sys._getframe()) if frame.f_globals is vars(module)}
+    outer_codes = {frame.f_code for frame in program_stack(sys._getframe()) if frame.f_globals is vars(module)}
     outer_codes.update(function.__code__ for function in _functions(vars(module), module.__name__))
-    inner_codes = {code for outer_code in outer_codes for code in inner_code(outer_code)}
+    inner_codes = {code for outer_code in outer_codes for code in nested_code(outer_code)}
 
     matches = []
     for code in inner_codes:
@@ -188,8 +188,8 @@ def new_closure(label: str, code_label: str, libraries: Collection[str]) -> obje
     return closure
 
 
-def _functions(held: Mapping[str, object], module: str, depth: int = 2) -> Iterator[types.FunctionType]:
-    for member in list(held.values()):
+def _functions(namespace: Mapping[str, object], module: str, depth: int = 2) -> Iterator[types.FunctionType]:
+    for member in list(namespace.values()):
         function = _unbound(member)
         if type(function) is types.FunctionType and function.__globals__.get("__name__") == module:
             yield function

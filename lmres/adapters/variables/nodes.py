@@ -22,14 +22,14 @@ PartKey: TypeAlias = str | int | tuple[Atom]
 
 NUMBERS = frozenset({type(None), bool, int, float})
 ATOMS = NUMBERS | {str}
-MAX_TEXT = 1024
+MAX_INLINE_CHARS = 1024
 """A longer text gets a node."""
-BESIDE = "<"
+SYNTHETIC_PREFIX = "<"
 """Begins the attributes of the first node that are no scopes, such as the list of the optimizers."""
 _LARGE_INT = 1
-_ODD_TEXT = 2
+_SURROGATE_STRING = 2
 _T = TypeVar("_T")
-_RECORDS = ("builtins:dict", "builtins:list")
+_RECORD_LABELS = ("builtins:dict", "builtins:list")
 
 
 class Kind(enum.IntEnum):
@@ -82,13 +82,13 @@ class GraphNode(msgspec.Struct, array_like=True):
     def parts(self) -> dict[Any, Any]:
         """Return the attributes by name, and the items by ``(key,)``, or by position if the key is no atom."""
         parts: dict[Any, Any] = dict(zip(self.names, self.values, strict=True))
-        parts.update(zip(self.places(), self.items, strict=True))
+        parts.update(zip(self.item_keys(), self.items, strict=True))
         return parts
 
-    def set_parts(self, places: Container[object], part: Part) -> None:
+    def set_parts(self, keys: Container[object], part: Part) -> None:
         """Put a part into these places, which are keys of ``parts``."""
-        self.values = [part if name in places else old for name, old in zip(self.names, self.values, strict=True)]
-        self.items = [part if key in places else old for key, old in zip(self.places(), self.items, strict=True)]
+        self.values = [part if name in keys else old for name, old in zip(self.names, self.values, strict=True)]
+        self.items = [part if key in keys else old for key, old in zip(self.item_keys(), self.items, strict=True)]
 
     @property
     def is_record(self) -> bool:
@@ -97,11 +97,11 @@ class GraphNode(msgspec.Struct, array_like=True):
 
     @property
     def is_plain(self) -> bool:
-        if self.kind is not Kind.OBJECT or self.label not in _RECORDS or self.data is not None:
+        if self.kind is not Kind.OBJECT or self.label not in _RECORD_LABELS or self.data is not None:
             return False
         return list not in map(type, self.items) and list not in map(type, self.keys or ())
 
-    def places(self) -> Sequence[PartKey]:
+    def item_keys(self) -> Sequence[PartKey]:
         if self.keys is None:
             return range(len(self.items))
         return [(key,) if type(key) in ATOMS else position for position, key in enumerate(self.keys)]
@@ -114,14 +114,14 @@ def is_node(part: object) -> TypeIs[list[int]]:
     return type(part) is list
 
 
-def same(a: object, b: object) -> bool:
+def same_value(a: object, b: object) -> bool:
     """Return whether two plain values are equal and of the same type. NaN equals NaN."""
     if isinstance(a, (list, tuple)) and isinstance(b, (list, tuple)):
-        return len(a) == len(b) and all(map(same, a, b))
+        return len(a) == len(b) and all(map(same_value, a, b))
     return type(a) is type(b) and bool(a == b or (a != a and b != b))  # noqa: PLR0124
 
 
-def below(graph: Graph, part: Part, path: str = "") -> Iterator[tuple[str, GraphNode]]:
+def reachable_nodes(graph: Graph, part: Part, path: str = "") -> Iterator[tuple[str, GraphNode]]:
     """Yield each node that can be reached from this part, with the shortest path to it. What lies in the iterator of a
     data loader is left out, since the loader has other ways to its place."""
     if not is_node(part):
@@ -139,19 +139,19 @@ def below(graph: Graph, part: Part, path: str = "") -> Iterator[tuple[str, Graph
             pending += [(path_of(path, node, key), child) for key, child in node.parts().items() if is_node(child)]
 
 
-def path_of(path: str, node: GraphNode, place: PartKey) -> str:
+def path_of(path: str, node: GraphNode, part_key: PartKey) -> str:
     """Return the name of a part in messages."""
-    if type(place) is str:
+    if type(part_key) is str:
         if path:
-            name = place.lstrip("./:")
+            name = part_key.lstrip("./:")
         else:
-            name = place.removeprefix("__main__").lstrip(":") + " "
+            name = part_key.removeprefix("__main__").lstrip(":") + " "
         return f"{path}.{name}".replace(" .", ".").lstrip(".")
     if node.kind in (Kind.SCOPE, Kind.GENERATOR):
         return f"{path}.<loop>".replace(" .", ".").lstrip(".")
     if node.kind is Kind.ITERATOR:
         return path
-    key = place[0] if type(place) is tuple else place
+    key = part_key[0] if type(part_key) is tuple else part_key
     return f"{path}[{key!r}]"
 
 
@@ -160,15 +160,15 @@ def encode(value: object) -> bytes:
     try:
         return msgspec.msgpack.encode(value)
     except (OverflowError, UnicodeEncodeError):
-        return msgspec.msgpack.encode(_spelled(value))
+        return msgspec.msgpack.encode(_with_extensions(value))
 
 
 def decode(data: bytes | memoryview, kind: type[_T]) -> _T:
     """Raises MsgspecError."""
-    return msgspec.msgpack.decode(data, type=kind, ext_hook=_unspelled)
+    return msgspec.msgpack.decode(data, type=kind, ext_hook=_decode_extension)
 
 
-def _spelled(value: object) -> object:
+def _with_extensions(value: object) -> object:
     """Replace the numbers and texts for which MessagePack has no room."""
     if type(value) is int and not -(1 << 63) <= value < 1 << 64:
         return msgspec.msgpack.Ext(_LARGE_INT, hex(value).encode())
@@ -176,17 +176,17 @@ def _spelled(value: object) -> object:
         raw = value.encode(errors="surrogatepass")
         if raw == value.encode(errors="ignore"):
             return value
-        return msgspec.msgpack.Ext(_ODD_TEXT, raw)
+        return msgspec.msgpack.Ext(_SURROGATE_STRING, raw)
     if isinstance(value, msgspec.Struct):
-        return list(map(_spelled, msgspec.structs.astuple(value)))
+        return list(map(_with_extensions, msgspec.structs.astuple(value)))
     if type(value) is dict:
-        return {key: _spelled(item) for key, item in value.items()}
+        return {key: _with_extensions(item) for key, item in value.items()}
     if isinstance(value, (list, tuple)):
-        return list(map(_spelled, value))
+        return list(map(_with_extensions, value))
     return value
 
 
-def _unspelled(code: int, data: memoryview) -> int | str:
+def _decode_extension(code: int, data: memoryview) -> int | str:
     if code == _LARGE_INT:
         return int(bytes(data), 16)
     return bytes(data).decode(errors="surrogatepass")

@@ -2,11 +2,11 @@
 
 from collections.abc import Collection, Iterator
 
-from lmres.adapters.variables.names import LEFT_OUT, REPORTERS, is_walked
+from lmres.adapters.variables.names import EXCLUDED_MODULES, LOGGING_PACKAGES, is_walked
 from lmres.adapters.variables.nodes import Graph, GraphNode, Kind, Part, is_node
 
-_WITHOUT_STATE = {
-    *REPORTERS,
+_STATELESS_PACKAGES = {
+    *LOGGING_PACKAGES,
     *("lmres", "torch", "builtins", "typing", "types", "functools", "operator", "contextlib", "weakref", "re"),
     *("logging", "warnings", "threading", "_thread", "_io", "time", "os", "pathlib", "argparse", "signal"),
     *("csv", "_csv", "json", "datetime", "inspect", "abc", "tempfile", "unittest", "_struct"),
@@ -19,8 +19,8 @@ _MAX_OBJECT_DEPTH = 2
 
 def exclude_modules(modules: Collection[str]) -> None:
     """Leave the objects of these modules out of object graphs, and do not report those of their packages as opaque."""
-    LEFT_OUT.update(modules)
-    _WITHOUT_STATE.update(module.partition(".")[0] for module in modules)
+    EXCLUDED_MODULES.update(modules)
+    _STATELESS_PACKAGES.update(module.partition(".")[0] for module in modules)
     is_walked.cache_clear()
 
 
@@ -34,14 +34,14 @@ def is_opaque(node: GraphNode) -> bool:
     package = node.label.partition(":")[0].partition(".")[0]
     if package == "concurrent" and node.label.endswith("Executor"):  # what it works on is in its futures
         return False
-    return node.kind in (Kind.UNKNOWN, Kind.INERT) and bool(package) and package not in _WITHOUT_STATE
+    return node.kind in (Kind.UNKNOWN, Kind.INERT) and bool(package) and package not in _STATELESS_PACKAGES
 
 
-def inside(graph: Graph, part: Part, known: Collection[int] = ()) -> Iterator[tuple[int, bool]]:
+def iter_upstream(graph: Graph, part: Part, skipped: Collection[int] = ()) -> Iterator[tuple[int, bool]]:
     """Yield an iterator and the nodes from which it may take its items, each with whether a generator holds it.
     ``known``: nodes that are left out."""
     pending = [(part, _MAX_OBJECT_DEPTH, False)]
-    seen = set(known)
+    seen = set(skipped)
     while pending:
         part, depth, is_in_generator = pending.pop()
         if not is_node(part) or part[0] in seen:
@@ -58,10 +58,10 @@ def inside(graph: Graph, part: Part, known: Collection[int] = ()) -> Iterator[tu
             pending += [(child, depth, is_in_generator) for child in (*node.values, *node.items)]
 
 
-def hides(graph: Graph, part: Part, known: Collection[int] = ()) -> bool:
+def has_opaque_source(graph: Graph, part: Part, restored: Collection[int] = ()) -> bool:
     """Return whether an iterator cannot be written: it takes its items from something that cannot be seen into, such as
     a queue, or the reader of a later shard. ``known``: nodes that are at their places."""
-    for index, is_in_generator in inside(graph, part, known):
+    for index, is_in_generator in iter_upstream(graph, part, restored):
         node = graph[index]
         if node.kind is Kind.HIDDEN:
             return True
@@ -70,9 +70,9 @@ def hides(graph: Graph, part: Part, known: Collection[int] = ()) -> bool:
     return False
 
 
-def may_hide(graph: Graph, part: Part) -> bool:
+def may_have_opaque_source(graph: Graph, part: Part) -> bool:
     """Return whether ``hides`` may become true later, when the iterator has replaced an object that it holds now."""
-    for index, is_in_generator in inside(graph, part):
+    for index, is_in_generator in iter_upstream(graph, part):
         node = graph[index]
         if node.kind is Kind.HIDDEN or (is_in_generator and is_opaque(node)):
             return True

@@ -13,15 +13,19 @@ from types import CodeType, FrameType, ModuleType
 from typing import Any
 
 from lmres.adapters.variables import frames
-from lmres.adapters.variables.bytecode import flow_of
+from lmres.adapters.variables.bytecode import control_flow
 from lmres.adapters.variables.nodes import Graph, Kind, is_node, path_of
 
-OF_ANYONE = ("builtins", "collections", "types", "argparse", "itertools", "")
+GENERIC_MODULES = ("builtins", "collections", "types", "argparse", "itertools", "")
 """The objects of these modules belong to whoever holds them."""
-_INSTALLED = ["site-packages/", "dist-packages/"]
-_FOREIGN = (f"{sysconfig.get_path('stdlib')}/", f"{sysconfig.get_path('platstdlib')}/", f"{Path(__file__).parents[2]}/")
-_MACHINERY = frozenset({"torch", "lmres", *sys.stdlib_module_names})
-_NOT_OF_PROGRAM = re.compile(r"__(.*__|.*_\d+|(import|compiled_fn)_.*)|.*_\d{8,}_c\d+")
+_INSTALL_DIRS = ["site-packages/", "dist-packages/"]
+_SYSTEM_DIRS = (
+    f"{sysconfig.get_path('stdlib')}/",
+    f"{sysconfig.get_path('platstdlib')}/",
+    f"{Path(__file__).parents[2]}/",
+)
+_INTERNAL_PACKAGES = frozenset({"torch", "lmres", *sys.stdlib_module_names})
+_GENERATED_GLOBAL = re.compile(r"__(.*__|.*_\d+|(import|compiled_fn)_.*)|.*_\d{8,}_c\d+")
 """Python's own globals, and those that ``torch.compile`` adds. The next process compiles again, and fails if it finds
 one of these names taken."""
 Calls = tuple[tuple[CodeType, int], ...]
@@ -30,40 +34,40 @@ _setup_calls: Calls = ()
 
 
 @functools.cache
-def is_program(filename: str) -> bool:
+def is_user_file(filename: str) -> bool:
     """Return whether a source file is the user's own: not part of an installed package, of Python or of lmres."""
-    is_foreign = filename.startswith("<frozen") or any(folder in filename for folder in _INSTALLED)
-    return not is_foreign and not os.path.abspath(filename).startswith(_FOREIGN)  # noqa: PTH100
+    is_foreign = filename.startswith("<frozen") or any(folder in filename for folder in _INSTALL_DIRS)
+    return not is_foreign and not os.path.abspath(filename).startswith(_SYSTEM_DIRS)  # noqa: PTH100
 
 
 @functools.lru_cache(maxsize=1 << 16)
-def _is_not_of_program(name: str) -> bool:
-    return _NOT_OF_PROGRAM.fullmatch(name) is not None
+def _is_generated_global(name: str) -> bool:
+    return _GENERATED_GLOBAL.fullmatch(name) is not None
 
 
-def is_own_module(name: str) -> bool:
+def is_user_module(name: str) -> bool:
     source = getattr(sys.modules.get(name), "__dict__", {}).get("__file__")
-    return name == "__main__" or (isinstance(source, str) and source.endswith(".py") and is_program(source))
+    return name == "__main__" or (isinstance(source, str) and source.endswith(".py") and is_user_file(source))
 
 
-def leave_out(package: ModuleType) -> None:
+def treat_as_installed(package: ModuleType) -> None:
     """Treat a framework like an installed package, also if its source lies beside the program."""
-    _INSTALLED.extend(f"{folder}/" for folder in package.__path__)
-    is_program.cache_clear()
+    _INSTALL_DIRS.extend(f"{folder}/" for folder in package.__path__)
+    is_user_file.cache_clear()
 
 
 def module_of(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__"))
 
 
-def stack(frame: FrameType | None) -> list[FrameType]:
+def program_stack(frame: FrameType | None) -> list[FrameType]:
     """Return the frames of the program and of its libraries up to this one, outermost first. Those of Python, torch
     and lmres are left out, and so is whatever has started the main module."""
     program_frames = []
     while frame is not None:
         module = module_of(frame)
         source = frame.f_code.co_filename
-        if module.partition(".")[0] not in _MACHINERY or (not source.startswith("<") and is_program(source)):
+        if module.partition(".")[0] not in _INTERNAL_PACKAGES or (not source.startswith("<") and is_user_file(source)):
             program_frames.append(frame)
             if module == "__main__" and frame.f_code.co_name == "<module>":
                 break
@@ -107,7 +111,7 @@ class Scope:
 
     def variables(self) -> dict[str, Any]:
         if self.names is not None:
-            return {name: value for name, value in list(self.names.items()) if not _is_not_of_program(name)}
+            return {name: value for name, value in list(self.names.items()) if not _is_generated_global(name)}
         assert self.frame is not None
         return frames.variables(self.frame)
 
@@ -123,7 +127,7 @@ class Scope:
         """Whether a loop runs that assigns variables. One that only retries a call is no part of a training."""
         if self.frame is None or self.is_of_setup:
             return False
-        assigned, _ = flow_of(self.frame.f_code).variables(self.frame.f_lasti)
+        assigned, _ = control_flow(self.frame.f_code).assigned_and_dead(self.frame.f_lasti)
         return bool(assigned)
 
 
@@ -138,11 +142,11 @@ def scope_of(frame: FrameType) -> Scope:
     return Scope(frame, names)
 
 
-def scopes(frame: FrameType | None, *, of_set_up: bool = False, setup_calls: Calls | None = None) -> dict[str, Scope]:
+def scopes(frame: FrameType | None, *, setup_only: bool = False, setup_calls: Calls | None = None) -> dict[str, Scope]:
     """Return the scopes up to this frame, by names that the next process has too. ``of_set_up``: without the functions
     that a loop has called. ``setup_calls``: in place of those from ``set_setup_calls``."""
     by_name: dict[str, Scope] = {}
-    running = stack(frame)
+    running = program_stack(frame)
     is_called_by_loop = False
     if setup_calls is None:
         setup_frames = setup_depth(running)
@@ -160,16 +164,16 @@ def scopes(frame: FrameType | None, *, of_set_up: bool = False, setup_calls: Cal
             name += "'"
         if not is_called_by_loop:
             by_name[name] = scope
-            is_called_by_loop = of_set_up and scope.is_in_loop
+            is_called_by_loop = setup_only and scope.is_in_loop
 
-    user_globals = (caller.f_globals for caller in running if is_program(caller.f_code.co_filename))
-    for namespace in (*user_globals, *_own_modules(len(sys.modules), sys.modules.get("__main__"))):
+    user_globals = (caller.f_globals for caller in running if is_user_file(caller.f_code.co_filename))
+    for namespace in (*user_globals, *_user_module_globals(len(sys.modules), sys.modules.get("__main__"))):
         by_name.setdefault(str(namespace.get("__name__")), Scope(None, namespace))
     return by_name
 
 
 @functools.lru_cache(maxsize=1)
-def _own_modules(count: int, main: object) -> Sequence[dict[str, object]]:
+def _user_module_globals(count: int, main: object) -> Sequence[dict[str, object]]:
     """Return the globals of the modules in the folder of the main module, or below it. ``count``: the number of
     imported modules, so that they are searched again after an import."""
     main_file = getattr(main, "__file__", None)
@@ -182,16 +186,16 @@ def _own_modules(count: int, main: object) -> Sequence[dict[str, object]]:
         if type(module) is not ModuleType:
             continue
         source = vars(module).get("__file__")
-        if isinstance(source, str) and is_program(source) and os.path.abspath(source).startswith(folder):  # noqa: PTH100
+        if isinstance(source, str) and is_user_file(source) and os.path.abspath(source).startswith(folder):  # noqa: PTH100
             namespaces.append(vars(module))
     return namespaces
 
 
-def own_paths(graph: Graph) -> dict[int, str]:
+def user_object_paths(graph: Graph) -> dict[int, str]:
     """Return the shortest path to each of the program's scopes, and to the objects that they hold by name: those of the
     program's own classes, and plain containers."""
     roots = graph[0].parts().items()
-    paths = {part[0]: name for name, part in roots if is_node(part) and is_own_module(name.partition(":")[0])}
+    paths = {part[0]: name for name, part in roots if is_node(part) and is_user_module(name.partition(":")[0])}
     pending = list(paths)
     for index in pending:  # the list grows
         for key, part in graph[index].parts().items():
@@ -200,7 +204,7 @@ def own_paths(graph: Graph) -> dict[int, str]:
             child_index = part[0]
             node = graph[child_index]
             module = node.label.partition(":")[0]
-            if node.kind is Kind.OBJECT and (module in OF_ANYONE or is_own_module(module)):
+            if node.kind is Kind.OBJECT and (module in GENERIC_MODULES or is_user_module(module)):
                 paths[child_index] = path_of(paths[index], graph[index], key)
                 pending.append(child_index)
     return paths

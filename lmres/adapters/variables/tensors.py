@@ -9,18 +9,18 @@ from typing import Any, NamedTuple
 
 import torch
 
-from lmres.adapters.capture.arriving import Guess
-from lmres.adapters.capture.tensors import NAMES, as_bytes, is_freed, local, spec_of
+from lmres.adapters.capture.async_reads import DeviceAssumption
+from lmres.adapters.capture.tensors import DTYPE_NAMES, as_bytes, is_freed, shard_spec_of, to_local
 from lmres.adapters.capture.transfer import stack_into, to_host
 from lmres.adapters.variables.baseline import Baseline, digest_of_array
 from lmres.adapters.variables.names import label_of
 from lmres.adapters.variables.nodes import GraphNode, Kind
 from lmres.errors import CaptureError
 
-FIRST_BYTES = 1 << 17
+MAX_BASELINE_BYTES = 1 << 17
 """So much of the constant tensors, and of the arrays, is kept in the baseline."""
-BUNDLED_FROM = 16
-BUNDLED_BYTES = 1 << 16
+MIN_BUNDLE_TENSORS = 16
+MAX_BUNDLED_BYTES = 1 << 16
 """So many tensors of one shape and at most this size become one item, since each item costs time."""
 
 
@@ -33,10 +33,10 @@ class ValueSource(enum.IntEnum):
     VIEW = 3  # in the tensor that is the node's item; ``where``: strides and offset
 
 
-class Described(NamedTuple):
+class TensorNodeData(NamedTuple):
     """The ``data`` of a tensor's or an array's node. ``grad``: 1 if it requires a gradient, 2 if it has a graph."""
 
-    holds: ValueSource
+    source: ValueSource
     where: Any
     shape: list[int]
     dtype: str
@@ -61,31 +61,31 @@ REQUIRES_GRAD = 1
 HAS_GRAD_FN = 2
 
 
-class Tensors:
+class TensorCollector:
     """Describes the tensors and arrays of one walk. ``walk`` explains the arguments."""
 
     def __init__(
         self,
         baseline: Baseline,
-        kept: Sequence[tuple[torch.Tensor, object]],
+        model_tensors: Sequence[tuple[torch.Tensor, object]],
         scratch: Iterable[torch.Tensor],
-        guesses: list[Guess] | None,
+        guesses: list[DeviceAssumption] | None,
     ) -> None:
         self._baseline = baseline
         self._guesses = guesses
-        self._is_first = not baseline.graph
-        self._room = FIRST_BYTES
-        self._room_for_arrays = FIRST_BYTES
-        self._kept = kept
-        self._kept_ids = {id(tensor): where for tensor, where in kept}
-        self._scratch = {_storage(tensor) for tensor in scratch}
+        self._is_baseline = not baseline.graph
+        self._tensor_budget_bytes = MAX_BASELINE_BYTES
+        self._array_budget_bytes = MAX_BASELINE_BYTES
+        self._model_tensors = model_tensors
+        self._model_tensor_ids = {id(tensor): where for tensor, where in model_tensors}
+        self._scratch = {_storage_id(tensor) for tensor in scratch}
         self._by_storage: dict[int, list[torch.Tensor]] | None = None
         self._stored: list[tuple[GraphNode, torch.Tensor]] = []
 
     def describe(self, node: GraphNode, tensor: torch.Tensor) -> None:
         """Complete the node. It may get the tensor's base as an item."""
         where: object = None
-        is_from_loop = node.first is None and not self._is_first and id(tensor) not in self._kept_ids
+        is_from_loop = node.first is None and not self._is_baseline and id(tensor) not in self._model_tensor_ids
         if is_from_loop and _is_thin_subclass(tensor):
             with torch._C.DisableTorchFunctionSubclass():
                 plain = torch.Tensor.as_subclass(tensor, torch.Tensor).detach()
@@ -96,12 +96,12 @@ class Tensors:
                 node.values = list(vars(tensor).values())
             return
 
-        if id(tensor) in self._kept_ids:
+        if id(tensor) in self._model_tensor_ids:
             source = ValueSource.KEPT
-            where = self._kept_ids[id(tensor)]
-        elif not _has_values(tensor) or (self._scratch and _storage(tensor) in self._scratch):
-            can_ignore = node.first is not None or self._is_first or tensor.is_meta or is_freed(tensor)
-            if can_ignore or _storage(tensor) in self._scratch:
+            where = self._model_tensor_ids[id(tensor)]
+        elif not _has_values(tensor) or (self._scratch and _storage_id(tensor) in self._scratch):
+            can_ignore = node.first is not None or self._is_baseline or tensor.is_meta or is_freed(tensor)
+            if can_ignore or _storage_id(tensor) in self._scratch:
                 node.kind = Kind.INERT
             else:
                 node.kind = Kind.UNKNOWN
@@ -110,7 +110,7 @@ class Tensors:
             source = ValueSource.VIEW
             where = [list(tensor.stride()), tensor.storage_offset()]
             node.items = [base]
-        elif self._is_first:
+        elif self._is_baseline:
             source = ValueSource.CONSTANT
             where = self._baseline.add_tensor(tensor)
         elif node.first is not None and self._baseline.is_constant(tensor, self._guesses):
@@ -128,11 +128,20 @@ class Tensors:
         else:
             shape = list(tensor.shape)
         device = "cuda" if tensor.is_cuda else "cpu"
-        node.data = [int(source), where, shape, NAMES.get(tensor.dtype, ""), device, grad, is_parameter, is_sharded]
+        node.data = [
+            int(source),
+            where,
+            shape,
+            DTYPE_NAMES.get(tensor.dtype, ""),
+            device,
+            grad,
+            is_parameter,
+            is_sharded,
+        ]
 
         is_plain_constant = source == ValueSource.CONSTANT and type(tensor) is torch.Tensor
-        if self._is_first and is_plain_constant and tensor.nbytes <= self._room:
-            self._room -= tensor.nbytes
+        if self._is_baseline and is_plain_constant and tensor.nbytes <= self._tensor_budget_bytes:
+            self._tensor_budget_bytes -= tensor.nbytes
             node.data.append(as_bytes(to_host(tensor.detach())))
 
     def _base_of(self, tensor: torch.Tensor) -> torch.Tensor | None:
@@ -140,17 +149,17 @@ class Tensors:
         if type(tensor) is not torch.Tensor or not tensor.numel():
             return None
         base = tensor._base
-        if base is None or self._is_first or self._baseline.index_of(base) is None:
+        if base is None or self._is_baseline or self._baseline.index_of(base) is None:
             if self._by_storage is None:
                 self._by_storage = defaultdict(list)
-                for model_tensor, _ in self._kept:
+                for model_tensor, _ in self._model_tensors:
                     if (
                         type(model_tensor) in (torch.Tensor, torch.nn.Parameter)
                         and model_tensor.layout is torch.strided
                     ):
-                        self._by_storage[_storage(model_tensor)].append(model_tensor)
+                        self._by_storage[_storage_id(model_tensor)].append(model_tensor)
             base = None
-            for model_tensor in self._by_storage.get(_storage(tensor), ()):
+            for model_tensor in self._by_storage.get(_storage_id(tensor), ()):
                 if model_tensor.data_ptr() == tensor.data_ptr() and model_tensor.numel() >= tensor.numel():
                     base = model_tensor
                     break
@@ -158,13 +167,13 @@ class Tensors:
             return base
         return None
 
-    def join_views(self, parts: Mapping[int, list[int]]) -> None:
+    def link_views(self, parts: Mapping[int, list[int]]) -> None:
         """Let a tensor that the loop has made stay a view of another such one. ``parts``: of all objects, by id."""
         candidates = []
         for node, tensor in self._stored:
             is_new = node.first is None and node.kind is Kind.TENSOR and type(tensor) is torch.Tensor
             if is_new and tensor.layout is torch.strided and not tensor.requires_grad and id(tensor) in parts:
-                storage = _storage(tensor), tensor.untyped_storage().nbytes()
+                storage = _storage_id(tensor), tensor.untyped_storage().nbytes()
                 candidates.append((node, tensor, storage))
         if len({storage for _, _, storage in candidates}) == len(candidates):
             return
@@ -188,7 +197,7 @@ class Tensors:
     def describe_array(self, node: GraphNode, value: Any) -> None:
         is_numpy = not isinstance(value, (bytearray, array.array))
         if is_numpy and (value.dtype.hasobject or value.dtype.names or _is_mapped(value)):
-            if node.first is not None or self._is_first or _is_mapped(value):
+            if node.first is not None or self._is_baseline or _is_mapped(value):
                 node.kind = Kind.INERT
             else:
                 node.kind = Kind.UNKNOWN
@@ -205,13 +214,13 @@ class Tensors:
         if node.first is not None:
             initial = self._baseline.graph[node.first].data
         digest = None
-        if self._is_first or (initial and initial[SOURCE_FIELD] == ValueSource.CONSTANT):
+        if self._is_baseline or (initial and initial[SOURCE_FIELD] == ValueSource.CONSTANT):
             digest = digest_of_array(value)
-        if self._is_first or (initial and initial[WHERE_FIELD] == digest and initial[SHAPE_FIELD] == shape):
+        if self._is_baseline or (initial and initial[WHERE_FIELD] == digest and initial[SHAPE_FIELD] == shape):
             node.data = [int(ValueSource.CONSTANT), digest, shape, dtype]
-            if self._is_first and is_numpy and value.nbytes <= self._room_for_arrays:
-                self._room_for_arrays -= value.nbytes
-                node.data = [*Described(*node.data)._replace(raw=value.tobytes())]
+            if self._is_baseline and is_numpy and value.nbytes <= self._array_budget_bytes:
+                self._array_budget_bytes -= value.nbytes
+                node.data = [*TensorNodeData(*node.data)._replace(raw=value.tobytes())]
             return
 
         node.data = [int(ValueSource.STORED), None, shape, dtype]
@@ -219,7 +228,7 @@ class Tensors:
             if not (value.flags.c_contiguous and value.flags.writeable):
                 value = value.copy()
             value = value.reshape(-1).view("u1")
-        elif len(value) < BUNDLED_BYTES or isinstance(value, array.array):  # a view would keep it from growing
+        elif len(value) < MAX_BUNDLED_BYTES or isinstance(value, array.array):  # a view would keep it from growing
             value = bytearray(value)
         if len(value) == 0:
             raw = torch.empty(0)
@@ -227,13 +236,13 @@ class Tensors:
             raw = torch.frombuffer(value, dtype=torch.uint8)
         self._stored.append((node, raw))
 
-    def stored(self) -> tuple[dict[str, torch.Tensor], dict[str, list[torch.Tensor]]]:
+    def assign_names(self) -> tuple[dict[str, torch.Tensor], dict[str, list[torch.Tensor]]]:
         """Name the tensors to store. Return them, and the rows of the bundles that a device has yet to fill.
 
         Shards are numbered by themselves, so that they have the same names on all ranks."""
         groups: dict[Hashable, list[tuple[GraphNode, torch.Tensor]]] = defaultdict(list)
         for number, (node, tensor) in enumerate(self._stored):
-            is_small = type(tensor) is torch.Tensor and tensor.nbytes <= BUNDLED_BYTES
+            is_small = type(tensor) is torch.Tensor and tensor.nbytes <= MAX_BUNDLED_BYTES
             key = (tensor.shape, tensor.dtype, tensor.device) if is_small else number
             groups[key].append((node, tensor))
 
@@ -241,7 +250,7 @@ class Tensors:
         pending_rows: dict[str, list[torch.Tensor]] = {}
         shard_count = 0
         for group in groups.values():
-            if len(group) >= BUNDLED_FROM:
+            if len(group) >= MIN_BUNDLE_TENSORS:
                 name = f"bundle {len(by_name) - shard_count}"
                 rows = [tensor.detach() for _, tensor in group]
                 by_name[name] = self._bundle(rows)
@@ -251,7 +260,7 @@ class Tensors:
                     node.data[WHERE_FIELD] = [name, row]
                 continue
             for node, tensor in group:
-                if spec_of(tensor) is not None:
+                if shard_spec_of(tensor) is not None:
                     name = f"shard {shard_count}"
                     shard_count += 1
                 else:
@@ -289,13 +298,13 @@ def _is_thin_subclass(tensor: torch.Tensor) -> bool:
 
 def _has_values(tensor: torch.Tensor) -> bool:
     try:
-        local(tensor, "")
+        to_local(tensor, "")
     except CaptureError:
         return False
     return True
 
 
-def _storage(tensor: torch.Tensor) -> int:
+def _storage_id(tensor: torch.Tensor) -> int:
     is_dense = type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout is torch.strided
     if is_dense:
         return int(tensor.untyped_storage().data_ptr())

@@ -24,8 +24,8 @@ from lmres.adapters.variables import names
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import GraphNode, Kind
 
-PATHS = ("PosixPath", "PurePosixPath")
-SHARED = "multiprocessing.sharedctypes:Synchronized"
+PATH_LABELS = ("PosixPath", "PurePosixPath")
+SHARED_VALUE_LABEL = "multiprocessing.sharedctypes:Synchronized"
 
 
 class Records(bytes):
@@ -45,7 +45,7 @@ class StateAccessor(Protocol):
 state_accessors: list[StateAccessor] = []
 """Filled by the registry of data loader kinds."""
 
-_VALUES: dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
+_CODECS: dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
     str: (str, str),
     bytes: (bytes, bytes),
     Records: (bytes, Records),
@@ -66,7 +66,7 @@ _VALUES: dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
     torch.dtype: (lambda value: str(value).removeprefix("torch."), lambda data: DTYPES.get(data, MISSING)),
     torch.device: (str, torch.device),
 }
-_MAKERS = {kind.__name__: make for kind, (_, make) in _VALUES.items()}
+_DECODERS = {kind.__name__: make for kind, (_, make) in _CODECS.items()}
 _NUMPY = "numpy:"
 _MAPPED = "memmap"
 _PANDAS = "pandas:"
@@ -74,33 +74,33 @@ MAX_CELLS = 4096
 _BIT_GENERATORS = ("PCG64", "PCG64DXSM", "MT19937", "Philox", "SFC64")
 
 
-def viewer(kind: type) -> Callable[[Any], GraphNode] | None:
+def find_viewer(cls: type) -> Callable[[Any], GraphNode] | None:
     """Return what makes the node of such an object, None if it is of another kind."""
     numpy = sys.modules.get("numpy")
-    label = names.label_of(kind)
-    if kind in _VALUES:
-        to_data, _ = _VALUES[kind]
-        return lambda value: GraphNode(Kind.VALUE, kind.__name__, data=to_data(value))
-    if issubclass(kind, enum.Enum):
+    label = names.label_of(cls)
+    if cls in _CODECS:
+        to_data, _ = _CODECS[cls]
+        return lambda value: GraphNode(Kind.VALUE, cls.__name__, data=to_data(value))
+    if issubclass(cls, enum.Enum):
         return lambda value: GraphNode(Kind.VALUE, label, data=str(value._name_))
-    if numpy is not None and issubclass(kind, (numpy.number, numpy.bool_, numpy.str_, numpy.datetime64)):
+    if numpy is not None and issubclass(cls, (numpy.number, numpy.bool_, numpy.str_, numpy.datetime64)):
         return lambda value: GraphNode(Kind.VALUE, _NUMPY + value.dtype.str, data=value.tobytes())
-    if numpy is not None and kind is numpy.memmap:
-        return _mapped
-    if label.startswith("pandas") and kind.__name__ == "DataFrame":
-        return _table
-    if label.startswith("pandas") and kind.__name__ in ("Period", "Timestamp", "Timedelta"):
-        return _pandas_time
+    if numpy is not None and cls is numpy.memmap:
+        return _memmap_node
+    if label.startswith("pandas") and cls.__name__ == "DataFrame":
+        return _dataframe_node
+    if label.startswith("pandas") and cls.__name__ in ("Period", "Timestamp", "Timedelta"):
+        return _pandas_time_node
 
-    accessor = _find_accessor(kind)
+    accessor = _find_accessor(cls)
     if accessor is not None:
         return lambda value: GraphNode(Kind.STATE, label, data=json.dumps(encode(accessor.get_state(value), (label,))))
 
     stateful_types: tuple[type, ...] = (torch.Generator, random.Random, io.StringIO)
     if numpy is not None:
         stateful_types += (numpy.random.Generator, numpy.random.RandomState)
-    has_state = issubclass(kind, stateful_types) or label == SHARED
-    if has_state and not issubclass(kind, random.SystemRandom):
+    has_state = issubclass(cls, stateful_types) or label == SHARED_VALUE_LABEL
+    if has_state and not issubclass(cls, random.SystemRandom):
         return lambda value: GraphNode(Kind.STATE, label, data=_state_of(value))
     return None
 
@@ -109,7 +109,7 @@ def _find_accessor(cls: type) -> StateAccessor | None:
     return next((accessor for accessor in state_accessors if accessor.matches(cls)), None)
 
 
-def _mapped(value: Any) -> GraphNode:
+def _memmap_node(value: Any) -> GraphNode:
     """An array that shows a part of a file, and cannot change it, is known by that part."""
     root = value
     while type(root.base) is type(value):
@@ -120,18 +120,18 @@ def _mapped(value: Any) -> GraphNode:
     return GraphNode(Kind.VALUE, _MAPPED, data=[str(value.filename), value.dtype.str, offset, list(value.shape)])
 
 
-def _table(frame: Any) -> GraphNode:
+def _dataframe_node(frame: Any) -> GraphNode:
     """A small table of plain cells has a state, as one that sums up metrics. Of another, only the shape is compared."""
     label = names.label_of(type(frame))
     if frame.size <= MAX_CELLS:
         columns = [[str(column.dtype), column.tolist()] for _, column in frame.items()]
         with contextlib.suppress(TypeError, ValueError):  # it has other cells
             state = [frame.index.tolist(), frame.columns.tolist(), columns]
-            return GraphNode(Kind.STATE, label, data=json.dumps(state, default=_of_numpy))
+            return GraphNode(Kind.STATE, label, data=json.dumps(state, default=_numpy_to_python))
     return GraphNode(Kind.UNKNOWN, label, data=list(frame.shape))
 
 
-def _pandas_time(value: Any) -> GraphNode:
+def _pandas_time_node(value: Any) -> GraphNode:
     name = type(value).__name__
     if name == "Period":
         return GraphNode(Kind.VALUE, _PANDAS + name, data=[value.ordinal, value.freqstr])
@@ -154,13 +154,13 @@ def _make_pandas_time(name: str, data: list[Any]) -> object:
     return pandas.Timestamp(raw).tz_localize("UTC").tz_convert(zone)
 
 
-def _of_numpy(cell: Any) -> object:
+def _numpy_to_python(cell: Any) -> object:
     if not isinstance(cell, (sys.modules["numpy"].number, sys.modules["numpy"].bool_)):
         raise TypeError(type(cell).__name__)
     return cell.item()
 
 
-def _fill_table(frame: Any, state: str) -> None:
+def _fill_dataframe(frame: Any, state: str) -> None:
     pandas = sys.modules["pandas"]
     index, titles, columns = json.loads(state)
     series = {position: pandas.Series(cells, dtype=dtype) for position, (dtype, cells) in enumerate(columns)}
@@ -177,7 +177,7 @@ def _restored_axis(live_axis: Any, saved_labels: list[object]) -> object:
     return saved_labels
 
 
-def is_table(node: GraphNode) -> bool:
+def is_dataframe(node: GraphNode) -> bool:
     return node.label.startswith("pandas")
 
 
@@ -188,8 +188,8 @@ def make_value(node: GraphNode) -> object:
         if numpy.dtype(dtype).hasobject:
             return MISSING
         return numpy.memmap(path, dtype, "r", offset, tuple(shape))
-    if node.label in _MAKERS:
-        return _MAKERS[node.label](node.data)
+    if node.label in _DECODERS:
+        return _DECODERS[node.label](node.data)
     if node.label.startswith(_PANDAS):
         return _make_pandas_time(node.label.removeprefix(_PANDAS), node.data)
     if node.label.startswith(_NUMPY):
@@ -211,15 +211,15 @@ def _state_of(value: Any) -> object:
             return None
         return [value.getvalue(), value.tell()]
     if rng.is_generator(value):
-        return json.dumps(rng.state_of(value))
+        return json.dumps(rng.get_generator_state(value))
     return value.get_obj().value
 
 
-def with_state(node: GraphNode, live: Any) -> object:
+def restore_state(node: GraphNode, live: Any) -> object:
     """Return an object with the node's state: ``live``, or a new one if that is missing."""
     data = node.data
     if live is MISSING:
-        live = _fresh(node)
+        live = _create_instance(node)
 
     if isinstance(live, torch.Generator):
         _device, raw_state = data
@@ -232,21 +232,21 @@ def with_state(node: GraphNode, live: Any) -> object:
             text, position = data
             newline = live.__getstate__()[1]  # type: ignore[index]
             live.__setstate__((text, newline, position, None))  # type: ignore[attr-defined]
-    elif is_table(node) and live is not MISSING:
-        _fill_table(live, data)
+    elif is_dataframe(node) and live is not MISSING:
+        _fill_dataframe(live, data)
     elif (accessor := _find_accessor(type(live))) is not None:
         accessor.set_state(live, decode(json.loads(data)))
     elif rng.is_generator(live):
-        rng.set_state_of(live, json.loads(data))
+        rng.set_generator_state(live, json.loads(data))
     elif live is not MISSING:
         live.get_obj().value = data
     return live
 
 
-def _fresh(node: GraphNode) -> object:
+def _create_instance(node: GraphNode) -> object:
     name = node.label.partition(":")[2]
     numpy = sys.modules.get("numpy")
-    if is_table(node) and "pandas" in sys.modules:
+    if is_dataframe(node) and "pandas" in sys.modules:
         return sys.modules["pandas"].DataFrame()
     if node.label.startswith("torch"):
         device = node.data[0]

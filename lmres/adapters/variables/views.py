@@ -25,25 +25,25 @@ import xxhash
 from torch.utils.hooks import RemovableHandle
 
 from lmres.adapters.variables import frames, itertools_state, late_hooks, names, values
-from lmres.adapters.variables.bytecode import flow_of
+from lmres.adapters.variables.bytecode import control_flow
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.names import is_walked, label_of
-from lmres.adapters.variables.nodes import ATOMS, BESIDE, GraphNode, Kind
-from lmres.adapters.variables.scopes import Scope, is_own_module, is_program, module_of
+from lmres.adapters.variables.nodes import ATOMS, SYNTHETIC_PREFIX, GraphNode, Kind
+from lmres.adapters.variables.scopes import Scope, is_user_file, is_user_module, module_of
 
 Viewer = Callable[[Any], GraphNode]
-ENDED = -1
+EXHAUSTED = -1
 """Instead of the number of a ``yield``."""
-REFERENCE = "weak reference"
+WEAK_REFERENCE = "weak reference"
 ID = "id"
-FINISHED = "finished future"
+FINISHED_FUTURE = "finished future"
 NAMED = "named"
 """The data of a function or a class, which is found by its name."""
-CODE = f"{BESIDE}code>"
+CODE = f"{SYNTHETIC_PREFIX}code>"
 """The attribute by which an inner function is made anew."""
-_DEFAULT = "default argument "
+_DEFAULT_PREFIX = "default argument "
 CONTAINERS = (OrderedDict, dict, list, deque, set)
-MEMBERS = {".": "_parameters", ":": "_buffers", "/": "_modules"}
+MEMBER_PREFIXES = {".": "_parameters", ":": "_buffers", "/": "_modules"}
 """The members of a module are shown as attributes whose names begin with these signs."""
 HOOKS = (
     "_forward_pre_hooks",
@@ -59,10 +59,10 @@ ITERATORS = {
     for factory in (iter, reversed, enumerate, zip, map, filter, *vars(itertools).values())
     if getattr(factory, "__module__", "") in ("builtins", "itertools")
 }
-_OF_MODULES = frozenset(vars(torch.nn.Module())) - {"training"} | {"_compiled_call_impl"}
-_OF_OPTIMIZERS = ("state", "step", "_zero_grad_profile_name")
-_CODE = (types.FunctionType, types.BuiltinFunctionType, types.ModuleType, type)
-_OF_PROGRESS_BARS = ("tqdm", "rich")
+_MODULE_INTERNALS = frozenset(vars(torch.nn.Module())) - {"training"} | {"_compiled_call_impl"}
+_OPTIMIZER_INTERNALS = ("state", "step", "_zero_grad_profile_name")
+_CODE_TYPES = (types.FunctionType, types.BuiltinFunctionType, types.ModuleType, type)
+_PROGRESS_BAR_PACKAGES = ("tqdm", "rich")
 _MAX_STATE_BYTES = 1 << 16
 _POINTER_BYTES = 8
 _STDERR_FD = 2
@@ -70,87 +70,91 @@ _viewers: dict[type, Viewer] = {}
 _stateless: set[type] = set()
 
 
-def look(value: object) -> GraphNode:
+def to_node(value: object) -> GraphNode:
     """Return the node of an object that is no atom. ``tensors`` adds the data of tensors and arrays."""
     cls = type(value)
     viewer = _viewers.get(cls)
     if viewer is None:
-        viewer = _viewers.setdefault(cls, _viewer(cls))
+        viewer = _viewers.setdefault(cls, _choose_viewer(cls))
     return viewer(value)
 
 
-def show_only(base: type, attributes: Sequence[str]) -> None:
+def walk_only(base: type, attributes: Sequence[str]) -> None:
     """Walk only these attributes of a framework's class. The others belong to one process, or to one step."""
 
     def view(instance: object) -> GraphNode:
         selected = {name: value for name, value in vars(instance).items() if name in attributes}
-        return _with(label_of(type(instance)), selected)
+        return _node_with_attributes(label_of(type(instance)), selected)
 
     SPECIAL[base] = view
 
 
-def _viewer(kind: Any) -> Viewer:
-    label = label_of(kind)
-    module = _defining_module(kind)
+def _choose_viewer(cls: Any) -> Viewer:
+    label = label_of(cls)
+    module = _defining_module(cls)
     numpy = sys.modules.get("numpy")
-    viewer = _BY_TYPE.get(kind) or values.viewer(kind)
+    viewer = _BY_TYPE.get(cls) or values.find_viewer(cls)
     if viewer is not None:
         return viewer
     for base, special in (*SPECIAL.items(), *_BY_BASE.items()):
-        if issubclass(kind, base):
+        if issubclass(cls, base):
             return special
 
-    if kind in (bytearray, array.array) or (numpy is not None and kind is numpy.ndarray):
+    if cls in (bytearray, array.array) or (numpy is not None and cls is numpy.ndarray):
         return lambda _: GraphNode(Kind.ARRAY, label)
-    if issubclass(kind, (tuple, frozenset)):
-        return lambda value: GraphNode(Kind.TUPLE, label, items=list(_base_of(kind).__iter__(value)))
-    if issubclass(kind, torch.optim.Optimizer) or (is_walked(module) and _layout(kind).is_plain):
-        return functools.partial(_object, label, _layout(kind).base, _layout(kind).slots)
-    if hasattr(kind, "__next__") and module != "unittest.mock":  # libraries put mocks in place of what is missing
+    if issubclass(cls, (tuple, frozenset)):
+        return lambda value: GraphNode(Kind.TUPLE, label, items=list(_container_base(cls).__iter__(value)))
+    if issubclass(cls, torch.optim.Optimizer) or (is_walked(module) and _layout(cls).is_plain):
+        return functools.partial(_object_node, label, _layout(cls).base, _layout(cls).slots)
+    if hasattr(cls, "__next__") and module != "unittest.mock":  # libraries put mocks in place of what is missing
         if module in ("builtins", "itertools", "collections", "_collections", "array"):
-            return _iterator
-        return _hidden
-    if kind.__name__ == "SummaryWriter" and module.startswith(("torch.", "tensorboardX.")):
-        return _board
-    if module.partition(".")[0] == "tqdm" and hasattr(kind, "update"):  # it goes on counting
-        return lambda bar: _with(label, {name: vars(bar)[name] for name in ("iterable", "n") if name in vars(bar)})
+            return _iterator_node
+        return _hidden_node
+    if cls.__name__ == "SummaryWriter" and module.startswith(("torch.", "tensorboardX.")):
+        return _tensorboard_node
+    if module.partition(".")[0] == "tqdm" and hasattr(cls, "update"):  # it goes on counting
+        return lambda bar: _node_with_attributes(
+            label, {name: vars(bar)[name] for name in ("iterable", "n") if name in vars(bar)}
+        )
     is_unknown = module in ("_hashlib", "_blake2", "_sha3", "ctypes") or (is_walked(module) and module != "builtins")
-    if is_unknown or kind is RemovableHandle:
-        return _unknown
-    return _inert
+    if is_unknown or cls is RemovableHandle:
+        return _unknown_node
+    return _inert_node
 
 
-def _defining_module(kind: type) -> str:
+def _defining_module(cls: type) -> str:
     """Return the module of a class. One that was created at run time names the module of its factory, as the batches of
     PyTorch Geometric do, and so counts as part of the module of its base."""
-    module = str(kind.__module__)
-    is_dynamic = module in ("abc", "types") and getattr(sys.modules[module], kind.__name__, None) is not kind
-    if is_dynamic and kind.__bases__[0] is not object:
-        return _defining_module(kind.__bases__[0])
+    module = str(cls.__module__)
+    is_dynamic = module in ("abc", "types") and getattr(sys.modules[module], cls.__name__, None) is not cls
+    if is_dynamic and cls.__bases__[0] is not object:
+        return _defining_module(cls.__bases__[0])
     return module
 
 
-def _with(label: str, attributes: dict[str, object], kind: Kind = Kind.OBJECT, data: object = None) -> GraphNode:
+def _node_with_attributes(
+    label: str, attributes: dict[str, object], kind: Kind = Kind.OBJECT, data: object = None
+) -> GraphNode:
     return GraphNode(kind, label, list(attributes), list(attributes.values()), data=data)
 
 
-def _inert(value: object) -> GraphNode:
+def _inert_node(value: object) -> GraphNode:
     return GraphNode(Kind.INERT, label_of(type(value)))
 
 
-def _board(writer: Any) -> GraphNode:
+def _tensorboard_node(writer: Any) -> GraphNode:
     """A writer for TensorBoard is flushed like a file, unless that would be an upload."""
     if "://" not in str(vars(writer).get("log_dir") or vars(writer).get("logdir")):
         with contextlib.suppress(OSError):  # the program meets that error itself
             writer.flush()
-    return _inert(writer)
+    return _inert_node(writer)
 
 
-def _hidden(value: object) -> GraphNode:
+def _hidden_node(value: object) -> GraphNode:
     return GraphNode(Kind.HIDDEN, label_of(type(value)))
 
 
-def _unknown(value: Any) -> GraphNode:
+def _unknown_node(value: Any) -> GraphNode:
     """An object in C. What it would pickle is only hashed, to notice that it changes."""
     cls = type(value)
     state = b""
@@ -172,8 +176,8 @@ def _unknown(value: Any) -> GraphNode:
 # -- objects and containers --------------------------------------------------------------------------------------------
 
 
-def _base_of(kind: type) -> Any:
-    return next((base for base in (*CONTAINERS, tuple, frozenset) if issubclass(kind, base)), object)
+def _container_base(cls: type) -> Any:
+    return next((base for base in (*CONTAINERS, tuple, frozenset) if issubclass(cls, base)), object)
 
 
 class _Layout(NamedTuple):
@@ -186,7 +190,7 @@ class _Layout(NamedTuple):
 
 @functools.lru_cache(maxsize=4096)
 def _layout(kind: type) -> _Layout:
-    base = _base_of(kind)
+    base = _container_base(kind)
     namespaces = [vars(cls) for cls in kind.__mro__ if "__slots__" in vars(cls) or cls is defaultdict]
     slots = {}
     declared: list[str] = []
@@ -209,15 +213,15 @@ def _layout(kind: type) -> _Layout:
     return _Layout(has_parts and not has_native_fields, base, slots)
 
 
-def _own(value: Any) -> dict[str, Any]:
+def _instance_dict(value: Any) -> dict[str, Any]:
     if not type(value).__dictoffset__:
         return {}
     attributes: dict[str, Any] = object.__getattribute__(value, "__dict__")
     return attributes
 
 
-def _object(label: str, base: Any, slots: dict[str, types.MemberDescriptorType], value: Any) -> GraphNode:
-    attributes = _own(value)
+def _object_node(label: str, base: Any, slots: dict[str, types.MemberDescriptorType], value: Any) -> GraphNode:
+    attributes = _instance_dict(value)
     attributes = {} if attributes is value else attributes.copy()  # some dictionaries are their own attributes
     for name, slot in slots.items():
         try:  # noqa: SIM105 (this is hot)
@@ -227,7 +231,7 @@ def _object(label: str, base: Any, slots: dict[str, types.MemberDescriptorType],
     if issubclass(type(value), torch.optim.Optimizer):
         attributes = _optimizer_attributes(type(value), attributes)
 
-    node = _with(label, attributes)
+    node = _node_with_attributes(label, attributes)
     if issubclass(base, dict):
         node.keys = list(base.keys(value))
         node.items = list(base.values(value))
@@ -241,68 +245,74 @@ def _object(label: str, base: Any, slots: dict[str, types.MemberDescriptorType],
 def _optimizer_attributes(cls: type, attributes: dict[str, Any]) -> dict[str, object]:
     """Select the attributes and hooks of an optimizer to walk. Its ``state`` is captured with the parameters."""
     hooks = _hooks_in(attributes)
-    if _is_own(attributes.get("step")):
+    if _is_user_function(attributes.get("step")):
         hooks["step"] = attributes["step"]
     selected = {
-        name: value for name, value in attributes.items() if name not in _OF_OPTIMIZERS and not name.endswith("_hooks")
+        name: value
+        for name, value in attributes.items()
+        if name not in _OPTIMIZER_INTERNALS and not name.endswith("_hooks")
     }
     if not is_walked(cls.__module__):
-        selected = _public(selected, "param_groups")
+        selected = _public_attributes(selected, "param_groups")
     return selected | hooks
 
 
-def _public(own: dict[str, object], *more: str) -> dict[str, object]:
-    return {name: value for name, value in own.items() if name in more or (name[0] != "_" and type(value) in ATOMS)}
+def _public_attributes(attributes: dict[str, object], *more: str) -> dict[str, object]:
+    return {
+        name: value for name, value in attributes.items() if name in more or (name[0] != "_" and type(value) in ATOMS)
+    }
 
 
 @functools.lru_cache(maxsize=4096)
-def _is_wrapper(kind: type) -> bool:
+def _is_wrapper(cls: type) -> bool:
     """Return whether a module is of a class that is not walked, as DDP. FSDP2 only adds a base to the program's."""
-    bases = kind.__mro__[1:] if hasattr(kind, "_get_fsdp_state") else (kind,)
+    bases = cls.__mro__[1:] if hasattr(cls, "_get_fsdp_state") else (cls,)
     return not any(is_walked(str(base.__module__)) for base in bases)
 
 
-def _module(value: torch.nn.Module) -> GraphNode:
+def _module_node(value: torch.nn.Module) -> GraphNode:
     cls: Any = type(value)
     attributes = vars(value)
     if isinstance(value, torch.jit.ScriptModule):  # its members lie in C++, and are changed in place
-        return _with(label_of(cls), {f".{name}": member for name, member in value.state_dict(keep_vars=True).items()})
+        return _node_with_attributes(
+            label_of(cls), {f".{name}": member for name, member in value.state_dict(keep_vars=True).items()}
+        )
 
-    selected = {name: member for name, member in attributes.items() if name not in _OF_MODULES}
+    selected = {name: member for name, member in attributes.items() if name not in _MODULE_INTERNALS}
     if _is_wrapper(cls):
-        selected = _public(selected)
+        selected = _public_attributes(selected)
     for hook, state in attributes.get("_comm_hooks", ()):  # DDP's reducer holds both, so they are changed in place
-        selected[f"{BESIDE}communication hook>"] = hook
-        selected[f"{BESIDE}state of the communication hook>"] = state
-    for prefix, table_name in MEMBERS.items():
+        selected[f"{SYNTHETIC_PREFIX}communication hook>"] = hook
+        selected[f"{SYNTHETIC_PREFIX}state of the communication hook>"] = state
+    for prefix, table_name in MEMBER_PREFIXES.items():
         for name, member in attributes[table_name].items():
             selected[prefix + name] = member
-    return _with(label_of(cls), selected | _hooks_in(attributes))
+    return _node_with_attributes(label_of(cls), selected | _hooks_in(attributes))
 
 
-def _hooks_in(own: dict[str, Any]) -> dict[str, object]:
+def _hooks_in(attributes: dict[str, Any]) -> dict[str, object]:
     """Return the program's own hooks of a module or an optimizer by their positions, and the ``late_hooks``."""
     by_name = {}
     for name in HOOKS:
-        if own.get(name):
-            for position, key in enumerate(_own_hooks(own[name])):
-                by_name[f"{name} {position}"] = own[name][key]
-    for name, (hooks, key) in late_hooks.find(own, _is_own).items():
+        if attributes.get(name):
+            for position, key in enumerate(_user_hook_ids(attributes[name])):
+                by_name[f"{name} {position}"] = attributes[name][key]
+    for name, (hooks, key) in late_hooks.find(attributes, _is_user_function).items():
         by_name[name] = hooks[key]
     return by_name
 
 
-def _own_hooks(hooks: dict[int, object]) -> list[int]:
-    return [key for key, hook in hooks.items() if _is_own(hook)]
+def _user_hook_ids(hooks: dict[int, object]) -> list[int]:
+    return [key for key, hook in hooks.items() if _is_user_function(hook)]
 
 
-def _is_own(function: object) -> bool:
+def _is_user_function(function: object) -> bool:
     if type(function) is functools.partial:
         function = function.func
     code = getattr(function, "__code__", None)
     if code is not None:
-        return is_program(code.co_filename)
-    return is_own_module(str(type(function).__module__))
+        return is_user_file(code.co_filename)
+    return is_user_module(str(type(function).__module__))
 
 
 def set_attribute(owner: Any, name: str, value: object) -> None:
@@ -322,10 +332,10 @@ def set_attribute(owner: Any, name: str, value: object) -> None:
         if value is not MISSING:
             cell = owner.__closure__[owner.__code__.co_freevars.index(name)]
             cell.cell_contents = value
-    elif cls is types.FunctionType and name.startswith(_DEFAULT):
+    elif cls is types.FunctionType and name.startswith(_DEFAULT_PREFIX):
         if value is not MISSING:
             defaults = list(owner.__defaults__)
-            defaults[int(name.removeprefix(_DEFAULT))] = value
+            defaults[int(name.removeprefix(_DEFAULT_PREFIX))] = value
             owner.__defaults__ = tuple(defaults)
     elif (slot := _layout(cls).slots.get(name)) is not None:
         if value is MISSING:
@@ -338,18 +348,18 @@ def set_attribute(owner: Any, name: str, value: object) -> None:
 
 def _set_in_dict(owner: object, name: str, value: object) -> None:
     """Write an ordinary attribute, a member of a module, or a hook."""
-    table: Any = _own(owner)
+    table: Any = _instance_dict(owner)
     key: str | int = name
-    if issubclass(type(owner), torch.nn.Module) and name[0] in MEMBERS:
-        table = table[MEMBERS[name[0]]]
+    if issubclass(type(owner), torch.nn.Module) and name[0] in MEMBER_PREFIXES:
+        table = table[MEMBER_PREFIXES[name[0]]]
         key = name[1:]
     elif name.startswith(late_hooks.PREFIX):  # only its iteration installs one, which may do more than that
-        table, key = late_hooks.find(table, _is_own).get(name, ({}, name))
+        table, key = late_hooks.find(table, _is_user_function).get(name, ({}, name))
     elif name.startswith(HOOKS) and " " in name:
         table_name, number = name.split()
         position = int(number)
         table = table[table_name]
-        hook_ids = _own_hooks(table)
+        hook_ids = _user_hook_ids(table)
         if position >= len(hook_ids) and value is not MISSING:
             key = RemovableHandle(table).id
         else:
@@ -362,7 +372,7 @@ def _set_in_dict(owner: object, name: str, value: object) -> None:
 
 
 def set_items(owner: Any, keys: Sequence[object] | None, items: Sequence[object]) -> None:
-    base = _base_of(type(owner))
+    base = _container_base(type(owner))
     base.clear(owner)
     if keys is not None:
         for key, item in zip(keys, items, strict=False):
@@ -373,16 +383,16 @@ def set_items(owner: Any, keys: Sequence[object] | None, items: Sequence[object]
         base.extend(owner, items)
 
 
-def _class_of(node: GraphNode, like: object) -> object:
+def _class_of(node: GraphNode, template: object) -> object:
     """Return the node's class. That of the object in its place comes first, because it may have no name."""
-    if label_of(type(like)) == node.label:
-        return type(like)
+    if label_of(type(template)) == node.label:
+        return type(template)
     return names.find_class(node.label)
 
 
-def empty(node: GraphNode, like: object) -> object:
+def create_empty(node: GraphNode, template: object) -> object:
     """Return a new object without parts. ``like``: the object in its place."""
-    cls = _class_of(node, like)
+    cls = _class_of(node, template)
     if not isinstance(cls, type) or not is_walked(cls.__module__) or hasattr(cls, "__del__"):
         return MISSING
     is_plain, base, _ = _layout(cls)
@@ -400,32 +410,32 @@ def empty(node: GraphNode, like: object) -> object:
     return instance
 
 
-def joined(node: GraphNode, items: Sequence[Any], like: object) -> object:
+def create_from_items(node: GraphNode, items: Sequence[Any], template: object) -> object:
     """Return a tuple, or what else is made of these items."""
-    if node.label in _JOINERS:
-        return _JOINERS[node.label](*items)
-    if node.label == _BOUND:  # only the method that the program has chosen
+    if node.label in _FACTORIES:
+        return _FACTORIES[node.label](*items)
+    if node.label == _BUILTIN_METHOD:  # only the method that the program has chosen
         owner, method_name = items
-        if getattr(like, "__name__", "") == method_name:
+        if getattr(template, "__name__", "") == method_name:
             return getattr(owner, method_name)
         return MISSING
-    cls = _class_of(node, like)
+    cls = _class_of(node, template)
     if isinstance(cls, type) and issubclass(cls, (tuple, frozenset)) and is_walked(cls.__module__):
-        return _base_of(cls).__new__(cls, items)
+        return _container_base(cls).__new__(cls, items)
     return MISSING
 
 
 # -- code --------------------------------------------------------------------------------------------------------------
 
 
-def _function(value: types.FunctionType) -> GraphNode:
+def _function_node(value: types.FunctionType) -> GraphNode:
     """Show the closure, and what else a function of the program holds."""
     module = str(value.__globals__.get("__name__"))
     attributes = {}
-    is_user_code = is_program(value.__code__.co_filename)
+    is_user_code = is_user_file(value.__code__.co_filename)
     is_nested = value.__closure__ or (is_user_code and value.__name__ == "<lambda>")
     if is_nested and (is_user_code or (is_walked(module) and module.partition(".")[0] != "torch")):
-        cells = zip(value.__code__.co_freevars, map(frames.contents, value.__closure__ or ()), strict=True)
+        cells = zip(value.__code__.co_freevars, map(frames.cell_contents, value.__closure__ or ()), strict=True)
         attributes = {name: bound for name, bound in cells if bound is not MISSING and name != "__class__"}
         if not (value.__defaults__ or value.__kwdefaults__ or "__class__" in value.__code__.co_freevars):
             attributes[CODE] = names.label_of_code(value)
@@ -433,7 +443,7 @@ def _function(value: types.FunctionType) -> GraphNode:
     if "<" in value.__qualname__ and is_walked(module):  # an inner function may bind values as defaults
         for position, bound in enumerate(value.__defaults__ or ()):
             if issubclass(type(bound), (torch.Tensor, float)):
-                attributes[f"{_DEFAULT}{position}"] = bound
+                attributes[f"{_DEFAULT_PREFIX}{position}"] = bound
 
     if is_user_code:
         attributes |= vars(value)
@@ -441,38 +451,38 @@ def _function(value: types.FunctionType) -> GraphNode:
         attributes |= {f"<default {position}>": bound for position, bound in defaults if type(bound) in CONTAINERS}
     elif "__wrapped__" in vars(value):
         attributes["__wrapped__"] = vars(value)["__wrapped__"]
-    return _with(label_of(value), attributes, data=NAMED)
+    return _node_with_attributes(label_of(value), attributes, data=NAMED)
 
 
-def _class(value: type) -> GraphNode:
+def _class_node(value: type) -> GraphNode:
     attributes = {}
-    if is_own_module(str(value.__module__)) and not hasattr(value, "__members__"):
+    if is_user_module(str(value.__module__)) and not hasattr(value, "__members__"):
         for name, member in vars(value).items():
             if not name.startswith("__") and not hasattr(type(member), "__get__"):
                 attributes[name] = member
-    return _with(label_of(value), attributes, data=NAMED)
+    return _node_with_attributes(label_of(value), attributes, data=NAMED)
 
 
-def _builtin(value: Any) -> GraphNode:
+def _builtin_node(value: Any) -> GraphNode:
     owner = value.__self__
-    if owner is None or isinstance(owner, _CODE):
-        return _with(label_of(value), {}, data=NAMED)
-    return GraphNode(Kind.TUPLE, _BOUND, items=[owner, value.__name__])
+    if owner is None or isinstance(owner, _CODE_TYPES):
+        return _node_with_attributes(label_of(value), {}, data=NAMED)
+    return GraphNode(Kind.TUPLE, _BUILTIN_METHOD, items=[owner, value.__name__])
 
 
-def _frame(kind: Kind, label: str, scope: Scope) -> GraphNode:
+def _frame_node(kind: Kind, label: str, scope: Scope) -> GraphNode:
     """Show the variables that may be read again, and the iterators of the running loops."""
     variables = scope.variables()
     frame = scope.frame
     if scope.names is not None:  # most globals are definitions and imports
-        variables = {name: value for name, value in variables.items() if _may_hold(name, value)}
+        variables = {name: value for name, value in variables.items() if _may_hold_state(name, value)}
     if frame is None:
-        return _with(label, variables, kind)
+        return _node_with_attributes(label, variables, kind)
 
     code = frame.f_code
-    flow = flow_of(code)
+    flow = control_flow(code)
     offset = frames.offset(frame)
-    assigned, unread = flow.variables(offset)
+    assigned, unread = flow.assigned_and_dead(offset)
     if kind is Kind.GENERATOR:
         arguments = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
     else:
@@ -484,59 +494,63 @@ def _frame(kind: Kind, label: str, scope: Scope) -> GraphNode:
     }
     live_variables = {name: value for name, value in variables.items() if name not in dead}
 
-    node = _with(label, live_variables, kind, sorted(assigned))
+    node = _node_with_attributes(label, live_variables, kind, sorted(assigned))
     if scope.is_of_setup:
         node.data = []
     elif frames.has_known_layout():
-        node.items = [frames.on_stack(frame, slot) for slot in flow.iterators(offset)]
+        node.items = [frames.read_stack(frame, slot) for slot in flow.iterator_slots(offset)]
     return node
 
 
-def _may_hold(name: str, value: Any) -> bool:
+def _may_hold_state(name: str, value: Any) -> bool:
     cls = type(value)
-    if not issubclass(cls, _CODE):
+    if not issubclass(cls, _CODE_TYPES):
         return True
-    if cls is types.FunctionType and is_program(value.__code__.co_filename):
+    if cls is types.FunctionType and is_user_file(value.__code__.co_filename):
         return bool(value.__closure__ or value.__defaults__ or vars(value) or value.__name__ != name)
     if issubclass(cls, types.ModuleType):
         return False
-    return is_own_module(str(value.__module__)) or value.__name__ != name or hasattr(value, "__wrapped__")
+    return is_user_module(str(value.__module__)) or value.__name__ != name or hasattr(value, "__wrapped__")
 
 
-def _generator(value: Any) -> GraphNode:
+def _generator_node(value: Any) -> GraphNode:
     frame = value.gi_frame
     name = getattr(value.gi_code, "co_qualname", value.gi_code.co_name)
     if value.gi_running:  # its frame is one of the scopes
-        return _inert(value)
+        return _inert_node(value)
     if frame is None:
-        return GraphNode(Kind.GENERATOR, "", data=ENDED)
+        return GraphNode(Kind.GENERATOR, "", data=EXHAUSTED)
     module = module_of(frame)
-    is_inspectable = is_walked(module) or module.partition(".")[0] in (*_OF_PROGRESS_BARS, "torch", "_collections_abc")
+    is_inspectable = is_walked(module) or module.partition(".")[0] in (
+        *_PROGRESS_BAR_PACKAGES,
+        "torch",
+        "_collections_abc",
+    )
     if module == "contextlib" or not frames.has_known_layout() or not (is_inspectable or module == "collections.abc"):
         return GraphNode(Kind.HIDDEN, f"{module}:{name}")
-    node = _frame(Kind.GENERATOR, f"{module}:{name}", Scope(frame))
-    node.data = yield_of(value)
+    node = _frame_node(Kind.GENERATOR, f"{module}:{name}", Scope(frame))
+    node.data = yield_number(value)
     return node
 
 
-def yield_of(generator: Any) -> int:
-    """Return the number of the ``yield`` at which a generator waits: 0 before the first, ``ENDED`` after the last."""
+def yield_number(generator: Any) -> int:
+    """Return the number of the ``yield`` at which a generator waits: 0 before the first, ``EXHAUSTED`` after the last."""
     frame = generator.gi_frame
     if frame is None:
-        return ENDED
+        return EXHAUSTED
     has_started = getattr(generator, "gi_suspended", frame.f_lasti >= 0)
     if not has_started:
         return 0
-    return flow_of(frame.f_code).yield_number(frame.f_lasti)
+    return control_flow(frame.f_code).yield_number(frame.f_lasti)
 
 
-def _iterator(value: Any) -> GraphNode:
+def _iterator_node(value: Any) -> GraphNode:
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", DeprecationWarning)  # of itertools, in Python 3.12 and 3.13
             factory, arguments, *optional_state = itertools_state.reduce(value)
     except TypeError:
-        return _hidden(value)
+        return _hidden_node(value)
 
     state = optional_state[0] if optional_state else None
     if factory is iter and len(arguments) == 1 and type(arguments[0]) is range and state is not None:
@@ -547,8 +561,10 @@ def _iterator(value: Any) -> GraphNode:
     if factory is iter and len(arguments) == 2:
         function, _sentinel = arguments
         source = getattr(function, "__self__", None)
-    if label_of(factory) not in ITERATORS or (source is not None and look(source).kind in (Kind.INERT, Kind.UNKNOWN)):
-        return _hidden(value)
+    if label_of(factory) not in ITERATORS or (
+        source is not None and to_node(source).kind in (Kind.INERT, Kind.UNKNOWN)
+    ):
+        return _hidden_node(value)
     if factory is iter and state == 0:  # the iterator of a dictionary is made again as one of a list
         state = None
     return GraphNode(Kind.ITERATOR, label_of(factory), ["state"], [state], items=list(arguments))
@@ -557,15 +573,15 @@ def _iterator(value: Any) -> GraphNode:
 # -- files and others --------------------------------------------------------------------------------------------------
 
 
-def _file(file: Any) -> GraphNode:
+def _file_node(file: Any) -> GraphNode:
     """A file that is written is flushed, so that it has the lines of all captured steps."""
     try:
         if file.closed or file.fileno() <= _STDERR_FD or not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
-            return _inert(file)
+            return _inert_node(file)
         try:
             position = file.tell()
         except OSError:
-            position = frames.next_line_at(file)
+            position = frames.next_line_offset(file)
         else:
             file.flush()
         size = os.fstat(file.fileno()).st_size
@@ -574,32 +590,32 @@ def _file(file: Any) -> GraphNode:
         path = file.name if isinstance(file.name, str) else ""
         data = [path, file.mode, getattr(file, "encoding", None), position, size]
     except (OSError, ValueError, AttributeError):  # it is no file on a disk, or the program will meet the error itself
-        return _inert(file)
+        return _inert_node(file)
     if position is None:
-        return _hidden(file)
+        return _hidden_node(file)
     return GraphNode(Kind.FILE, "file", data=data)
 
 
-def _queue(value: queue.Queue[object]) -> GraphNode:
+def _queue_node(value: queue.Queue[object]) -> GraphNode:
     head = list(value.queue)[:1]
     if head and isinstance(head[0], (torch.Tensor, tuple, list, dict)):
-        return _hidden(value)
-    return _inert(value)
+        return _hidden_node(value)
+    return _inert_node(value)
 
 
-def _dict_view(view: object) -> GraphNode:
+def _dict_view_node(view: object) -> GraphNode:
     """Its only referent is its dictionary, which the program may hold in no other way."""
     return GraphNode(Kind.TUPLE, type(view).__name__, items=gc.get_referents(view))
 
 
-def _future(value: Future[object]) -> GraphNode:
+def _future_node(value: Future[object]) -> GraphNode:
     has_result = value.done() and not value.cancelled() and value.exception() is None
     if has_result:
-        return GraphNode(Kind.TUPLE, FINISHED, items=[value.result()])
-    return _inert(value)
+        return GraphNode(Kind.TUPLE, FINISHED_FUTURE, items=[value.result()])
+    return _inert_node(value)
 
 
-def _finished(result: object = None) -> Future[object]:
+def _finished_future(result: object = None) -> Future[object]:
     future: Future[object] = Future()
     future.set_result(result)
     return future
@@ -611,39 +627,39 @@ def _weak_reference(target: object = None) -> object:
     return weakref.ref(target)
 
 
-_BOUND = "method in C"
-_JOINERS: dict[str, Callable[..., object]] = {
+_BUILTIN_METHOD = "method in C"
+_FACTORIES: dict[str, Callable[..., object]] = {
     "dict_keys": dict.keys,
     "dict_values": dict.values,
     "dict_items": dict.items,
     "method": types.MethodType,
     "partial": lambda function, args, keywords: functools.partial(function, *args[:], **dict.copy(keywords)),
-    REFERENCE: _weak_reference,
+    WEAK_REFERENCE: _weak_reference,
     "slice": slice,
     ID: id,
-    FINISHED: _finished,
+    FINISHED_FUTURE: _finished_future,
 }
 _BY_TYPE: dict[type, Viewer] = {
     list: lambda value: GraphNode(Kind.OBJECT, "builtins:list", (), (), None, value.copy()),
     dict: lambda value: GraphNode(Kind.OBJECT, "builtins:dict", (), (), list(value), list(value.values())),
-    Scope: lambda scope: _frame(Kind.SCOPE, "", scope),
+    Scope: lambda scope: _frame_node(Kind.SCOPE, "", scope),
     slice: lambda value: GraphNode(Kind.TUPLE, "slice", items=[value.start, value.stop, value.step]),
     functools.partial: lambda value: GraphNode(Kind.TUPLE, "partial", items=[value.func, value.args, value.keywords]),
-    weakref.ref: lambda value: GraphNode(Kind.TUPLE, REFERENCE, items=[value()]),
+    weakref.ref: lambda value: GraphNode(Kind.TUPLE, WEAK_REFERENCE, items=[value()]),
     types.MethodType: lambda value: GraphNode(Kind.TUPLE, "method", items=[value.__func__, value.__self__]),
-    **dict.fromkeys((types.BuiltinFunctionType, types.MethodWrapperType), _builtin),
-    **dict.fromkeys((type({}.keys()), type({}.values()), type({}.items())), _dict_view),
-    types.FunctionType: _function,
-    types.GeneratorType: _generator,
-    **dict.fromkeys((io.TextIOWrapper, io.BufferedReader, io.BufferedWriter, io.BufferedRandom, io.FileIO), _file),
-    **dict.fromkeys((*weakref.ProxyTypes, types.ModuleType, io.BytesIO), _inert),
+    **dict.fromkeys((types.BuiltinFunctionType, types.MethodWrapperType), _builtin_node),
+    **dict.fromkeys((type({}.keys()), type({}.values()), type({}.items())), _dict_view_node),
+    types.FunctionType: _function_node,
+    types.GeneratorType: _generator_node,
+    **dict.fromkeys((io.TextIOWrapper, io.BufferedReader, io.BufferedWriter, io.BufferedRandom, io.FileIO), _file_node),
+    **dict.fromkeys((*weakref.ProxyTypes, types.ModuleType, io.BytesIO), _inert_node),
 }
 _BY_BASE: dict[type, Viewer] = {
     torch.Tensor: lambda _: GraphNode(Kind.TENSOR, "tensor"),
-    torch.nn.Module: _module,
+    torch.nn.Module: _module_node,
     torch.amp.GradScaler: lambda value: GraphNode(Kind.OBJECT, label_of(type(value))),
-    type: _class,
-    queue.Queue: _queue,
-    Future: _future,
-    **dict.fromkeys((types.ModuleType, argparse.ArgumentParser), _inert),
+    type: _class_node,
+    queue.Queue: _queue_node,
+    Future: _future_node,
+    **dict.fromkeys((types.ModuleType, argparse.ArgumentParser), _inert_node),
 }

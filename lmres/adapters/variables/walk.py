@@ -13,36 +13,46 @@ from typing import Any
 
 import torch
 
-from lmres.adapters.capture.arriving import Guess
-from lmres.adapters.capture.tensors import quiet
-from lmres.adapters.runtime.interrupts import pass_on
+from lmres.adapters.capture.async_reads import DeviceAssumption
+from lmres.adapters.capture.tensors import plain_tensor_ops
+from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.variables import views
-from lmres.adapters.variables.baseline import Baseline, digest_of_long, leaves, sample_of
-from lmres.adapters.variables.counted import Counted
+from lmres.adapters.variables.baseline import Baseline, digest_of_container, nested_items, sample_of
+from lmres.adapters.variables.counted import CountedSource
 from lmres.adapters.variables.names import label_of
-from lmres.adapters.variables.nodes import ATOMS, IMMUTABLE, MAX_TEXT, NUMBERS, Graph, GraphNode, Kind, Part, encode
-from lmres.adapters.variables.tensors import Tensors
+from lmres.adapters.variables.nodes import (
+    ATOMS,
+    IMMUTABLE,
+    MAX_INLINE_CHARS,
+    NUMBERS,
+    Graph,
+    GraphNode,
+    Kind,
+    Part,
+    encode,
+)
+from lmres.adapters.variables.tensors import TensorCollector
 from lmres.adapters.variables.values import Records
 from lmres.errors import LmresError
 
-LONG_FROM = 64
+MAX_SHORT_LENGTH = 64
 """A longer container of the set-up is not walked until it changes."""
 MAX_ATOMS = 1 << 20
 MAX_ITEMS = 1 << 16
 MAX_BYTES = 64 << 20
-ANY_SIZE_UP_TO = 4096
+MAX_LARGE_ITEMS = 4096
 """A container that has changed is walked if it has at most ``MAX_ATOMS`` numbers and texts, or ``MAX_ITEMS`` objects
 with ``MAX_BYTES`` of tensors, or so many objects of any size."""
 MAX_NODES = 1 << 19
-_LEAST_ID = 1 << 20
-_HOLDERS = 3
+_MIN_OBJECT_ID = 1 << 20
+_UNSHARED_REFCOUNT = 3
 """Of an item that is counted: its list, a slice of that, and the call."""
 _SIZED = (list, dict, tuple, set, frozenset, str, bytes, *views.CONTAINERS)
-_paused: list[bool] = []
+_gc_pauses: list[bool] = []
 
 
 def _enable_gc_in_child() -> None:
-    if _paused:  # another thread may fork during a walk
+    if _gc_pauses:  # another thread may fork during a walk
         gc.enable()
 
 
@@ -50,7 +60,7 @@ os.register_at_fork(after_in_child=_enable_gc_in_child)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Walk:
+class WalkResult:
     """The result of a walk. ``objects``: that of each node. ``tensors``, ``parts``: as ``TrainingState`` takes them."""
 
     graph: Graph
@@ -63,12 +73,12 @@ def walk(
     roots: Mapping[str, object],
     baseline: Baseline,
     *,
-    kept: Sequence[tuple[torch.Tensor, object]] = (),
+    model_tensors: Sequence[tuple[torch.Tensor, object]] = (),
     scratch: Iterable[torch.Tensor] = (),
-    left_out: Iterable[object] = (),
-    largest: int = 0,
-    guesses: list[Guess] | None = None,
-) -> Walk:
+    excluded: Iterable[object] = (),
+    max_elements: int = 0,
+    guesses: list[DeviceAssumption] | None = None,
+) -> WalkResult:
     """Walk these scopes and other objects. The first walk with a baseline fills it, and stores nothing.
 
     Args:
@@ -79,16 +89,16 @@ def walk(
         largest: Unless it is 0, objects with more elements are not entered.
         guesses: With a list, the walk does not wait for a device, and adds to it what it assumes instead.
     """
-    tensors = Tensors(baseline, kept, scratch, guesses)
+    tensors = TensorCollector(baseline, model_tensors, scratch, guesses)
     objects: list[Any] = [None]
     parts: dict[int, list[int]] = {}
-    excluded_ids = set(map(id, left_out))
+    excluded_ids = set(map(id, excluded))
     is_baseline = not baseline.graph
 
     def to_part(value: object) -> Part:
-        if type(value) is str and len(value) <= MAX_TEXT:
+        if type(value) is str and len(value) <= MAX_INLINE_CHARS:
             return value
-        if type(value) is Counted:
+        if type(value) is CountedSource:
             value = value.source
         reference = parts.get(id(value))
         if reference is None:
@@ -98,20 +108,20 @@ def walk(
         return reference
 
     def to_parts(children: Sequence[Any]) -> Sequence[Part]:
-        if len(children) > LONG_FROM and set(map(type, children)) <= NUMBERS:
+        if len(children) > MAX_SHORT_LENGTH and set(map(type, children)) <= NUMBERS:
             return children
         return [child if type(child) in NUMBERS else to_part(child) for child in children]
 
-    with quiet(), _uncollected():
+    with plain_tensor_ops(), _gc_disabled():
         graph = [GraphNode(Kind.SCOPE, "", list(roots), to_parts(list(roots.values())))]
         for value in itertools.islice(objects, 1, None):  # the list grows
             baseline_index = None if is_baseline else baseline.index_of(value)
-            if id(value) in excluded_ids or (largest and _elements(value) > largest):
+            if id(value) in excluded_ids or (max_elements and _element_count(value) > max_elements):
                 node = GraphNode(Kind.INERT, label_of(type(value)))
             elif len(graph) > MAX_NODES:
                 node = GraphNode(Kind.HIDDEN, label_of(type(value)))
             else:
-                node = _node(value, baseline, baseline_index, guesses)
+                node = _make_node(value, baseline, baseline_index, guesses)
 
             if node.kind not in IMMUTABLE:
                 node.first = baseline_index
@@ -124,7 +134,9 @@ def walk(
                 tensors.describe_array(node, value)
             elif is_baseline and node.kind in (Kind.SCOPE, Kind.ITERATOR):
                 _drop_loop_state(node)
-            elif node.label == "itertools:cycle" and any(_bytes(saved) > MAX_BYTES for saved, *_ in node.values):
+            elif node.label == "itertools:cycle" and any(
+                _estimate_bytes(saved) > MAX_BYTES for saved, *_ in node.values
+            ):
                 node = GraphNode(Kind.HIDDEN, node.label)  # it may have stored a whole data set
 
             if node.values:
@@ -135,12 +147,12 @@ def walk(
                     node.keys = to_parts(node.keys)
             graph.append(node)
 
-        _show_ids(graph, objects, parts)
-        tensors.join_views(parts)
-        stored, rows = tensors.stored()
+        _replace_object_ids(graph, objects, parts)
+        tensors.link_views(parts)
+        stored, rows = tensors.assign_names()
     if is_baseline:
         baseline.graph = graph
-    return Walk(graph=graph, objects=objects, tensors=stored, parts=rows)
+    return WalkResult(graph=graph, objects=objects, tensors=stored, parts=rows)
 
 
 def _drop_loop_state(node: GraphNode) -> None:
@@ -159,38 +171,40 @@ def _drop_loop_state(node: GraphNode) -> None:
 
 
 @contextlib.contextmanager
-def _uncollected() -> Iterator[None]:
+def _gc_disabled() -> Iterator[None]:
     """A walk makes no garbage, but so many lists that Python would search all of the program's objects for some."""
     if not gc.isenabled():
         yield
         return
-    _paused.append(True)
+    _gc_pauses.append(True)
     gc.disable()
     try:
         yield
     finally:
         gc.enable()
-        _paused.pop()
+        _gc_pauses.pop()
 
 
-def _node(value: object, baseline: Baseline, first: int | None, guesses: list[Guess] | None) -> GraphNode:
+def _make_node(
+    value: object, baseline: Baseline, baseline_index: int | None, guesses: list[DeviceAssumption] | None
+) -> GraphNode:
     """An object that cannot be read costs the level ``exact`` and is named, but the rest is captured."""
     try:
-        if issubclass(type(value), _SIZED) and _length(value) > LONG_FROM:
-            node = _long(value, baseline, first, guesses)
+        if issubclass(type(value), _SIZED) and _length(value) > MAX_SHORT_LENGTH:
+            node = _long_container_node(value, baseline, baseline_index, guesses)
             if node is None:
-                node = _log(value)
+                node = _record_list_node(value)
             if node is not None:
                 return node
-        return views.look(value)
+        return views.to_node(value)
     except LmresError:
         raise
     except Exception as error:  # its class decides what is raised
-        pass_on(error)
+        reraise_if_from_signal(error)
         return GraphNode(Kind.HIDDEN, label_of(type(value)))
 
 
-def _show_ids(graph: Graph, objects: list[object], parts: Mapping[int, list[int]]) -> None:
+def _replace_object_ids(graph: Graph, objects: list[object], parts: Mapping[int, list[int]]) -> None:
     """Let the ids of walked objects in containers stand for these objects, which have other ids in the next process."""
 
     def replace_id(part: Part) -> Part:
@@ -202,9 +216,9 @@ def _show_ids(graph: Graph, objects: list[object], parts: Mapping[int, list[int]
 
     containers = [node for node in graph if node.items]
     for node in containers:
-        if node.keys and type(node.keys[0]) is int and node.keys[0] > _LEAST_ID:
+        if node.keys and type(node.keys[0]) is int and node.keys[0] > _MIN_OBJECT_ID:
             node.keys = list(map(replace_id, node.keys))
-        if type(node.items[0]) is int and node.items[0] > _LEAST_ID:
+        if type(node.items[0]) is int and node.items[0] > _MIN_OBJECT_ID:
             node.items = list(map(replace_id, node.items))
 
 
@@ -217,7 +231,7 @@ def _length(value: Any) -> int:
     return int(builtin_base.__len__(value))
 
 
-def _elements(value: Any) -> int:
+def _element_count(value: Any) -> int:
     if issubclass(type(value), _SIZED):
         return _length(value)
     if issubclass(type(value), torch.Tensor):
@@ -227,39 +241,41 @@ def _elements(value: Any) -> int:
     return 0
 
 
-def _long(value: Any, baseline: Baseline, first: int | None, guesses: list[Guess] | None) -> GraphNode | None:
+def _long_container_node(
+    value: Any, baseline: Baseline, baseline_index: int | None, guesses: list[DeviceAssumption] | None
+) -> GraphNode | None:
     """Return the node of a long container that is not walked, None if it is."""
     sample = sample_of(value)
     label = label_of(type(value))
     count = len(value)
-    if count <= ANY_SIZE_UP_TO and isinstance(sample[0], (torch.nn.Module, torch.nn.Parameter)):
+    if count <= MAX_LARGE_ITEMS and isinstance(sample[0], (torch.nn.Module, torch.nn.Parameter)):
         return None
     if not baseline.graph:
-        baseline.add_long(value)
-        return GraphNode(Kind.LONG, label, data=digest_of_long(value))
-    if first is not None and baseline.is_constant_long(value, guesses):
-        return GraphNode(Kind.LONG, label, data=baseline.graph[first].data)
+        baseline.add_long_container(value)
+        return GraphNode(Kind.LONG, label, data=digest_of_container(value))
+    if baseline_index is not None and baseline.is_constant_container(value, guesses):
+        return GraphNode(Kind.LONG, label, data=baseline.graph[baseline_index].data)
 
     if set(map(type, sample)) <= ATOMS:
         fits = count <= MAX_ATOMS
     else:
-        fits = count <= ANY_SIZE_UP_TO or (count <= MAX_ITEMS and _bytes(value) <= MAX_BYTES)
+        fits = count <= MAX_LARGE_ITEMS or (count <= MAX_ITEMS and _estimate_bytes(value) <= MAX_BYTES)
     if fits:
         return None
-    return GraphNode(Kind.LONG, label, data=digest_of_long(value))
+    return GraphNode(Kind.LONG, label, data=digest_of_container(value))
 
 
-def _log(value: Any) -> GraphNode | None:
+def _record_list_node(value: Any) -> GraphNode | None:
     """Return the node of a list that begins with many dictionaries of atoms, which only the list holds."""
     if type(value) is not list or type(value[0]) is not dict:
         return None
 
     # Stop at the first item that something else references. A log can be very long, so all loops here run in C.
-    older = value[:-LONG_FROM]
+    older = value[:-MAX_SHORT_LENGTH]
     refcounts = map(sys.getrefcount, older)
-    unshared_count = len(list(itertools.takewhile(_HOLDERS.__ge__, refcounts)))
+    unshared_count = len(list(itertools.takewhile(_UNSHARED_REFCOUNT.__ge__, refcounts)))
     del older[unshared_count:]
-    if len(older) < 4 * LONG_FROM or set(map(type, older)) != {dict}:
+    if len(older) < 4 * MAX_SHORT_LENGTH or set(map(type, older)) != {dict}:
         return None
 
     keys = set().union(*older)
@@ -269,10 +285,10 @@ def _log(value: Any) -> GraphNode | None:
     return GraphNode(Kind.OBJECT, "builtins:list", items=[Records(encode(older)), *value[len(older) :]])
 
 
-def _bytes(container: Any) -> int:
+def _estimate_bytes(container: Any) -> int:
     """Estimate the size of the tensors in a container."""
     if not container:
         return 0
-    sample = sample_of(container)[:: LONG_FROM // 4]
-    size = sum(leaf.numel() * leaf.element_size() for leaf in leaves(sample) if isinstance(leaf, torch.Tensor))
+    sample = sample_of(container)[:: MAX_SHORT_LENGTH // 4]
+    size = sum(leaf.numel() * leaf.element_size() for leaf in nested_items(sample) if isinstance(leaf, torch.Tensor))
     return int(size * len(container) // max(1, len(sample)))

@@ -26,31 +26,42 @@ from typing import Any, NamedTuple
 import torch
 from torch.utils.data import DataLoader
 
-from lmres.adapters.capture.restore import OUT_OF_MEMORY
+from lmres.adapters.capture.restore import OUT_OF_MEMORY_ERRORS
 from lmres.adapters.capture.tensors import DTYPES
-from lmres.adapters.runtime.interrupts import pass_on
+from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.variables import compare, frames, itertools_state, names, values, views
 from lmres.adapters.variables.baseline import digest_of_array, digest_of_tensor, objects_in
-from lmres.adapters.variables.bytecode import flow_of
-from lmres.adapters.variables.counted import bare
+from lmres.adapters.variables.bytecode import control_flow
+from lmres.adapters.variables.counted import unwrap_proxy
 from lmres.adapters.variables.frames import MISSING
-from lmres.adapters.variables.nodes import ATOMS, BESIDE, IMMUTABLE, Graph, GraphNode, Kind, Part, decode, is_node, same
-from lmres.adapters.variables.opaque import hides
-from lmres.adapters.variables.scopes import Scope, is_own_module
-from lmres.adapters.variables.tensors import SHAPE_FIELD, SOURCE_FIELD, Described, ValueSource
-from lmres.adapters.variables.walk import Walk
-from lmres.adapters.variables.write_tensors import TensorWriter, file_at
+from lmres.adapters.variables.nodes import (
+    ATOMS,
+    IMMUTABLE,
+    SYNTHETIC_PREFIX,
+    Graph,
+    GraphNode,
+    Kind,
+    Part,
+    decode,
+    is_node,
+    same_value,
+)
+from lmres.adapters.variables.opaque import has_opaque_source
+from lmres.adapters.variables.scopes import Scope, is_user_module
+from lmres.adapters.variables.tensors import SHAPE_FIELD, SOURCE_FIELD, TensorNodeData, ValueSource
+from lmres.adapters.variables.walk import WalkResult
+from lmres.adapters.variables.write_tensors import TensorWriter, restore_file
 from lmres.errors import LmresError
-from lmres.system.torch_names import describe
+from lmres.system.torch_support import explain_error
 
 MAX_YIELDS = 8
 """So often a generator is asked, until it waits at the captured ``yield``."""
-MAX_ROUNDS = 4
+MAX_SWEEPS = 4
 """Moving an iterator runs code that may change what was written. So all is written until nothing has to be moved."""
 _BUILT_BY_PROGRAM = (torch.nn.Module, torch.optim.Optimizer, DataLoader)
-_EAGER = (":product", ":permutations", ":combinations", "_with_replacement")
+_EAGER_ITERATORS = (":product", ":permutations", ":combinations", "_with_replacement")
 """These iterators read their arguments when they are made."""
-Place = Callable[[str, object], Any]
+PartRestorer = Callable[[str, object], Any]
 
 
 class TooShort(LmresError):
@@ -77,17 +88,17 @@ class WriteRules:
     """
 
     renames: Mapping[str, str] = field(default_factory=dict)
-    replaced: Collection[tuple[object, object]] = ()
+    changed_settings: Collection[tuple[object, object]] = ()
     process_ids: Collection[tuple[object, object]] = ()
-    overrules: Callable[[Any, Any, Any], bool] = lambda name, saved, live: False
-    own: Collection[int] = ()
+    forces_write: Callable[[Any, Any, Any], bool] = lambda name, saved, live: False
+    skipped_nodes: Collection[int] = ()
     in_place: Mapping[int, object] = field(default_factory=dict)
     has_new_length: bool = False
     is_at_forward: bool = False
-    makes_objects: bool = True
-    is_switched_off: bool = False
-    is_same_start: bool = False
-    move_pass: Callable[[GraphNode, Any, Place], tuple[Any, bool]] = lambda node, live, place: (live, False)
+    creates_library_objects: bool = True
+    may_be_disabled: bool = False
+    has_same_settings: bool = False
+    move_pass: Callable[[GraphNode, Any, PartRestorer], tuple[Any, bool]] = lambda node, live, place: (live, False)
 
 
 class _Depth(enum.IntEnum):
@@ -98,42 +109,42 @@ class _Depth(enum.IntEnum):
     ALL = 2
 
 
-class _Was(NamedTuple):
+class _BaselineParts(NamedTuple):
     """What one place held in the two baselines."""
 
-    first: Part = MISSING
-    fresh: Part = MISSING
+    old: Part = MISSING
+    new: Part = MISSING
 
 
-class _Nodes(NamedTuple):
+class _BaselineNodes(NamedTuple):
     """The nodes of one object in the two baselines. None where the set-up has not made it."""
 
-    first: GraphNode | None = None
-    fresh: GraphNode | None = None
+    old: GraphNode | None = None
+    new: GraphNode | None = None
 
 
-_NEW = _Was()
+_NOT_IN_BASELINES = _BaselineParts()
 
 
-class _SetUps:
+class _Baselines:
     """The baselines of both processes. They show which object is which, and what a new setting has changed."""
 
-    def __init__(self, graph: Graph, rules: WriteRules, first: Graph | None, fresh: Walk | None) -> None:
+    def __init__(self, graph: Graph, rules: WriteRules, old: Graph | None, new: WalkResult | None) -> None:
         self._graph = graph
         self._rules = rules
-        self.first = first or []
-        self.fresh: Graph = []
+        self.old = old or []
+        self.new: Graph = []
         self.objects: list[Any] = []
         """The object of each node of ``fresh``."""
-        self._pairs: dict[int, int] = {}
-        if fresh is not None:
-            self.fresh = list(fresh.graph)
-            self.objects = fresh.objects
-            if first:
-                self._pairs = compare.pairs(first, fresh.graph)
+        self._matches: dict[int, int] = {}
+        if new is not None:
+            self.new = list(new.graph)
+            self.objects = new.objects
+            if old:
+                self._matches = compare.match_nodes(old, new.graph)
 
         self.ids = set(map(id, self.objects))
-        self.reserved = {id(self.objects[match]) for match in map(self.twin_of, graph) if match is not None}
+        self.reserved = {id(self.objects[match]) for match in map(self.find_match, graph) if match is not None}
         """The ids of the objects that have a captured node of their own."""
         self._is_aligned = False
 
@@ -141,7 +152,7 @@ class _SetUps:
     def dataset_items(self) -> set[int]:
         """The ids of the objects in long containers that were not captured. A batch may consist of such objects, and
         writing the captured batch into them would change the dataset."""
-        matches = (self.twin_of(node) for node in self._graph if node.kind is Kind.LONG)
+        matches = (self.find_match(node) for node in self._graph if node.kind is Kind.LONG)
         return {id(item) for match in matches if match is not None for item in objects_in(self.objects[match])}
 
     def align_at_first_forward(self) -> None:
@@ -150,9 +161,9 @@ class _SetUps:
         The earlier one may be from the first forward, while ours is from before the loop. So a counter that is 1 there
         and 0 here would look like a new setting whenever a snapshot has 1 too.
         """
-        for index, match in self._pairs.items():
-            old_node = self.first[index]
-            new_node = self.fresh[match]
+        for index, match in self._matches.items():
+            old_node = self.old[index]
+            new_node = self.new[match]
             if not index or old_node.kind not in (Kind.OBJECT, Kind.SCOPE) or old_node.kind is not new_node.kind:
                 continue
             if old_node.values == new_node.values and old_node.items == new_node.items:
@@ -162,7 +173,7 @@ class _SetUps:
             differing = {
                 key: part
                 for key, part in old_node.parts().items()
-                if not is_node(part) and not same(part, new_parts.get(key, part))
+                if not is_node(part) and not same_value(part, new_parts.get(key, part))
             }
             if not differing:
                 continue
@@ -171,58 +182,58 @@ class _SetUps:
             if old_node.kind is Kind.SCOPE:
                 live = holder.variables()
             else:
-                live = views.look(holder).parts()
+                live = views.to_node(holder).parts()
             new_node = copy.copy(new_node)
-            self.fresh[match] = new_node
+            self.new[match] = new_node
             for key, part in differing.items():
                 if _is_same(part, live.get(key, MISSING)):
                     new_node.set_parts([key], part)
         self._is_aligned = True
 
-    def twin_of(self, node: GraphNode) -> int | None:
+    def find_match(self, node: GraphNode) -> int | None:
         """Return the node of ``fresh`` that stands for this captured one, if both set-ups have made it."""
         if node.first is None:
             return None
-        return self._pairs.get(node.first)
+        return self._matches.get(node.first)
 
-    def is_setting(self, name: object, part: Part, live: object, was: _Was) -> bool:
+    def is_changed_setting(self, name: object, part: Part, live: object, baseline: _BaselineParts) -> bool:
         """Return whether the loop has not changed this place, and the new set-up has put something else there."""
-        if not compare.is_unchanged(self._graph, part, self.first, was.first):
+        if not compare.is_unchanged(self._graph, part, self.old, baseline.old):
             return False
         if live is None:
-            if self._rules.is_same_start and type(part) in (int, float):
+            if self._rules.has_same_settings and type(part) in (int, float):
                 return False
-            if is_node(part) and self._is_of_first_round(self._graph[part[0]]):
+            if is_node(part) and self._is_from_first_iteration(self._graph[part[0]]):
                 return False
 
         # Without a warm-up iteration, the baselines cannot be aligned. The command is the same, so an integer that
         # still has an initial value here is a counter that the first iteration advances.
         is_initial = type(part) is type(live) is int and live in (0, -1) and (part, live) not in self._rules.process_ids
-        if is_initial and self._rules.is_same_start and not self._is_aligned:
+        if is_initial and self._rules.has_same_settings and not self._is_aligned:
             return False
 
-        if not is_node(was.fresh):
-            is_untouched = same(was.fresh, live)
+        if not is_node(baseline.new):
+            is_untouched = same_value(baseline.new, live)
         else:
-            is_untouched = self.objects[was.fresh[0]] is live
+            is_untouched = self.objects[baseline.new[0]] is live
             if is_node(part):
                 saved_node = self._graph[part[0]]
-                new_node = self.fresh[was.fresh[0]]
-                is_other_value = saved_node.kind is Kind.VALUE and not same(saved_node.data, new_node.data)
+                new_node = self.new[baseline.new[0]]
+                is_other_value = saved_node.kind is Kind.VALUE and not same_value(saved_node.data, new_node.data)
                 is_other_class = saved_node.label != new_node.label and saved_node.kind is not Kind.GENERATOR
                 return is_untouched and (is_other_value or is_other_class)
-        return is_untouched and not same(part, was.fresh) and not self._rules.overrules(name, part, live)
+        return is_untouched and not same_value(part, baseline.new) and not self._rules.forces_write(name, part, live)
 
-    def has_new_size(self, node: GraphNode, was: _Nodes) -> bool:
+    def has_new_size(self, node: GraphNode, baseline: _BaselineNodes) -> bool:
         """Return whether a container has other keys or another length because of a new setting."""
-        if was.first is None or was.fresh is None or Kind.LONG in (was.first.kind, was.fresh.kind):
+        if baseline.old is None or baseline.new is None or Kind.LONG in (baseline.old.kind, baseline.new.kind):
             return False
-        if was.fresh.kind is not was.first.kind:  # the loop has replaced it before its first forward
+        if baseline.new.kind is not baseline.old.kind:  # the loop has replaced it before its first forward
             return False
-        is_resized = list(node.places()) == list(was.first.places()) != list(was.fresh.places())
-        return is_resized and bool(was.fresh.items or not self._is_of_first_round(node))
+        is_resized = list(node.item_keys()) == list(baseline.old.item_keys()) != list(baseline.new.item_keys())
+        return is_resized and bool(baseline.new.items or not self._is_from_first_iteration(node))
 
-    def lacks(self, node: GraphNode, live: Any) -> bool:
+    def lacks_constant(self, node: GraphNode, live: Any) -> bool:
         """Return whether the set-up has not made this constant. Then the first round had, such as a row in a shuffle
         buffer, and what stands in its place now may be another one."""
         if live is MISSING:
@@ -233,9 +244,9 @@ class _SetUps:
             digest = digest_of_tensor(live)
         else:
             digest = digest_of_array(live)
-        return bool(digest != Described(*node.data).where)
+        return bool(digest != TensorNodeData(*node.data).where)
 
-    def _is_of_first_round(self, node: GraphNode) -> bool:
+    def _is_from_first_iteration(self, node: GraphNode) -> bool:
         """Return whether the loop has made this for a place that is empty now. The earlier baseline is from the first
         forward, so it has the buffers, numbers and generators that the first round makes before that."""
         children = [self._graph[item[0]] for item in node.items if is_node(item)]
@@ -243,10 +254,10 @@ class _SetUps:
             member.data[SOURCE_FIELD] for member in (node, *children) if member.kind in (Kind.TENSOR, Kind.ARRAY)
         ]
         has_numbers = node.kind is Kind.STATE or any(type(item) in (int, float) for item in node.items)
-        if self._rules.is_same_start and (value_sources or has_numbers):
+        if self._rules.has_same_settings and (value_sources or has_numbers):
             return True
         is_preallocated = bool(node.items) and all(item is None for item in node.items)
-        return (ValueSource.STORED in value_sources or is_preallocated) and not self._rules.is_switched_off
+        return (ValueSource.STORED in value_sources or is_preallocated) and not self._rules.may_be_disabled
 
 
 class GraphWriter:
@@ -260,27 +271,27 @@ class GraphWriter:
         graph: Graph,
         tensors: TensorWriter,
         rules: WriteRules,
-        first: Graph | None = None,
-        fresh: Walk | None = None,
+        old_baseline: Graph | None = None,
+        new_baseline: WalkResult | None = None,
     ) -> None:
         self._graph = graph
         self._tensors = tensors
         self._rules = rules
-        self._set_ups = _SetUps(graph, rules, first, fresh)
-        self._libraries = names.libraries_of(node.label for node in self._set_ups.fresh if node.data != views.NAMED)
+        self._baselines = _Baselines(graph, rules, old_baseline, new_baseline)
+        self._libraries = names.libraries_of(node.label for node in self._baselines.new if node.data != views.NAMED)
         # By node, the objects that earlier writes have made or found.
         self._built: dict[int, Any] = {}
-        self._of_models: dict[int, object] = {}
+        self._model_tensors: dict[int, object] = {}
         # The rest describes the present or the last write.
         self._depth = _Depth.PLAIN
-        self._round = 0
+        self._sweep = 0
         self.problems: list[str] = []
         self.lost: set[int] = set()
         """The nodes of constants that have other values now. A walk does not show that."""
-        self._placed: dict[int, object] = {}
-        self._taken: set[int] = set()
-        self._waiting: deque[Callable[[], None]] = deque()
-        self._builds = False  # models, optimizers and loaders may be made
+        self._restored: dict[int, object] = {}
+        self._used_ids: set[int] = set()
+        self._deferred: deque[Callable[[], None]] = deque()
+        self._may_build = False  # models, optimizers and loaders may be made
         self._has_moved = False  # an iterator has run code of the program
         self._is_outermost = False  # the next loop gets the length that it has in this process
 
@@ -293,86 +304,96 @@ class GraphWriter:
     def write(self, roots: Mapping[str, object]) -> dict[str, Any]:
         """Write everything. Return for each root what is in its place now. Raises TooShort."""
         self._depth = _Depth.ALL
-        for sweep in range(MAX_ROUNDS):
-            self._round = sweep
+        for sweep in range(MAX_SWEEPS):
+            self._sweep = sweep
             restored = self._write(roots)
             if sweep > 0 and not self._has_moved:
                 break
-            new_roots = {name: value for name, value in restored.items() if name[0] != BESIDE and value is not MISSING}
+            new_roots = {
+                name: value for name, value in restored.items() if name[0] != SYNTHETIC_PREFIX and value is not MISSING
+            }
             roots = {**roots, **new_roots}
         return restored
 
-    def write_states(self, roots: Mapping[str, object], states: Mapping[Any, torch.Tensor]) -> None:
+    def write_optimizer_aliases(self, roots: Mapping[str, object], states: Mapping[Any, torch.Tensor]) -> None:
         """Write once more if variables hold tensors of the optimizers' states, as ``state_dict()`` gives them. These
         exist only after the restore. ``states``: the tensors by their ``where``."""
         aliases = {}
         for index, node in enumerate(self._graph):
             if node.kind is Kind.TENSOR:
-                info = Described(*node.data)
-                if info.holds == ValueSource.KEPT and info.where and tuple(info.where) in states:
+                info = TensorNodeData(*node.data)
+                if info.source == ValueSource.KEPT and info.where and tuple(info.where) in states:
                     aliases[index] = states[tuple(info.where)]
         if aliases:
-            self._of_models |= aliases
+            self._model_tensors |= aliases
             self._write(roots)
 
-    def note_first_forward(self) -> None:
+    def on_first_forward(self) -> None:
         """Call it when a warm-up iteration reaches the program's first forward."""
-        self._set_ups.align_at_first_forward()
+        self._baselines.align_at_first_forward()
 
-    def has_taken(self, thing: object) -> bool:
+    def has_used(self, value: object) -> bool:
         """Return whether the last write has used this object for a captured one."""
-        return id(thing) in self._taken
+        return id(value) in self._used_ids
 
     def make(self, part: Part) -> Any:
         """Return a new object for this part."""
-        self._placed = {}
+        self._restored = {}
         self._depth = max(self._depth, _Depth.OBJECTS)
-        return self._whole(part, MISSING)
+        return self._restore_fully(part, MISSING)
 
     def _write(self, roots: Mapping[str, object]) -> dict[str, Any]:
-        self._placed = {}
-        self._taken = set()
+        self._restored = {}
+        self._used_ids = set()
         self._has_moved = False
         self.problems = []
         self.lost = set()
-        names.forget_classes()
+        names.clear_class_cache()
 
-        old_roots = compare.root_parts(self._set_ups.first)
-        new_roots = compare.root_parts(self._set_ups.fresh)
+        old_roots = compare.root_parts(self._baselines.old)
+        new_roots = compare.root_parts(self._baselines.new)
         restored = {}
         self._is_outermost = self._rules.has_new_length
         for is_extra_root in (False, True):
-            self._builds = self._depth is _Depth.ALL and not is_extra_root
+            self._may_build = self._depth is _Depth.ALL and not is_extra_root
             for name, part in self._graph[0].parts().items():
-                if (name[0] == BESIDE) is is_extra_root and (name in roots or is_extra_root):
-                    setup_parts = _Was(old_roots.get(name, MISSING), new_roots.get(name, MISSING))
-                    restored[name] = self._place(part, roots.get(name, MISSING), setup_parts)
-            self._drain()
+                if (name[0] == SYNTHETIC_PREFIX) is is_extra_root and (name in roots or is_extra_root):
+                    setup_parts = _BaselineParts(old_roots.get(name, MISSING), new_roots.get(name, MISSING))
+                    restored[name] = self._restore_part(part, roots.get(name, MISSING), setup_parts)
+            self._run_deferred()
         return restored
 
-    def _drain(self) -> None:
-        while self._waiting:
-            self._tried(self._waiting.popleft())
+    def _run_deferred(self) -> None:
+        while self._deferred:
+            self._run_guarded(self._deferred.popleft())
 
-    def _tried(self, work: Callable[[], object]) -> object:
+    def _run_guarded(self, work: Callable[[], object]) -> object:
         try:
             return work()
-        except (TooShort, *OUT_OF_MEMORY):
+        except (TooShort, *OUT_OF_MEMORY_ERRORS):
             raise
         except Exception as error:  # code of the program, or a graph that does not fit it
-            pass_on(error)
-            self.problems.append(f"{describe(error):.200}")
+            reraise_if_from_signal(error)
+            self.problems.append(f"{explain_error(error):.200}")
             return MISSING
 
     # -- one part ------------------------------------------------------------------------------------------------------
 
-    def _merged(self, name: object, part: Part, live: object, was: _Was, *, is_member: bool = False) -> object:
+    def _restore_unless_setting(
+        self, name: object, part: Part, live: object, baseline: _BaselineParts, *, is_member: bool = False
+    ) -> object:
         """Return what must stand in a place that has ``live`` now; ``MISSING`` if that cannot be had."""
-        if live is not MISSING and was.fresh is not MISSING and self._set_ups.is_setting(name, part, live, was):
+        if (
+            live is not MISSING
+            and baseline.new is not MISSING
+            and self._baselines.is_changed_setting(name, part, live, baseline)
+        ):
             return live
-        return self._place(part, live, was, is_member=is_member)
+        return self._restore_part(part, live, baseline, is_member=is_member)
 
-    def _place(self, part: Part, live: object, was: _Was = _NEW, *, is_member: bool = False) -> object:
+    def _restore_part(
+        self, part: Part, live: object, baseline: _BaselineParts = _NOT_IN_BASELINES, *, is_member: bool = False
+    ) -> object:
         """Return the object for a part, or ``MISSING``. ``is_member``: it is a parameter or buffer of a module."""
         if not is_node(part):
             if type(part) is str:
@@ -381,69 +402,69 @@ class GraphWriter:
 
         index = part[0]
         node = self._graph[index]
-        live = bare(live)
-        if index in self._rules.own or (self._depth is _Depth.PLAIN and node.kind not in IMMUTABLE):
+        live = unwrap_proxy(live)
+        if index in self._rules.skipped_nodes or (self._depth is _Depth.PLAIN and node.kind not in IMMUTABLE):
             return live
         if node.is_record and not self._rules.renames and id(live) not in self._rules.in_place:
-            return self._record(index, node)
+            return self._restore_record(index, node)
 
-        baselines = self._set_ups
-        old_node = compare.first_of(self._graph, part, baselines.first, was.first)
+        baselines = self._baselines
+        old_node = compare.find_baseline_node(self._graph, part, baselines.old, baseline.old)
         if node.kind in IMMUTABLE:
-            new_node = baselines.fresh[was.fresh[0]] if is_node(was.fresh) else None
-            return self._tried(lambda: self._immutable(node, live, _Nodes(old_node, new_node)))
+            new_node = baselines.new[baseline.new[0]] if is_node(baseline.new) else None
+            return self._run_guarded(lambda: self._restore_immutable(node, live, _BaselineNodes(old_node, new_node)))
         if node.kind is Kind.TENSOR and node.data[SOURCE_FIELD] == ValueSource.KEPT:
-            return self._of_model(index, node, live, old_node, is_member=is_member)
-        if index in self._placed:
-            return self._placed[index]
+            return self._restore_model_tensor(index, node, live, old_node, is_member=is_member)
+        if index in self._restored:
+            return self._restored[index]
 
         match = None
         if old_node is not None:
-            match = self._twin(node, old_node, live, was)
+            match = self._find_target(node, old_node, live, baseline)
         if match is None:
             if node.kind is Kind.OBJECT and id(live) in baselines.dataset_items:
                 live = MISSING
-            is_free = id(live) not in self._taken and id(live) not in baselines.reserved
+            is_free = id(live) not in self._used_ids and id(live) not in baselines.reserved
             target = live if is_free else MISSING
             template = live
-            nodes = _Nodes()
+            nodes = _BaselineNodes()
         else:
             target = baselines.objects[match]
             template = target
-            nodes = _Nodes(old_node, baselines.fresh[match])
+            nodes = _BaselineNodes(old_node, baselines.new[match])
 
-        restored = self._tried(lambda: self._mutable(index, target, template, nodes, is_member))
+        restored = self._run_guarded(lambda: self._restore_mutable(index, target, template, nodes, is_member))
         if restored is not MISSING:
-            self._placed[index] = restored
-            self._taken.add(id(restored))
+            self._restored[index] = restored
+            self._used_ids.add(id(restored))
         return restored
 
-    def _record(self, index: int, node: GraphNode) -> object:
+    def _restore_record(self, index: int, node: GraphNode) -> object:
         """Return a plain list or dictionary of atoms, by a short way: a log may have very many."""
-        if index not in self._placed:
+        if index not in self._restored:
             container = self._built.setdefault(index, [] if node.keys is None else {})
-            self._placed[index] = container
+            self._restored[index] = container
             container.clear()
             if node.keys is None:
                 container.extend(node.items)
             else:
                 container.update(zip(node.keys, node.items, strict=True))
-            self._taken.add(id(container))
-        return self._placed[index]
+            self._used_ids.add(id(container))
+        return self._restored[index]
 
-    def _twin(self, node: GraphNode, first: GraphNode, live: object, was: _Was) -> int | None:
+    def _find_target(self, node: GraphNode, old_node: GraphNode, live: object, baseline: _BaselineParts) -> int | None:
         """Return the node of this process's set-up whose object gets the captured node, or None."""
-        match = self._set_ups.twin_of(node)
+        match = self._baselines.find_match(node)
         # The head of a loop may have made this object. The earlier baseline is from the first forward, so it has it.
-        is_new_here = was.first == [node.first] and id(live) not in self._set_ups.ids
-        if match is None or (is_new_here and _view(live, node, looks=False) is not None):
+        is_new_here = baseline.old == [node.first] and id(live) not in self._baselines.ids
+        if match is None or (is_new_here and _matching_node(live, node, with_parts=False) is not None):
             return None
-        candidate = self._set_ups.objects[match]
+        candidate = self._baselines.objects[match]
         if candidate is live or type(candidate) not in (dict, list) or node.kind is not Kind.OBJECT:
             return match
         # A container in a new place may only have the address of one that the set-up had made and the program had
         # dropped. Here that one may still be in use.
-        has_other_keys = bool(node.keys and first.keys) and set(node.places()).isdisjoint(first.places())
+        has_other_keys = bool(node.keys and old_node.keys) and set(node.item_keys()).isdisjoint(old_node.item_keys())
         if self._depth is _Depth.ALL and not has_other_keys:
             return match
         return None
@@ -455,101 +476,113 @@ class GraphWriter:
         return text
 
     def _renamed_record(self, record: dict[Any, Any]) -> dict[Any, Any]:
-        return {self._place(key, MISSING): self._place(value, MISSING) for key, value in record.items()}
+        return {self._restore_part(key, MISSING): self._restore_part(value, MISSING) for key, value in record.items()}
 
-    def _immutable(self, node: GraphNode, live: Any, was: _Nodes) -> object:
+    def _restore_immutable(self, node: GraphNode, live: Any, baseline: _BaselineNodes) -> object:
         if node.kind is Kind.SCOPE:
-            self._waiting.append(lambda: self._fill_scope(node, live, was))
+            self._deferred.append(lambda: self._fill_scope(node, live, baseline))
             return live
-        view = _view(live, node)
+        view = _matching_node(live, node)
         if node.kind is Kind.VALUE:
             data = node.data
-            if node.label in values.PATHS:
+            if node.label in values.PATH_LABELS:
                 data = self._renamed(data)
-            if view and same(view.data, data):
+            if view and same_value(view.data, data):
                 return live
             return values.make_value(GraphNode(node.kind, node.label, data=data))
 
-        if self._set_ups.has_new_size(node, was) and view:
+        if self._baselines.has_new_size(node, baseline) and view:
             return live
-        _, items = self._items(node, view, was)
+        _, items = self._restore_items(node, view, baseline)
         if view and len(items) == len(view.items) and all(map(_is_same, items, view.items)):
             return live
-        self._drain()  # a partial copies its keywords
-        is_complete = len(items) == len(node.items) or node.label in (views.REFERENCE, views.FINISHED)
+        self._run_deferred()  # a partial copies its keywords
+        is_complete = len(items) == len(node.items) or node.label in (views.WEAK_REFERENCE, views.FINISHED_FUTURE)
         if is_complete:
-            return views.joined(node, items, live)
+            return views.create_from_items(node, items, live)
         return MISSING
 
-    def _mutable(self, index: int, live: object, like: object, was: _Nodes, is_member: bool) -> object:
+    def _restore_mutable(
+        self, index: int, live: object, template: object, baseline: _BaselineNodes, is_member: bool
+    ) -> object:
         """Write an object that can change. ``live``: the one that may be changed. ``like``: one whose parts may be."""
         node = self._graph[index]
-        target = live if _view(live, node, looks=False) is not None else MISSING
+        target = live if _matching_node(live, node, with_parts=False) is not None else MISSING
         match node.kind:
             case Kind.OBJECT:
-                return self._object(index, target, like, was)
+                return self._restore_object(index, target, template, baseline)
             case Kind.TENSOR | Kind.ARRAY:
-                return self._tensor(index, target, like, was, is_member)
+                return self._restore_tensor(index, target, template, baseline, is_member)
             case _ if self._depth is not _Depth.ALL:
                 pass
-            case Kind.STATE if values.is_table(node) and was.first is not None and was.first.data == node.data:
+            case Kind.STATE if (
+                values.is_dataframe(node) and baseline.old is not None and baseline.old.data == node.data
+            ):
                 pass  # the set-up has made it
-            case Kind.STATE if not (self._round and node.label == values.SHARED):  # loader workers count on in it
-                return values.with_state(node, target)
+            case Kind.STATE if not (
+                self._sweep and node.label == values.SHARED_VALUE_LABEL
+            ):  # loader workers count on in it
+                return values.restore_state(node, target)
             case Kind.FILE:
                 path, *_ = node.data
-                return file_at(node, self._renamed(path), live)
+                return restore_file(node, self._renamed(path), live)
             case Kind.PASS:
                 parts = node.parts()
-                iterator, has_moved = self._rules.move_pass(node, live, lambda name, old: self._whole(parts[name], old))
+                iterator, has_moved = self._rules.move_pass(
+                    node, live, lambda name, old: self._restore_fully(parts[name], old)
+                )
                 self._has_moved |= has_moved
-                if self._builds or iterator is live:
+                if self._may_build or iterator is live:
                     return iterator
                 return MISSING
-            case Kind.GENERATOR if not hides(self._graph, [index], self._rules.own):
-                return self._generator(index, live, was)
-            case Kind.ITERATOR if not hides(self._graph, [index], self._rules.own):
-                return self._iterator(node, like)
+            case Kind.GENERATOR if not has_opaque_source(self._graph, [index], self._rules.skipped_nodes):
+                return self._restore_generator(index, live, baseline)
+            case Kind.ITERATOR if not has_opaque_source(self._graph, [index], self._rules.skipped_nodes):
+                return self._restore_iterator(node, template)
         return target
 
-    def _whole(self, part: Part, live: object) -> Any:
-        restored = self._place(part, live)
-        self._drain()
+    def _restore_fully(self, part: Part, live: object) -> Any:
+        restored = self._restore_part(part, live)
+        self._run_deferred()
         return restored
 
     # -- objects -------------------------------------------------------------------------------------------------------
 
-    def _object(self, index: int, live: object, like: object, was: _Nodes) -> object:
+    def _restore_object(self, index: int, live: object, template: object, baseline: _BaselineNodes) -> object:
         node = self._graph[index]
         can_overwrite = self._built.get(index) is live or id(live) in self._rules.in_place
-        if was.first is None and type(live) in views.CONTAINERS and not can_overwrite:
+        if baseline.old is None and type(live) in views.CONTAINERS and not can_overwrite:
             live = MISSING
 
         if live is not MISSING:
-            like = live
+            template = live
         elif node.data == views.NAMED:
-            if _view(like, node) is None:
-                like = self._function(node)
-            live = like
-        elif self._rules.makes_objects or _view(like, node) is not None or not self._is_of_library(node):
-            live = views.empty(node, like)
+            if _matching_node(template, node) is None:
+                template = self._restore_function(node)
+            live = template
+        elif (
+            self._rules.creates_library_objects
+            or _matching_node(template, node) is not None
+            or not self._is_library_object(node)
+        ):
+            live = views.create_empty(node, template)
             self._built[index] = live
             if names.libraries_of([node.label]) & self._libraries:  # it holds functions of its base classes too
                 self._libraries |= names.libraries_of(map(names.label_of, type(live).__mro__))
-            if not self._builds and isinstance(live, _BUILT_BY_PROGRAM):
+            if not self._may_build and isinstance(live, _BUILT_BY_PROGRAM):
                 return MISSING
 
         cls = type(live)
         is_iterable = hasattr(cls, "__iter__") or hasattr(cls, "__next__")
         is_data_source = is_iterable and not issubclass(cls, (*views.CONTAINERS, torch.nn.Module, type))
         if live is not MISSING and (self._depth is _Depth.ALL or not is_data_source):
-            self._waiting.append(lambda: self._fill(node, live, like, was))
+            self._deferred.append(lambda: self._fill(node, live, template, baseline))
         return live
 
-    def _is_of_library(self, node: GraphNode) -> bool:
-        return not is_own_module(node.label.partition(":")[0]) and bool(names.libraries_of([node.label]))
+    def _is_library_object(self, node: GraphNode) -> bool:
+        return not is_user_module(node.label.partition(":")[0]) and bool(names.libraries_of([node.label]))
 
-    def _function(self, node: GraphNode) -> object:
+    def _restore_function(self, node: GraphNode) -> object:
         function = names.find_callable(node.label, self._libraries)
         code = node.parts().get(views.CODE)
         has_same_code = code is None or (type(function) is types.FunctionType and names.label_of_code(function) == code)
@@ -557,15 +590,15 @@ class GraphWriter:
             return function
         return names.new_closure(node.label, str(code), self._libraries)
 
-    def _fill(self, node: GraphNode, target: object, like: object, was: _Nodes) -> None:
-        view = _view(like, node)
+    def _fill(self, node: GraphNode, target: object, template: object, baseline: _BaselineNodes) -> None:
+        view = _matching_node(template, node)
         if view is not None and view.kind is Kind.STATE:  # formats 5 and 6 have the parts of Grain's iterators
             return
-        self._fill_attributes(node, target, view, was, is_new=target is not like)
+        self._fill_attributes(node, target, view, baseline, is_new=target is not template)
         if not isinstance(target, views.CONTAINERS):
             return
 
-        keys, items = self._items(node, view, was)
+        keys, items = self._restore_items(node, view, baseline)
         if items and type(items[0]) is values.Records:
             records = decode(items[0], list[dict[Any, Any]])
             if self._rules.renames:
@@ -576,14 +609,14 @@ class GraphWriter:
         needs_rehash = False
         if isinstance(target, set):
             if any(map(is_node, node.items)):
-                self._drain()
+                self._run_deferred()
                 needs_rehash = not all(set.__contains__(target, item) for item in items)
         elif any(map(is_node, node.keys or ())):
-            self._drain()
+            self._run_deferred()
             mapping: Any = target
             needs_rehash = not all(dict.__contains__(mapping, key) for key in keys or ())
 
-        if not needs_rehash and view is not None and target is like:
+        if not needs_rehash and view is not None and target is template:
             old_contents = [*(view.keys or ()), *view.items]
             new_contents = [*(keys or ()), *items]
             if len(old_contents) == len(new_contents) and all(map(_is_same, old_contents, new_contents)):
@@ -591,63 +624,69 @@ class GraphWriter:
         views.set_items(target, keys, items)
 
     def _fill_attributes(
-        self, node: GraphNode, target: object, view: GraphNode | None, was: _Nodes, *, is_new: bool = False
+        self, node: GraphNode, target: object, view: GraphNode | None, baseline: _BaselineNodes, *, is_new: bool = False
     ) -> None:
         live_attributes = {}
         if view is not None:
             live_attributes = dict(zip(view.names, view.values, strict=True))
-        old_parts = compare.unassigned(node, was.first)
-        new_parts = compare.parts_or_empty(was.fresh)
-        is_called_by_loop = node.kind is Kind.SCOPE and was.first is None
+        old_parts = compare.parts_from_setup(node, baseline.old)
+        new_parts = compare.parts_or_empty(baseline.new)
+        is_called_by_loop = node.kind is Kind.SCOPE and baseline.old is None
         is_module = issubclass(type(target), torch.nn.Module)
 
         for name, part in zip(node.names, node.values, strict=True):
             live = live_attributes.get(name, MISSING)
             is_argument = is_called_by_loop and type(live) in ATOMS and name not in (node.data or ())
-            if is_argument and (part, live) in self._rules.replaced:
+            if is_argument and (part, live) in self._rules.changed_settings:
                 continue
-            setup_parts = _Was(old_parts.get(name, MISSING), new_parts.get(name, MISSING))
+            setup_parts = _BaselineParts(old_parts.get(name, MISSING), new_parts.get(name, MISSING))
             is_parameter_or_buffer = is_module and name[0] in ".:"
-            value = self._merged(name, part, live, setup_parts, is_member=is_parameter_or_buffer)
-            if value is not MISSING and name[0] != BESIDE and (is_new or not _is_same(value, live)):
+            value = self._restore_unless_setting(name, part, live, setup_parts, is_member=is_parameter_or_buffer)
+            if value is not MISSING and name[0] != SYNTHETIC_PREFIX and (is_new or not _is_same(value, live)):
                 views.set_attribute(target, name, value)
 
         if node.kind is Kind.OBJECT and self._depth is _Depth.ALL and not is_new:
             for name in sorted(live_attributes.keys() - set(node.names), reverse=True):
-                if name in old_parts or (is_module and was.first is None and name[0] in views.MEMBERS):
+                if name in old_parts or (is_module and baseline.old is None and name[0] in views.MEMBER_PREFIXES):
                     views.set_attribute(target, name, MISSING)
 
-    def _items(self, node: GraphNode, view: GraphNode | None, was: _Nodes) -> tuple[list[object] | None, list[Any]]:
+    def _restore_items(
+        self, node: GraphNode, view: GraphNode | None, baseline: _BaselineNodes
+    ) -> tuple[list[object] | None, list[Any]]:
         """Return the keys and the items that a container must have, without those that cannot be had."""
-        is_from_loop = was.first is None or bool(node.items and not was.first.items)
+        is_from_loop = baseline.old is None or bool(node.items and not baseline.old.items)
         if is_from_loop and node.keys is None and not self._rules.renames and list not in map(type, node.items):
             return None, list(node.items)
 
         live_items = {}
         live_keys = []
         if view is not None:
-            live_items = dict(zip(view.places(), view.items, strict=True))
+            live_items = dict(zip(view.item_keys(), view.items, strict=True))
             live_keys = list(view.keys or ())
-        old_parts = compare.parts_or_empty(was.first)
-        new_parts = compare.parts_or_empty(was.fresh)
+        old_parts = compare.parts_or_empty(baseline.old)
+        new_parts = compare.parts_or_empty(baseline.new)
 
         entries = {}
-        for position, (part_key, part) in enumerate(zip(node.places(), node.items, strict=True)):
+        for position, (part_key, part) in enumerate(zip(node.item_keys(), node.items, strict=True)):
             live = live_items.get(part_key, MISSING)
-            setup_parts = _Was(old_parts.get(part_key, MISSING), new_parts.get(part_key, MISSING))
-            item = self._merged(part_key, part, live, setup_parts)
+            setup_parts = _BaselineParts(old_parts.get(part_key, MISSING), new_parts.get(part_key, MISSING))
+            item = self._restore_unless_setting(part_key, part, live, setup_parts)
             if item is MISSING:
                 item = live
             key = None
             if node.keys is not None:
                 live_key = live_keys[position] if position < len(live_keys) else MISSING
-                key = self._place(node.keys[position], live_key)
+                key = self._restore_part(node.keys[position], live_key)
             if key is not MISSING and item is not MISSING:
                 entries[part_key] = key, item
 
-        if view is not None and self._set_ups.has_new_size(node, was) and not self._rules.overrules("", None, None):
+        if (
+            view is not None
+            and self._baselines.has_new_size(node, baseline)
+            and not self._rules.forces_write("", None, None)
+        ):
             keys = view.keys or [None] * len(view.items)
-            live_entries = zip(view.places(), keys, view.items, strict=True)
+            live_entries = zip(view.item_keys(), keys, view.items, strict=True)
             entries = {part_key: entries.get(part_key, (key, item)) for part_key, key, item in live_entries}
 
         items = [item for _, item in entries.values()]
@@ -657,74 +696,78 @@ class GraphWriter:
 
     # -- tensors -------------------------------------------------------------------------------------------------------
 
-    def _of_model(
-        self, index: int, node: GraphNode, live: object, first: GraphNode | None, *, is_member: bool
+    def _restore_model_tensor(
+        self, index: int, node: GraphNode, live: object, old_node: GraphNode | None, *, is_member: bool
     ) -> object:
         """Return a tensor of a model. The model shows best which is which: a variable may be elsewhere in its list."""
-        match = self._set_ups.twin_of(node)
+        match = self._baselines.find_match(node)
         if is_member:
             if not isinstance(live, torch.Tensor):
-                live = self._of_models.get(index, MISSING)
-            live = self._tensors.kept(node, live, may_build=self._builds and match is None)
+                live = self._model_tensors.get(index, MISSING)
+            live = self._tensors.model_tensor(node, live, may_build=self._may_build and match is None)
             if live is not MISSING:
-                self._of_models[index] = live
-        if index in self._of_models:
-            live = self._of_models[index]
+                self._model_tensors[index] = live
+        if index in self._model_tensors:
+            live = self._model_tensors[index]
         elif match is not None:
-            live = self._set_ups.objects[match]
+            live = self._baselines.objects[match]
         if not isinstance(live, torch.Tensor):
             return MISSING
 
-        info = Described(*node.data)
+        info = TensorNodeData(*node.data)
         is_setting = False
-        if first is not None and not info.is_parameter and info.dtype != Described(*first.data).dtype:
+        if old_node is not None and not info.is_parameter and info.dtype != TensorNodeData(*old_node.data).dtype:
             live.data = live.data.to(DTYPES[info.dtype])  # the first forward has converted this buffer
-        if first is not None and match is not None and Described(*first.data).grad == info.grad:
-            is_setting = info.grad != Described(*self._set_ups.fresh[match].data).grad
+        if old_node is not None and match is not None and TensorNodeData(*old_node.data).grad == info.grad:
+            is_setting = info.grad != TensorNodeData(*self._baselines.new[match].data).grad
         if info.is_parameter and live.is_leaf and live.requires_grad != bool(info.grad) and not is_setting:
             live.requires_grad_(bool(info.grad))
         return live
 
-    def _tensor(self, index: int, live: Any, like: object, was: _Nodes, is_member: bool) -> object:
+    def _restore_tensor(
+        self, index: int, live: Any, template: object, baseline: _BaselineNodes, is_member: bool
+    ) -> object:
         node = self._graph[index]
-        baselines = self._set_ups
-        info = Described(*node.data)
-        is_from_setup = was.first is not None and live is not MISSING
-        is_constant = info.holds == ValueSource.CONSTANT
-        if is_constant and node.first is not None and baselines.first and baselines.lacks(node, live):
-            tensor = self._tensors.constant(baselines.first[node.first])
+        baselines = self._baselines
+        info = TensorNodeData(*node.data)
+        is_from_setup = baseline.old is not None and live is not MISSING
+        is_constant = info.source == ValueSource.CONSTANT
+        if is_constant and node.first is not None and baselines.old and baselines.lacks_constant(node, live):
+            tensor = self._tensors.restore_constant(baselines.old[node.first])
             if tensor is not MISSING or live is MISSING:
                 return tensor
             self.lost.add(index)
-        if is_constant or (info.holds == ValueSource.VIEW and is_from_setup):
+        if is_constant or (info.source == ValueSource.VIEW and is_from_setup):
             return live
 
         rebinds = self._rules.is_at_forward and live is not MISSING and id(live) not in baselines.ids
-        if info.holds == ValueSource.VIEW:
+        if info.source == ValueSource.VIEW:
             base = self._rules.in_place.get(id(getattr(live, "_base", None)), MISSING)
-            tensor = self._tensors.view(node, self._place(node.items[0], base))
+            tensor = self._tensors.restore_view(node, self._restore_part(node.items[0], base))
             if rebinds and tensor is not MISSING:
                 live.data = tensor
                 tensor = live
             return tensor
 
         keeps_shape = False
-        if is_from_setup and was.first is not None and was.fresh is not None and was.fresh.data is not None:
-            keeps_shape = was.first.data[SHAPE_FIELD] == info.shape != was.fresh.data[SHAPE_FIELD]
+        if is_from_setup and baseline.old is not None and baseline.new is not None and baseline.new.data is not None:
+            keeps_shape = baseline.old.data[SHAPE_FIELD] == info.shape != baseline.new.data[SHAPE_FIELD]
         if node.kind is Kind.ARRAY:
-            return self._tensors.array(node, live, in_place=is_from_setup, keeps_shape=keeps_shape)
+            return self._tensors.restore_array(node, live, in_place=is_from_setup, keeps_shape=keeps_shape)
 
         is_from_warmup = id(live) in self._rules.in_place and not info.grad
         in_place = live is not MISSING and (is_from_setup or is_member or info.is_parameter or is_from_warmup)
-        target = live if in_place or rebinds or info.is_sharded else like
+        target = live if in_place or rebinds or info.is_sharded else template
         # The operations of a subclass may need its attributes, which a new tensor gets only afterwards.
         context = torch._C.DisableTorchFunctionSubclass() if info.subclass else contextlib.nullcontext()
         with context:
-            tensor = self._tensors.stored(
+            tensor = self._tensors.restore_tensor(
                 index, node, target, in_place=in_place, keeps_shape=keeps_shape, rebinds=rebinds
             )
         if info.subclass:
-            attributes = {name: self._place(part, MISSING) for name, part in zip(node.names, node.values, strict=True)}
+            attributes = {
+                name: self._restore_part(part, MISSING) for name, part in zip(node.names, node.values, strict=True)
+            }
             vars(tensor).update({name: value for name, value in attributes.items() if value is not MISSING})
         if info.is_parameter and tensor is not MISSING:
             tensor.requires_grad_(bool(info.grad))
@@ -732,42 +775,42 @@ class GraphWriter:
 
     # -- frames and iterators ------------------------------------------------------------------------------------------
 
-    def _fill_scope(self, node: GraphNode, scope: Scope, was: _Nodes, *, with_loops: bool = True) -> None:
+    def _fill_scope(self, node: GraphNode, scope: Scope, baseline: _BaselineNodes, *, with_loops: bool = True) -> None:
         variables = scope.variables()
         view = GraphNode(node.kind, "", list(variables), list(variables.values()))
-        self._fill_attributes(node, scope, view, was)
+        self._fill_attributes(node, scope, view, baseline)
         frame = scope.frame
         if frame is None or not (self._depth is _Depth.ALL and with_loops and frames.has_known_layout()):
             return
 
-        flow = flow_of(frame.f_code)
-        assigned, unread = flow.variables(frame.f_lasti)
+        flow = control_flow(frame.f_code)
+        assigned, unread = flow.assigned_and_dead(frame.f_lasti)
         for name, value in variables.items():  # the first round's batch would need memory beside the captured one
             is_stale = name in assigned and name in unread and name not in node.names
             if is_stale and issubclass(type(value), torch.Tensor) and value.is_cuda:
                 scope.assign(name, None)
         frames.release_overwritten(frame)
 
-        slots = flow.iterators(frames.offset(frame))
+        slots = flow.iterator_slots(frames.offset(frame))
         if len(slots) != len(node.items):
             return
         opname = flow.instructions[flow.index(frame.f_lasti)].opname
-        if node.kind is Kind.SCOPE and opname in ("FOR_ITER", "SEND") and not frames.is_shown(frame):
+        if node.kind is Kind.SCOPE and opname in ("FOR_ITER", "SEND") and not frames.is_overridden(frame):
             slots = slots[:-1]  # the running instruction is using the innermost iterator
         for slot, part in zip(slots, node.items, strict=False):
-            live = frames.on_stack(frame, slot)
+            live = frames.read_stack(frame, slot)
             if hasattr(type(live), "__next__"):
-                iterator = self._whole(part, live)
+                iterator = self._restore_fully(part, live)
                 if hasattr(type(iterator), "__next__"):
-                    frames.put_on_stack(frame, slot, iterator)
+                    frames.write_stack(frame, slot, iterator)
             if node.kind is Kind.SCOPE:
                 self._is_outermost = False
 
-    def _iterator(self, node: GraphNode, like: object) -> object:
-        view = _view(like, node)
-        _, arguments = self._items(node, view, _Nodes())
+    def _restore_iterator(self, node: GraphNode, template: object) -> object:
+        view = _matching_node(template, node)
+        _, arguments = self._restore_items(node, view, _BaselineNodes())
         live_state = view.values[0] if view is not None else MISSING
-        state = self._place(node.values[0], live_state)
+        state = self._restore_part(node.values[0], live_state)
 
         if self._is_outermost and view is not None and type(arguments[0]) is type(view.items[0]) is range:
             remaining = arguments[0]
@@ -779,54 +822,54 @@ class GraphWriter:
 
         if len(arguments) != len(node.items) or state is MISSING:
             return MISSING
-        if node.label.endswith(_EAGER) and any(hasattr(type(argument), "__next__") for argument in arguments):
+        if node.label.endswith(_EAGER_ITERATORS) and any(hasattr(type(argument), "__next__") for argument in arguments):
             return MISSING
-        self._drain()  # an iterator of a list takes no place beyond its end
+        self._run_deferred()  # an iterator of a list takes no place beyond its end
         iterator = views.ITERATORS[node.label](*arguments)
         if state is not None:
             itertools_state.set_state(iterator, state)
         return iterator
 
-    def _generator(self, index: int, live: Any, was: _Nodes) -> object:
+    def _restore_generator(self, index: int, live: Any, baseline: _BaselineNodes) -> object:
         node = self._graph[index]
-        if node.data == views.ENDED:
+        if node.data == views.EXHAUSTED:
             if type(live) is not types.GeneratorType:
                 live = (_ for _ in ())
             live.close()
             return live
 
-        is_same_function = _view(live, node, looks=False) is not None
-        if is_same_function and (node.data or not views.yield_of(live)):
-            self._placed[index] = live
-            if self._run_to_yield(node, live, was):
+        is_same_function = _matching_node(live, node, with_parts=False) is not None
+        if is_same_function and (node.data or not views.yield_number(live)):
+            self._restored[index] = live
+            if self._run_to_yield(node, live, baseline):
                 return live
 
         generator = _new_generator(node.label, self._libraries)
-        self._placed[index] = generator
-        if generator is not MISSING and self._run_to_yield(node, generator, was):
+        self._restored[index] = generator
+        if generator is not MISSING and self._run_to_yield(node, generator, baseline):
             return generator
-        del self._placed[index]
+        del self._restored[index]
         return MISSING
 
-    def _run_to_yield(self, node: GraphNode, generator: Any, was: _Nodes) -> bool:
+    def _run_to_yield(self, node: GraphNode, generator: Any, baseline: _BaselineNodes) -> bool:
         for _ in range(MAX_YIELDS):
-            current_yield = views.yield_of(generator)
+            current_yield = views.yield_number(generator)
             frame = generator.gi_frame
-            if current_yield == views.ENDED:
+            if current_yield == views.EXHAUSTED:
                 return False
-            self._fill_scope(node, Scope(frame), was, with_loops=current_yield == node.data)
+            self._fill_scope(node, Scope(frame), baseline, with_loops=current_yield == node.data)
             if current_yield == node.data:
                 return True
 
-            self._drain()
-            flow = flow_of(frame.f_code)
-            if node.data > len(flow.yields):
+            self._run_deferred()
+            flow = control_flow(frame.f_code)
+            if node.data > len(flow.yield_offsets):
                 return False
             if current_yield:  # end the running loops that do not contain the target
-                target_offset = flow.yields[node.data - 1] - 2
+                target_offset = flow.yield_offsets[node.data - 1] - 2
                 shared = flow.shared_loops(frame.f_lasti, target_offset)
-                for slot in flow.iterators(frame.f_lasti)[shared:]:
-                    frames.put_on_stack(frame, slot, iter(()))
+                for slot in flow.iterator_slots(frame.f_lasti)[shared:]:
+                    frames.write_stack(frame, slot, iter(()))
             self._has_moved = True
             next(generator, None)
         return False
@@ -850,17 +893,17 @@ def _new_generator(label: str, libraries: Collection[str]) -> object:
     return function(*args, **kwargs)
 
 
-def _view(live: object, node: GraphNode, *, looks: bool = True) -> GraphNode | None:
+def _matching_node(live: object, node: GraphNode, *, with_parts: bool = True) -> GraphNode | None:
     """Return the node of an object if it is of the same class as this one. Without ``looks`` it may lack its parts."""
     if live is MISSING or (type(live) in ATOMS and node.label not in ("str", "builtins:str")):
         return None
-    if not looks and node.label == names.label_of(type(live)) and node.data != views.NAMED:
+    if not with_parts and node.label == names.label_of(type(live)) and node.data != views.NAMED:
         return node
-    view = views.look(live)
+    view = views.to_node(live)
     if view.label == node.label and (view.data == views.NAMED) is (node.data == views.NAMED):
         return view
     return None
 
 
 def _is_same(a: object, b: object) -> bool:
-    return bare(a) is bare(b) or (type(a) in ATOMS and same(a, b))
+    return unwrap_proxy(a) is unwrap_proxy(b) or (type(a) in ATOMS and same_value(a, b))

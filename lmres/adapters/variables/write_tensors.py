@@ -10,13 +10,13 @@ from typing import Any
 
 import torch
 
-from lmres.adapters.capture.tensors import DTYPES, as_bytes, core, is_freed, spec_of
+from lmres.adapters.capture.tensors import DTYPES, as_bytes, is_freed, shard_spec_of, unexpand
 from lmres.adapters.capture.transfer import copy_all
 from lmres.adapters.variables import names
 from lmres.adapters.variables.baseline import version_of
 from lmres.adapters.variables.frames import MISSING
 from lmres.adapters.variables.nodes import GraphNode, Kind
-from lmres.adapters.variables.tensors import HAS_GRAD_FN, Described, ValueSource
+from lmres.adapters.variables.tensors import HAS_GRAD_FN, TensorNodeData, ValueSource
 
 
 class TensorWriter:
@@ -37,38 +37,38 @@ class TensorWriter:
         self._written: dict[int, tuple[torch.Tensor, int]] = {}
         self._parameters: list[torch.Tensor] = []
 
-    def kept(self, node: GraphNode, live: object, *, may_build: bool) -> torch.Tensor:
+    def model_tensor(self, node: GraphNode, live: object, *, may_build: bool) -> torch.Tensor:
         """Return the tensor of a model. The restore of the model fills it. ``may_build``: the loop has made it."""
-        info = Described(*node.data)
+        info = TensorNodeData(*node.data)
         is_plain = type(live) in (torch.Tensor, torch.nn.Parameter) and not hasattr(live, "ds_tensor")
         needs_new_tensor = not isinstance(live, torch.Tensor) or (is_plain and list(live.shape) != info.shape)
         if may_build and needs_new_tensor and not info.is_sharded:
             zeros = torch.zeros(info.shape, dtype=DTYPES[info.dtype], device=_device(info, live))
-            live = _as_described(zeros, info)
+            live = _apply_type_and_grad(zeros, info)
         if not isinstance(live, torch.Tensor):
             return MISSING
         if info.is_sharded:
             self._parameters.append(live)
         return live
 
-    def constant(self, first: GraphNode) -> object:
+    def restore_constant(self, baseline_node: GraphNode) -> object:
         """Return a constant that the set-up has not made, from its node in the baseline."""
-        info = Described(*first.data)
+        info = TensorNodeData(*baseline_node.data)
         if info.raw is None:
             return MISSING
-        if first.kind is Kind.ARRAY:
+        if baseline_node.kind is Kind.ARRAY:
             return sys.modules["numpy"].frombuffer(info.raw, dtype=info.dtype).reshape(info.shape).copy()
         if info.raw:
             raw = torch.frombuffer(bytearray(info.raw), dtype=torch.uint8)
         else:
             raw = torch.empty(0)
         tensor = raw.view(DTYPES[info.dtype]).reshape(info.shape)
-        return _as_described(tensor.to(_device(info, None)), info)
+        return _apply_type_and_grad(tensor.to(_device(info, None)), info)
 
-    def view(self, node: GraphNode, base: object) -> torch.Tensor:
+    def restore_view(self, node: GraphNode, base: object) -> torch.Tensor:
         if not isinstance(base, torch.Tensor):
             return MISSING
-        info = Described(*node.data)
+        info = TensorNodeData(*node.data)
         strides, offset = info.where
         source = base.detach() if base.requires_grad else base
         view = source.as_strided(info.shape, strides, offset)
@@ -76,82 +76,82 @@ class TensorWriter:
             return view.detach()  # ``detach_`` refuses a view
         return view
 
-    def stored(
+    def restore_tensor(
         self, index: int, node: GraphNode, live: Any, *, in_place: bool, keeps_shape: bool, rebinds: bool
     ) -> torch.Tensor:
         """Return a tensor with the stored values: ``live`` if it may be changed ``in_place``. ``keeps_shape``: its
         shape follows from a new setting. ``rebinds``: the program is about to use this very object."""
-        info = Described(*node.data)
+        info = TensorNodeData(*node.data)
         name, bundle_row = info.where
         if isinstance(live, torch.Tensor) and is_freed(live):
             live = None
         has_same_shape = isinstance(live, torch.Tensor) and list(live.shape) == info.shape
-        if in_place and has_same_shape and bundle_row is None and info.is_sharded != (spec_of(live) is not None):
+        if in_place and has_same_shape and bundle_row is None and info.is_sharded != (shard_spec_of(live) is not None):
             self.shards[name] = live  # another number of ranks may have another layout
             return live
         if info.is_sharded:
-            return self._sharded(info, live)
+            return self._shard_target(info, live)
 
         previous, version = self._written.get(index, (None, 0))
         if previous is not None and version == version_of(previous) and (previous is live or not in_place):
             return previous
 
         source = self._source(info)
-        is_compatible = isinstance(live, torch.Tensor) and live.dtype == source.dtype and spec_of(live) is None
+        is_compatible = isinstance(live, torch.Tensor) and live.dtype == source.dtype and shard_spec_of(live) is None
         with torch.inference_mode(is_compatible and live.is_inference()), torch.no_grad():
             if is_compatible and in_place and (list(live.shape) == info.shape or keeps_shape):
-                overlap = _overlap(core(live).shape, source.shape)
-                copy_all([core(live)[overlap]], [source[overlap]])
+                overlap = _overlap(unexpand(live).shape, source.shape)
+                copy_all([unexpand(live)[overlap]], [source[overlap]])
             elif is_compatible and (in_place or rebinds):
-                live.data = self._new(info, source, live)
+                live.data = self._copy_to_device(info, source, live)
             else:
-                created = _as_described(self._new(info, source, live), info)
-                live = self._with_graph(created, info)
+                created = _apply_type_and_grad(self._copy_to_device(info, source, live), info)
+                live = self._attach_grad_fn(created, info)
         self._written[index] = live, version_of(live)
         return live
 
-    def _source(self, described: Described) -> torch.Tensor:
-        name, row = described.where
+    def _source(self, info: TensorNodeData) -> torch.Tensor:
+        name, row = info.where
         if row is None:
             return self._stored[name]
         return self._stored[name][row]
 
-    def _new(self, described: Described, source: torch.Tensor, live: object) -> torch.Tensor:
-        tensor = torch.empty(source.shape, dtype=source.dtype, device=_device(described, live))
-        name, _ = described.where
+    def _copy_to_device(self, info: TensorNodeData, source: torch.Tensor, live: object) -> torch.Tensor:
+        tensor = torch.empty(source.shape, dtype=source.dtype, device=_device(info, live))
+        name, _ = info.where
         strides = self._strides.get(name)
         if strides is not None:  # kernels are chosen by the layout
             order = sorted(range(source.dim()), key=lambda dim: -strides[dim])
             tensor = torch.empty_permuted(source.shape, order, dtype=source.dtype, device=tensor.device)
         copy_all([tensor], [source])
-        if list(tensor.shape) == described.shape:
+        if list(tensor.shape) == info.shape:
             return tensor
-        return tensor.expand(described.shape)
+        return tensor.expand(info.shape)
 
-    def _with_graph(self, made: torch.Tensor, described: Described) -> torch.Tensor:
-        if described.grad < HAS_GRAD_FN:
-            return made
+    def _attach_grad_fn(self, tensor: torch.Tensor, info: TensorNodeData) -> torch.Tensor:
+        if info.grad < HAS_GRAD_FN:
+            return tensor
         on_backward = self._on_backward
-        made.register_hook(lambda _: on_backward())
+        tensor.register_hook(lambda _: on_backward())
         with torch.enable_grad():
-            return made.clone()  # the program may add to it in place, which a leaf does not allow
+            return tensor.clone()  # the program may add to it in place, which a leaf does not allow
 
-    def _sharded(self, described: Described, live: object) -> torch.Tensor:
-        name, _ = described.where
+    def _shard_target(self, info: TensorNodeData, live: object) -> torch.Tensor:
+        name, _ = info.where
         previous = self.shards.get(name)
         for template in (previous, live, *self._parameters):
-            if spec_of(template) is None or list(template.shape) != described.shape:
+            if shard_spec_of(template) is None or list(template.shape) != info.shape:
                 continue
             if template is live or template is previous:
                 self.shards[name] = template
             else:
-                self.shards[name] = torch.empty_like(template, dtype=DTYPES[described.dtype]).detach()
+                self.shards[name] = torch.empty_like(template, dtype=DTYPES[info.dtype]).detach()
             return self.shards[name]
         return MISSING
 
-    def array(self, node: GraphNode, live: Any, *, in_place: bool, keeps_shape: bool) -> object:
-        info = Described(*node.data)
-        if info.holds != ValueSource.STORED:
+    def restore_array(self, node: GraphNode, live: Any, *, in_place: bool, keeps_shape: bool) -> object:
+        info = TensorNodeData(*node.data)
+        if info.source != ValueSource.STORED:
             return live
         raw = as_bytes(self._source(info))
         if not node.label.startswith("numpy"):
@@ -175,32 +175,32 @@ def _overlap(shape: Sequence[int], other_shape: Sequence[int]) -> tuple[slice, .
     return tuple(slice(min(sizes)) for sizes in zip(shape, other_shape, strict=False))
 
 
-def _device(described: Described, live: Any) -> torch.device:
-    if described.device != "cuda":
+def _device(info: TensorNodeData, live: Any) -> torch.device:
+    if info.device != "cuda":
         return torch.device("cpu")
     if getattr(live, "is_cuda", False):
         return live.device
     return torch.device("cuda", torch.cuda.current_device())
 
 
-def _as_described(made: torch.Tensor, described: Described) -> torch.Tensor:
-    if described.subclass:
-        cls = names.find_class(described.subclass)
+def _apply_type_and_grad(tensor: torch.Tensor, info: TensorNodeData) -> torch.Tensor:
+    if info.subclass:
+        cls = names.find_class(info.subclass)
         if not (isinstance(cls, type) and issubclass(cls, torch.Tensor)):
-            raise LookupError(f"the snapshot's tensor class {described.subclass} is not defined in this process")
-        made = made.as_subclass(cls)
-    if described.is_parameter:
-        return torch.nn.Parameter(made, requires_grad=bool(described.grad))
-    if described.grad:
-        return made.requires_grad_()
-    return made
+            raise LookupError(f"the snapshot's tensor class {info.subclass} is not defined in this process")
+        tensor = tensor.as_subclass(cls)
+    if info.is_parameter:
+        return torch.nn.Parameter(tensor, requires_grad=bool(info.grad))
+    if info.grad:
+        return tensor.requires_grad_()
+    return tensor
 
 
 restarted_files: set[tuple[int, int]] = set()
 """The device and the inode of each file that a resume has begun anew. A captured position does not apply to it."""
 
 
-def file_at(node: GraphNode, path: str, live: Any) -> object:
+def restore_file(node: GraphNode, path: str, live: Any) -> object:
     """Return the open file of a node, at its position. A log that is not appended to loses the lines of lost steps."""
     saved_path, mode, encoding, position, *size = node.data
     is_open = not getattr(live, "closed", True) and (not path or getattr(live, "name", None) == path)

@@ -17,24 +17,24 @@ from typing import Any
 import torch
 from torch._ops import OpOverload
 
-from lmres.adapters.interpose.patches import untraced
-from lmres.adapters.watch.groups import PageMemory, WatchedGroup, ranks_of, ranks_text
-from lmres.adapters.watch.marks import BACKWARD, COLLECTIVE, WorkerWatch
+from lmres.adapters.interpose.patches import skip_compilation
+from lmres.adapters.watch.groups import PageMemory, WatchedGroup, format_rank_ranges, global_ranks
 from lmres.adapters.watch.timeline import WAIT, DeviceTimeline
+from lmres.adapters.watch.worker_watch import BACKWARD, COLLECTIVE, WorkerWatch
 from lmres.link import page as layout
 
-_WITH_PARTNER = (b"send", b"recv")
+_POINT_TO_POINT_OPS = (b"send", b"recv")
 """Their argument after the group is the other rank, counted within the group."""
-_KEY = "BackendSelect"
+_DISPATCH_KEY = "BackendSelect"
 _MAX_GROUPS = 4096
 _HOST = -1
-_ELSEWHERE = -2
+_OTHER_DEVICE = -2
 """Where a tensor is, if not on a CUDA device: on the CPU; on another kind of device, or there is no tensor."""
 _libraries: list[torch.library.Library] = []
 """Torch removes our functions when these are freed."""
 
 
-class Collectives:
+class CollectiveRecorder:
     """Our functions in torch's dispatcher. They stay there until the process ends."""
 
     def __init__(self, watch: WorkerWatch, page: PageMemory) -> None:
@@ -42,59 +42,59 @@ class Collectives:
         self._groups: dict[tuple[str, int], WatchedGroup | None] = {}
         self._members: dict[WatchedGroup, list[int]] = {}
         self._unbox = torch.distributed.ProcessGroup.unbox
-        self._key = getattr(torch._C.DispatchKey, _KEY)
-        self._modes = getattr(torch._C, "_len_torch_function_stack", lambda: 0)
-        self._backward = -1
-        self._partners = Partners(page)
+        self._key = getattr(torch._C.DispatchKey, _DISPATCH_KEY)
+        self._function_mode_count = getattr(torch._C, "_len_torch_function_stack", lambda: 0)
+        self._graph_task_id = -1
+        self._neighbors = PipelineNeighborTracker(page)
 
     def install(self) -> None:
         timeline_methods = (DeviceTimeline.open, DeviceTimeline.close, DeviceTimeline.launch)
-        for function in (*timeline_methods, self._await_backward, self._note):
-            untraced(function.__code__, all_below=True)
-        for wrapper in (DeviceTimeline.waiting, self._launch):
-            untraced(wrapper.__code__)
+        for function in (*timeline_methods, self._await_backward, self._record):
+            skip_compilation(function.__code__, recursive=True)
+        for wrapper in (DeviceTimeline.run_in_wait_span, self._launch):
+            skip_compilation(wrapper.__code__)
 
         library = torch.library.Library("c10d", "IMPL")
         _libraries.append(library)
-        for name in _names("c10d"):
+        for name in _hookable_ops("c10d"):
             op = getattr(torch.ops.c10d, name).default
             arguments = op._schema.arguments
             group_indices = [index for index, arg in enumerate(arguments) if "ProcessGroup" in str(arg.type)]
             if not group_indices:
                 continue
             async_index = next((index for index, arg in enumerate(arguments) if arg.name == "async_op"), len(arguments))
-            kernel = self._kernel(op, name.strip("_"), group_indices[0], async_index)
-            library.impl(name, kernel, _KEY, with_keyset=True)
+            kernel = self._make_kernel(op, name.strip("_"), group_indices[0], async_index)
+            library.impl(name, kernel, _DISPATCH_KEY, with_keyset=True)
 
         functional = torch.library.Library("_c10d_functional", "IMPL")
         _libraries.append(functional)
-        for name in sorted({"wait_tensor", "wait_tensors"}.intersection(_names("_c10d_functional"))):
+        for name in sorted({"wait_tensor", "wait_tensors"}.intersection(_hookable_ops("_c10d_functional"))):
             op = getattr(torch.ops._c10d_functional, name).default
-            functional.impl(name, self._wait(op), _KEY, with_keyset=True)
+            functional.impl(name, self._make_wait_kernel(op), _DISPATCH_KEY, with_keyset=True)
 
-    def _wait(self, op: OpOverload) -> Callable[..., object]:
+    def _make_wait_kernel(self, op: OpOverload) -> Callable[..., object]:
         """Record an operation with which compiled graphs and distributed tensors wait."""
         watch = self._watch
         key = self._key
-        timeline = self._watch.device
+        timeline = self._watch.timeline
 
         def wait(keyset: torch._C.DispatchKeySet, *args: object) -> object:
             thread = get_ident()
             if thread in timeline.waiters:
-                call = partial(timeline.waiting, op.redispatch)
+                call = partial(timeline.run_in_wait_span, op.redispatch)
             else:
                 call = op.redispatch
-            if not watch.on or thread != watch.main:
+            if not watch.enabled or thread != watch.main_thread_id:
                 return call(keyset.remove(key), *args)
-            return watch.within(COLLECTIVE, call, (keyset.remove(key), *args), {})
+            return watch.run_in_phase(COLLECTIVE, call, (keyset.remove(key), *args), {})
 
         return wait
 
-    def _kernel(self, op: OpOverload, name: str, group_at: int, flag_at: int) -> Callable[..., object]:
+    def _make_kernel(self, op: OpOverload, name: str, group_index: int, async_index: int) -> Callable[..., object]:
         watch = self._watch
         key = self._key
-        record = self._note
-        phase_stack = self._watch.codes
+        record = self._record
+        phase_stack = self._watch.phase_stack
         op_name = name.encode()[: layout.OP_BYTES]
         # their number legitimately differs between ranks
         is_counted = name not in ("send", "recv", "recv_any_source")
@@ -106,10 +106,10 @@ class Collectives:
 
         def kernel(keyset: torch._C.DispatchKeySet, *args: object, **kwargs: object) -> object:
             keyset = keyset.remove(key)
-            if not watch.on:
+            if not watch.enabled:
                 return op.redispatch(keyset, *args, **kwargs)
-            group, seq, device_index = record(op_name, args, group_at, tensor_index, is_counted, dtype_only)
-            is_sync = blocking or (flag_at < len(args) and args[flag_at] is False)
+            group, seq, device_index = record(op_name, args, group_index, tensor_index, is_counted, dtype_only)
+            is_sync = blocking or (async_index < len(args) and args[async_index] is False)
             if group is None:
                 return op.redispatch(keyset, *args, **kwargs)
 
@@ -117,31 +117,31 @@ class Collectives:
                 call = op.redispatch
             else:
                 call = partial(self._launch, op, device_index, group, seq, is_sync)
-            if (phase_stack[-1] == BACKWARD and not is_sync) or get_ident() != watch.main:
+            if (phase_stack[-1] == BACKWARD and not is_sync) or get_ident() != watch.main_thread_id:
                 return call(keyset, *args, **kwargs)
 
-            result = watch.within(COLLECTIVE, call, (keyset, *args), kwargs)
+            result = watch.run_in_phase(COLLECTIVE, call, (keyset, *args), kwargs)
             # on a device, a wait may return before the operation has completed
             if is_sync and seq and device_index == _HOST:
                 if blocking:
-                    watch.over(group, seq)
+                    watch.record_op_completed(group, seq)
                 else:
-                    watch.sync = (group, seq)
+                    watch.pending_sync_op = (group, seq)
             return result
 
         return kernel
 
     def _launch(
-        self, op: OpOverload, device: int, group: WatchedGroup, number: int, waits: bool, /, *args: object, **kw: object
+        self, op: OpOverload, device: int, group: WatchedGroup, seq: int, is_sync: bool, /, *args: object, **kw: object
     ) -> object:
         """Queue an operation on a device, inside a span."""
-        timeline = self._watch.device
-        if group.started < 0 and number:
-            self._watch.started(group, number - 1)
-        span = timeline.launch(device, group, number)
+        timeline = self._watch.timeline
+        if group.started < 0 and seq:
+            self._watch.record_op_started(group, seq - 1)
+        span = timeline.launch(device, group, seq)
         try:
-            if span is not None and not waits:
-                timeline.waiters.update((self._watch.main, get_ident()))
+            if span is not None and not is_sync:
+                timeline.waiters.update((self._watch.main_thread_id, get_ident()))
                 self._await_backward()
             return op.redispatch(*args, **kw)
         finally:
@@ -154,20 +154,20 @@ class Collectives:
         ours runs first. A callback that ours queues runs last.
         """
         graph_task_id = torch._C._current_graph_task_id()
-        if graph_task_id in (-1, self._backward):
+        if graph_task_id in (-1, self._graph_task_id):
             return
-        self._backward = graph_task_id
-        timeline = self._watch.device
+        self._graph_task_id = graph_task_id
+        timeline = self._watch.timeline
         queue_callback = torch.autograd.Variable._execution_engine.queue_callback
-        queue_callback(lambda: queue_callback(partial(timeline.close, timeline.open(WAIT, sure=False))))
+        queue_callback(lambda: queue_callback(partial(timeline.close, timeline.open(WAIT, will_close=False))))
 
-    def _note(
-        self, op: bytes, args: Sequence[Any], group_at: int, tensor_at: int, counts: bool, typed: bool
+    def _record(
+        self, op: bytes, args: Sequence[Any], group_index: int, tensor_index: int, is_counted: bool, dtype_only: bool
     ) -> tuple[WatchedGroup | None, int, int]:
         """Record an operation. Return its group (None for one rank), number, and the place of its tensor."""
         try:
-            self._watch.sync = None
-            process_group = self._unbox(args[group_at])
+            self._watch.pending_sync_op = None
+            process_group = self._unbox(args[group_index])
             name = process_group.group_name
             size = process_group.size()
             key = (name, size)
@@ -176,67 +176,67 @@ class Collectives:
                     self._groups.clear()
                     self._members.clear()
                 if size > 1:
-                    self._groups[key] = WatchedGroup(name, ranks_text(ranks_of(process_group)))
+                    self._groups[key] = WatchedGroup(name, format_rank_ranges(global_ranks(process_group)))
                 else:
                     self._groups[key] = None
             group = self._groups[key]
             if group is None:
-                return None, 0, _ELSEWHERE
+                return None, 0, _OTHER_DEVICE
 
-            if op in _WITH_PARTNER:
+            if op in _POINT_TO_POINT_OPS:
                 if group not in self._members:
-                    self._members[group] = ranks_of(process_group)
+                    self._members[group] = global_ranks(process_group)
                 ranks = self._members[group]
                 group_rank = process_group.rank()
-                peer_rank = args[group_at + 1]
+                peer_rank = args[group_index + 1]
                 if 0 <= peer_rank < len(ranks) and 0 <= group_rank < len(ranks):
-                    self._partners.note(ranks[peer_rank] - ranks[group_rank], sends=op == b"send")
+                    self._neighbors.record(ranks[peer_rank] - ranks[group_rank], is_send=op == b"send")
 
-            shape, device_index = self._describe_first(args[tensor_at], typed)
-            return group, self._watch.entered(group, op, shape, counts=counts), device_index
+            shape, device_index = self._describe_first(args[tensor_index], dtype_only)
+            return group, self._watch.record_op_entered(group, op, shape, is_counted=is_counted), device_index
         except Exception as error:
-            self._watch.failed(error)
-            return None, 0, _ELSEWHERE
+            self._watch.handle_error(error)
+            return None, 0, _OTHER_DEVICE
 
-    def _describe_first(self, tensors: object, typed: bool) -> tuple[bytes, int]:
+    def _describe_first(self, tensors: object, dtype_only: bool) -> tuple[bytes, int]:
         while isinstance(tensors, (list, tuple)):
             if not tensors:
-                return b"", _ELSEWHERE
+                return b"", _OTHER_DEVICE
             tensors = tensors[0]
-        if self._modes():  # the program intercepts tensor functions; ours must not reach it
+        if self._function_mode_count():  # the program intercepts tensor functions; ours must not reach it
             with torch._C.DisableTorchFunction():
-                return _describe(tensors, typed)
-        return _describe(tensors, typed)
+                return _describe(tensors, dtype_only)
+        return _describe(tensors, dtype_only)
 
 
 @lru_cache(maxsize=4096)
-def _text(dtype: torch.dtype, shape: torch.Size | None) -> bytes:
+def _format_spec(dtype: torch.dtype, shape: torch.Size | None) -> bytes:
     text = str(dtype).removeprefix("torch.")
     if shape is not None:
         text += str(list(shape))
     return text.encode()[: layout.SHAPE_BYTES]
 
 
-def _describe(tensor: torch.Tensor, typed: bool) -> tuple[bytes, int]:
-    """Return the type and shape as text, and the index of the CUDA device, ``_HOST`` or ``_ELSEWHERE``."""
+def _describe(tensor: torch.Tensor, dtype_only: bool) -> tuple[bytes, int]:
+    """Return the type and shape as text, and the index of the CUDA device, ``_HOST`` or ``_OTHER_DEVICE``."""
     if tensor.is_cpu:
         device_index = _HOST
     elif tensor.is_cuda:
         device_index = tensor.device.index
     else:
-        device_index = _ELSEWHERE
-    return _text(tensor.dtype, None if typed else tensor.shape), device_index
+        device_index = _OTHER_DEVICE
+    return _format_spec(tensor.dtype, None if dtype_only else tensor.shape), device_index
 
 
-def _names(library: str) -> list[str]:
+def _hookable_ops(library: str) -> list[str]:
     """Return the names of a library's operations that have no function under our key yet, without overloads."""
     prefix = f"{library}::"
     names = {name for name in torch._C._dispatch_get_all_op_names() if name.startswith(prefix) and "." not in name}
-    without_kernel = (name for name in names if not torch._C._dispatch_has_kernel_for_dispatch_key(name, _KEY))
+    without_kernel = (name for name in names if not torch._C._dispatch_has_kernel_for_dispatch_key(name, _DISPATCH_KEY))
     return sorted(name.removeprefix(prefix) for name in without_kernel)
 
 
-class Partners:
+class PipelineNeighborTracker:
     """Notes the ranks before and after this one in a pipeline, without knowing the framework.
 
     Neighbouring stages exchange tensors in both directions in every step: activations one way, gradients back. The
@@ -252,18 +252,18 @@ class Partners:
         self._sent: set[int] = set()
         self._received: set[int] = set()
 
-    def note(self, distance: int, *, sends: bool) -> None:
+    def record(self, distance: int, *, is_send: bool) -> None:
         """Record a send or a receive. ``distance``: the other rank minus this one."""
-        step = layout.COUNTERS.unpack_from(self._page, layout.COUNTERS_AT)[0]
+        step = layout.COUNTERS.unpack_from(self._page, layout.COUNTERS_OFFSET)[0]
         if step != self._step:
             two_way = self._sent & self._received
             if two_way and step - self._step <= layout.PARTNERS_WITHIN_STEPS:
-                layout.PARTNERS.pack_into(self._page, layout.PARTNERS_AT, step, min(two_way), max(two_way))
+                layout.PARTNERS.pack_into(self._page, layout.PARTNERS_OFFSET, step, min(two_way), max(two_way))
             self._step = step
             self._sent = set()
             self._received = set()
 
-        if sends:
+        if is_send:
             self._sent.add(distance)
         else:
             self._received.add(distance)

@@ -14,7 +14,7 @@ PageMemory = mmap.mmap | bytearray
 class WatchedGroup:
     """A process group of several ranks. ``row`` is -1 while the group has no place in the page's table."""
 
-    __slots__ = ("entered", "left", "name", "ranks", "row", "started", "used", "written")
+    __slots__ = ("completed", "entered", "last_used_ns", "name", "ranks", "row", "started", "written")
 
     def __init__(self, name: str, ranks: str) -> None:
         self.name = short_name(name)
@@ -24,8 +24,8 @@ class WatchedGroup:
         """Operations that the device has started; -1 if the group has none on a device."""
         self.written = 0
         self.entered = 0
-        self.left = 0
-        self.used = 0
+        self.completed = 0
+        self.last_used_ns = 0
 
 
 def short_name(name: str) -> bytes:
@@ -38,7 +38,7 @@ def short_name(name: str) -> bytes:
     return prefix + suffix
 
 
-def ranks_text(ranks: list[int]) -> str:
+def format_rank_ranges(ranks: list[int]) -> str:
     """Format ranks as ranges such as ``0-3,8`` or ``0-12/4`` (every fourth)."""
     ranges = []
     start = 0
@@ -61,7 +61,7 @@ def ranks_text(ranks: list[int]) -> str:
     return ",".join(ranges)
 
 
-def ranks_of(process_group: torch.distributed.ProcessGroup) -> list[int]:
+def global_ranks(process_group: torch.distributed.ProcessGroup) -> list[int]:
     """Return the global ranks of the group's members; empty if torch does not know them."""
     try:
         return [int(rank) for rank in torch.distributed.get_process_group_ranks(process_group)]

@@ -19,13 +19,13 @@ from torch.compiler import is_compiling
 from torch.utils.data import dataloader
 
 from lmres.adapters.interpose import checkpoints, patches, table
-from lmres.adapters.interpose.patches import untraced
+from lmres.adapters.interpose.patches import skip_compilation
 from lmres.adapters.runtime.agent_link import WorkerSession
-from lmres.adapters.runtime.signals import is_among
-from lmres.adapters.runtime.steps import around_steps
-from lmres.adapters.watch.collectives import Collectives
+from lmres.adapters.runtime.signals import is_in_kernel_mask
+from lmres.adapters.runtime.steps import wrap_optimizer_steps
+from lmres.adapters.watch.collectives import CollectiveRecorder
 from lmres.adapters.watch.inspector import SIGNAL, start_inspector
-from lmres.adapters.watch.marks import BACKWARD, COLLECTIVE, FORWARD, LOADER, OPTIMIZER, WorkerWatch
+from lmres.adapters.watch.worker_watch import BACKWARD, COLLECTIVE, FORWARD, LOADER, OPTIMIZER, WorkerWatch
 from lmres.link.messages import WatchStatus
 
 
@@ -35,16 +35,18 @@ def build(session: WorkerSession) -> WorkerWatch:
     watch = WorkerWatch(session, torch_folder, lambda reason: session.send(WatchStatus(armed=False, reason=reason)))
     _wrap_phases(watch)
     if torch.distributed.is_available():
-        Collectives(watch, session.page).install()
+        CollectiveRecorder(watch, session.page).install()
 
     status = WatchStatus(armed=True)
-    if not is_among(SIGNAL, b"SigCgt", b"SigIgn"):
+    if not is_in_kernel_mask(SIGNAL, b"SigCgt", b"SigIgn"):
         status = WatchStatus(armed=True, signal=SIGNAL, stacks_fd=start_inspector(torch.cuda.is_initialized))
-    watch.begin()
+    watch.start()
 
     def on_main_returned() -> None:
-        watch.returned()
-        atexit.register(watch.returned)  # it runs first, when the threads have ended; one may train until then
+        watch.record_main_returned()
+        atexit.register(
+            watch.record_main_returned
+        )  # it runs first, when the threads have ended; one may train until then
 
     # These calls are made when the main module has ended, the newest first. That of thread pools waits for their work.
     importlib.import_module("concurrent.futures.thread")
@@ -66,77 +68,77 @@ class _AfterExitHandlers:
 
     def __del__(self) -> None:
         if self._is_exiting:
-            self._watch.ending()
+            self._watch.record_teardown()
 
 
 def _wrap_phases(watch: WorkerWatch) -> None:
-    untraced(WorkerWatch.within.__code__)
+    skip_compilation(WorkerWatch.run_in_phase.__code__)
 
     def as_phase(code: int, *enclosing: int) -> Callable[[Callable[..., object]], Callable[..., object]]:
         """Make each call a phase, except within that phase and those ``inside``."""
-        phase_stack = watch.codes
-        main_thread = watch.main
+        phase_stack = watch.phase_stack
+        main_thread = watch.main_thread_id
         enclosing = (code, *enclosing)
 
         def wrap(original: Callable[..., object]) -> Callable[..., object]:
             def call(*args: object, **kwargs: object) -> object:
-                if is_compiling() or not watch.on or phase_stack[-1] in enclosing or get_ident() != main_thread:
+                if is_compiling() or not watch.enabled or phase_stack[-1] in enclosing or get_ident() != main_thread:
                     return original(*args, **kwargs)
-                return watch.within(code, original, args, kwargs)
+                return watch.run_in_phase(code, original, args, kwargs)
 
             return call
 
         return wrap
 
-    patches.wrap(table.FORWARDS, torch.nn.Module, "__call__", partial(_forwarding, watch))
+    patches.wrap(table.FORWARDS, torch.nn.Module, "__call__", partial(_wrap_module_call, watch))
     patches.wrap(table.BACKWARDS, torch.autograd, "_engine_run_backward", as_phase(BACKWARD))
-    around_steps(as_phase(OPTIMIZER))
+    wrap_optimizer_steps(as_phase(OPTIMIZER))
     # Some programs call nothing else.
-    torch.cuda._lazy_call(lambda: patches.wrap(table.GRAPHS, torch.cuda.CUDAGraph, "replay", as_phase(FORWARD)))
+    torch.cuda._lazy_call(lambda: patches.wrap(table.CUDA_GRAPHS, torch.cuda.CUDAGraph, "replay", as_phase(FORWARD)))
     patches.wrap(table.LOADERS, dataloader._BaseDataLoaderIter, "__next__", as_phase(LOADER))
     patches.wrap(table.LOADERS, dataloader.DataLoader, "__iter__", as_phase(LOADER))
 
-    for name in checkpoints.OPENERS:
-        patches.wrap(table.FILES, torch.serialization, name, partial(_opening, watch))
-    checkpoints.around_each(partial(_accessing, watch), "its checkpoint phases are not recorded")
+    for name in checkpoints.SERIALIZATION_OPENERS:
+        patches.wrap(table.TORCH_CHECKPOINTS, torch.serialization, name, partial(_wrap_file_opener, watch))
+    checkpoints.wrap_checkpoint_functions(partial(_wrap_checkpoint_io, watch), "its checkpoint phases are not recorded")
 
     if torch.distributed.is_available():
         dist = torch.distributed
         for name in ("init_process_group", "new_group", "_verify_params_across_processes"):
             patches.wrap(table.NEW_GROUPS, dist, name, as_phase(COLLECTIVE), dist.distributed_c10d)
-        patches.wrap(table.END_OF_GROUPS, dist, "destroy_process_group", as_phase(COLLECTIVE), dist.distributed_c10d)
-        patches.wrap(table.WAITS, dist, "_broadcast_coalesced", as_phase(COLLECTIVE))
-        patches.wrap(table.WAITS, dist.Work, "wait", partial(_wait, watch))
+        patches.wrap(table.DESTROY_GROUPS, dist, "destroy_process_group", as_phase(COLLECTIVE), dist.distributed_c10d)
+        patches.wrap(table.COLLECTIVE_WAITS, dist, "_broadcast_coalesced", as_phase(COLLECTIVE))
+        patches.wrap(table.COLLECTIVE_WAITS, dist.Work, "wait", partial(_wrap_work_wait, watch))
 
 
-def _forwarding(watch: WorkerWatch, original: Callable[..., object]) -> Callable[..., object]:
+def _wrap_module_call(watch: WorkerWatch, original: Callable[..., object]) -> Callable[..., object]:
     """Wrap ``Module.__call__``. The modules inside a forward or a backward are no phases of their own.
 
     With stacks, ``torch.profiler`` takes the variable ``self`` of each frame with this code for a module, without a
     check. So no other wrapper may share the code.
     """
-    phase_stack = watch.codes
-    main_thread = watch.main
+    phase_stack = watch.phase_stack
+    main_thread = watch.main_thread_id
 
     def call(self: torch.nn.Module, *args: object, **kwargs: object) -> object:
-        if is_compiling() or not watch.on or phase_stack[-1] in (FORWARD, BACKWARD) or get_ident() != main_thread:
+        if is_compiling() or not watch.enabled or phase_stack[-1] in (FORWARD, BACKWARD) or get_ident() != main_thread:
             return original(self, *args, **kwargs)
-        return watch.within(FORWARD, original, (self, *args), kwargs)
+        return watch.run_in_phase(FORWARD, original, (self, *args), kwargs)
 
     return call
 
 
-def _accessing(watch: WorkerWatch, original: Callable[..., object], saves: bool) -> Callable[..., object]:
+def _wrap_checkpoint_io(watch: WorkerWatch, original: Callable[..., object], saves: bool) -> Callable[..., object]:
     def call(*args: object, **kwargs: object) -> object:
         if is_compiling():
             return original(*args, **kwargs)
-        with watch.accessing_files(saves=saves):
+        with watch.checkpoint_io(saves=saves):
             return original(*args, **kwargs)
 
     return call
 
 
-def _opening(
+def _wrap_file_opener(
     watch: WorkerWatch, original: Callable[..., contextlib.AbstractContextManager[object]]
 ) -> Callable[..., object]:
     """Wrap a context manager around the work of ``torch.save`` or ``torch.load``. A save in memory pickles a tensor."""
@@ -144,30 +146,30 @@ def _opening(
     @contextlib.contextmanager
     def opened(target: object, *mode: str) -> Iterator[object]:
         saves = mode != ("rb",) and not issubclass(type(target), io.BytesIO)
-        with watch.accessing_files(saves=saves), original(target, *mode) as file:
+        with watch.checkpoint_io(saves=saves), original(target, *mode) as file:
             yield file
 
     return lambda *args, **kwargs: opened(*args, *kwargs.values())
 
 
-def _wait(watch: WorkerWatch, original: Callable[..., object]) -> Callable[..., object]:
-    main_thread = watch.main
-    timeline = watch.device
-    wait_in_span = partial(timeline.waiting, original)
+def _wrap_work_wait(watch: WorkerWatch, original: Callable[..., object]) -> Callable[..., object]:
+    main_thread = watch.main_thread_id
+    timeline = watch.timeline
+    wait_in_span = partial(timeline.run_in_wait_span, original)
 
     def wait(self: object, *args: object, **kwargs: object) -> object:
-        if is_compiling() or not watch.on:
+        if is_compiling() or not watch.enabled:
             return original(self, *args, **kwargs)
         thread = get_ident()
         call = wait_in_span if thread in timeline.waiters else original
         if thread != main_thread:
             return call(self, *args, **kwargs)
 
-        sync_op = watch.sync
-        watch.sync = None
-        result = watch.within(COLLECTIVE, call, (self, *args), kwargs)
+        sync_op = watch.pending_sync_op
+        watch.pending_sync_op = None
+        result = watch.run_in_phase(COLLECTIVE, call, (self, *args), kwargs)
         if sync_op is not None:
-            watch.over(*sync_op)
+            watch.record_op_completed(*sync_op)
         return result
 
     return wait

@@ -23,16 +23,16 @@ from lmres.scout.hangs.report import WORK_PHASES
 
 WAITING = len(WORK_PHASES)
 """In place of a phase: the host waits for other ranks or for files."""
-RECENT_STEPS = 20
-MOST_STEPS = 256
+MIN_RECENT_STEPS = 20
+MAX_RECENT_STEPS = 256
 RECENT_NS = 2_000_000_000
 _LOADER = WORK_PHASES.index("loader")
-_ALIKE = 0.15
-_DRIFT = 10_000
+_BASELINE_TOLERANCE = 0.15
+_DRIFT_DIVISOR = 10_000
 """The two clocks drift apart by less than one part in this many."""
 
 
-def _by_phase() -> list[int]:
+def _zero_per_phase() -> list[int]:
     return [0] * len(WORK_PHASES)
 
 
@@ -43,9 +43,9 @@ class PhaseTimes:
     steps: int = 0
     waiting: int = 0
     kernels: int = 0
-    stream: list[int] = field(default_factory=_by_phase)
-    host: list[int] = field(default_factory=_by_phase)
-    held: list[int] = field(default_factory=_by_phase)
+    stream: list[int] = field(default_factory=_zero_per_phase)
+    host: list[int] = field(default_factory=_zero_per_phase)
+    blocked: list[int] = field(default_factory=_zero_per_phase)
     """The rest of the host's time, in which it may have waited for its device."""
 
 
@@ -58,30 +58,30 @@ class StreamTimes:
         self.phase = WAITING
         """What the host does after the last event: an index into ``WORK_PHASES``, or ``WAITING``."""
         self._step: PhaseTimes | None = None
-        self._steady = [(0, 0)] * len(WORK_PHASES)
+        self._baselines = [(0, 0)] * len(WORK_PHASES)
         """For each phase: the host's whole time and its work, in the step since which the first has stayed alike."""
-        self._recent: deque[tuple[int, list[int]]] = deque(maxlen=MOST_STEPS)
-        self._last: tuple[int, int] | None = None
-        self._offset: tuple[int, int] | None = None
+        self._recent: deque[tuple[int, list[int]]] = deque(maxlen=MAX_RECENT_STEPS)
+        self._last_event: tuple[int, int] | None = None
+        self._clock_offset: tuple[int, int] | None = None
         """The host's clock minus the device's, and the device's time at which that was known."""
 
-    def align(self, host_ns: int, device_ns: int) -> None:
+    def align_clocks(self, host_ns: int, device_ns: int) -> None:
         """Learn that the device reached an event after ``host_ns``. The closest of these bounds aligns the clocks."""
         offset = host_ns - device_ns
-        if self._offset is None or offset > self._offset_at(device_ns):
-            self._offset = (offset, device_ns)
+        if self._clock_offset is None or offset > self._offset_at(device_ns):
+            self._clock_offset = (offset, device_ns)
 
-    def event(self, queued_ns: int, returned_ns: int, device_ns: int, *, waited_ns: int = 0) -> None:
+    def record_event(self, queued_ns: int, returned_ns: int, device_ns: int, *, waited_ns: int = 0) -> None:
         """Add the time up to an event, which the host has recorded from ``queued_ns`` to ``returned_ns``.
 
         ``waited_ns``: for this long before that, the host itself has waited for other ranks.
         """
-        self.align(queued_ns, device_ns)
-        if self.phase == WAITING or self._last is None or self._step is None:
-            self.waited(returned_ns, device_ns)
+        self.align_clocks(queued_ns, device_ns)
+        if self.phase == WAITING or self._last_event is None or self._step is None:
+            self.record_wait(returned_ns, device_ns)
             return
 
-        host_start_ns, device_start_ns = self._last
+        host_start_ns, device_start_ns = self._last_event
         step = self._step
         offset = self._offset_at(device_ns)
         device_ns = max(device_ns, device_start_ns)
@@ -98,27 +98,27 @@ class StreamTimes:
         else:
             blocked_ns = 0
         step.host[self.phase] += host_end_ns - host_start_ns - blocked_ns
-        step.held[self.phase] += blocked_ns
-        self._last = (max(host_start_ns, returned_ns), device_ns)
+        step.blocked[self.phase] += blocked_ns
+        self._last_event = (max(host_start_ns, returned_ns), device_ns)
 
-    def waited(self, returned_ns: int, device_ns: int) -> None:
+    def record_wait(self, returned_ns: int, device_ns: int) -> None:
         """Add the time up to an event that ends a wait of the stream."""
-        host_start_ns, device_start_ns = self._last or (returned_ns, device_ns)
+        host_start_ns, device_start_ns = self._last_event or (returned_ns, device_ns)
         if self._step is not None:
             self._step.waiting += max(0, device_ns - device_start_ns)
-        self._last = (max(host_start_ns, returned_ns), max(device_start_ns, device_ns))
+        self._last_event = (max(host_start_ns, returned_ns), max(device_start_ns, device_ns))
 
     def next_step(self, completed: int) -> None:
         """Begin a step at the last event. ``completed``: steps since the last call; 0 drops what has been measured."""
         step = self._step
         self._step = PhaseTimes()
-        if step is None or self._last is None or completed <= 0:
+        if step is None or self._last_event is None or completed <= 0:
             return
 
-        _, device_ns = self._last
+        _, device_ns = self._last_event
         recent = self._recent
         recent.append((device_ns, step.host))
-        while len(recent) > RECENT_STEPS:
+        while len(recent) > MIN_RECENT_STEPS:
             oldest_ns, _ = recent[0]
             if device_ns - oldest_ns <= RECENT_NS:
                 break
@@ -128,22 +128,22 @@ class StreamTimes:
         total.steps += completed
         total.waiting += step.waiting
         total.kernels += step.kernels
-        for phase, (host_ns, blocked_ns) in enumerate(zip(step.host, step.held, strict=True)):
+        for phase, (host_ns, blocked_ns) in enumerate(zip(step.host, step.blocked, strict=True)):
             history = sorted(host_times[phase] for _, host_times in recent)
             upper_quartile_ns = history[(len(history) - 1) * 3 // 4]
 
             elapsed_ns = host_ns + blocked_ns
-            baseline_elapsed_ns, baseline_host_ns = self._steady[phase]
-            if abs(elapsed_ns - baseline_elapsed_ns) > _ALIKE * elapsed_ns:
-                self._steady[phase] = (elapsed_ns, host_ns)
+            baseline_elapsed_ns, baseline_host_ns = self._baselines[phase]
+            if abs(elapsed_ns - baseline_elapsed_ns) > _BASELINE_TOLERANCE * elapsed_ns:
+                self._baselines[phase] = (elapsed_ns, host_ns)
                 baseline_host_ns = host_ns
 
             correction_ns = min(blocked_ns, max(host_ns, upper_quartile_ns, baseline_host_ns) - host_ns)
             total.host[phase] += host_ns + correction_ns
-            total.held[phase] += blocked_ns - correction_ns
+            total.blocked[phase] += blocked_ns - correction_ns
             total.stream[phase] += step.stream[phase]
 
     def _offset_at(self, device_ns: int) -> int:
-        assert self._offset is not None
-        offset, measured_at_ns = self._offset
-        return offset - abs(device_ns - measured_at_ns) // _DRIFT
+        assert self._clock_offset is not None
+        offset, measured_at_ns = self._clock_offset
+        return offset - abs(device_ns - measured_at_ns) // _DRIFT_DIVISOR

@@ -29,19 +29,19 @@ from typing import TypeVar
 
 import torch
 
-from lmres.adapters.runtime import graphs
-from lmres.adapters.runtime.interrupts import pass_on
+from lmres.adapters.runtime import cuda_graphs
+from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.watch.groups import PageMemory, WatchedGroup
-from lmres.link.page import DEVICE, DEVICE_AT, NOTE, QUEUED_AT
-from lmres.system.log_output import say
+from lmres.link.page import DEVICE, DEVICE_OFFSET, QUEUED_SPANS_OFFSET, WORD
+from lmres.system.log_output import write_log_line
 
 LAUNCH, WAIT, MARK = range(3)
 POLL_S = 0.1
 MAX_SPANS = 4096
 """Further spans are not recorded until the device catches up. A launch queue holds about a thousand entries."""
-STALL_KEPT_NS = 30_000_000_000
+STALL_RETENTION_NS = 30_000_000_000
 """A stall stays on the page for this long after its end. NCCL's watchdog releases the device before it aborts."""
-_POLLER_S = 2.0
+_POLLER_TIMEOUT_S = 2.0
 """The longest wait for the poller, which the driver may block."""
 _R = TypeVar("_R")
 _THREAD_LOCAL = 1  # CU_STREAM_CAPTURE_MODE_THREAD_LOCAL
@@ -55,17 +55,17 @@ class DeviceSpan:
     last event was last known not to have completed.
     """
 
-    def __init__(self, kind: int, device: int, group: WatchedGroup | None, number: int, tag: object) -> None:
+    def __init__(self, kind: int, device: int, group: WatchedGroup | None, seq: int, tag: object) -> None:
         self.kind = kind
         self.device = device
         self.group = group
-        self.number = number
+        self.seq = seq
         self.tag = tag
         self.stream: torch.cuda.Stream | None = None
         self.begin: torch.cuda.Event | None = None
         self.end: torch.cuda.Event | None = None
-        self.is_listed = False
-        self.is_void = False
+        self.is_enqueued = False
+        self.is_cancelled = False
         now_ns = time.monotonic_ns()
         self.queued_ns = now_ns
         self.returned_ns = now_ns
@@ -79,7 +79,7 @@ class DeviceTimeline:
 
     def __init__(self, page: PageMemory, on_started: Callable[[WatchedGroup, int], None]) -> None:
         """``on_started`` is called with a group and the number of the newest operation that the device has started."""
-        self.on = False
+        self.enabled = False
         """True from the first collective on a device."""
         self.waiters: set[int] = set()
         """The threads whose waits get spans. Other threads wait for what the host does, such as a checkpoint."""
@@ -89,12 +89,12 @@ class DeviceTimeline:
         self._device = 0
         self._spans: deque[DeviceSpan] = deque()
         self._queued = 0
-        self._listing = threading.RLock()  # a signal handler of the program may interrupt and call this again
-        self._polling = threading.Lock()
+        self._queue_lock = threading.RLock()  # a signal handler of the program may interrupt and call this again
+        self._poll_lock = threading.Lock()
         self._thread: threading.Thread | None = None
-        self._over = threading.Event()
+        self._stopped = threading.Event()
         self._in_graph = False
-        self._graph_waits = False
+        self._has_replay_hook = False
 
     def add_listener(self, listener: Callable[[DeviceSpan], None]) -> None:
         """Call ``listener`` from the polling thread with each completed span, in the order of their launch."""
@@ -102,58 +102,58 @@ class DeviceTimeline:
 
     # -- the program's threads ----------------------------------------------------------------------------------------
 
-    def launch(self, device: int, group: WatchedGroup, number: int) -> DeviceSpan | None:
+    def launch(self, device: int, group: WatchedGroup, seq: int) -> DeviceSpan | None:
         """Open the span of a collective. The first one starts the timeline."""
         self._device = device
         if self._thread is None:
             self._start()
-        if not self.on:
-            self._list(None)  # the page must not say that the device has completed everything
+        if not self.enabled:
+            self._enqueue(None)  # the page must not say that the device has completed everything
             return None
-        if self._in_graph and not self._graph_waits:
+        if self._in_graph and not self._has_replay_hook:
             # A replay launches the collective without us. This span shows at least that the device is not done.
-            self._graph_waits = graphs.with_replays(lambda: self.close(self.open(WAIT)))
-        return self.open(LAUNCH, group=group, number=number)
+            self._has_replay_hook = cuda_graphs.defer_to_replays(lambda: self.close(self.open(WAIT)))
+        return self.open(LAUNCH, group=group, seq=seq)
 
     def open(
-        self, kind: int, *, group: WatchedGroup | None = None, number: int = 0, tag: object = None, sure: bool = True
+        self, kind: int, *, group: WatchedGroup | None = None, seq: int = 0, tag: object = None, will_close: bool = True
     ) -> DeviceSpan | None:
         """Record the first event of a span. Unless it is ``sure`` to be closed, the poller sees it only after that."""
-        if not self.on or self._in_graph:
+        if not self.enabled or self._in_graph:
             return None
         if len(self._spans) >= MAX_SPANS:
             self.dropped += 1
             return None
 
-        span = DeviceSpan(kind, self._device, group, number, tag)
+        span = DeviceSpan(kind, self._device, group, seq, tag)
         try:
             if torch.cuda.is_current_stream_capturing():
                 return None
             span.stream = torch.cuda.current_stream(span.device)
-            if sure:
-                self._list(span)
-            span.begin = self._record(span)
+            if will_close:
+                self._enqueue(span)
+            span.begin = self._record_event(span)
             if kind == MARK:
                 span.returned_ns = time.monotonic_ns()
                 span.end = span.begin
         except BaseException as error:
-            self._interrupted(span, error)
+            self._cancel_span(span, error)
             return None
         return span
 
     def close(self, span: DeviceSpan | None) -> None:
         """Record the second event of a span."""
-        if span is None or not self.on:
+        if span is None or not self.enabled:
             return
         try:
-            if not span.is_listed:
-                self._list(span)
+            if not span.is_enqueued:
+                self._enqueue(span)
             span.returned_ns = time.monotonic_ns()
-            span.end = self._record(span)
+            span.end = self._record_event(span)
         except BaseException as error:
-            self._interrupted(span, error)
+            self._cancel_span(span, error)
 
-    def waiting(self, function: Callable[..., _R], *args: object, **kwargs: object) -> _R:
+    def run_in_wait_span(self, function: Callable[..., _R], *args: object, **kwargs: object) -> _R:
         """Call a function that makes the current stream wait for collectives."""
         span = self.open(WAIT)
         try:
@@ -163,73 +163,73 @@ class DeviceTimeline:
 
     def detach(self) -> None:
         """Stop in a forked child, which has neither the device nor the poller."""
-        self.on = False
-        self._over = threading.Event()
-        self._polling = threading.Lock()
+        self.enabled = False
+        self._stopped = threading.Event()
+        self._poll_lock = threading.Lock()
 
     def stop(self) -> None:
         """End the poller. A thread that is inside torch when the interpreter exits would abort the process."""
-        self.on = False
-        self._over.set()
+        self.enabled = False
+        self._stopped.set()
         if self._thread is not None and self._thread.is_alive():
-            self._thread.join(_POLLER_S)
+            self._thread.join(_POLLER_TIMEOUT_S)
 
     def _start(self) -> None:
-        with self._listing:
+        with self._queue_lock:
             if self._thread is not None:
                 return
             self._thread = threading.Thread(target=self._run, name="lmres-device", daemon=True)
 
-        self._in_graph = graphs.is_recording()
-        graphs.before.append(self._graph_begins)
-        graphs.after.append(self._graph_ends)
+        self._in_graph = cuda_graphs.is_recording()
+        cuda_graphs.before_recording.append(self._on_capture_begin)
+        cuda_graphs.after_recording.append(self._on_capture_end)
         atexit.register(self.stop)
-        self.on = True
+        self.enabled = True
         try:
             self._thread.start()
         except RuntimeError as error:  # no more threads
             self._fail(error)
 
-    def _graph_begins(self) -> None:
+    def _on_capture_begin(self) -> None:
         self._in_graph = True
-        if self._polling.acquire(timeout=_POLLER_S):
-            self._polling.release()
+        if self._poll_lock.acquire(timeout=_POLLER_TIMEOUT_S):
+            self._poll_lock.release()
 
-    def _graph_ends(self) -> None:
+    def _on_capture_end(self) -> None:
         self._in_graph = False
-        self._graph_waits = False
+        self._has_replay_hook = False
 
-    def _list(self, span: DeviceSpan | None) -> None:
+    def _enqueue(self, span: DeviceSpan | None) -> None:
         """Count a span on the page, and hand it to the poller."""
-        with self._listing:
+        with self._queue_lock:
             self._queued += 1
-            NOTE.pack_into(self._page, QUEUED_AT, self._queued)
+            WORD.pack_into(self._page, QUEUED_SPANS_OFFSET, self._queued)
             if span is not None:
-                span.is_listed = True
+                span.is_enqueued = True
                 self._spans.append(span)
 
-    def _record(self, span: DeviceSpan) -> torch.cuda.Event:
+    def _record_event(self, span: DeviceSpan) -> torch.cuda.Event:
         try:
-            event = self._reader.free[span.device].pop()
+            event = self._reader.event_pools[span.device].pop()
         except IndexError:
             event = torch.cuda.Event(enable_timing=True)
         event.record(span.stream)
         return event
 
-    def _interrupted(self, span: DeviceSpan, error: BaseException) -> None:
-        span.is_void = True
+    def _cancel_span(self, span: DeviceSpan, error: BaseException) -> None:
+        span.is_cancelled = True
         if not isinstance(error, Exception):
             raise error
-        pass_on(error)
+        reraise_if_from_signal(error)
         self._fail(error)
 
     def _fail(self, error: Exception) -> None:
         """Stop. After an error of the device, the program's next call raises it too."""
-        if self.on:
-            self.on = False
-            self._over.set()
+        if self.enabled:
+            self.enabled = False
+            self._stopped.set()
             cause = f"{type(error).__name__}: {error}".splitlines()[0]
-            say(
+            write_log_line(
                 f"lmres: GPU progress monitoring stopped in this worker ({cause}); if this GPU hangs, lmres cannot"
                 " identify it as the cause"
             )
@@ -238,22 +238,24 @@ class DeviceTimeline:
 
     def _run(self) -> None:
         try:
-            while not self._over.wait(POLL_S):
+            while not self._stopped.wait(POLL_S):
                 self.poll()
         except Exception as error:
             self._fail(error)
 
     def poll(self) -> None:
         """Pass the events that have completed, and write the result to the page."""
-        with self._polling:
-            previous_count = self._reader.passed
+        with self._poll_lock:
+            previous_count = self._reader.completed_events
             now_ns = time.monotonic_ns()
             for _ in range(len(self._spans)):
-                if not self.on or self._in_graph:
+                if not self.enabled or self._in_graph:
                     return
-                if not self._reader.pass_oldest(self._spans):
+                if not self._reader.pop_if_completed(self._spans):
                     break
-            self._reader.publish(now_ns, has_moved=self._reader.passed != previous_count, is_idle=not self._spans)
+            self._reader.publish(
+                now_ns, has_progressed=self._reader.completed_events != previous_count, is_idle=not self._spans
+            )
 
 
 class _SpanReader:
@@ -263,37 +265,39 @@ class _SpanReader:
         self._page = page
         self._on_started = on_started
         self.listeners: list[Callable[[DeviceSpan], None]] = []
-        self.free: defaultdict[int, list[torch.cuda.Event]] = defaultdict(list)
-        self.passed = 0
+        self.event_pools: defaultdict[int, list[torch.cuda.Event]] = defaultdict(list)
+        self.completed_events = 0
         """The events that have completed, two for each span. So it is odd inside a span."""
-        self._moved_ns = 0
-        self._stall = (0, 0)
-        self._current = -1
+        self._last_progress_ns = 0
+        self._longest_stall = (0, 0)
+        self._current_device = -1
         self._clock: tuple[torch.cuda.Event | None, int] = (None, 0)
 
-    def publish(self, now: int, *, has_moved: bool, is_idle: bool) -> None:
+    def publish(self, now_ns: int, *, has_progressed: bool, is_idle: bool) -> None:
         """Write the progress to the page, with the longest recent stall."""
-        if has_moved or not self._moved_ns:
-            self._moved_ns = now
+        if has_progressed or not self._last_progress_ns:
+            self._last_progress_ns = now_ns
 
-        current_stall_ns = now - self._moved_ns
-        longest_stall_ns, recorded_at_ns = self._stall
-        if current_stall_ns >= longest_stall_ns or now - recorded_at_ns > STALL_KEPT_NS:
+        current_stall_ns = now_ns - self._last_progress_ns
+        longest_stall_ns, recorded_at_ns = self._longest_stall
+        if current_stall_ns >= longest_stall_ns or now_ns - recorded_at_ns > STALL_RETENTION_NS:
             longest_stall_ns = current_stall_ns
-            self._stall = (current_stall_ns, now)
+            self._longest_stall = (current_stall_ns, now_ns)
 
-        DEVICE.pack_into(self._page, DEVICE_AT, self.passed, self._moved_ns, now, longest_stall_ns)
+        DEVICE.pack_into(
+            self._page, DEVICE_OFFSET, self.completed_events, self._last_progress_ns, now_ns, longest_stall_ns
+        )
         if is_idle:  # a device without work does not stall
-            self._moved_ns = 0
+            self._last_progress_ns = 0
 
-    def pass_oldest(self, spans: deque[DeviceSpan]) -> bool:
+    def pop_if_completed(self, spans: deque[DeviceSpan]) -> bool:
         """Remove the oldest span if it has completed, and return whether it has."""
         span = spans[0]
-        if span.is_void:
-            self.passed = (self.passed | 1) + 1  # the next even number
+        if span.is_cancelled:
+            self.completed_events = (self.completed_events | 1) + 1  # the next even number
             spans.popleft()
             return True
-        if span.device != self._current:
+        if span.device != self._current_device:
             self._switch_device(span.device)
 
         queried_ns = time.monotonic_ns()
@@ -302,24 +306,24 @@ class _SpanReader:
         if end_event is not None and not has_ended:
             span.pending_ns = queried_ns
 
-        if self.passed % 2 == 0:
+        if self.completed_events % 2 == 0:
             has_begun = has_ended or (span.begin is not None and span.kind != MARK and span.begin.query())
             if not has_begun:
                 return False
-            if span.group is not None and span.number:
-                self._on_started(span.group, span.number)
-            self.passed += 1
+            if span.group is not None and span.seq:
+                self._on_started(span.group, span.seq)
+            self.completed_events += 1
         if not has_ended:
             return False
 
-        self.passed += 1
+        self.completed_events += 1
         spans.popleft()
-        self._completed(span)
+        self._on_span_completed(span)
         return True
 
     def _switch_device(self, device: int) -> None:
         torch.cuda.set_device(device)  # otherwise the poller's first call would create a context on device 0
-        self._current = device
+        self._current_device = device
         _, last_ns = self._clock
         self._clock = (None, last_ns)
 
@@ -328,26 +332,26 @@ class _SpanReader:
             driver = ctypes.CDLL("libcuda.so.1", mode=os.RTLD_NOLOAD)
             driver.cuThreadExchangeStreamCaptureMode(ctypes.byref(ctypes.c_int(_THREAD_LOCAL)))
 
-    def _completed(self, span: DeviceSpan) -> None:
+    def _on_span_completed(self, span: DeviceSpan) -> None:
         """Call the listeners. The span's last event is kept, because the next time is measured from it."""
         last_event, last_ns = self._clock
         if self.listeners:
             span.begin_ns = last_ns
             if last_event is not None:
-                span.begin_ns += _between_ns(last_event, span.begin)
+                span.begin_ns += _elapsed_ns(last_event, span.begin)
             span.end_ns = span.begin_ns
             if span.kind != MARK:
-                span.end_ns += _between_ns(span.begin, span.end)
+                span.end_ns += _elapsed_ns(span.begin, span.end)
             for listener in self.listeners:
                 listener(span)
         self._clock = (span.end, span.end_ns)
 
-        event_pool = self.free[span.device]
+        event_pool = self.event_pools[span.device]
         if last_event is not None:
             event_pool.append(last_event)
         if span.kind != MARK:
             event_pool.append(span.begin)
 
 
-def _between_ns(first: torch.cuda.Event, second: torch.cuda.Event) -> int:
+def _elapsed_ns(first: torch.cuda.Event, second: torch.cuda.Event) -> int:
     return round(float(first.elapsed_time(second)) * 1e6)

@@ -11,16 +11,16 @@ from contextlib import suppress
 from dataclasses import asdict
 
 from lmres.adapters.interpose.table import TABLE
-from lmres.cli.command import CommandOutput, between
+from lmres.cli.command import CommandOutput, number_in_range
 from lmres.cli.doctor import gpu, host, launch, memory, pairs, scheduler, trials
 from lmres.cli.doctor.finding import CheckResult, run_checks
-from lmres.cli.doctor.run import check_compaction, check_run, store_answers
-from lmres.cli.run_selection import add_run_options, given_conf, given_run_id, select_run
+from lmres.cli.doctor.run import check_compaction, check_run, is_store_reachable
+from lmres.cli.run_selection import add_run_options, resolve_rdzv_conf, resolve_run_id, select_run
 from lmres.drill.cluster import exit_on_signals
 from lmres.errors import ConfigError
 from lmres.policy.load import load_policy
 from lmres.policy.schema import Policy
-from lmres.rendezvous.options import endpoint_of_file
+from lmres.rendezvous.options import file_store_endpoint
 from lmres.rendezvous.protocol.records import MAX_SLOT
 
 HELP = "check this host and the installed plugin; exit 1 if a check fails"
@@ -41,7 +41,7 @@ def render(findings: Mapping[str, CheckResult]) -> str:
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    host_count = between(int, 1, MAX_SLOT)
+    host_count = number_in_range(int, 1, MAX_SLOT)
     add_run_options(parser)
     # argparse checks and converts a default that is text like an argument.
     parser.add_argument(
@@ -57,7 +57,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--total-state-gib",
         metavar="GIB",
-        type=between(float, 0.001, 1e6),
+        type=number_in_range(float, 0.001, 1e6),
         help="total size of the model's parameters and optimizer state, to estimate the host memory for snapshots",
     )
     parser.add_argument(
@@ -77,14 +77,14 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--trial-limit",
         metavar="SECONDS",
-        type=between(float, 0, 3600, "s"),
-        help=f"time limit of the trial runs (default: {trials.LIMIT_S:g}, with --gpu {gpu.LIMIT_S:g}); 0 skips them",
+        type=number_in_range(float, 0, 3600, "s"),
+        help=f"time limit of the trial runs (default: {trials.DEFAULT_TIMEOUT_S:g}, with --gpu {gpu.DEFAULT_TIMEOUT_S:g}); 0 skips them",
     )
 
 
-def _trials(policy: Policy | None, limit_s: float | None) -> CheckResult | dict[str, CheckResult]:
+def _run_trials(policy: Policy | None, limit_s: float | None) -> CheckResult | dict[str, CheckResult]:
     if limit_s is None:
-        limit_s = trials.LIMIT_S
+        limit_s = trials.DEFAULT_TIMEOUT_S
     if not limit_s:
         return CheckResult("skip", "the trial runs are disabled (--trial-limit 0)")
     if "torch.distributed.elastic" not in sys.modules:
@@ -106,19 +106,19 @@ def _list_patches(output: CommandOutput) -> None:
     output.emit({"patches": rows}, "\n\n".join(blocks))
 
 
-def _gpu_trials(arguments: argparse.Namespace) -> dict[str, CheckResult]:
+def _run_gpu_trials(arguments: argparse.Namespace) -> dict[str, CheckResult]:
     for option in ("policy", "hosts", "total_state_gib", "sharded_over", "patches", "rdzv_endpoint", "rdzv_id"):
         if getattr(arguments, option):
             raise ConfigError(f"--{option.replace('_', '-')}: has no effect with --gpu; run lmres doctor once for each")
     if arguments.trial_limit == 0:
         raise ConfigError("--trial-limit: found 0, which would skip all trials of --gpu; give a positive time limit")
     exit_on_signals()
-    return gpu.run_gpu_checks(arguments.trial_limit or gpu.LIMIT_S)
+    return gpu.run_gpu_checks(arguments.trial_limit or gpu.DEFAULT_TIMEOUT_S)
 
 
 def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     if arguments.gpu:
-        return _emit(_gpu_trials(arguments), output)
+        return _emit(_run_gpu_trials(arguments), output)
     if arguments.patches:
         _list_patches(output)
         return 0
@@ -126,7 +126,7 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
         raise ConfigError("--sharded-over: requires the size of the training state; give --total-state-gib too")
 
     endpoint = arguments.rdzv_endpoint or os.environ.get("PET_RDZV_ENDPOINT")
-    if endpoint and given_run_id(arguments, os.environ):
+    if endpoint and resolve_run_id(arguments, os.environ):
         run = select_run(arguments)
     else:
         run = None
@@ -134,7 +134,7 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     with suppress(ConfigError):  # the endpoint check reports what is wrong
         store = select_run(arguments)
         if store.conf.get("store_type", "").lower() == "file":
-            endpoint = endpoint_of_file(store.endpoint)
+            endpoint = file_store_endpoint(store.endpoint)
 
     policy = None
     if arguments.policy is not None:
@@ -149,9 +149,11 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
             "max_restarts": lambda: launch.check_max_restarts(arguments.max_restarts),
             "policy": lambda: launch.check_policy(arguments.policy),
             "frameworks": launch.check_frameworks,
-            "trials": lambda: _trials(policy, arguments.trial_limit),  # before any check starts a thread
-            "endpoint": lambda: host.check_endpoint(endpoint, lambda: store is not None and store_answers(store)),
-            "secret": lambda: launch.check_secret(given_conf(arguments, os.environ).get("secret_file"), endpoint),
+            "trials": lambda: _run_trials(policy, arguments.trial_limit),  # before any check starts a thread
+            "endpoint": lambda: host.check_endpoint(endpoint, lambda: store is not None and is_store_reachable(store)),
+            "secret": lambda: launch.check_secret(
+                resolve_rdzv_conf(arguments, os.environ).get("secret_file"), endpoint
+            ),
             "etcd": lambda: check_compaction(store),
             "host_name": lambda: host.check_host_name(is_needed=not launch.is_one_host(endpoint)),
             "copy_network": lambda: host.check_copy_network(policy),

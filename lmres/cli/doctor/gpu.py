@@ -13,9 +13,9 @@ from lmres.cli.doctor import gpu_checks, host, launch
 from lmres.cli.doctor.finding import CheckResult, run_checks
 from lmres.drill.cluster import ClusterError, Node
 from lmres.drill.gpu.trial import STRATEGIES, GpuTrial, TrialTimeout, Workload, probe_machine
-from lmres.system.words import counted
+from lmres.system.formatting import pluralize
 
-LIMIT_S = 285.0
+DEFAULT_TIMEOUT_S = 285.0
 """With the cleanup, the command ends within five minutes."""
 WORKLOAD = Workload()
 
@@ -44,7 +44,7 @@ def run_gpu_checks(limit_s: float) -> dict[str, CheckResult]:
 
         ranks = len(machine.gpus)
         for strategy in STRATEGIES:
-            print(f"lmres: trying a recovery with {strategy.upper()} on {counted(ranks, 'GPU')}", file=sys.stderr)
+            print(f"lmres: trying a recovery with {strategy.upper()} on {pluralize(ranks, 'GPU')}", file=sys.stderr)
             trial = GpuTrial(folder=folder, strategy=strategy, ranks=ranks, workload=WORKLOAD, deadline_s=deadline_s)
             results |= run_checks({f"{strategy}_resume": partial(check_strategy, trial)})
     return results
@@ -61,7 +61,7 @@ def check_strategy(trial: GpuTrial, before_kill: Callable[[Node], None] | None =
     try:
         protected = trial.run_with_kill(before_kill)
     except ClusterError as error:
-        return {resume: _failure("the protected run", error, gpu_checks.REPORT)}
+        return {resume: _failure("the protected run", error, gpu_checks.BUG_REPORT_ADVICE)}
     return {
         resume: gpu_checks.check_resume(baseline, protected),
         f"{trial.strategy}_memory": gpu_checks.check_device_memory(baseline, protected),

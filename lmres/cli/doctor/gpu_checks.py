@@ -7,7 +7,7 @@ import math
 from collections import Counter
 
 from lmres.cli.doctor.finding import CheckResult
-from lmres.cli.text import seconds, size_text
+from lmres.cli.text import format_bytes, format_seconds
 from lmres.drill.gpu.reports import FinalState, Machine
 from lmres.drill.gpu.trial import RunResult
 
@@ -20,7 +20,7 @@ WEIGHT_TOLERANCE = 1e-4
 MEMORY_WARN_SHARE = 0.02
 MEMORY_FAIL_SHARE = 0.25
 OVERHEAD_WARN_SHARE = 0.05
-REPORT = "report this as a bug, with this whole table"
+BUG_REPORT_ADVICE = "report this as a bug, with this whole table"
 _SELECT_IDLE = "select idle GPUs with CUDA_VISIBLE_DEVICES"
 
 
@@ -41,11 +41,15 @@ def check_gpus(machine: Machine) -> CheckResult:
         if gpu.error:
             unusable.append(f"cuda:{index} cannot be used: {gpu.error}")
         elif gpu.free_bytes < MIN_FREE_BYTES:
-            unusable.append(f"cuda:{index} has {size_text(gpu.free_bytes)} free, and needs {size_text(MIN_FREE_BYTES)}")
+            unusable.append(
+                f"cuda:{index} has {format_bytes(gpu.free_bytes)} free, and needs {format_bytes(MIN_FREE_BYTES)}"
+            )
         elif used_bytes > BUSY_BYTES:
-            busy.append(f"cuda:{index} already has {size_text(used_bytes)} in use")
+            busy.append(f"cuda:{index} already has {format_bytes(used_bytes)} in use")
 
-    models = Counter(gpu.name if gpu.error else f"{gpu.name} with {size_text(gpu.total_bytes)}" for gpu in machine.gpus)
+    models = Counter(
+        gpu.name if gpu.error else f"{gpu.name} with {format_bytes(gpu.total_bytes)}" for gpu in machine.gpus
+    )
     summary = ", ".join(f"{count} x {model}" for model, count in models.items()) + selection
     details = "\n".join([summary, *unusable, *busy])
     if unusable:
@@ -59,21 +63,25 @@ def check_resume(baseline: RunResult, protected: RunResult) -> CheckResult:
     """Check that the run stayed protected, resumed from a snapshot, and ended with the baseline's weights."""
     for event in protected.events_named("protection_off"):
         if "checkpoint" in event["parts"]:
-            return CheckResult("fail", f"snapshots were turned off: {event['reason']}", REPORT)
+            return CheckResult("fail", f"snapshots were turned off: {event['reason']}", BUG_REPORT_ADVICE)
     for event in protected.events_named("resume_degraded"):
-        return CheckResult("fail", f"the resume had the level {event['to']}, not exact: {event['reason']}", REPORT)
+        return CheckResult(
+            "fail", f"the resume had the level {event['to']}, not exact: {event['reason']}", BUG_REPORT_ADVICE
+        )
 
     recoveries = protected.events_named("recovery_completed")
     step = protected.events_named("generation_started")[-1]["resume_step"]
     if not step or not recoveries or not recoveries[-1]["exact"]:
-        return CheckResult("fail", "the workers restarted, but did not resume exactly from a snapshot", REPORT)
+        return CheckResult(
+            "fail", "the workers restarted, but did not resume exactly from a snapshot", BUG_REPORT_ADVICE
+        )
 
-    resumed = f"resumed from step {step} in {seconds(recoveries[-1]['total_s'])} s"
+    resumed = f"resumed from step {step} in {format_seconds(recoveries[-1]['total_s'])} s"
     pairs = list(zip(baseline.final_states, protected.final_states, strict=True))
     difference = max(_relative_difference(expected, actual) for expected, actual in pairs)
     if difference > WEIGHT_TOLERANCE:
         summary = f"{resumed}, but the final weights differ from the baseline by {difference:.1e} of their norm"
-        return CheckResult("fail", summary, REPORT)
+        return CheckResult("fail", summary, BUG_REPORT_ADVICE)
     if all(expected.digest == actual.digest for expected, actual in pairs):
         return CheckResult("ok", f"{resumed}; the final state equals the baseline bit for bit")
     return CheckResult("ok", f"{resumed}; the final weights equal the baseline within rounding ({difference:.1e})")
@@ -91,18 +99,20 @@ def check_device_memory(baseline: RunResult, protected: RunResult) -> CheckResul
         expected = baseline.final_states[report.rank]
         if report.contexts > expected.contexts:
             summary = f"rank {report.rank} has CUDA contexts on {report.contexts} GPUs instead of {expected.contexts}"
-            return CheckResult("fail", summary, REPORT)
+            return CheckResult("fail", summary, BUG_REPORT_ADVICE)
         peaks.append((max(0, report.peak_bytes - expected.peak_bytes), expected.peak_bytes))
     extra_bytes, baseline_bytes = max(peaks)
     if not baseline_bytes:  # the backend cudaMallocAsync has no such counter
         return CheckResult("skip", "torch's allocator reported no device memory usage")
 
     share = extra_bytes / baseline_bytes
-    summary = f"{size_text(extra_bytes)} ({share:.1%}) above the baseline's peak of {size_text(baseline_bytes)} per GPU"
+    summary = (
+        f"{format_bytes(extra_bytes)} ({share:.1%}) above the baseline's peak of {format_bytes(baseline_bytes)} per GPU"
+    )
     if share > MEMORY_FAIL_SHARE:
-        return CheckResult("fail", summary, REPORT)
+        return CheckResult("fail", summary, BUG_REPORT_ADVICE)
     if share > MEMORY_WARN_SHARE:
-        return CheckResult("warn", summary, f"a job that fills its GPUs may run out of memory; {REPORT}")
+        return CheckResult("warn", summary, f"a job that fills its GPUs may run out of memory; {BUG_REPORT_ADVICE}")
     return CheckResult("ok", summary)
 
 
@@ -113,5 +123,5 @@ def check_overhead(baseline: RunResult, protected: RunResult) -> CheckResult:
     share = protected_ms / baseline_ms - 1
     summary = f"{share:+.1%}: a step takes {protected_ms:.1f} ms with protection, and {baseline_ms:.1f} ms without"
     if share > OVERHEAD_WARN_SHARE:
-        return CheckResult("warn", summary, f"if the result is the same on an idle host, {REPORT}")
+        return CheckResult("warn", summary, f"if the result is the same on an idle host, {BUG_REPORT_ADVICE}")
     return CheckResult("ok", summary)

@@ -12,7 +12,7 @@ from lmres.cli.doctor.finding import CheckResult, Status
 from lmres.errors import ConfigError, StoreUnavailable
 from lmres.policy.schema import Policy
 from lmres.rendezvous.options import parse_endpoint
-from lmres.scout.health.probes.run import CHECK_CLASSES, CheckedHost, look_once
+from lmres.scout.health.probes.run import CHECK_CLASSES, CheckedHost, run_checks_once
 from lmres.system import addresses as network
 from lmres.system import cgroups, networks
 
@@ -38,7 +38,7 @@ def check_endpoint(endpoint: str | None, store_answers: Callable[[], bool] = lam
         return CheckResult("fail", str(error), "correct --rdzv-endpoint or DNS")
     label = f"{endpoint} ({', '.join(addresses)} port {port})"
     if network.is_local_endpoint(addresses, override=None):
-        return _local_port(addresses[0], port, label, store_answers)
+        return _check_local_port(addresses[0], port, label, store_answers)
     try:
         socket.create_connection((addresses[0], port), timeout=NETWORK_TIMEOUT_S).close()
     except ConnectionRefusedError:
@@ -50,7 +50,7 @@ def check_endpoint(endpoint: str | None, store_answers: Callable[[], bool] = lam
     return CheckResult("ok", f"{label} is another host, and a process listens there")
 
 
-def _local_port(address: str, port: int, where: str, store_answers: Callable[[], bool]) -> CheckResult:
+def _check_local_port(address: str, port: int, label: str, store_answers: Callable[[], bool]) -> CheckResult:
     with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_STREAM) as probe:
         # As servers do: a port with connections in TIME_WAIT only is free.
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -58,13 +58,13 @@ def _local_port(address: str, port: int, where: str, store_answers: Callable[[],
             probe.bind((address, port))
         except OSError as error:
             if error.errno == errno.EADDRINUSE and store_answers():
-                return CheckResult("ok", f"{where} is this host, and the store of a run uses the port")
+                return CheckResult("ok", f"{label} is this host, and the store of a run uses the port")
             if error.errno == errno.EADDRINUSE:
                 advice = "it is not an lmres store: choose another port, or stop the process that uses it"
-                return CheckResult("warn", f"{where} is this host, and the port is in use", advice)
+                return CheckResult("warn", f"{label} is this host, and the port is in use", advice)
             advice = "choose a port from 1024 to 65535"
-            return CheckResult("fail", f"{where} is this host, and the port cannot be used: {error.strerror}", advice)
-    return CheckResult("ok", f"{where} is this host, and the port is free")
+            return CheckResult("fail", f"{label} is this host, and the port cannot be used: {error.strerror}", advice)
+    return CheckResult("ok", f"{label} is this host, and the port is free")
 
 
 def check_host_name(*, is_needed: bool = True) -> CheckResult:
@@ -72,7 +72,7 @@ def check_host_name(*, is_needed: bool = True) -> CheckResult:
     if not is_needed:
         return CheckResult("skip", "no other host can reach this endpoint")
     name = socket.gethostname()
-    route_address = network.route_address(socket.AF_INET) or network.route_address(socket.AF_INET6)
+    route_address = network.default_route_address(socket.AF_INET) or network.default_route_address(socket.AF_INET6)
     if route_address:
         advice = f"give --local-addr, here {route_address}"
     else:
@@ -100,17 +100,17 @@ def check_copy_network(policy: Policy | None) -> CheckResult | dict[str, CheckRe
         return {}
 
     name = policy.checkpoint.copy_network
-    address = networks.address_in(name)
+    address = networks.address_in_network(name)
     if address is None:
         advice = (
             "correct checkpoint.copy_network, or bring the interface up; "
             "otherwise snapshots are copied over the store's network"
         )
-        return CheckResult("warn", networks.absence(name), advice)
+        return CheckResult("warn", networks.describe_missing_network(name), advice)
     return CheckResult("ok", f"snapshot copies use {address} ({name})")
 
 
-def gib(count: int) -> str:
+def format_gib(count: int) -> str:
     return f"{max(count, 0) / 2**30:.1f} GiB"
 
 
@@ -121,7 +121,7 @@ def check_shared_memory(folder: Path = Path("/dev/shm")) -> CheckResult:
     except OSError as error:
         return CheckResult("warn", f"no {folder}: {error.strerror}", "mount a tmpfs there; data loaders need it")
     size = stats.f_frsize * stats.f_blocks
-    summary = f"{gib(size)} in {folder}"
+    summary = f"{format_gib(size)} in {folder}"
     if size < MIN_SHARED_BYTES:
         advice = "docker run --shm-size=16g; in Kubernetes an emptyDir with medium: Memory at /dev/shm"
         return CheckResult("warn", f"only {summary}; a data loader that needs more dies with a bus error", advice)
@@ -141,7 +141,7 @@ def check_open_files() -> CheckResult:
 
 def check_process_control() -> CheckResult:
     """Check that the agent can read the stacks of workers."""
-    scope = cgroups.number(Path("/proc/sys/kernel/yama/ptrace_scope")) or 0
+    scope = cgroups.read_counter(Path("/proc/sys/kernel/yama/ptrace_scope")) or 0
     if scope >= 2 and os.geteuid() != 0:
         advice = "set kernel.yama.ptrace_scope to 1, so that the agent can inspect the stacks of hung workers"
         return CheckResult("warn", f"only administrators may use ptrace (ptrace_scope {scope})", advice)
@@ -153,14 +153,16 @@ _STATUS: dict[str, Status] = {"fit": "ok", "unfit": "fail", "skipped": "skip"}
 
 def check_health(policy: Policy | None) -> dict[str, CheckResult]:
     """Run each health check of an agent once, and the command of the policy if it names one."""
-    address = network.route_address(socket.AF_INET) or network.route_address(socket.AF_INET6) or "127.0.0.1"
+    address = (
+        network.default_route_address(socket.AF_INET) or network.default_route_address(socket.AF_INET6) or "127.0.0.1"
+    )
     host = CheckedHost(folder=Path(gettempdir()), address=lambda: address)
 
     results = {}
-    for reading in look_once((policy or Policy()).detection.health, host):
+    for reading in run_checks_once((policy or Policy()).detection.health, host):
         check_class = CHECK_CLASSES[reading.check]
         if check_class.watches_events:  # a single run would observe nothing
             continue
         advice = check_class.advice if reading.status == "unfit" else ""
-        results[f"health_{reading.check}"] = CheckResult(_STATUS[reading.status], reading.found, advice)
+        results[f"health_{reading.check}"] = CheckResult(_STATUS[reading.status], reading.summary, advice)
     return results

@@ -14,12 +14,12 @@ from pathlib import Path
 
 from lmres.cli.doctor.finding import CheckResult
 from lmres.errors import ConfigError
-from lmres.policy.load import load_policy, unavailable
+from lmres.policy.load import load_policy, unsupported_reason
 from lmres.policy.paths import local_path
 from lmres.policy.schema import policy_digest
 from lmres.rendezvous.options import BACKEND, parse_endpoint
-from lmres.system.addresses import means_loopback
-from lmres.system.auth import MAKE_SECRET, NO_SECRET, read_secret
+from lmres.system.addresses import is_loopback_host
+from lmres.system.auth import MAKE_SECRET_ADVICE, NO_SECRET_WARNING, read_secret
 
 MIN_TORCH = (2, 10)
 _GROUP = "torchrun.handlers"
@@ -124,7 +124,7 @@ def is_one_host(endpoint: str | None) -> bool:
     """Return whether no other host can reach this endpoint."""
     with suppress(ConfigError):  # the endpoint check reports what is wrong
         hosts = [parse_endpoint(part.strip())[0] for part in (endpoint or "").split(";") if part.strip()]
-        return bool(hosts) and all(map(means_loopback, hosts))
+        return bool(hosts) and all(map(is_loopback_host, hosts))
     return False
 
 
@@ -138,7 +138,7 @@ def check_secret(file: str | None, endpoint: str | None) -> CheckResult:
         return CheckResult("ok", f"{file} is private")
     if is_one_host(endpoint):
         return CheckResult("ok", "no secret, but no other host can reach this endpoint")
-    return CheckResult("warn", f"--rdzv-conf has no secret_file, so {NO_SECRET}", MAKE_SECRET)
+    return CheckResult("warn", f"--rdzv-conf has no secret_file, so {NO_SECRET_WARNING}", MAKE_SECRET_ADVICE)
 
 
 def check_policy(file: str | None) -> CheckResult:
@@ -148,7 +148,7 @@ def check_policy(file: str | None) -> CheckResult:
         policy = load_policy(file)
     except ConfigError as error:
         return CheckResult("fail", str(error), "correct the file")
-    problem = unavailable(policy)
+    problem = unsupported_reason(policy)
     if problem is not None:
         return CheckResult("fail", f"{file}: {problem}", "correct the file, or install what it needs")
     return CheckResult("ok", f"{file} is valid (digest {policy_digest(policy)[:12]})")

@@ -5,18 +5,18 @@ from itertools import pairwise
 import psutil
 
 from lmres.cli.doctor.finding import CheckResult
-from lmres.cli.doctor.host import gib
-from lmres.gemini.protocol.budget import WITHOUT_ANCHORS, memory_factor
-from lmres.gemini.protocol.limits import MemoryRoom
+from lmres.cli.doctor.host import format_gib
+from lmres.gemini.protocol.budget import ANCHOR_MEMORY_ADVICE, memory_factor
+from lmres.gemini.protocol.limits import VaultHeadroom
 from lmres.policy.schema import Policy
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.system import cgroups
 
 MIN_FREE_BYTES = 2 << 30
-_USES = (
+_MEMORY_USES = (
     ("the newest snapshot and the next one; without them nothing is protected", "shard over more hosts"),
     ("copies for other hosts, so that a state survives the loss of its host", "lower checkpoint.replicas"),
-    ("two older snapshots, to roll back after silent data corruption", WITHOUT_ANCHORS),
+    ("two older snapshots, to roll back after silent data corruption", ANCHOR_MEMORY_ADVICE),
     ("a checkpoint that is still being written at the next snapshot", "accept that snapshots wait for the write"),
 )
 """What the memory buys, in the order in which a vault gives it out, and how to do without it."""
@@ -33,17 +33,17 @@ def check_memory(policy: Policy | None = None, state_gib: float | None = None, s
         free = min(free, group.free)
     free = max(0, free)
 
-    summary = f"{gib(free)} free of {gib(memory.total)}"
+    summary = f"{format_gib(free)} free of {format_gib(memory.total)}"
     if group is not None and group.limit < memory.total:
-        summary = f"{summary}, limited to {gib(group.limit)} by the control group"
+        summary = f"{summary}, limited to {format_gib(group.limit)} by the control group"
 
-    if Checkpointing.of(policy).enabled:
-        budget = MemoryRoom(available=free, held=0, fraction=policy.checkpoint.memory_limit_fraction)
-        estimate = _what_fits(policy, budget.limit)
+    if Checkpointing.from_policy(policy).enabled:
+        budget = VaultHeadroom(available=free, held=0, fraction=policy.checkpoint.memory_limit_fraction)
+        estimate = _describe_capacity(policy, budget.limit)
         advice = ""
         if state_gib is not None:
-            estimate, advice = _what_it_takes(policy, budget, round(state_gib * 2**30 / shards), shards)
-        summary = f"{summary}\na vault may use {gib(budget.limit)}, less once the workers run\n{estimate}"
+            estimate, advice = _describe_usage(policy, budget, round(state_gib * 2**30 / shards), shards)
+        summary = f"{summary}\na vault may use {format_gib(budget.limit)}, less once the workers run\n{estimate}"
         if advice:
             return CheckResult("warn", summary, advice)
     if free < MIN_FREE_BYTES:
@@ -52,7 +52,7 @@ def check_memory(policy: Policy | None = None, state_gib: float | None = None, s
 
 
 def _factors(policy: Policy, shards: int) -> list[int]:
-    """Return the factor up to each of ``_USES``."""
+    """Return the factor up to each of ``_MEMORY_USES``."""
     replicas = policy.checkpoint.replicas
     files = policy.checkpoint.durable.directory is not None
     replay = policy.keeps_older_snapshots
@@ -64,30 +64,34 @@ def _factors(policy: Policy, shards: int) -> list[int]:
     ]
 
 
-def _what_fits(policy: Policy, limit: int) -> str:
+def _describe_capacity(policy: Policy, limit: int) -> str:
     lines = []
     for layout, shards in (("each host has the whole model (DDP)", 1), ("sharded (FSDP)", policy.checkpoint.replicas)):
         _, min_factor, _, max_factor = _factors(policy, shards)
         if min_factor < max_factor:
-            fallback = f"; up to {gib(limit // min_factor)} it is still protected, with {min_factor} x"
+            fallback = f"; up to {format_gib(limit // min_factor)} it is still protected, with {min_factor} x"
         else:
             fallback = ""
-        lines.append(f"{layout}: it takes {max_factor} x a host's state of up to {gib(limit // max_factor)}{fallback}")
+        lines.append(
+            f"{layout}: it takes {max_factor} x a host's state of up to {format_gib(limit // max_factor)}{fallback}"
+        )
     return "\n".join([*lines, "for your model, give --total-state-gib and --sharded-over"])
 
 
-def _what_it_takes(policy: Policy, room: MemoryRoom, state: int, shards: int) -> tuple[str, str]:
+def _describe_usage(policy: Policy, budget: VaultHeadroom, state_bytes: int, shards: int) -> tuple[str, str]:
     """Return the memory for a host's ``state``, item by item, and the advice for the first item that does not fit."""
     factors = _factors(policy, shards)
     advice = ""
-    lines = [f"it takes up to {gib(factors[-1] * state)}: {factors[-1]} x the {gib(state)} of state on one host"]
-    for (previous_factor, factor), (purpose, alternative) in zip(pairwise([0, *factors]), _USES, strict=True):
+    lines = [
+        f"it takes up to {format_gib(factors[-1] * state_bytes)}: {factors[-1]} x the {format_gib(state_bytes)} of state on one host"
+    ]
+    for (previous_factor, factor), (purpose, alternative) in zip(pairwise([0, *factors]), _MEMORY_USES, strict=True):
         if factor <= previous_factor:
             continue
         line = f"  {factor - previous_factor} x for {purpose}"
-        if not room.fits(factor * state):
+        if not budget.fits(factor * state_bytes):
             line += " (DOES NOT FIT)"
             if not advice:
-                advice = room.advice(factor * state, alternative)
+                advice = budget.describe_limit(factor * state_bytes, alternative)
         lines.append(line)
     return "\n".join(lines), advice

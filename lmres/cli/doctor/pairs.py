@@ -17,16 +17,16 @@ import msgspec
 from lmres.cli.doctor.finding import CheckResult
 from lmres.errors import ConfigError, StoreUnavailable
 from lmres.rendezvous.options import parse_endpoint
-from lmres.rendezvous.protocol.plan import plain_text, some_names
+from lmres.rendezvous.protocol.plan import format_names, sanitize_text
 from lmres.scout.health.pairs import PairCheck
 from lmres.system.addresses import advertised_address, is_local_endpoint, resolve
-from lmres.system.words import counted
+from lmres.system.formatting import pluralize
 
 if TYPE_CHECKING:
     from torch.distributed import Store
 
-MEET_S = 120.0
-CHECK_S = 600.0
+RENDEZVOUS_TIMEOUT_S = 120.0
+CHECK_TIMEOUT_S = 600.0
 ALL_GPUS = 64
 _POLL_S = 0.05
 _ADVICE = "exclude these hosts from the job, and check their cables, ports and GPUs"
@@ -48,7 +48,7 @@ def check_hosts(endpoint: str | None, count: int) -> CheckResult:
         return CheckResult("fail", str(error), "use the same --rdzv-endpoint, with a free port, on all hosts")
 
     try:
-        store, is_server, address = _meet(host, port)
+        store, is_server, address = _rendezvous(host, port)
         index = store.add("hosts", 1) - 1
         if index >= count:
             summary = f"more than {count} hosts joined the check at {host}:{port}"
@@ -56,12 +56,12 @@ def check_hosts(endpoint: str | None, count: int) -> CheckResult:
 
         store.set(f"name/{index}", f"{socket.gethostname()} ({address}, number {index})")
         store.wait([f"name/{count - 1}"])
-        store.set_timeout(timedelta(seconds=CHECK_S))
-        store.set(f"verdict/{index}", msgspec.json.encode(_take_part(store, index, count, address)))
+        store.set_timeout(timedelta(seconds=CHECK_TIMEOUT_S))
+        store.set(f"verdict/{index}", msgspec.json.encode(_run_ring_check(store, index, count, address)))
 
         if is_server:
             by_host = [msgspec.json.decode(store.get(f"verdict/{peer}"), type=_HostResult) for peer in range(count)]
-            store.set("result", msgspec.json.encode(_summary(by_host)))
+            store.set("result", msgspec.json.encode(_summarize(by_host)))
         result = msgspec.json.decode(store.get("result"), type=CheckResult)
         if is_server:
             store.wait([f"left/{peer}" for peer in range(count) if peer != index])
@@ -69,16 +69,18 @@ def check_hosts(endpoint: str | None, count: int) -> CheckResult:
             store.set(f"left/{index}", "")
     except (DistError, StoreUnavailable) as error:
         summary = f"the rendezvous of {count} hosts at {host}:{port} failed: {str(error).splitlines()[0]}"
-        return CheckResult("fail", summary, f"start this command on all hosts within {MEET_S:g} s, before the job")
+        return CheckResult(
+            "fail", summary, f"start this command on all hosts within {RENDEZVOUS_TIMEOUT_S:g} s, before the job"
+        )
     return result
 
 
-def _meet(host: str, port: int) -> tuple[Store, bool, str]:
+def _rendezvous(host: str, port: int) -> tuple[Store, bool, str]:
     """Return the store, whether this process provides it, and the address of this host."""
     from torch.distributed import DistError, TCPStore
 
-    addresses = resolve(host, timeout_s=MEET_S)
-    timeout = timedelta(seconds=MEET_S)
+    addresses = resolve(host, timeout_s=RENDEZVOUS_TIMEOUT_S)
+    timeout = timedelta(seconds=RENDEZVOUS_TIMEOUT_S)
     store = None
     is_server = is_local_endpoint(addresses, override=None)
     if is_server:
@@ -89,12 +91,12 @@ def _meet(host: str, port: int) -> tuple[Store, bool, str]:
     if store is None:
         store = TCPStore(host, port, is_master=False, timeout=timeout)
 
-    with socket.create_connection((host, port), MEET_S) as connection:
+    with socket.create_connection((host, port), RENDEZVOUS_TIMEOUT_S) as connection:
         local_address = connection.getsockname()[0]
     return store, is_server, advertised_address(local_addr=None, endpoint_host=host, connected_address=local_address)
 
 
-def _take_part(store: Store, index: int, count: int, address: str) -> _HostResult:
+def _run_ring_check(store: Store, index: int, count: int, address: str) -> _HostResult:
     from lmres.scout.health.probes.ring import RingCheck
     from lmres.scout.health.probes.run import CheckedHost
 
@@ -111,20 +113,20 @@ def _take_part(store: Store, index: int, count: int, address: str) -> _HostResul
             if record.is_done:
                 return _HostResult(local_name, check.fault, record)
             keys = [f"check/{name}" for name in check.partners if store.check([f"check/{name}"])]
-            check.see([msgspec.json.decode(store.get(key), type=PairCheck) for key in keys])
+            check.update_partners([msgspec.json.decode(store.get(key), type=PairCheck) for key in keys])
             time.sleep(_POLL_S)
     finally:
-        check.cancel(MEET_S)
+        check.cancel(RENDEZVOUS_TIMEOUT_S)
 
 
-def _summary(by_host: list[_HostResult]) -> CheckResult:
+def _summarize(by_host: list[_HostResult]) -> CheckResult:
     count = len(by_host)
     faults = []
     for host in by_host:
         if host.fault:
-            faults.append(plain_text(f"{host.name}: {host.fault}"))
+            faults.append(sanitize_text(f"{host.name}: {host.fault}"))
         elif host.record.unchecked:
-            faults.append(plain_text(f"{host.name}: the matrix product test could not run: {host.record.unchecked}"))
+            faults.append(sanitize_text(f"{host.name}: the matrix product test could not run: {host.record.unchecked}"))
     if faults:
         return CheckResult("fail", "\n".join([f"{len(faults)} of {count} hosts are at fault", *faults[:32]]), _ADVICE)
 
@@ -136,11 +138,13 @@ def _summary(by_host: list[_HostResult]) -> CheckResult:
     ]
     if unverified:
         error = next((result.error for result in results if result.error), "a partner host did not join the check")
-        summary = plain_text(f"collectives fail on {some_names(unverified)}, and no single host is at fault: {error}")
+        summary = sanitize_text(
+            f"collectives fail on {format_names(unverified)}, and no single host is at fault: {error}"
+        )
         advice = "check the switches, the firewall and NCCL_SOCKET_IFNAME or GLOO_SOCKET_IFNAME"
         return CheckResult("fail", summary, advice)
 
-    summary = f"{counted(count, 'host has', 'hosts have')} passed"
+    summary = f"{pluralize(count, 'host has', 'hosts have')} passed"
     if results:
         speeds = [result.bytes_per_s / 1e6 for result in results]
         backend = "NCCL" if results[0].devices else "gloo"

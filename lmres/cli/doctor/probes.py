@@ -12,7 +12,7 @@ from lmres.gemini.files.storage import probe
 from lmres.gemini.protocol.messages import Assignment, VaultOptions
 from lmres.system.storage_url import is_url
 
-RESULT = "result: "
+RESULT_PREFIX = "result: "
 VAULT_ADVICE = "snapshots would fail: lift the restriction (resource limits, seccomp profile), or use another Python"
 DIRECTORY_ADVICE = "checkpoints would fail: check the mount and its permissions, or change checkpoint.durable.directory"
 BUCKET_ADVICE = "checkpoints would fail: fix the storage error, or change checkpoint.durable.directory"
@@ -27,7 +27,7 @@ def try_vault(folder: str | Path) -> CheckResult:
             vault.assign(Assignment(generation=1, ranks=(0,), world_size=1, topology="1x1", members=("doctor",)))
             limit = vault.status()["memory_limit_bytes"]
         finally:
-            vault.end()
+            vault.shutdown()
     except VaultError as error:
         return CheckResult("fail", str(error), VAULT_ADVICE)
     return CheckResult("ok", f"a vault started and got shared memory; by default it may use {limit / 2**30:.1f} GiB")
@@ -47,4 +47,4 @@ def try_directory(directory: str | Path) -> CheckResult:
 
 if __name__ == "__main__":
     trial = {"vault": try_vault, "directory": try_directory}[sys.argv[1]]
-    print(RESULT + msgspec.json.encode(trial(sys.argv[2])).decode())
+    print(RESULT_PREFIX + msgspec.json.encode(trial(sys.argv[2])).decode())

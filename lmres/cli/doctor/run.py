@@ -8,9 +8,9 @@ from contextlib import closing, suppress
 from dataclasses import replace
 
 from lmres.cli.doctor.finding import CheckResult
-from lmres.cli.text import clean, size_text
+from lmres.cli.text import format_bytes, sanitize
 from lmres.errors import ConfigError, StoreDenied, StoreError
-from lmres.gemini.protocol.budget import NO_MEMORY_FOR
+from lmres.gemini.protocol.budget import SHORTAGE_MESSAGES
 from lmres.gemini.vault.replication.announcer import UNREACHABLE
 from lmres.observer.client import TIMEOUT_MS, NoSuchRun, Observer, RunAddress
 from lmres.observer.run import run_policy
@@ -21,11 +21,11 @@ from lmres.rendezvous.protocol.records import RunConfig, VaultSummary
 from lmres.rendezvous.versions import versions
 from lmres.store.api import Get, Txn
 from lmres.store.open import open_store
-from lmres.system.words import counted, first_few
+from lmres.system.formatting import join_truncated, pluralize
 
-HERE = "this host"
+LOCAL_HOST_LABEL = "this host"
 CONNECT_TIMEOUT_S = 3.0
-CONNECTIONS = 100
+MAX_CONNECTIONS = 100
 """At a time, so that a large run behind a firewall is checked in seconds."""
 MAX_SLOWDOWN = 5
 """Of a vault's copies, against the median. They share the network with the training."""
@@ -45,7 +45,7 @@ def check_run(run: RunAddress | None, policy_file: str | None) -> dict[str, Chec
             status = observer.status()
             policy = run_policy(observer.read().view.config)
     except NoSuchRun as error:
-        return {"run": CheckResult("skip", clean(error), "if it has started, correct --rdzv-endpoint and --rdzv-id")}
+        return {"run": CheckResult("skip", sanitize(error), "if it has started, correct --rdzv-endpoint and --rdzv-id")}
 
     nodes = [node for node in status.nodes if node.role != "gone"]
     clock_offsets_s = {node.node_id: node.clock_ahead_s for node in nodes if node.clock_ahead_s is not None}
@@ -58,7 +58,7 @@ def check_run(run: RunAddress | None, policy_file: str | None) -> dict[str, Chec
         "run_bandwidth": check_bandwidth({node_id: vault.bytes_per_s for node_id, vault in vaults.items()}),
     }
 
-    detours = [f"{clean(node_id)}: {clean(vault.detour)}" for node_id, vault in vaults.items() if vault.detour]
+    detours = [f"{sanitize(node_id)}: {sanitize(vault.detour)}" for node_id, vault in vaults.items() if vault.detour]
     if detours:
         findings["run_copy_network"] = CheckResult("warn", "\n".join(detours))
     if policy_file is not None:
@@ -66,10 +66,10 @@ def check_run(run: RunAddress | None, policy_file: str | None) -> dict[str, Chec
     return findings
 
 
-def store_answers(run: RunAddress) -> bool:
+def is_store_reachable(run: RunAddress) -> bool:
     """Return whether a store of lmres answers at the endpoint, whatever runs it has."""
     with suppress(NoSuchRun, ConfigError), Observer(run) as observer:
-        observer.get(observer.keys.of(RunConfig))
+        observer.get(observer.keys.key(RunConfig))
         return True
     return False
 
@@ -107,7 +107,9 @@ def check_versions(nodes: Sequence[NodeStatus]) -> CheckResult:
     local_versions = versions()
     mismatches: list[str] = []
     for name, version in local_versions.items():
-        text = differences({HERE: version, **{node.node_id: getattr(node, name) for node in nodes}})
+        text = describe_differences(
+            {LOCAL_HOST_LABEL: version, **{node.node_id: getattr(node, name) for node in nodes}}
+        )
         if text:
             mismatches.append(f"{name}: {text}")
 
@@ -115,11 +117,12 @@ def check_versions(nodes: Sequence[NodeStatus]) -> CheckResult:
         advice = "install the same versions on all hosts; different versions may give different results or be slower"
         return CheckResult("warn", "\n".join(mismatches), advice)
     return CheckResult(
-        "ok", f"{counted(len(nodes), 'node')} and {HERE} have the same versions of {', '.join(local_versions)}"
+        "ok",
+        f"{pluralize(len(nodes), 'node')} and {LOCAL_HOST_LABEL} have the same versions of {', '.join(local_versions)}",
     )
 
 
-def differences(values: Mapping[str, str]) -> str:
+def describe_differences(values: Mapping[str, str]) -> str:
     """Return which host has which value, or "" if all that are known are the same."""
     hosts: dict[str, list[str]] = {}
     for host, value in values.items():
@@ -127,37 +130,39 @@ def differences(values: Mapping[str, str]) -> str:
             hosts.setdefault(value, []).append(host)
     if len(hosts) < 2:
         return ""
-    return "; ".join(f"{clean(value)} on {clean(first_few(names, 20))}" for value, names in hosts.items())
+    return "; ".join(f"{sanitize(value)} on {sanitize(join_truncated(names, 20))}" for value, names in hosts.items())
 
 
 def check_clocks(ahead_s: Mapping[str, float]) -> CheckResult:
     """Compare the clocks. ``ahead_s``: how far each node's clock is ahead of this host's."""
     if not ahead_s:
         return CheckResult("skip", "no node has sent a heartbeat with its time")
-    all_clocks = {HERE: 0.0, **ahead_s}
+    all_clocks = {LOCAL_HOST_LABEL: 0.0, **ahead_s}
     earliest = min(all_clocks, key=all_clocks.__getitem__)
     latest = max(all_clocks, key=all_clocks.__getitem__)
     skew_s = all_clocks[latest] - all_clocks[earliest]
     if skew_s > MAX_CLOCK_DIFFERENCE_S:
-        summary = f"the clock of {clean(latest)} is {skew_s:.1f} s ahead of that of {clean(earliest)}"
+        summary = f"the clock of {sanitize(latest)} is {skew_s:.1f} s ahead of that of {sanitize(earliest)}"
         advice = "synchronize the clocks (chrony or ntpd); training continues, but logs and incidents show wrong times"
         return CheckResult("warn", summary, advice)
-    clocks = f"the clocks of {counted(len(ahead_s), 'node')} and {HERE}"
+    clocks = f"the clocks of {pluralize(len(ahead_s), 'node')} and {LOCAL_HOST_LABEL}"
     return CheckResult("ok", f"{clocks} agree within {MAX_CLOCK_DIFFERENCE_S:g} s")
 
 
 def check_ports(nodes: Sequence[NodeStatus]) -> CheckResult:
     """Connect to each agent, as its neighbours do, and pass on what the vaults say about each other."""
-    with ThreadPoolExecutor(CONNECTIONS) as pool:
-        problems = list(filter(None, pool.map(_refusal, (node for node in nodes if node.pulse_port))))
+    with ThreadPoolExecutor(MAX_CONNECTIONS) as pool:
+        problems = list(filter(None, pool.map(_connect_error, (node for node in nodes if node.pulse_port))))
     vault_problems = {node.node_id: node.state.problem for node in nodes if node.state is not None}
     problems += [
-        f"{clean(node_id)}: {clean(problem)}" for node_id, problem in vault_problems.items() if UNREACHABLE in problem
+        f"{sanitize(node_id)}: {sanitize(problem)}"
+        for node_id, problem in vault_problems.items()
+        if UNREACHABLE in problem
     ]
     if problems:
         advice = "allow TCP between all hosts of the run, or name the open ports (ports=29400-29440 in --rdzv-conf)"
         return CheckResult("fail", "\n".join(problems), advice)
-    return CheckResult("ok", f"this host reaches the agents of {counted(len(nodes), 'node')}")
+    return CheckResult("ok", f"this host reaches the agents of {pluralize(len(nodes), 'node')}")
 
 
 def check_bandwidth(bytes_per_s: Mapping[str, int]) -> CheckResult:
@@ -171,11 +176,13 @@ def check_bandwidth(bytes_per_s: Mapping[str, int]) -> CheckResult:
     median_rate = statistics.median_high(rates.values())
     summary = f"vaults receive copies with {median_rate:.0f} MB/s (median of {len(rates)})"
     slow = [
-        f"{clean(node_id)} with {rate:.0f} MB/s" for node_id, rate in rates.items() if rate * MAX_SLOWDOWN < median_rate
+        f"{sanitize(node_id)} with {rate:.0f} MB/s"
+        for node_id, rate in rates.items()
+        if rate * MAX_SLOWDOWN < median_rate
     ]
     if slow:
         advice = "check the links of these hosts and of their peers; checkpoint.copy_network chooses the network"
-        return CheckResult("warn", f"{summary}, but {first_few(slow, 20)}", advice)
+        return CheckResult("warn", f"{summary}, but {join_truncated(slow, 20)}", advice)
     return CheckResult("ok", summary)
 
 
@@ -186,24 +193,24 @@ def check_budgets(states: Mapping[str, VaultSummary]) -> CheckResult:
     }
     if not sized_vaults:
         return CheckResult("skip", "no vault knows the size of the training state yet")
-    for shortage, text in NO_MEMORY_FOR.items():
+    for shortage, text in SHORTAGE_MESSAGES.items():
         nodes = [node_id for node_id, state in sized_vaults.items() if state.lacks == shortage]
         if nodes:
-            summary = f"{clean(first_few(nodes, 20))}: {text}"
+            summary = f"{sanitize(join_truncated(nodes, 20))}: {text}"
             return CheckResult(
-                "fail" if shortage == "state" else "warn", summary, clean(sized_vaults[nodes[0]].shortage)
+                "fail" if shortage == "state" else "warn", summary, sanitize(sized_vaults[nodes[0]].shortage)
             )
     largest = max(sized_vaults.values(), key=lambda state: state.memory_bytes)
-    used = f"{size_text(largest.memory_bytes)} of {size_text(largest.memory_limit_bytes)}"
-    return CheckResult("ok", f"everything fits into {counted(len(sized_vaults), 'vault')}; the largest uses {used}")
+    used = f"{format_bytes(largest.memory_bytes)} of {format_bytes(largest.memory_limit_bytes)}"
+    return CheckResult("ok", f"everything fits into {pluralize(len(sized_vaults), 'vault')}; the largest uses {used}")
 
 
-def _refusal(node: NodeStatus) -> str:
+def _connect_error(node: NodeStatus) -> str:
     """Return why this host can not connect to the agent, "" if it can."""
     try:
         socket.create_connection((node.address, node.pulse_port), timeout=CONNECT_TIMEOUT_S).close()
     except (OSError, OverflowError, ValueError) as error:  # the address and the port come from the store
-        return f"{HERE} cannot reach {clean(node.node_id)} at {clean(node.address)} port {node.pulse_port}: {error}"
+        return f"{LOCAL_HOST_LABEL} cannot reach {sanitize(node.node_id)} at {sanitize(node.address)} port {node.pulse_port}: {error}"
     return ""
 
 

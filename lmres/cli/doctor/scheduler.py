@@ -34,7 +34,7 @@ def check_scheduler(policy: Policy | None, env: Mapping[str, str] = os.environ) 
     return CheckResult("skip", "this process was started neither by Slurm nor in Kubernetes")
 
 
-def check_slurm(config: str, policy: Policy | None, left_s: float | None = None) -> CheckResult:
+def check_slurm(config: str, policy: Policy | None, remaining_s: float | None = None) -> CheckResult:
     """``config``: what ``scontrol show config`` prints. ``left_s``: the time until the job's time limit."""
     match = re.search(r"^KillWait\s*=\s*(\d+)", config, re.MULTILINE)
     if match is None:
@@ -44,12 +44,12 @@ def check_slurm(config: str, policy: Policy | None, left_s: float | None = None)
 
     kill_wait_s = int(match[1])
     summary = f"Slurm kills a job {kill_wait_s} s after SIGTERM (KillWait)"
-    if left_s is not None:
-        summary = f"this job's time limit is in {left_s / 60:.0f} min; {summary}"
+    if remaining_s is not None:
+        summary = f"this job's time limit is in {remaining_s / 60:.0f} min; {summary}"
     if policy is not None and policy.recovery.leave_within_s >= kill_wait_s:
         summary = f"{summary}, but agents take up to {policy.recovery.leave_within_s:g} s to save the state"
         return CheckResult("warn", summary, f"set recovery.leave_within_s below {kill_wait_s} in the policy")
-    return _saved(summary, policy)
+    return _check_persistence(summary, policy)
 
 
 def check_pod(first_process: str, policy: Policy | None) -> CheckResult:
@@ -60,12 +60,14 @@ def check_pod(first_process: str, policy: Policy | None) -> CheckResult:
         return CheckResult("warn", summary, advice)
     # The grace period of a pod can not be read in the pod.
     leave_s = (policy or Policy()).recovery.leave_within_s
-    return _saved(f"terminationGracePeriodSeconds of this pod must be more than {leave_s:g} (leave_within_s)", policy)
+    return _check_persistence(
+        f"terminationGracePeriodSeconds of this pod must be more than {leave_s:g} (leave_within_s)", policy
+    )
 
 
-def _saved(found: str, policy: Policy | None) -> CheckResult:
+def _check_persistence(summary: str, policy: Policy | None) -> CheckResult:
     if policy is not None and policy.checkpoint.durable.directory is None:
-        found = f"{found}; the state is lost when the job ends, because it is only in memory"
+        summary = f"{summary}; the state is lost when the job ends, because it is only in memory"
         advice = "set checkpoint.durable.directory in the policy to a folder that all hosts share"
-        return CheckResult("warn", found, advice)
-    return CheckResult("ok", found)
+        return CheckResult("warn", summary, advice)
+    return CheckResult("ok", summary)

@@ -31,7 +31,7 @@ from lmres.cli.doctor import probes
 from lmres.cli.doctor.finding import CheckResult
 from lmres.drill.cluster import POLL_S, AgentProcess, Cluster, ClusterError, Node, wait_until
 
-LIMIT_S = 120.0
+DEFAULT_TIMEOUT_S = 120.0
 PROGRAM = Path(__file__).with_name("program.py")
 POLICY = """\
 schema_version: 1
@@ -41,8 +41,8 @@ checkpoint: {{interval_steps: 1}}
 detection: {{health: {{checks: []}}}}
 """
 ENVIRONMENT = {"CUDA_VISIBLE_DEVICES": "", "GLOO_SOCKET_IFNAME": "lo"}
-LAST_LINES = 5
-LAST_WORDS_S = 3.0
+LOG_TAIL_LINES = 5
+EXIT_GRACE_S = 3.0
 _EXCEPTION = re.compile(r"^[\w.]+(Error|Exception): \S.*")
 _REPORT = "report this with the output of: lmres version"
 _ADVICE = {
@@ -52,25 +52,25 @@ _ADVICE = {
     "quorum": f"mode: quorum would not start: remove the cause, or use another Python or torch and {_REPORT}",
 }
 
-Judge = Callable[[Node], CheckResult | str | None]
+TrialPoller = Callable[[Node], CheckResult | str | None]
 """Returns the result of a trial, or what went wrong, or None while neither is known."""
 
 
-def run_trials(directory: str | None, limit_s: float = LIMIT_S) -> dict[str, CheckResult]:
+def run_trials(directory: str | None, limit_s: float = DEFAULT_TIMEOUT_S) -> dict[str, CheckResult]:
     """Return the result of each trial. ``directory``: the durable one. This process must have no other threads."""
     with tempfile.TemporaryDirectory(prefix="lmres-doctor-") as temp_dir, ExitStack() as stack:
         folder = Path(temp_dir)
 
-        def start_probe(kind: str, argument: str) -> tuple[Node, Judge]:
+        def start_probe(kind: str, argument: str) -> tuple[Node, TrialPoller]:
             cluster: Cluster = stack.enter_context(Cluster(folder / kind))
-            return cluster.run("doctor", [sys.executable, "-m", probes.__name__, kind, argument]), _judge_probe
+            return cluster.run("doctor", [sys.executable, "-m", probes.__name__, kind, argument]), _poll_probe
 
-        def start_agent(mode: str) -> tuple[Node, Judge]:
+        def start_agent(mode: str) -> tuple[Node, TrialPoller]:
             program = (str(shutil.copy(PROGRAM, folder / f"{mode}.py")), mode)  # files of lmres are not the user's
             policy = POLICY.format(mode=mode)
             cluster = ForkedCluster(folder / mode, "1", max_restarts=0, policy=policy, env=ENVIRONMENT, program=program)
             stack.enter_context(cluster)
-            return cluster.start("doctor", args={"--local-addr": "127.0.0.1"}), partial(_judge_agent, mode)
+            return cluster.start("doctor", args={"--local-addr": "127.0.0.1"}), partial(_poll_agent, mode)
 
         trials = {
             "vault": start_probe("vault", temp_dir),
@@ -80,15 +80,15 @@ def run_trials(directory: str | None, limit_s: float = LIMIT_S) -> dict[str, Che
         if directory is not None:
             trials["directory"] = start_probe("directory", directory)
         deadline_s = time.monotonic() + limit_s
-        results = {check: _result(check, *trial, deadline_s, limit_s) for check, trial in trials.items()}
+        results = {check: _wait_for_result(check, *trial, deadline_s, limit_s) for check, trial in trials.items()}
     results.setdefault("directory", CheckResult("skip", "no checkpoint.durable.directory given (--policy FILE)"))
     return results
 
 
-def _result(check: str, node: Node, judge: Judge, end_s: float, limit_s: float) -> CheckResult:
+def _wait_for_result(check: str, node: Node, poll: TrialPoller, deadline_s: float, limit_s: float) -> CheckResult:
     while True:
         code = node.process.poll()  # before it is judged: it may end just after its result
-        outcome = judge(node)
+        outcome = poll(node)
         if isinstance(outcome, CheckResult):
             return outcome
 
@@ -96,10 +96,10 @@ def _result(check: str, node: Node, judge: Judge, end_s: float, limit_s: float) 
             outcome = f"the trial ended with exit code {code}"
         if outcome is not None:
             with suppress(ClusterError):  # an agent that crashes prints the cause last
-                wait_until("the end of a failed trial", lambda: not node.is_alive, LAST_WORDS_S)
+                wait_until("the end of a failed trial", lambda: not node.is_alive, EXIT_GRACE_S)
             return _failure_with_log(check, node, outcome)
 
-        if time.monotonic() > end_s:
+        if time.monotonic() > deadline_s:
             return _failure_with_log(check, node, f"the trial had no result after {limit_s:g} s (--trial-limit)")
         time.sleep(POLL_S)
 
@@ -108,17 +108,17 @@ def _failure_with_log(check: str, node: Node, reason: str) -> CheckResult:
     lines = [line for line in node.log.splitlines() if line.strip()]
     errors = [line for line in lines if _EXCEPTION.match(line) and "ChildFailedError" not in line]
     new_lines = [line for line in dict.fromkeys(errors or lines) if line not in reason]
-    return CheckResult("fail", "\n".join([reason, *new_lines[-LAST_LINES:]]), _ADVICE[check])
+    return CheckResult("fail", "\n".join([reason, *new_lines[-LOG_TAIL_LINES:]]), _ADVICE[check])
 
 
-def _judge_probe(node: Node) -> CheckResult | None:
-    result_line = next((line for line in node.log_lines() if line.startswith(probes.RESULT)), None)
+def _poll_probe(node: Node) -> CheckResult | None:
+    result_line = next((line for line in node.log_lines() if line.startswith(probes.RESULT_PREFIX)), None)
     if result_line is None:
         return None
-    return msgspec.json.decode(result_line.removeprefix(probes.RESULT), type=CheckResult)
+    return msgspec.json.decode(result_line.removeprefix(probes.RESULT_PREFIX), type=CheckResult)
 
 
-def _judge_agent(mode: str, node: Node) -> CheckResult | str | None:
+def _poll_agent(mode: str, node: Node) -> CheckResult | str | None:
     if mode == "quorum" and node.events("training_resumed"):
         return CheckResult("ok", "an unchanged DDP program made a step in a quorum group of one replica")
     faults = [f"the worker failed: {event['detail']}" for event in node.events("fault_detected")]
@@ -140,11 +140,11 @@ class ForkedCluster(Cluster):
         sys.stderr.flush()
         pid = os.fork()
         if pid == 0:
-            _become(command[2:], env, output)
-        return _Fork(pid)
+            _run_module_and_exit(command[2:], env, output)
+        return _ForkedProcess(pid)
 
 
-class _Fork:
+class _ForkedProcess:
     def __init__(self, pid: int) -> None:
         self.pid = pid
         self._code: int | None = None
@@ -166,7 +166,7 @@ class _Fork:
             os.kill(self.pid, signal.SIGKILL)
 
 
-def _become(argv: list[str], env: dict[str, str], output: int) -> NoReturn:
+def _run_module_and_exit(argv: list[str], env: dict[str, str], output: int) -> NoReturn:
     """Run the module ``argv[0]`` as a new interpreter would, and never return into the code of the parent."""
     code = 1
     try:

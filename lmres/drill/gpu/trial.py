@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import TypeVar
 
-from lmres.drill.bench import WARM_S
+from lmres.drill.bench import WARM_TIMEOUT_S
 from lmres.drill.cluster import Cluster, ClusterError, Node, wait_until
 from lmres.drill.gpu.reports import FinalState, Machine, RankReport, Timing, parse_reports
 from lmres.observer.client import Observer, RunAddress
@@ -128,7 +128,7 @@ class GpuTrial:
 
     def _wait_until_recoverable(self, cluster: Cluster, node: Node) -> None:
         """Give the node time for a complete snapshot and for warm workers. The recovery shows if one was missing."""
-        give_up_s = time.monotonic() + WARM_S
+        give_up_s = time.monotonic() + WARM_TIMEOUT_S
         with Observer(RunAddress(cluster.endpoint, cluster.run_id)) as observer:
 
             def is_ready() -> bool:

@@ -29,8 +29,8 @@ import xxhash
 from lmres.errors import RecordError, VaultError
 from lmres.gemini import vault_events
 from lmres.gemini.protocol import messages
-from lmres.gemini.protocol.inventory import Copy
-from lmres.gemini.protocol.messages import Assignment, Prepare, VaultOptions
+from lmres.gemini.protocol.inventory import SnapshotInfo
+from lmres.gemini.protocol.messages import Assignment, RestoreRequest, VaultOptions
 from lmres.gemini.wire import unix
 from lmres.gemini.wire.channel import MessageReader, pack, read_message
 from lmres.system import oom_score
@@ -41,11 +41,11 @@ log = logging.getLogger("lmres")
 
 SOCKET_NAME = "vault.sock"
 LOG_NAME = "vault.log"
-START_S = 20.0
-CALL_S = 10.0
-ANSWER_S = 4.0
-FREEZE_S = 30.0
-END_S = 5.0
+START_TIMEOUT_S = 20.0
+REQUEST_TIMEOUT_S = 10.0
+STATUS_TIMEOUT_S = 4.0
+FREEZE_TIMEOUT_S = 30.0
+SHUTDOWN_TIMEOUT_S = 5.0
 
 EventHandler = Callable[[vault_events.VaultEvent], None]
 
@@ -59,10 +59,10 @@ class Vault:
         options: VaultOptions,
         process: subprocess.Popen[bytes] | None,
         on_event: EventHandler,
-        wait_s: float,
+        timeout_s: float,
     ) -> None:
         """Connect to the vault at this path. Raises OSError or RecordError if none of this run and node is there."""
-        self._sock = unix.connect(path, wait_s)
+        self._sock = unix.connect(path, timeout_s)
         self._reader = MessageReader(self._sock)
         try:
             self._sock.sendall(pack(messages.AgentHello(options)))
@@ -75,26 +75,26 @@ class Vault:
 
         # The reading thread may wait forever, but a writer must not. So only sending has a timeout.
         self._sock.settimeout(None)
-        self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("@ll", int(CALL_S), 0))
+        self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("@ll", int(REQUEST_TIMEOUT_S), 0))
 
         self.pid = welcome.pid
         self.address = welcome.address
         self.port = welcome.port
         self.adopted = process is None
-        self.listed = messages.Frozen(copies=(), ever=False, problem="")
+        self.last_inventory = messages.FrozenInventory(copies=(), ever=False, problem="")
         """The last answer to ``freeze`` or ``snapshots``."""
 
         self._process = process
         self._on_event = on_event
         self._send_lock = threading.Lock()
         self._changed = threading.Condition()
-        self._answers: dict[int, messages.Result] = {}
-        self._number = 0
-        self._gone = ""
-        self._killed = ""
-        self._ending = False
+        self._results: dict[int, messages.CommandResult] = {}
+        self._last_request_id = 0
+        self._disconnect_reason = ""
+        self._kill_reason = ""
+        self._is_closing = False
 
-        self._thread = threading.Thread(target=self._read, name="lmres-vault-agent", daemon=True)
+        self._thread = threading.Thread(target=self._read_messages, name="lmres-vault-agent", daemon=True)
         self._thread.start()
 
     @classmethod
@@ -102,11 +102,11 @@ class Vault:
         """Adopt the running vault, or start a new one. Raises VaultError if neither works."""
         path = state_dir / SOCKET_NAME
         with contextlib.suppress(OSError, RecordError):
-            return cls(path, options, None, on_event, CALL_S)
+            return cls(path, options, None, on_event, REQUEST_TIMEOUT_S)
 
         process = _spawn(path, options)
         try:
-            return cls(path, options, process, on_event, START_S)
+            return cls(path, options, process, on_event, START_TIMEOUT_S)
         except (OSError, RecordError) as error:
             process.kill()
             with contextlib.suppress(subprocess.TimeoutExpired):
@@ -118,38 +118,38 @@ class Vault:
         """Set the task of a generation. If there is something to restore, ``prepare`` comes first."""
         self._call(messages.Assign(assignment))
 
-    def freeze(self, generation: int, *, lists_all: bool = True) -> tuple[Copy, ...]:
+    def freeze(self, generation: int, *, lists_all: bool = True) -> tuple[SnapshotInfo, ...]:
         """Stop captures until the next ``assign``. Return all snapshots in memory and in files.
 
         Without ``lists_all``, only the newest files of the vault's own ranks are among them.
         """
-        return self._copies(self._call(messages.FreezeSnapshots(generation, lists_all), FREEZE_S))
+        return self._record_inventory(self._call(messages.FreezeSnapshots(generation, lists_all), FREEZE_TIMEOUT_S))
 
-    def snapshots(self) -> tuple[Copy, ...]:
+    def snapshots(self) -> tuple[SnapshotInfo, ...]:
         """Return all snapshots in memory, and in files as far as they are listed."""
-        return self._copies(self._call(messages.GetSnapshots()))
+        return self._record_inventory(self._call(messages.GetSnapshots()))
 
-    def _copies(self, frozen: messages.Result) -> tuple[Copy, ...]:
-        if not isinstance(frozen, messages.Frozen):
-            raise VaultError(f"expected a list of snapshots from the vault, received {frozen!r:.80}")
-        self.listed = frozen
-        return frozen.copies
+    def _record_inventory(self, result: messages.CommandResult) -> tuple[SnapshotInfo, ...]:
+        if not isinstance(result, messages.FrozenInventory):
+            raise VaultError(f"expected a list of snapshots from the vault, received {result!r:.80}")
+        self.last_inventory = result
+        return result.copies
 
-    def prepare(self, prepare: Prepare) -> None:
+    def prepare(self, request: RestoreRequest) -> None:
         """Start to load the snapshots to restore, and return at once. Events report the result."""
-        self._call(messages.Load(prepare))
+        self._call(messages.Load(request))
 
-    def save(self, order: messages.SaveSnapshots) -> None:
+    def save(self, command: messages.SaveSnapshots) -> None:
         """Start to write snapshots to files, or to wait for copies on other hosts. ``SaveFinished`` follows."""
-        self._call(order)
+        self._call(command)
 
-    def set_aside(self, order: messages.SetAside | messages.Rescue) -> None:
+    def set_aside(self, command: messages.SetAside | messages.Rescue) -> None:
         """Start to write a state that the run gives up. Call it before ``prepare`` and ``assign`` drop that state."""
-        self._call(order)
+        self._call(command)
 
-    def limit(self, fraction: float) -> None:
+    def set_memory_limit(self, fraction: float) -> None:
         """Change how much of the host's memory the vault may use. This applies from the next request for memory on."""
-        self._call(messages.Limit(fraction))
+        self._call(messages.SetMemoryLimit(fraction))
 
     def status(self) -> dict[str, Any]:
         """Return the vault's status. Raises VaultError if the process does not work.
@@ -157,28 +157,28 @@ class Vault:
         It is asked twice: if the whole host was frozen, the first timeout has passed when the host wakes up.
         """
         try:
-            status = self._call(messages.GetStatus(), ANSWER_S)
+            status = self._call(messages.GetStatus(), STATUS_TIMEOUT_S)
         except VaultError:
-            status = self._call(messages.GetStatus(), ANSWER_S)
+            status = self._call(messages.GetStatus(), STATUS_TIMEOUT_S)
         if not isinstance(status, messages.Status):
             raise VaultError(f"the vault sent an invalid status: {status!r:.80}")
         return status.fields
 
     @property
     def alive(self) -> bool:
-        return not self._gone
+        return not self._disconnect_reason
 
-    def kill(self, why: str) -> None:
+    def kill(self, reason: str) -> None:
         """Kill a process that hangs or is stopped. ``VaultDied`` follows as usual, with ``why`` as the reason."""
         if self.alive:  # connected, so the process id still belongs to the vault
-            self._killed = why
+            self._kill_reason = reason
             with contextlib.suppress(ProcessLookupError):
                 os.kill(self.pid, signal.SIGKILL)
-        self._thread.join(CALL_S)
+        self._thread.join(REQUEST_TIMEOUT_S)
 
-    def end(self, timeout_s: float = END_S) -> None:
+    def shutdown(self, timeout_s: float = SHUTDOWN_TIMEOUT_S) -> None:
         """End the process and wait for it. Kill it if it does not end in time."""
-        self._ending = True
+        self._is_closing = True
         try:
             self._call(messages.EndVault(), timeout_s)
         except VaultError as error:
@@ -192,28 +192,28 @@ class Vault:
                 self._process.kill()
                 with contextlib.suppress(subprocess.TimeoutExpired):  # it may wait for a disk that does not answer
                     self._process.wait(timeout_s)
-        self.release()
+        self.disconnect()
 
-    def release(self) -> None:
+    def disconnect(self) -> None:
         """Disconnect without ending the vault. It runs on until an agent connects again or its linger time is over."""
-        self._ending = True
+        self._is_closing = True
         with contextlib.suppress(OSError):
             self._sock.shutdown(socket.SHUT_RDWR)
         self._thread.join(5.0)
         self._sock.close()
         self._reader.close()
 
-    def _call(self, order: messages.Order, timeout_s: float = CALL_S) -> messages.Result:
-        request_name = type(order).__name__
+    def _call(self, command: messages.VaultCommand, timeout_s: float = REQUEST_TIMEOUT_S) -> messages.CommandResult:
+        request_name = type(command).__name__
         with self._changed:
-            self._number += 1
-            request_id = self._number
+            self._last_request_id += 1
+            request_id = self._last_request_id
 
         try:
             with self._send_lock:
-                if self._gone:
-                    raise VaultError(self._gone)
-                self._sock.sendall(pack(messages.Request(id=request_id, order=order)))
+                if self._disconnect_reason:
+                    raise VaultError(self._disconnect_reason)
+                self._sock.sendall(pack(messages.Request(id=request_id, order=command)))
         except OSError as error:
             if isinstance(error, ConnectionError):
                 self._thread.join(1.0)  # it sees the same error and marks the vault as gone
@@ -223,27 +223,27 @@ class Vault:
             raise VaultError(f"the vault (process {self.pid}) {problem}: {error.strerror or error}") from error
 
         with self._changed:
-            self._changed.wait_for(lambda: request_id in self._answers or self._gone, timeout_s)
-            if request_id not in self._answers:
-                if self._gone:
-                    raise VaultError(self._gone)
+            self._changed.wait_for(lambda: request_id in self._results or self._disconnect_reason, timeout_s)
+            if request_id not in self._results:
+                if self._disconnect_reason:
+                    raise VaultError(self._disconnect_reason)
                 raise VaultError(
                     f"the vault (process {self.pid}) did not answer the {request_name} request within {timeout_s:g} s"
                 )
-            result = self._answers.pop(request_id)
+            result = self._results.pop(request_id)
 
         if isinstance(result, messages.ClientRefused):
             raise VaultError(f"the vault refused the {request_name} request: {result.why}")
         return result
 
-    def _read(self) -> None:
+    def _read_messages(self) -> None:
         reason = "it closed the connection"
         try:
             while (received := self._reader.read()) is not None:
                 message, _ = received
-                if isinstance(message, messages.Answer):
+                if isinstance(message, messages.CommandResponse):
                     with self._changed:
-                        self._answers[message.id] = message.result
+                        self._results[message.id] = message.result
                         self._changed.notify_all()
                 elif isinstance(message, messages.Event):
                     self._receive_event(message)
@@ -251,17 +251,17 @@ class Vault:
             reason = str(error)
 
         with self._changed:
-            self._gone = f"the vault (process {self.pid}) is gone: {self._killed or reason}"
+            self._disconnect_reason = f"the vault (process {self.pid}) is gone: {self._kill_reason or reason}"
             self._changed.notify_all()
-        if self._ending:
+        if self._is_closing:
             return
 
         killed_externally = False
         if self._process is not None:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 self._process.wait(1.0)  # so that no zombie is left
-            killed_externally = self._process.returncode == -signal.SIGKILL and not self._killed
-        self._emit(vault_events.VaultDied(reason=self._gone, pid=self.pid, killed=killed_externally))
+            killed_externally = self._process.returncode == -signal.SIGKILL and not self._kill_reason
+        self._emit(vault_events.VaultDied(reason=self._disconnect_reason, pid=self.pid, killed=killed_externally))
 
     def _receive_event(self, message: messages.Event) -> None:
         try:
@@ -292,7 +292,7 @@ def _spawn(path: Path, options: VaultOptions) -> subprocess.Popen[bytes]:
         log_path = path.parent / LOG_NAME
     except OSError as error:  # its folder was removed, or the disk is full
         try:
-            listener = unix.listen_without_file(path)
+            listener = unix.listen_abstract(path)
             log_path = Path(os.devnull)
         except OSError:
             raise VaultError(f"the vault's socket {path} cannot be created: {error.strerror or error}") from error
@@ -304,8 +304,8 @@ def _spawn(path: Path, options: VaultOptions) -> subprocess.Popen[bytes]:
             libraries=[msgspec, psutil, xxhash],
             listener=listener,
             log_path=log_path,
-            oom_score=oom_score.VAULT,
-            imports_any=is_url(options.durable_directory),
+            oom_score=oom_score.VAULT_SCORE,
+            inherit_sys_path=is_url(options.durable_directory),
         )
     except OSError as error:
         raise VaultError(f"the vault process cannot be started: {error}") from error

@@ -19,22 +19,22 @@ from typing import TypeVar
 
 from lmres.errors import PartMissing, StateError, TransferError, VaultAway, VaultError
 from lmres.gemini.protocol import messages
-from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart
+from lmres.gemini.protocol.inventory import PART_NAMES, SnapshotInfo, SnapshotKey, StatePart
 from lmres.gemini.protocol.messages import OldGroup, VaultOptions, VaultPeer
-from lmres.gemini.reading import FilesSource, StepSource
-from lmres.gemini.vault.replication.locator import VaultVisit
+from lmres.gemini.reading import CheckpointSource, StepSource
+from lmres.gemini.vault.replication.locator import VaultQueryClient
 from lmres.gemini.vault.replication.transfer import Puller, PullLimits
 from lmres.system.auth import Secret, read_secret
 
-ASK_S = 10.0
-_PING_S = 2.0
-_AT_ONCE = 32
+QUERY_TIMEOUT_S = 10.0
+_PING_INTERVAL_S = 2.0
+_MAX_CONCURRENT_QUERIES = 32
 _MAX_PULLERS = 4
 """A vault serves a limited number of connections, so a reader keeps few of them open."""
-_MAX_SHOWN = 3
-_RANKS_READ = 64
+_MAX_REPORTED_PROBLEMS = 3
+_MAX_INDIVIDUAL_RANK_SCANS = 64
 """A worker needs fewer old ranks than this, unless the group has shrunk to a small part."""
-_Found = TypeVar("_Found")
+_Result = TypeVar("_Result")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,20 +44,25 @@ class VaultContents:
     peer: VaultPeer
     parts_port: int = 0
     copy_address: str | None = None
-    copies: tuple[Copy, ...] = ()
-    kept: tuple[Key, ...] = ()
+    copies: tuple[SnapshotInfo, ...] = ()
+    kept: tuple[SnapshotKey, ...] = ()
     problem: str = ""
 
 
-def ask_vaults(
-    vaults: Sequence[VaultPeer], key: Key | None, *, run_id: str, secret: Secret | None, timeout_s: float = ASK_S
+def query_vaults(
+    vaults: Sequence[VaultPeer],
+    key: SnapshotKey | None,
+    *,
+    run_id: str,
+    secret: Secret | None,
+    timeout_s: float = QUERY_TIMEOUT_S,
 ) -> list[VaultContents]:
     """Return what these vaults have of a key (None: of all keys), in their order."""
 
     def query(peer: VaultPeer) -> VaultContents:
         try:
-            with closing(VaultVisit(peer, run_id=run_id, secret=secret, timeout_s=timeout_s)) as connection:
-                answer = connection.ask(messages.WhichSnapshots(key), messages.Snapshots)
+            with closing(VaultQueryClient(peer, run_id=run_id, secret=secret, timeout_s=timeout_s)) as connection:
+                answer = connection.request(messages.ListSnapshots(key), messages.Snapshots)
         except VaultAway as error:
             return VaultContents(peer=peer, problem=str(error))
         return VaultContents(
@@ -68,7 +73,7 @@ def ask_vaults(
             kept=answer.kept,
         )
 
-    with ThreadPoolExecutor(_AT_ONCE, "vault-ask") as pool:
+    with ThreadPoolExecutor(_MAX_CONCURRENT_QUERIES, "vault-ask") as pool:
         return list(pool.map(query, vaults))
 
 
@@ -86,34 +91,34 @@ class VaultSource(AbstractContextManager["VaultSource"]):
 
     vaults: Iterable[VaultPeer]
     run_id: str
-    key: Key
+    key: SnapshotKey
     _: KW_ONLY
     secret: Secret | None = None
-    likely: Callable[[int], Iterable[str]] = lambda _: ()
+    preferred_nodes: Callable[[int], Iterable[str]] = lambda _: ()
     fallback: StepSource | None = None
-    timeout_s: float = ASK_S
+    timeout_s: float = QUERY_TIMEOUT_S
     has_copy_network: bool = False
 
     def __post_init__(self) -> None:
         self._lock = threading.Lock()
-        self._unasked = {peer.node_id: peer for peer in self.vaults}
-        self._copies: dict[int, Copy] = {}
+        self._unqueried_peers = {peer.node_id: peer for peer in self.vaults}
+        self._copies: dict[int, SnapshotInfo] = {}
         self._holders: dict[StatePart, list[VaultContents]] = {}
-        self._failed: dict[str, str] = {}  # by node id, why its vault is not used any more
+        self._failures: dict[str, str] = {}  # by node id, why its vault is not used any more
         self._pullers: dict[str, Puller] = {}  # the last one was used last
 
-    def copy(self, rank: int) -> Copy:
+    def snapshot_info(self, rank: int) -> SnapshotInfo:
         """Return the description of this rank's snapshot."""
         snapshot = self._search(rank, lambda: self._copies.get(rank))
         if snapshot is not None:
             return snapshot
-        snapshot = self._fall_back(f"the state of rank {rank}", lambda fallback: fallback.copy(rank))
+        snapshot = self._use_fallback(f"the state of rank {rank}", lambda fallback: fallback.snapshot_info(rank))
         with self._lock:
             return self._copies.setdefault(rank, snapshot)
 
     def read(self, rank: int, part: str, offset: int, into: memoryview) -> None:
         """Fill ``into`` with the bytes from ``offset`` on of the named part of this rank's snapshot."""
-        state_part = self.copy(rank).part(part)
+        state_part = self.snapshot_info(rank).part(part)
         if into.nbytes:
             into = into.cast("B")
         description = f"the {part} part of rank {rank}"
@@ -124,22 +129,22 @@ class VaultSource(AbstractContextManager["VaultSource"]):
         if not into.nbytes:
             return
 
-        while (holder := self._search(rank, lambda: self._holder_of(state_part))) is not None:
+        while (holder := self._search(rank, lambda: self._find_holder(state_part))) is not None:
             if self._read_from(holder, state_part, offset, into):
                 return
 
         def read_fallback(fallback: StepSource) -> None:
-            if fallback.copy(rank).part(part) != state_part:
+            if fallback.snapshot_info(rank).part(part) != state_part:
                 raise StateError("the checkpoint files differ from the in-memory snapshot of the same step")
             fallback.read(rank, part, offset, into)
 
-        self._fall_back(description, read_fallback)
+        self._use_fallback(description, read_fallback)
 
-    def file_of(self, rank: int, part: str) -> str:
-        is_in_memory = self._holder_of(self.copy(rank).part(part)) is not None
+    def file_path(self, rank: int, part: str) -> str:
+        is_in_memory = self._find_holder(self.snapshot_info(rank).part(part)) is not None
         if is_in_memory or self.fallback is None:
             return ""
-        return self.fallback.file_of(rank, part)
+        return self.fallback.file_path(rank, part)
 
     def close(self) -> None:
         """Close the connections. A later read opens new ones."""
@@ -151,38 +156,40 @@ class VaultSource(AbstractContextManager["VaultSource"]):
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _search(self, rank: int, find: Callable[[], _Found | None]) -> _Found | None:
+    def _search(self, rank: int, find: Callable[[], _Result | None]) -> _Result | None:
         """Ask more vaults until ``find`` returns something, or all have been asked."""
         with self._lock:
             result = find()
-            while result is None and self._unasked:
+            while result is None and self._unqueried_peers:
                 batch = self._pop_next_batch(rank)
-                answers = ask_vaults(batch, self.key, run_id=self.run_id, secret=self.secret, timeout_s=self.timeout_s)
+                answers = query_vaults(
+                    batch, self.key, run_id=self.run_id, secret=self.secret, timeout_s=self.timeout_s
+                )
                 for contents in answers:
                     self._record_contents(contents)
                 result = find()
             return result
 
     def _pop_next_batch(self, rank: int) -> list[VaultPeer]:
-        likely_nodes = [node_id for node_id in self.likely(rank) if node_id in self._unasked]
+        likely_nodes = [node_id for node_id in self.preferred_nodes(rank) if node_id in self._unqueried_peers]
         if likely_nodes:
             node_ids = likely_nodes[:1]
         else:
-            node_ids = list(self._unasked)[:_AT_ONCE]
-        return [self._unasked.pop(node_id) for node_id in node_ids]
+            node_ids = list(self._unqueried_peers)[:_MAX_CONCURRENT_QUERIES]
+        return [self._unqueried_peers.pop(node_id) for node_id in node_ids]
 
     def _record_contents(self, contents: VaultContents) -> None:
         if contents.problem:
-            self._failed[contents.peer.node_id] = contents.problem
+            self._failures[contents.peer.node_id] = contents.problem
         for copy in contents.copies:
             self._copies.setdefault(copy.rank, replace(copy, has=PART_NAMES))
-        parts = {part for copy in contents.copies for part in copy.held()}
+        parts = {part for copy in contents.copies for part in copy.stored_parts()}
         for part in parts:
             self._holders.setdefault(part, []).append(contents)
 
-    def _holder_of(self, part: StatePart) -> VaultContents | None:
+    def _find_holder(self, part: StatePart) -> VaultContents | None:
         for holder in self._holders.get(part, ()):
-            if holder.peer.node_id not in self._failed:
+            if holder.peer.node_id not in self._failures:
                 return holder
         return None
 
@@ -209,7 +216,7 @@ class VaultSource(AbstractContextManager["VaultSource"]):
                 if isinstance(error, PartMissing):
                     self._holders[part] = [other for other in self._holders[part] if other is not holder]
                 else:
-                    self._failed[node_id] = f"{node_id}: {error}"
+                    self._failures[node_id] = f"{node_id}: {error}"
             return False
 
         with self._lock:
@@ -220,44 +227,48 @@ class VaultSource(AbstractContextManager["VaultSource"]):
                 self._pullers.pop(least_recently_used).close()
         return True
 
-    def _fall_back(self, what: str, use: Callable[[StepSource], _Found]) -> _Found:
-        problems = list(self._failed.values())[:_MAX_SHOWN]
-        is_permanent = not self._failed
+    def _use_fallback(self, description: str, operation: Callable[[StepSource], _Result]) -> _Result:
+        problems = list(self._failures.values())[:_MAX_REPORTED_PROBLEMS]
+        is_permanent = not self._failures
         if self.fallback is not None:
             try:
-                return use(self.fallback)
+                return operation(self.fallback)
             except VaultError as error:
                 problems.append(str(error))
                 if not isinstance(error, StateError):
                     is_permanent = False
 
-        message = "; ".join([f"no vault can send {what} at step {self.key.step}", *problems])
+        message = "; ".join([f"no vault can send {description} at step {self.key.step}", *problems])
         if is_permanent:
             raise StateError(message)
         raise TransferError(message)
 
 
-def old_ranks(old: OldGroup, key: Key, options: VaultOptions, *, reader: int) -> VaultSource:
+def open_reshard_source(
+    old_group: OldGroup, key: SnapshotKey, options: VaultOptions, *, reader_rank: int
+) -> VaultSource:
     """Return the snapshots of all ranks of a group of another size, from the vaults and else from files.
 
     ``reader``: the rank of the worker that reads. The source connects to a vault only when it reads.
     """
 
     def preferred_nodes(rank: int) -> list[str]:
-        holders = old.holders.get(rank // old.local_world_size, ())
-        first = reader % max(1, len(holders))  # so that the holders share the load
+        holders = old_group.holders.get(rank // old_group.local_world_size, ())
+        first = reader_rank % max(1, len(holders))  # so that the holders share the load
         return [options.node_id, *holders[first:], *holders[:first]]
 
     secret = read_secret(options.secret_file)
     fallback = None
     if options.durable_directory is not None:
-        fallback = FilesSource(options.durable_directory, options.run_id, key, one_by_one=_RANKS_READ)
+        fallback = CheckpointSource(
+            options.durable_directory, options.run_id, key, max_single_scans=_MAX_INDIVIDUAL_RANK_SCANS
+        )
     return VaultSource(
-        old.vaults,
+        old_group.vaults,
         options.run_id,
         key,
         secret=secret,
-        likely=preferred_nodes,
+        preferred_nodes=preferred_nodes,
         has_copy_network=options.copy_address is not None,
         fallback=fallback,
     )
@@ -273,39 +284,39 @@ class StepHold(AbstractContextManager["StepHold"]):
     def __init__(
         self, coordinator: VaultPeer, step: int | None, *, run_id: str, secret: Secret | None, in_memory: bool = True
     ) -> None:
-        self._visit = VaultVisit(coordinator, run_id=run_id, secret=secret, timeout_s=ASK_S)
+        self._connection = VaultQueryClient(coordinator, run_id=run_id, secret=secret, timeout_s=QUERY_TIMEOUT_S)
         try:
-            reply = self._visit.ask(messages.HoldStep(step, in_memory), messages.StepHeld)
+            reply = self._connection.request(messages.HoldStep(step, in_memory), messages.StepHeld)
         except VaultAway:
-            self._visit.close()
+            self._connection.close()
             raise
 
-        self.key: Key | None = reply.key
+        self.key: SnapshotKey | None = reply.key
         self.directory = reply.directory
-        self._lost = ""
+        self._loss_reason = ""
         self._lock = threading.Lock()
         self._closed = threading.Event()
-        threading.Thread(target=self._renew, name="lmres-hold", daemon=True).start()
+        threading.Thread(target=self._keep_alive, name="lmres-hold", daemon=True).start()
 
-    def why_lost(self) -> str:
+    def check_lost(self) -> str:
         """Ask the coordinator, and return why the hold has ended; "" if it has not."""
         with self._lock:
-            if not self._lost and not self._closed.is_set():
+            if not self._loss_reason and not self._closed.is_set():
                 try:
-                    self._visit.ask(messages.Ping(), messages.Ping)
+                    self._connection.request(messages.Ping(), messages.Ping)
                 except VaultAway as error:
-                    self._lost = str(error)
-            return self._lost
+                    self._loss_reason = str(error)
+            return self._loss_reason
 
     def close(self) -> None:
         with self._lock:
             self._closed.set()
-            self._visit.close()
+            self._connection.close()
 
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _renew(self) -> None:
-        while not self._closed.wait(_PING_S):
-            if self.why_lost():
+    def _keep_alive(self) -> None:
+        while not self._closed.wait(_PING_INTERVAL_S):
+            if self.check_lost():
                 return

@@ -10,8 +10,8 @@ from typing import Literal
 
 from lmres.errors import DurableError, RecordError
 
-Kind = Literal["damaged", "foreign", "newer", "forbidden", "missing"]
-REMEDIES: dict[Kind, str] = {
+DamageKind = Literal["damaged", "foreign", "newer", "forbidden", "missing"]
+REMEDIES: dict[DamageKind, str] = {
     "damaged": "Check the storage for faults, and that no other program writes there",
     "foreign": "Move it out of the run's folder",
     "newer": "Use the release of lmres that wrote it",
@@ -35,16 +35,18 @@ class Damage:
 
     file: str
     problem: str
-    kind: Kind = "damaged"
+    kind: DamageKind = "damaged"
     step: int = 0
 
     @staticmethod
-    def of(file: object, error: BaseException, step: int = 0) -> Damage:
+    def from_error(file: object, error: BaseException, step: int = 0) -> Damage:
         """Return what an error of reading says about a file."""
         if isinstance(error, FileNotFoundError):
             return Damage(file=str(file), problem="is missing", kind="missing", step=step)
-        kinds: dict[type, Kind] = {UnknownFormat: "newer", Misplaced: "foreign", PermissionError: "forbidden"}
-        kind: Kind = next((kind for error_type, kind in kinds.items() if isinstance(error, error_type)), "damaged")
+        kinds: dict[type, DamageKind] = {UnknownFormat: "newer", Misplaced: "foreign", PermissionError: "forbidden"}
+        kind: DamageKind = next(
+            (kind for error_type, kind in kinds.items() if isinstance(error, error_type)), "damaged"
+        )
         return Damage(file=str(file), problem=f"cannot be read: {error}", kind=kind, step=step)
 
     @property
@@ -63,32 +65,32 @@ class DamagedFile(DurableError):
         self.damage = damage
 
 
-def explain(found: Sequence[Damage], instead: str) -> str:
+def describe_damage(damaged_files: Sequence[Damage], outcome: str) -> str:
     """Return one message for the files of a step. ``instead``: a sentence that says what is used."""
-    first = found[0]
-    more = f" (and {len(found) - 1} more)" if len(found) > 1 else ""
-    return f"{first}{more}. {instead}. {first.remedy}"
+    first = damaged_files[0]
+    more = f" (and {len(damaged_files) - 1} more)" if len(damaged_files) > 1 else ""
+    return f"{first}{more}. {outcome}. {first.remedy}"
 
 
-def skipped(found: Iterable[Damage], restored: int) -> list[str]:
+def describe_skipped_steps(damaged_files: Iterable[Damage], restored_step: int) -> list[str]:
     """Return a message for each of the newest steps with such files. ``restored``: the step that is used, 0 for none.
 
     A missing file counts only in a newer step, because older ones may just be written or removed.
     """
     damage_by_step: dict[int, list[Damage]] = {}
-    for damage in sorted(dict.fromkeys(found), key=lambda damage: (-damage.step, damage.kind == "missing")):
-        if damage.kind != "missing" or damage.step > restored:
+    for damage in sorted(dict.fromkeys(damaged_files), key=lambda damage: (-damage.step, damage.kind == "missing")):
+        if damage.kind != "missing" or damage.step > restored_step:
             damage_by_step.setdefault(damage.step, []).append(damage)
 
     lines = []
     for step, files in list(damage_by_step.items())[:_MAX_LINES]:
-        if not restored:
+        if not restored_step:
             outcome = "No saved step is used"
-        elif step > restored:
-            outcome = f"Step {restored} is used instead of step {step}"
+        elif step > restored_step:
+            outcome = f"Step {restored_step} is used instead of step {step}"
         else:
-            outcome = f"Step {restored} is used, which does not need this file"
-        lines.append(explain(files, outcome))
+            outcome = f"Step {restored_step} is used, which does not need this file"
+        lines.append(describe_damage(files, outcome))
     if len(damage_by_step) > _MAX_LINES:
         lines[-1] += ". More steps are affected; run 'lmres checkpoints verify' to list their files"
     return lines

@@ -16,7 +16,7 @@ Rules:
 3. A key is captured once, so whoever writes its files writes the same bytes.
 4. If another rank's file has the shared part, the own part is in ``rank-000001.own``.
 5. Other programs may write to the folder. Files that are not valid are skipped, and each scan reports them once.
-6. What cannot be read is never taken for absent: a scan says so (``Scanned``).
+6. What cannot be read is never taken for absent: a scan says so (``ScanResult``).
 7. A step is removed only by its own history, and only if all its files are understood. A step that is set aside has a
    file ``set-aside`` in its folder and is never removed. If a job has ended with an older step, it also has a file
    ``banned``, and is restored only if there is no other. A step at which the training has reached its end has a file
@@ -34,7 +34,7 @@ Versions of the manifest:
 3. ``has`` names the parts in the files of the rank, and ``history`` the history. The history of a step of an older
    version is not known. So only a run that continues from a step of the same origin removes it.
 4. ``shared_by`` names the rank that writes the shared part. It is only a hint: a reader searches if that rank does not
-   have the part. It is left out if that rank is one of the first (``inventory.FIRST_RANKS``).
+   have the part. It is left out if that rank is one of the first (``inventory.DEFAULT_WRITER_RANKS``).
 5. There is no third part ``log``. Older versions name one, with a file ``rank-000001.log``, and neither is read.
 """
 
@@ -55,17 +55,17 @@ import xxhash
 
 from lmres.errors import DurableError, RecordError
 from lmres.gemini.files.damage import Damage, DamagedFile, Misplaced, UnknownFormat
-from lmres.gemini.files.place import Place, Url, place_of
-from lmres.gemini.files.storage import Storage, storage_of
+from lmres.gemini.files.storage import Storage, open_storage
+from lmres.gemini.files.storage_path import StoragePath, Url, to_storage_path
 from lmres.gemini.protocol.inventory import (
-    FIRST_RANKS,
+    DEFAULT_WRITER_RANKS,
     PART_NAMES,
-    Copy,
-    Key,
+    SnapshotInfo,
+    SnapshotKey,
     StatePart,
-    Stretches,
+    StepRanges,
     Trust,
-    complete_in_files,
+    complete_checkpoints,
 )
 from lmres.gemini.protocol.retention import Retention
 
@@ -75,42 +75,42 @@ BANNED = "banned"
 FINISHED = "finished"
 CERTIFIED = "certified"
 RESCUED = "rescued"
-_MARKS = (SET_ASIDE, BANNED, FINISHED, CERTIFIED, RESCUED)
-DRAFT = ".draft-"
+_MARKERS = (SET_ASIDE, BANNED, FINISHED, CERTIFIED, RESCUED)
+DRAFT_PREFIX = ".draft-"
 _VERSIONS = (1, 2, 3, 4, 5)
-_ABSENT = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG})
+_NOT_FOUND_ERRNOS = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG})
 """Errors which prove that there is no such file."""
 _MAX_MANIFEST_BYTES = 64 << 10
-_STEP = re.compile(r"step-(\d{12,19})-g(\d{6,18})")
-_SKIPPED = re.compile(r"skipped-([1-9]\d{0,17})-([1-9]\d{0,17})")
-_RANK = re.compile(r"rank-(\d{6,18})\.(safetensors|own|log|json)")
+_STEP_PATTERN = re.compile(r"step-(\d{12,19})-g(\d{6,18})")
+_SKIPPED_PATTERN = re.compile(r"skipped-([1-9]\d{0,17})-([1-9]\d{0,17})")
+_RANK_PATTERN = re.compile(r"rank-(\d{6,18})\.(safetensors|own|log|json)")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Scanned:
+class ScanResult:
     """The result of a scan. ``copies``: newest key first, then by rank. ``problems``: a line for each skipped file.
 
-    ``unlisted``, ``unreadable``: see ``inventory.Holdings``. ``damaged``: names a snapshot that was complete once.
+    ``unlisted``, ``unreadable``: see ``inventory.SnapshotInventory``. ``damaged``: names a snapshot that was complete once.
     ``writers``: the ranks that these manifests name as having their shared parts. ``damage``: the files to tell
     the user of, newest step first. A rank that has written nothing is among them, a directory that fails is not.
     ``skipped``: the steps whose updates are left out.
     """
 
-    copies: tuple[Copy, ...] = ()
+    copies: tuple[SnapshotInfo, ...] = ()
     problems: tuple[str, ...] = ()
     unlisted: str = ""
     unreadable: str = ""
     damaged: str = ""
     writers: frozenset[int] = frozenset()
     damage: tuple[Damage, ...] = ()
-    skipped: Stretches = ()
+    skipped: StepRanges = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Pruned:
     """The result of a removal. ``refused``: the first of the ``problems`` that did not come from reading."""
 
-    removed: tuple[Key, ...]
+    removed: tuple[SnapshotKey, ...]
     problems: tuple[str, ...]
     refused: str = ""
 
@@ -118,15 +118,15 @@ class Pruned:
 @overload
 def run_folder(directory: Path, run_id: str) -> Path: ...
 @overload
-def run_folder(directory: str | Url, run_id: str) -> Place: ...
-def run_folder(directory: str | Place, run_id: str) -> Place:
+def run_folder(directory: str | Url, run_id: str) -> StoragePath: ...
+def run_folder(directory: str | StoragePath, run_id: str) -> StoragePath:
     """Return the folder of a run. It is always directly inside ``directory``, and different for each run id."""
     readable = re.sub(r"[^A-Za-z0-9_-]+", "-", run_id)[:32].strip("-") or "run"
     digest = hashlib.sha256(run_id.encode("utf-8", "surrogatepass")).hexdigest()[:24]
-    return place_of(directory) / f"{readable}-{digest}"
+    return to_storage_path(directory) / f"{readable}-{digest}"
 
 
-def step_folder(run: Place, key: Key) -> Place:
+def step_folder(run: StoragePath, key: SnapshotKey) -> StoragePath:
     return run / f"step-{key.step:012d}-g{key.origin:06d}"
 
 
@@ -134,29 +134,29 @@ def manifest_name(rank: int) -> str:
     return f"rank-{rank:06d}.json"
 
 
-def data_file(folder: Place, copy: Copy) -> Place:
+def data_file(folder: StoragePath, copy: SnapshotInfo) -> StoragePath:
     """Return the file beside the manifest, in the folder of a step. It has the ``data_parts`` of the snapshot."""
     extension = "safetensors" if "shared" in copy.has else "own"
     return folder / f"rank-{copy.rank:06d}.{extension}"
 
 
-def data_parts(copy: Copy) -> tuple[str, ...]:
+def data_parts(copy: SnapshotInfo) -> tuple[str, ...]:
     """Return the parts in the file beside the manifest, in their order."""
     if "shared" in copy.has:
         return ("own", "shared")
     return ("own",)
 
 
-def data_bytes(copy: Copy) -> int:
+def data_bytes(copy: SnapshotInfo) -> int:
     return sum(copy.part(name).length for name in data_parts(copy))
 
 
-def key_of(folder: Place) -> Key | None:
+def parse_step_folder(folder: StoragePath) -> SnapshotKey | None:
     """Return the key whose folder has exactly this name, or None."""
-    match = _STEP.fullmatch(folder.name)
+    match = _STEP_PATTERN.fullmatch(folder.name)
     if match is None:
         return None
-    key = Key(step=int(match[1]), origin=int(match[2]))
+    key = SnapshotKey(step=int(match[1]), origin=int(match[2]))
     if step_folder(folder.parent, key) == folder:
         return key
     return None
@@ -183,9 +183,9 @@ class _Manifest(msgspec.Struct, omit_defaults=True):
     shared_by: Annotated[int, msgspec.Meta(ge=0)] | None = None
 
 
-def encode_manifest(run_id: str, copy: Copy, shared_by: int | None = None) -> bytes:
+def encode_manifest(run_id: str, copy: SnapshotInfo, shared_by: int | None = None) -> bytes:
     """Return the manifest of a snapshot. ``shared_by``: the rank that writes the shared part."""
-    needs_writer_hint = shared_by is not None and shared_by >= FIRST_RANKS and "shared" not in copy.has
+    needs_writer_hint = shared_by is not None and shared_by >= DEFAULT_WRITER_RANKS and "shared" not in copy.has
     manifest = _Manifest(
         format="lmres-image",
         version=_VERSIONS[-1],
@@ -202,10 +202,10 @@ def encode_manifest(run_id: str, copy: Copy, shared_by: int | None = None) -> by
         shared_by=shared_by if needs_writer_hint else None,
     )
     fields = msgspec.to_builtins(manifest)
-    return json.dumps({**fields, "check": _check(fields)}, indent=1).encode() + b"\n"
+    return json.dumps({**fields, "check": _checksum(fields)}, indent=1).encode() + b"\n"
 
 
-def open_manifest(storage: Storage[Place], path: Place) -> tuple[str, Copy, int | None]:
+def read_manifest(storage: Storage[StoragePath], path: StoragePath) -> tuple[str, SnapshotInfo, int | None]:
     """Return the run id, the snapshot and ``shared_by`` of a manifest. Raises OSError or RecordError."""
     if storage.size(path) > _MAX_MANIFEST_BYTES:
         raise RecordError(f"the manifest has more than {_MAX_MANIFEST_BYTES} bytes")
@@ -224,13 +224,13 @@ def open_manifest(storage: Storage[Place], path: Place) -> tuple[str, Copy, int 
 
     try:
         stored_checksum = fields.pop("check", None)
-        if stored_checksum != _check(fields):
+        if stored_checksum != _checksum(fields):
             raise ValueError("checksum mismatch")
         manifest = msgspec.convert(fields, _Manifest)
         default_parts = PART_NAMES if version == 1 else ("own",)
         stored_parts = manifest.has or default_parts
         parts = {name: StatePart(digest=part.xxh3_128, length=part.length) for name, part in manifest.parts.items()}
-        copy = Copy(
+        copy = SnapshotInfo(
             rank=manifest.rank,
             step=manifest.step,
             origin=manifest.origin,
@@ -248,15 +248,15 @@ def open_manifest(storage: Storage[Place], path: Place) -> tuple[str, Copy, int 
     return manifest.run_id, copy, manifest.shared_by
 
 
-def _check(fields: dict[str, object]) -> str:
+def _checksum(fields: dict[str, object]) -> str:
     return xxhash.xxh3_64_hexdigest(json.dumps(fields, sort_keys=True).encode())
 
 
 @dataclass(slots=True)
-class _Reader:
-    """Reads folders, and notes what it has to skip. The fields are those of ``Scanned``."""
+class _Scanner:
+    """Reads folders, and notes what it has to skip. The fields are those of ``ScanResult``."""
 
-    storage: Storage[Place]
+    storage: Storage[StoragePath]
     run_id: str
     problems: list[str] = field(default_factory=list)
     unlisted: str = ""
@@ -265,39 +265,39 @@ class _Reader:
     writers: set[int] = field(default_factory=set)
     damage: list[Damage] = field(default_factory=list)
     skipped: list[tuple[int, int]] = field(default_factory=list)
-    _unfinished: set[Place] = field(default_factory=set)
+    _unfinished: set[StoragePath] = field(default_factory=set)
 
-    def steps(self, run: Place) -> dict[Key, Place]:
+    def list_steps(self, run: StoragePath) -> dict[SnapshotKey, StoragePath]:
         folders = {}
-        for folder in self.entries(run):
-            if match := _SKIPPED.fullmatch(folder.name):
+        for folder in self.list_entries(run):
+            if match := _SKIPPED_PATTERN.fullmatch(folder.name):
                 first_step, last_step = map(int, match.groups())
                 if first_step <= last_step:
                     self.skipped.append((first_step, last_step))
                     continue
 
-            key = key_of(folder)
+            key = parse_step_folder(folder)
             if key is None:
                 self._skip_stray(folder)
             else:
                 folders[key] = folder
         return folders
 
-    def entries(self, folder: Place) -> list[Place]:
+    def list_entries(self, folder: StoragePath) -> list[StoragePath]:
         """Return what is in a folder, without hidden names and unfinished manifests."""
         try:
             paths = self.storage.list(folder)
-            drafts = [path.name for path in paths if path.name.startswith(DRAFT)]
-            drafted = {name.rpartition(".")[0].removeprefix(DRAFT) for name in drafts}
+            drafts = [path.name for path in paths if path.name.startswith(DRAFT_PREFIX)]
+            drafted = {name.rpartition(".")[0].removeprefix(DRAFT_PREFIX) for name in drafts}
             self._unfinished |= {path for path in paths if path.name in drafted and self._is_torn(path)}
             return [path for path in paths if not path.name.startswith(".") and path not in self._unfinished]
         except FileNotFoundError:
             pass  # no file was written yet, or another host has removed the folder
         except OSError as error:
-            self._note(folder, error)
+            self._record_error(folder, error)
         return []
 
-    def existing(self, paths: Iterable[Place]) -> list[Place]:
+    def filter_existing(self, paths: Iterable[StoragePath]) -> list[StoragePath]:
         """Return those of these files that exist, without listing all others."""
         existing_paths = []
         for path in paths:
@@ -305,24 +305,24 @@ class _Reader:
                 self.storage.look(path)
                 existing_paths.append(path)
             except OSError as error:
-                if error.errno not in _ABSENT:
-                    self._note(path, error)
+                if error.errno not in _NOT_FOUND_ERRNOS:
+                    self._record_error(path, error)
         return existing_paths
 
-    def read_ahead(self, entries: Iterable[Place]) -> None:
+    def prefetch_manifests(self, entries: Iterable[StoragePath]) -> None:
         """Announce that the manifests among these entries of steps will be read."""
         self.storage.ahead(self._check_manifest, (path for path in entries if _is_manifest(path.name)))
 
-    def _check_manifest(self, path: Place) -> None:
-        key = key_of(path.parent)
-        match = _RANK.fullmatch(path.name)
+    def _check_manifest(self, path: StoragePath) -> None:
+        key = parse_step_folder(path.parent)
+        match = _RANK_PATTERN.fullmatch(path.name)
         if key is not None and match is not None:
-            copy, _ = self._manifest(path.parent, key, rank=int(match[1]))
-            _check_data(self.storage, path.parent, copy)
+            copy, _ = self._read_manifest(path.parent, key, rank=int(match[1]))
+            _check_data_file(self.storage, path.parent, copy)
 
-    def _manifest(self, folder: Place, key: Key, rank: int) -> tuple[Copy, int | None]:
+    def _read_manifest(self, folder: StoragePath, key: SnapshotKey, rank: int) -> tuple[SnapshotInfo, int | None]:
         """Return the snapshot of a rank, and its ``shared_by``. Raises OSError or RecordError."""
-        stored_run_id, copy, shared_by = open_manifest(self.storage, folder / manifest_name(rank))
+        stored_run_id, copy, shared_by = read_manifest(self.storage, folder / manifest_name(rank))
         if stored_run_id != self.run_id:
             raise Misplaced(f"it belongs to the run {stored_run_id!r:.100}")
         if (copy.key, copy.rank) != (key, rank):
@@ -331,43 +331,43 @@ class _Reader:
             )
         return copy, shared_by
 
-    def _is_torn(self, manifest: Place) -> bool:
+    def _is_torn(self, manifest: StoragePath) -> bool:
         try:
             self._check_manifest(manifest)
         except (OSError, RecordError) as error:  # ``copy`` reports what says nothing about the file's content
             return isinstance(error, (FileNotFoundError, RecordError)) and not isinstance(error, UnknownFormat)
         return False
 
-    def ranks(self, entries: list[Place]) -> dict[int, bool]:
+    def find_ranks(self, entries: list[StoragePath]) -> dict[int, bool]:
         """Return the ranks that have files among these entries of a step, and whether each has a manifest."""
         has_manifest: dict[int, bool] = {}
         for path in entries:
-            match = _RANK.fullmatch(path.name)
+            match = _RANK_PATTERN.fullmatch(path.name)
             if match is not None:
                 rank_text, extension = match.groups()
                 rank = int(rank_text)
                 has_manifest[rank] = has_manifest.get(rank, False) or extension == "json"
-            elif path.name not in _MARKS:
+            elif path.name not in _MARKERS:
                 self._skip_stray(path)
         return has_manifest
 
-    def copy(self, folder: Place, key: Key, rank: int) -> Copy | None:
+    def read_snapshot_info(self, folder: StoragePath, key: SnapshotKey, rank: int) -> SnapshotInfo | None:
         path = folder / manifest_name(rank)
         if path in self._unfinished:
             self._skip(Damage(file=str(path), problem="is not completely written", kind="missing", step=key.step))
             return None
         try:
-            copy, shared_by = self._manifest(folder, key, rank)
+            copy, shared_by = self._read_manifest(folder, key, rank)
             path = data_file(folder, copy)
-            _check_data(self.storage, folder, copy)
+            _check_data_file(self.storage, folder, copy)
         except (OSError, RecordError) as error:
-            self._note(path, error, key.step)
+            self._record_error(path, error, key.step)
             return None
         if shared_by is not None:
             self.writers.add(shared_by)
         return copy
 
-    def _skip_stray(self, path: Place) -> None:
+    def _skip_stray(self, path: StoragePath) -> None:
         name = str(path).encode(errors="backslashreplace").decode()  # messages are UTF-8, and a name need not be
         self._skip(Damage(file=name, problem="was not written by lmres", kind="foreign"))
 
@@ -375,25 +375,25 @@ class _Reader:
         self.problems.append(str(damage))
         self.damage.append(damage)
 
-    def _note(self, path: Place, error: OSError | RecordError, step: int = 0) -> None:
-        damage = Damage.of(path, error, step)
+    def _record_error(self, path: StoragePath, error: OSError | RecordError, step: int = 0) -> None:
+        damage = Damage.from_error(path, error, step)
         if damage.kind in ("newer", "forbidden"):
             self.unreadable = f"{damage}. {damage.remedy}"
         elif isinstance(error, RecordError):
             self.damaged = f"{damage}. {damage.remedy}"
-        elif error.errno not in _ABSENT:
+        elif error.errno not in _NOT_FOUND_ERRNOS:
             self.unlisted = str(damage)
             self.problems.append(self.unlisted)
             return
         self._skip(damage)
 
 
-def _reader(directory: str | Place, run_id: str) -> tuple[_Reader, Place]:
+def _open_run(directory: str | StoragePath, run_id: str) -> tuple[_Scanner, StoragePath]:
     run = run_folder(directory, run_id)
-    return _Reader(storage_of(run), run_id), run
+    return _Scanner(open_storage(run), run_id), run
 
 
-def with_marks(copy: Copy, names: Collection[str]) -> Copy:
+def with_markers(copy: SnapshotInfo, names: Collection[str]) -> SnapshotInfo:
     """Return the snapshot with the marks that are among these names in the folder of its step."""
     return replace(
         copy,
@@ -409,39 +409,43 @@ def _is_manifest(name: str) -> bool:
     return name.startswith("rank-") and name.endswith(".json")
 
 
-def scan(directory: str | Place, run_id: str, ranks: Collection[int] | None = None, only: Key | None = None) -> Scanned:
+def scan(
+    directory: str | StoragePath, run_id: str, ranks: Collection[int] | None = None, only_key: SnapshotKey | None = None
+) -> ScanResult:
     """Return all complete snapshots of the run, and what could not be read. It waits as long as the disk does.
 
     With ``ranks``, it returns only theirs, and its work does not depend on the number of other ranks. With ``only``, it
     returns only those of this key.
     """
-    reader, run = _reader(directory, run_id)
-    if only is None:
-        steps = reader.steps(run)
+    reader, run = _open_run(directory, run_id)
+    if only_key is None:
+        steps = reader.list_steps(run)
     else:
-        steps = {only: step_folder(run, only)}
+        steps = {only_key: step_folder(run, only_key)}
     entries_by_key = _list_steps(reader, steps, ranks)
-    reader.read_ahead(path for entries in entries_by_key.values() for path in entries)
+    reader.prefetch_manifests(path for entries in entries_by_key.values() for path in entries)
 
-    copies: list[Copy] = []
+    copies: list[SnapshotInfo] = []
     for key, entries in entries_by_key.items():
         folder = steps[key]
         names = {path.name for path in entries}
-        present_ranks = reader.ranks(entries)
+        present_ranks = reader.find_ranks(entries)
         step_copies = []
         for rank in present_ranks:
-            copy = reader.copy(folder, key, rank)
+            copy = reader.read_snapshot_info(folder, key, rank)
             if copy is not None:
-                step_copies.append(with_marks(copy, names))
+                step_copies.append(with_markers(copy, names))
         copies += step_copies
 
         if step_copies and ranks is None:
             expected_ranks = range(step_copies[0].world_size)
             missing_rank = next((rank for rank in expected_ranks if rank not in present_ranks), None)
             if missing_rank is not None:
-                reader.damage.append(Damage.of(folder / manifest_name(missing_rank), FileNotFoundError(), key.step))
+                reader.damage.append(
+                    Damage.from_error(folder / manifest_name(missing_rank), FileNotFoundError(), key.step)
+                )
 
-    return Scanned(
+    return ScanResult(
         copies=tuple(sorted(copies, key=lambda copy: (-copy.step, -copy.origin, copy.rank))),
         problems=tuple(reader.problems[:MAX_PROBLEMS]),
         unlisted=reader.unlisted,
@@ -453,35 +457,39 @@ def scan(directory: str | Place, run_id: str, ranks: Collection[int] | None = No
     )
 
 
-def _list_steps(reader: _Reader, steps: dict[Key, Place], ranks: Collection[int] | None) -> dict[Key, list[Place]]:
+def _list_steps(
+    reader: _Scanner, steps: dict[SnapshotKey, StoragePath], ranks: Collection[int] | None
+) -> dict[SnapshotKey, list[StoragePath]]:
     """Return the files of each step: all of them, or only the markers and the manifests of the given ranks."""
     if ranks is None:
         reader.storage.ahead(reader.storage.list, steps.values())
-        return {key: reader.entries(folder) for key, folder in steps.items()}
+        return {key: reader.list_entries(folder) for key, folder in steps.items()}
     if not ranks:
         return {}
 
-    names = [*_MARKS, *map(manifest_name, ranks)]
+    names = [*_MARKERS, *map(manifest_name, ranks)]
     candidates = {key: [folder / name for name in names] for key, folder in steps.items()}
     reader.storage.ahead(reader.storage.look, (path for paths in candidates.values() for path in paths))
-    return {key: reader.existing(paths) for key, paths in candidates.items()}
+    return {key: reader.filter_existing(paths) for key, paths in candidates.items()}
 
 
-def ban_after(directory: str | Place, run_id: str, copy: Copy, retention: Retention = Retention()) -> None:  # noqa: B008
+def ban_after(
+    directory: str | StoragePath, run_id: str, copy: SnapshotInfo, retention: Retention = Retention()
+) -> None:  # noqa: B008
     """Let the next job prefer this snapshot's step to newer ones that stay or are set aside. Raises DurableError."""
-    reader, run = _reader(directory, run_id)
+    reader, run = _open_run(directory, run_id)
     try:
-        steps = reader.steps(run)
+        steps = reader.list_steps(run)
         for key, folder in steps.items():
             if key <= copy.key:
                 continue
-            entries = reader.entries(folder)
-            if entries and (folder / SET_ASIDE in entries or retention.stays(key, steps)):
-                copies = (reader.copy(folder, key, rank) for rank in reader.ranks(entries))
-                lineage = next((other.root for other in copies if other is not None), None)
-                if lineage == copy.root:
-                    storage_of(folder).put(folder / BANNED)
-        storage_of(run).remove(step_folder(run, copy.key) / BANNED)
+            entries = reader.list_entries(folder)
+            if entries and (folder / SET_ASIDE in entries or retention.should_keep(key, steps)):
+                copies = (reader.read_snapshot_info(folder, key, rank) for rank in reader.find_ranks(entries))
+                lineage = next((other.lineage for other in copies if other is not None), None)
+                if lineage == copy.lineage:
+                    open_storage(folder).put(folder / BANNED)
+        open_storage(run).remove(step_folder(run, copy.key) / BANNED)
     except OSError as error:
         raise DurableError(
             f"failed to mark step {copy.step} as the checkpoint to resume from, "
@@ -490,12 +498,12 @@ def ban_after(directory: str | Place, run_id: str, copy: Copy, retention: Retent
 
 
 def read_part(
-    directory: str | Place,
+    directory: str | StoragePath,
     run_id: str,
-    copy: Copy,
+    copy: SnapshotInfo,
     part: str,
     into: memoryview,
-    moved: Callable[[], None] = lambda: None,
+    on_progress: Callable[[], None] = lambda: None,
 ) -> None:
     """Read the part into ``into[:length]`` and check its digest. If it raises ``DurableError``, ignore the bytes."""
     expected = copy.part(part)
@@ -512,40 +520,42 @@ def read_part(
         with into[hashed_bytes:end] as view:
             hasher.update(view)
         hashed_bytes = end
-        moved()
+        on_progress()
 
     folder = step_folder(run_folder(directory, run_id), copy.key)
-    with _opened(folder, copy, part) as (storage, path, start), into[: expected.length] as view:
-        _check_data(storage, folder, copy)
+    with _open_part(folder, copy, part) as (storage, path, start), into[: expected.length] as view:
+        _check_data_file(storage, folder, copy)
         storage.read(path, start, view, hash_until)
     if hasher.hexdigest() != expected.digest:
         problem = f"has changed since it was written: the digest of its {part} part does not match the manifest"
         raise DamagedFile(Damage(file=str(path), problem=problem, step=copy.step))
 
 
-def read_range(folder: Place, copy: Copy, part: str, offset: int, into: memoryview) -> None:
+def read_range(folder: StoragePath, copy: SnapshotInfo, part: str, offset: int, into: memoryview) -> None:
     """Fill ``into`` from this offset of a part in a step's folder. No digest is checked. Raises ``DurableError``."""
     length = copy.part(part).length
     if not 0 <= offset <= length - len(into):
         raise DurableError(
             f"cannot read {len(into)} bytes at offset {offset}: the checkpoint's {part} part has {length} bytes"
         )
-    with _opened(folder, copy, part) as (storage, path, start):
+    with _open_part(folder, copy, part) as (storage, path, start):
         storage.read(path, start + offset, into)
 
 
 @contextlib.contextmanager
-def _opened(folder: Place, copy: Copy, part: str) -> Iterator[tuple[Storage[Place], Place, int]]:
+def _open_part(
+    folder: StoragePath, copy: SnapshotInfo, part: str
+) -> Iterator[tuple[Storage[StoragePath], StoragePath, int]]:
     """Yield the file of a part, and where the part begins in it. Errors of reading become ``DurableError``."""
     path = data_file(folder, copy)
     offset = copy.own.length if part == "shared" else 0
     try:
-        yield storage_of(path), path, offset
+        yield open_storage(path), path, offset
     except (OSError, RecordError) as error:
-        raise DamagedFile(Damage.of(path, error, copy.step)) from error
+        raise DamagedFile(Damage.from_error(path, error, copy.step)) from error
 
 
-def _check_data(storage: Storage[Place], folder: Place, copy: Copy) -> None:
+def _check_data_file(storage: Storage[StoragePath], folder: StoragePath, copy: SnapshotInfo) -> None:
     path = data_file(folder, copy)
     size = storage.size(path)
     expected_size = data_bytes(copy)
@@ -555,13 +565,13 @@ def _check_data(storage: Storage[Place], folder: Place, copy: Copy) -> None:
 
 
 def prune(
-    directory: str | Place,
+    directory: str | StoragePath,
     run_id: str,
     keep: Collection[tuple[int, int]],
     *,
     history: int = 0,
     ranks: Collection[int] | None = None,
-    also: Collection[Key] = (),
+    also: Collection[SnapshotKey] = (),
     retention: Retention = Retention(),  # noqa: B008
 ) -> Pruned:
     """Remove the steps that are older than the newest of ``keep`` and not in it.
@@ -575,23 +585,23 @@ def prune(
     """
     newest = max(keep, default=(-1, -1))
 
-    def lacks_rank(key: Key) -> bool:
-        result = scan(directory, run_id, only=key)
+    def lacks_rank(key: SnapshotKey) -> bool:
+        result = scan(directory, run_id, only_key=key)
         if result.unlisted or result.unreadable:
             return False
         return not result.copies or len(result.copies) < result.copies[0].world_size
 
-    def is_unwanted(key: Key, steps: Collection[Key]) -> bool:
+    def is_unwanted(key: SnapshotKey, steps: Collection[SnapshotKey]) -> bool:
         if key in also:
-            return not retention.stays(key, steps) or lacks_rank(key)
-        return key < newest and key not in keep and not retention.stays(key, steps)
+            return not retention.should_keep(key, steps) or lacks_rank(key)
+        return key < newest and key not in keep and not retention.should_keep(key, steps)
 
     _, newest_origin = newest
     return _remove_steps(directory, run_id, history or newest_origin, is_unwanted, ranks, also)
 
 
-def prune_history(
-    directory: str | Place, run_id: str, history: int, retention: Retention, *, for_room: bool = False
+def prune_lineage(
+    directory: str | StoragePath, run_id: str, lineage: int, retention: Retention, *, is_disk_full: bool = False
 ) -> bool:
     """Find the recent steps of a history in the directory, and remove the older ones. Return whether there were any.
 
@@ -601,64 +611,68 @@ def prune_history(
     if result.unlisted:
         copies = []
     else:
-        copies = [copy for copy in result.copies if copy.root == history and not copy.is_aside]
+        copies = [copy for copy in result.copies if copy.lineage == lineage and not copy.is_aside]
 
-    complete = list(complete_in_files(copies))
-    if for_room:
+    complete = list(complete_checkpoints(copies))
+    if is_disk_full:
         keep = complete[:1]
     else:
         keep = retention.recent(complete, (copy.key for copy in copies))
-    return bool(prune(directory, run_id, keep, history=history, retention=retention).removed)
+    return bool(prune(directory, run_id, keep, history=lineage, retention=retention).removed)
 
 
-def discard_after(directory: str | Place, run_id: str, copy: Copy, retention: Retention = Retention()) -> Pruned:  # noqa: B008
+def discard_after(
+    directory: str | StoragePath, run_id: str, copy: SnapshotInfo, retention: Retention = Retention()
+) -> Pruned:  # noqa: B008
     """Remove the newer steps of this snapshot's history, since the run continues from it. Those that stay need
     ``ban_after``."""
     return _remove_steps(
-        directory, run_id, copy.root, lambda key, steps: key > copy.key and not retention.stays(key, steps)
+        directory, run_id, copy.lineage, lambda key, steps: key > copy.key and not retention.should_keep(key, steps)
     )
 
 
-def _may_remove(reader: _Reader, folder: Place, key: Key, history: int, ranks: Collection[int] | None) -> bool:
+def _may_remove(
+    reader: _Scanner, folder: StoragePath, key: SnapshotKey, lineage: int, ranks: Collection[int] | None
+) -> bool:
     """Return whether the step is not set aside, all its files are understood, and they belong to this history."""
     if ranks is not None and 0 not in ranks:
         with contextlib.suppress(OSError):  # without listing the files of all ranks, which every host would do
             reader.storage.look(folder / manifest_name(0))
             return False
 
-    entries = reader.entries(folder)
-    complete_ranks = [rank for rank, has_manifest in reader.ranks(entries).items() if has_manifest]
+    entries = reader.list_entries(folder)
+    complete_ranks = [rank for rank, has_manifest in reader.find_ranks(entries).items() if has_manifest]
     if reader.problems or folder / SET_ASIDE in entries:
         return False
     if not complete_ranks:
-        return key.origin >= history  # what a dead writer has left
+        return key.origin >= lineage  # what a dead writer has left
     if ranks is not None and min(complete_ranks) not in ranks:
         return False
 
-    reader.read_ahead(entries)
-    copies = (reader.copy(folder, key, rank) for rank in complete_ranks)
-    return all(copy is not None and copy.root == history for copy in copies)
+    reader.prefetch_manifests(entries)
+    copies = (reader.read_snapshot_info(folder, key, rank) for rank in complete_ranks)
+    return all(copy is not None and copy.lineage == lineage for copy in copies)
 
 
 def _remove_steps(
-    directory: str | Place,
+    directory: str | StoragePath,
     run_id: str,
-    history: int,
-    is_unwanted: Callable[[Key, Collection[Key]], bool],
+    lineage: int,
+    is_unwanted: Callable[[SnapshotKey, Collection[SnapshotKey]], bool],
     ranks: Collection[int] | None = None,
-    also: Collection[Key] = (),
+    extra_keys: Collection[SnapshotKey] = (),
 ) -> Pruned:
-    reader, run = _reader(directory, run_id)
-    steps = reader.steps(run)
+    reader, run = _open_run(directory, run_id)
+    steps = reader.list_steps(run)
     problems = [text for text in (reader.unlisted, reader.unreadable) if text]
-    removed: list[Key] = []
+    removed: list[SnapshotKey] = []
     removal_errors: list[str] = []
 
     for key, folder in steps.items():
         if not is_unwanted(key, steps):
             continue
-        owned_ranks = None if key in also else ranks
-        if not _may_remove(_Reader(reader.storage, run_id), folder, key, history, owned_ranks):
+        owned_ranks = None if key in extra_keys else ranks
+        if not _may_remove(_Scanner(reader.storage, run_id), folder, key, lineage, owned_ranks):
             continue
         try:
             # If this process ends meanwhile, the rest looks like what a dead writer has left. The manifest of the

@@ -12,12 +12,12 @@ import secrets
 from dataclasses import dataclass
 from pathlib import Path
 
-NOT_OFFERED = frozenset({errno.ENOSYS, errno.EPERM, errno.ENOTSUP, errno.EXDEV})
+UNSUPPORTED_ERRNOS = frozenset({errno.ENOSYS, errno.EPERM, errno.ENOTSUP, errno.EXDEV})
 """How file systems say that they do not have an operation."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Probed:
+class StorageProbeResult:
     """The result of a probe. ``problem``: what failed, and why; empty if snapshots can be kept here.
 
     ``renames``: false if the file system has no rename, so that they are written under their final names.
@@ -27,7 +27,7 @@ class Probed:
     renames: bool = True
 
 
-def probe(directory: str | Path) -> Probed:
+def probe(directory: str | Path) -> StorageProbeResult:
     """Write, rename, read and remove a small file, as the writer of snapshots does. Folders that it has to create for
     that are removed again. It waits as long as the disk does."""
     folder = Path(directory) / f".probe-{secrets.token_hex(8)}"
@@ -66,28 +66,30 @@ def probe(directory: str | Path) -> Probed:
         operation = "remove a file"
         path.unlink()
     except OSError as error:
-        return Probed(problem=f"cannot {operation} in {directory}: {error.strerror or error}", renames=can_rename)
+        return StorageProbeResult(
+            problem=f"cannot {operation} in {directory}: {error.strerror or error}", renames=can_rename
+        )
     finally:
         with contextlib.suppress(OSError):
             path.unlink()
         with contextlib.suppress(OSError):
             for created in created_folders:
                 created.rmdir()
-    return Probed(renames=can_rename)
+    return StorageProbeResult(renames=can_rename)
 
 
-def try_rename(path: Path, to: Path) -> bool:
+def try_rename(path: Path, target: Path) -> bool:
     """Rename, or return False if this file system cannot. Raises OSError for other errors."""
     try:
-        path.rename(to)
+        path.rename(target)
     except OSError as error:
-        if error.errno in NOT_OFFERED or error.errno == errno.EMFILE:  # gcsfuse, for a folder with many files
+        if error.errno in UNSUPPORTED_ERRNOS or error.errno == errno.EMFILE:  # gcsfuse, for a folder with many files
             return False
         raise
     return True
 
 
-def create(path: Path, data: bytes = b"") -> None:
+def create_file(path: Path, data: bytes = b"") -> None:
     """Write a small file that does not exist yet."""
     with path.open("xb") as file:
         file.write(data)
@@ -107,12 +109,12 @@ def make_folder(folder: Path) -> list[Path]:
 def sync_folder(folder: Path) -> None:
     fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        sync(fd, needless=NOT_OFFERED | {errno.EINVAL, errno.EBADF})
+        sync(fd, ignored_errnos=UNSUPPORTED_ERRNOS | {errno.EINVAL, errno.EBADF})
     finally:
         os.close(fd)
 
 
-def set_direct(fd: int, is_direct: bool) -> bool:
+def set_direct_io(fd: int, is_direct: bool) -> bool:
     """Let writes bypass the page cache, or not, if the file system allows that. Return whether it has changed."""
     flags = fcntl.fcntl(fd, fcntl.F_GETFL)
     if bool(flags & os.O_DIRECT) == is_direct:
@@ -124,10 +126,10 @@ def set_direct(fd: int, is_direct: bool) -> bool:
     return True
 
 
-def sync(fd: int, needless: frozenset[int] = frozenset({errno.ENOSYS, errno.ENOTSUP, errno.EINVAL})) -> None:
+def sync(fd: int, ignored_errnos: frozenset[int] = frozenset({errno.ENOSYS, errno.ENOTSUP, errno.EINVAL})) -> None:
     """Synchronise, unless the file system answers with one of ``needless``. It then stores a file when it is closed."""
     try:
         os.fsync(fd)
     except OSError as error:
-        if error.errno not in needless:
+        if error.errno not in ignored_errnos:
             raise

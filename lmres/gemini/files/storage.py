@@ -1,4 +1,4 @@
-"""What the files of snapshots need from the place where they are kept: a folder (``Folder``) or a URL (``bucket``).
+"""What the files of snapshots need from the place where they are kept: a folder (``LocalStorage``) or a URL (``bucket``).
 
 Errors are those of a file system. FileNotFoundError proves that there is no such file. PermissionError lasts until a
 person acts. Any other OSError may pass.
@@ -16,11 +16,11 @@ from typing import Any, Protocol, TypeVar
 from lmres.errors import RecordError
 from lmres.gemini.files import mount
 from lmres.gemini.files.bucket.storage import Bucket
-from lmres.gemini.files.place import Place, Url, place_of
+from lmres.gemini.files.storage_path import StoragePath, Url, to_storage_path
 
-P = TypeVar("P", bound=Place)
+P = TypeVar("P", bound=StoragePath)
 _READ_BYTES = 4 << 20
-_REMOVED = ".gone-"
+_REMOVED_PREFIX = ".gone-"
 
 
 class Storage(Protocol[P]):
@@ -62,7 +62,7 @@ class Storage(Protocol[P]):
         """Finish the removal of folders in this one, and return the problems."""
 
 
-class Folder:
+class LocalStorage:
     """The files in a folder of this host. It remembers nothing, and each call waits as long as the disk does."""
 
     def list(self, folder: Path) -> Sequence[Path]:
@@ -98,7 +98,7 @@ class Folder:
 
     def put(self, path: Path, data: bytes = b"") -> None:
         with contextlib.suppress(FileExistsError):
-            mount.create(path, data)
+            mount.create_file(path, data)
         mount.sync_folder(path.parent)
 
     def remove(self, path: Path) -> None:
@@ -106,7 +106,7 @@ class Folder:
             path.unlink(missing_ok=True)  # another host may be faster
 
     def remove_folder(self, folder: Path, first: Callable[[str], bool]) -> None:
-        hidden_folder = folder.with_name(f"{_REMOVED}{folder.name}-{secrets.token_hex(4)}")
+        hidden_folder = folder.with_name(f"{_REMOVED_PREFIX}{folder.name}-{secrets.token_hex(4)}")
         if not mount.try_rename(folder, hidden_folder):
             for path in sorted(folder.iterdir(), reverse=True):
                 if first(path.name):
@@ -115,7 +115,7 @@ class Folder:
 
     def sweep(self, parent: Path) -> Sequence[str]:
         problems = []
-        for hidden_folder in parent.glob(f"{_REMOVED}*"):  # also those that an earlier call has left
+        for hidden_folder in parent.glob(f"{_REMOVED_PREFIX}*"):  # also those that an earlier call has left
             try:
                 shutil.rmtree(hidden_folder)
             except FileNotFoundError:
@@ -125,15 +125,17 @@ class Folder:
         return problems
 
 
-def storage_of(place: Place) -> Storage[Place]:
+def open_storage(path: StoragePath) -> Storage[StoragePath]:
     """Return the storage for this place, and for those below and beside it."""
-    storage: Storage[Any] = Bucket(place) if isinstance(place, Url) else Folder()  # each takes only its kind of place
+    storage: Storage[Any] = (
+        Bucket(path) if isinstance(path, Url) else LocalStorage()
+    )  # each takes only its kind of place
     return storage
 
 
-def probe(directory: str | Place) -> mount.Probed:
+def probe(directory: str | StoragePath) -> mount.StorageProbeResult:
     """Write, read and remove a small file, as the writer of snapshots does."""
-    path = place_of(directory)
+    path = to_storage_path(directory)
     if isinstance(path, Url):
         return Bucket(path).probe(path)
     return mount.probe(path)

@@ -26,26 +26,26 @@ import xxhash
 from lmres.errors import DurableError
 from lmres.gemini.files import layout
 from lmres.gemini.files.bucket.storage import Bucket
-from lmres.gemini.files.mount import make_folder, set_direct, sync, sync_folder, try_rename
-from lmres.gemini.files.place import Place, Url
-from lmres.gemini.files.storage import storage_of
-from lmres.gemini.protocol.inventory import Copy, Key, Stretches
+from lmres.gemini.files.mount import make_folder, set_direct_io, sync, sync_folder, try_rename
+from lmres.gemini.files.storage import open_storage
+from lmres.gemini.files.storage_path import StoragePath, Url
+from lmres.gemini.protocol.inventory import SnapshotInfo, SnapshotKey, StepRanges
 
 CHUNK_BYTES = 4 << 20
-_TEMPORARY = ".part-"
+_TEMP_PREFIX = ".part-"
 _SYNC_BYTES = 64 << 20  # more unwritten data would slow down other writers on this host
 
 
 def write_snapshot(
-    directory: str | Place,
+    directory: str | StoragePath,
     *,
     run_id: str,
-    copy: Copy,
+    copy: SnapshotInfo,
     fds: Mapping[str, int],
     shared_by: int | None = None,
     cancel: threading.Event | None = None,
-    moved: Callable[[int], None] = lambda _: None,
-) -> Place | None:
+    on_progress: Callable[[int], None] = lambda _: None,
+) -> StoragePath | None:
     """Write the snapshot and its manifest, and return their folder. Return None if ``cancel`` was set.
 
     Raises ``DurableError``. Then, and if it was cancelled, nothing counts of it and all other snapshots are untouched.
@@ -58,7 +58,7 @@ def write_snapshot(
     """
     folder = layout.step_folder(layout.run_folder(directory, run_id), copy.key)
     manifest = layout.encode_manifest(run_id, copy, shared_by)
-    data = _Data(copy, fds, cancel or threading.Event(), moved)
+    data = _SnapshotStream(copy, fds, cancel or threading.Event(), on_progress)
     if isinstance(folder, Url):
         return _upload(folder, run_id, data, manifest)
 
@@ -66,9 +66,9 @@ def write_snapshot(
     try:
         make_folder(folder)
         free_bytes = _free_bytes(folder)
-        if free_bytes is not None and free_bytes < data.total:
+        if free_bytes is not None and free_bytes < data.total_bytes:
             raise DurableError(
-                f"the checkpoint of {copy.key}, rank {copy.rank} needs {data.total} bytes in {folder}, "
+                f"the checkpoint of {copy.key}, rank {copy.rank} needs {data.total_bytes} bytes in {folder}, "
                 f"but only {free_bytes} are free: remove files or use another directory"
             )
         writer.write(manifest)
@@ -79,30 +79,30 @@ def write_snapshot(
         free_space = "free space unknown" if free_bytes is None else f"{free_bytes} bytes free"
         raise DurableError(
             f"the checkpoint of {copy.key}, rank {copy.rank} could not be written to {folder}: "
-            f"{error.strerror or error}, after {data.done} of {data.total} bytes, {free_space}"
+            f"{error.strerror or error}, after {data.read_bytes} of {data.total_bytes} bytes, {free_space}"
         ) from error
     finally:
         writer.remove_unfinished()
     return folder
 
 
-def mark(directory: str | Place, run_id: str, key: Key, name: str) -> None:
+def write_marker(directory: str | StoragePath, run_id: str, key: SnapshotKey, name: str) -> None:
     """Put an empty file in the folder of a step, also if its snapshots come only later. Raises DurableError."""
     folder = layout.step_folder(layout.run_folder(directory, run_id), key)
-    _put(folder, name)
+    _create_marker(folder, name)
 
 
-def mark_skipped(directory: str | Place, run_id: str, stretches: Stretches) -> None:
+def mark_skipped(directory: str | StoragePath, run_id: str, step_ranges: StepRanges) -> None:
     """Tell later jobs that the updates of these steps are left out. Raises DurableError."""
-    for first, last in stretches:
-        _put(layout.run_folder(directory, run_id), f"skipped-{first}-{last}")
+    for first, last in step_ranges:
+        _create_marker(layout.run_folder(directory, run_id), f"skipped-{first}-{last}")
 
 
-def _put(folder: Place, name: str) -> None:
+def _create_marker(folder: StoragePath, name: str) -> None:
     try:
         if isinstance(folder, Path):
             make_folder(folder)
-        storage_of(folder).put(folder / name)
+        open_storage(folder).put(folder / name)
     except OSError as error:
         raise DurableError(
             f"failed to create the marker file '{name}' in {folder}: {error.strerror or error}"
@@ -113,20 +113,20 @@ class _Cancelled(Exception):
     pass
 
 
-class _Data:
+class _SnapshotStream:
     """Reads the bytes of a snapshot's data file from memory, in their order. ``done``: how many of ``total``."""
 
     def __init__(
-        self, copy: Copy, fds: Mapping[str, int], cancel: threading.Event, moved: Callable[[int], None]
+        self, copy: SnapshotInfo, fds: Mapping[str, int], cancel: threading.Event, on_progress: Callable[[int], None]
     ) -> None:
         self.copy = copy
-        self.done = 0
-        self.total = layout.data_bytes(copy)
+        self.read_bytes = 0
+        self.total_bytes = layout.data_bytes(copy)
         self._fds = fds
         self._cancel = cancel
-        self._moved = moved
-        self._left = [name for name in layout.data_parts(copy) if copy.part(name).length]
-        self._start = 0  # in the first part that is left
+        self._on_progress = on_progress
+        self._remaining_parts = [name for name in layout.data_parts(copy) if copy.part(name).length]
+        self._offset = 0  # in the first part that is left
         self._hasher = xxhash.xxh3_128()
 
     def check_cancel(self) -> None:
@@ -136,15 +136,15 @@ class _Data:
     def fill(self, into: memoryview) -> None:
         """Fill the memory with the next bytes. Raises DurableError at the end of a part that has another digest."""
         while into:
-            name = self._left[0]
+            name = self._remaining_parts[0]
             part = self.copy.part(name)
-            chunk_bytes = min(CHUNK_BYTES, part.length - self._start)
+            chunk_bytes = min(CHUNK_BYTES, part.length - self._offset)
             bytes_read = self._read(name, into[:chunk_bytes])
             self._hasher.update(into[:bytes_read])
             into = into[bytes_read:]
-            self._start += bytes_read
+            self._offset += bytes_read
 
-            if self._start == part.length:
+            if self._offset == part.length:
                 digest = self._hasher.hexdigest()
                 if digest != part.digest:
                     raise DurableError(
@@ -152,33 +152,33 @@ class _Data:
                         f"changed in memory ({part.length} bytes have the digest {digest}, expected {part.digest})"
                     )
                 self._hasher = xxhash.xxh3_128()
-                self._start = 0
-                self._left = self._left[1:]
+                self._offset = 0
+                self._remaining_parts = self._remaining_parts[1:]
 
-            self.done += bytes_read
-            self._moved(self.done)
+            self.read_bytes += bytes_read
+            self._on_progress(self.read_bytes)
 
     def chunks(self) -> Iterator[memoryview]:
         """Yield the bytes in two buffers in turn, each aligned to a page. Only the last chunk is not full."""
         buffers = [memoryview(mmap.mmap(-1, CHUNK_BYTES, flags=mmap.MAP_PRIVATE)) for _ in range(2)]
-        for number, start in enumerate(range(0, self.total, CHUNK_BYTES)):
-            chunk = buffers[number % 2][: self.total - start]
+        for number, start in enumerate(range(0, self.total_bytes, CHUNK_BYTES)):
+            chunk = buffers[number % 2][: self.total_bytes - start]
             self.fill(chunk)
             yield chunk
 
     def _read(self, name: str, into: memoryview) -> int:
         self.check_cancel()
         fd = self._fds[name]
-        bytes_read = os.preadv(fd, [into], self._start)
+        bytes_read = os.preadv(fd, [into], self._offset)
         if not bytes_read:
-            missing_bytes = self.copy.part(name).length - self._start
+            missing_bytes = self.copy.part(name).length - self._offset
             raise DurableError(f"failed to write a checkpoint: the snapshot buffer ends {missing_bytes} bytes early")
         if self._fds[name] == fd:
             return bytes_read
         return self._read(name, into)
 
 
-def _upload(folder: Url, run_id: str, data: _Data, manifest: bytes) -> Url | None:
+def _upload(folder: Url, run_id: str, data: _SnapshotStream, manifest: bytes) -> Url | None:
     """Write one snapshot to a URL.
 
     A complete data file stays after a failure, since another host may be writing the same snapshot. Without a manifest
@@ -187,13 +187,13 @@ def _upload(folder: Url, run_id: str, data: _Data, manifest: bytes) -> Url | Non
     bucket = Bucket(folder)
     copy = data.copy
     manifest_path = folder / layout.manifest_name(copy.rank)
-    draft = folder / f"{layout.DRAFT}{manifest_path.name}.0"
+    draft = folder / f"{layout.DRAFT_PREFIX}{manifest_path.name}.0"
     try:
         if not bucket.is_atomic:
             if layout.scan(folder.parent.parent, run_id, [copy.rank], copy.key).copies:
                 return folder  # writing it again would put it at risk
             bucket.put(draft)
-        bucket.upload(folder / layout.data_file(folder, copy).name, data.total, data.fill)
+        bucket.upload(folder / layout.data_file(folder, copy).name, data.total_bytes, data.fill)
         data.check_cancel()
         bucket.put(manifest_path, manifest)
         if not bucket.is_atomic:
@@ -210,25 +210,25 @@ def _upload(folder: Url, run_id: str, data: _Data, manifest: bytes) -> Url | Non
 class _FolderWriter:
     """Writes one snapshot to a folder, and knows its unfinished files."""
 
-    def __init__(self, folder: Path, data: _Data) -> None:
+    def __init__(self, folder: Path, data: _SnapshotStream) -> None:
         self._folder = folder
         self._data = data
-        self._manifest = folder / layout.manifest_name(data.copy.rank)
-        self._file = folder / layout.data_file(folder, data.copy).name
+        self._manifest_path = folder / layout.manifest_name(data.copy.rank)
+        self._data_path = folder / layout.data_file(folder, data.copy).name
         self._unfinished: list[Path] = []
 
     def write(self, manifest: bytes) -> None:
         """Write both files. The draft of the manifest is first: it shows whether this file system renames."""
-        draft = self._hidden(layout.DRAFT, self._manifest.name)
-        temp_manifest = self._hidden(_TEMPORARY, self._manifest.name)
-        self._create(draft, [memoryview(manifest)])
+        draft = self._hidden_path(layout.DRAFT_PREFIX, self._manifest_path.name)
+        temp_manifest = self._hidden_path(_TEMP_PREFIX, self._manifest_path.name)
+        self._write_file(draft, [memoryview(manifest)])
         if try_rename(draft, temp_manifest):
             self._unfinished = [temp_manifest]
-            temp_data = self._hidden(_TEMPORARY, self._file.name)
-            self._create(temp_data, self._data.chunks(), syncs_early=True)
-            temp_data.rename(self._file)
+            temp_data = self._hidden_path(_TEMP_PREFIX, self._data_path.name)
+            self._write_file(temp_data, self._data.chunks(), sync_periodically=True)
+            temp_data.rename(self._data_path)
             sync_folder(self._folder)
-            temp_manifest.rename(self._manifest)
+            temp_manifest.rename(self._manifest_path)
             self._unfinished = []
         else:
             self._write_in_place(manifest)
@@ -240,23 +240,23 @@ class _FolderWriter:
 
         Others are removed first, since such file systems do not overwrite.
         """
-        path = self._manifest
+        path = self._manifest_path
         if not self._is_file_intact():
             path.unlink(missing_ok=True)
-            self._file.unlink(missing_ok=True)
-            self._create(self._file, self._data.chunks())
+            self._data_path.unlink(missing_ok=True)
+            self._write_file(self._data_path, self._data.chunks())
 
         is_manifest_intact = path.is_file() and path.stat().st_size == len(manifest) and path.read_bytes() == manifest
         if not is_manifest_intact:
             sync_folder(self._folder)
             path.unlink(missing_ok=True)
-            self._create(path, [memoryview(manifest)])
+            self._write_file(path, [memoryview(manifest)])
 
     def _is_file_intact(self) -> bool:
         copy = self._data.copy
-        if not self._file.is_file() or self._file.stat().st_size != self._data.total:
+        if not self._data_path.is_file() or self._data_path.stat().st_size != self._data.total_bytes:
             return False
-        with self._file.open("rb") as file:
+        with self._data_path.open("rb") as file:
             for part in map(copy.part, layout.data_parts(copy)):
                 hasher = xxhash.xxh3_128()
                 for start in range(0, part.length, CHUNK_BYTES):
@@ -266,30 +266,30 @@ class _FolderWriter:
                     return False
         return True
 
-    def _hidden(self, prefix: str, name: str) -> Path:
+    def _hidden_path(self, prefix: str, name: str) -> Path:
         return self._folder / f"{prefix}{name}.{secrets.token_hex(8)}"
 
-    def _create(self, path: Path, chunks: Iterable[memoryview], *, syncs_early: bool = False) -> None:
+    def _write_file(self, path: Path, chunks: Iterable[memoryview], *, sync_periodically: bool = False) -> None:
         """``syncs_early``: also before the end. In a bucket, that may end the upload."""
         with path.open("xb", buffering=0) as file:
             self._unfinished.append(path)
             fd = file.fileno()
             unsynced_bytes = 0
             device = os.fstat(fd).st_dev
-            use_direct_io = syncs_early and Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}").exists()
+            use_direct_io = sync_periodically and Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}").exists()
 
             def write_chunk(chunk: memoryview) -> None:
                 nonlocal unsynced_bytes
                 if use_direct_io:
-                    set_direct(fd, len(chunk) == CHUNK_BYTES)
+                    set_direct_io(fd, len(chunk) == CHUNK_BYTES)
                 _write_all(fd, chunk)
                 unsynced_bytes += len(chunk)
-                if syncs_early and unsynced_bytes >= _SYNC_BYTES:
-                    _store(fd)
+                if sync_periodically and unsynced_bytes >= _SYNC_BYTES:
+                    _sync_and_evict(fd)
                     unsynced_bytes = 0
 
-            _overlapped(chunks, write_chunk)
-            _store(fd)
+            _write_overlapped(chunks, write_chunk)
+            _sync_and_evict(fd)
 
     def remove_unfinished(self) -> None:
         for path in reversed(self._unfinished):
@@ -299,7 +299,7 @@ class _FolderWriter:
             self._folder.rmdir()
 
 
-def _overlapped(chunks: Iterable[memoryview], put: Callable[[memoryview], None]) -> None:
+def _write_overlapped(chunks: Iterable[memoryview], write_chunk: Callable[[memoryview], None]) -> None:
     """Put each full chunk in a thread, while the next one is read."""
     with ThreadPoolExecutor(1, "put") as executor:
         pending_write: Future[None] | None = None
@@ -309,16 +309,16 @@ def _overlapped(chunks: Iterable[memoryview], put: Callable[[memoryview], None])
             pending_write = None
             if len(chunk) == CHUNK_BYTES:
                 try:
-                    pending_write = executor.submit(put, chunk)
+                    pending_write = executor.submit(write_chunk, chunk)
                 except RuntimeError:  # no thread starts, as in an interpreter that is ending
                     executor.shutdown(cancel_futures=True)
             if pending_write is None:
-                put(chunk)
+                write_chunk(chunk)
         if pending_write is not None:
             pending_write.result()
 
 
-def _store(fd: int) -> None:
+def _sync_and_evict(fd: int) -> None:
     """Synchronise a file, and drop its cached pages: the host's memory is for training."""
     sync(fd)
     with contextlib.suppress(OSError):
@@ -333,7 +333,7 @@ def _write_all(fd: int, data: memoryview) -> None:
         except OSError as error:  # a direct write needs an alignment that only the file system knows
             if error.errno != errno.EINVAL:
                 raise
-            was_direct = set_direct(fd, False)
+            was_direct = set_direct_io(fd, False)
             if not was_direct:
                 raise
 

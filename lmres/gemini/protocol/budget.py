@@ -6,7 +6,7 @@ gets none unless all items before it fit:
 1. two buffers for every local rank, with a shared part that replicas have in common stored once;
 2. two buffers for the copies of each other host, one host after the other;
 3. two more buffers for all of these, if replay keeps older snapshots in memory and the program has modules for it;
-4. a shared part for each replica, if that takes at most ``SEPARATE_BYTES`` more. Then no capture is lost while the
+4. a shared part for each replica, if that takes at most ``MAX_DUPLICATE_BYTES`` more. Then no capture is lost while the
    vault learns which ranks are replicas.
 
 A write to files takes what is left. ``memory_factor`` is the sum of it all.
@@ -21,12 +21,12 @@ from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias
 
 from lmres.gemini.protocol.buffer_table import BUFFERS_PER_RANK, BUFFERS_WITH_ANCHORS
-from lmres.gemini.protocol.limits import MemoryRoom, size_text
+from lmres.gemini.protocol.limits import VaultHeadroom, format_size
 
-Lack: TypeAlias = Literal["", "state", "copies", "replay"]
-SEPARATE_BYTES: Final = 64 << 20
-WITHOUT_ANCHORS: Final = "use a checkpoint.durable.directory, or set detection.corruption.replay to false"
-NO_MEMORY_FOR: Final = {
+ShortageKind: TypeAlias = Literal["", "state", "copies", "replay"]
+MAX_DUPLICATE_BYTES: Final = 64 << 20
+ANCHOR_MEMORY_ADVICE: Final = "use a checkpoint.durable.directory, or set detection.corruption.replay to false"
+SHORTAGE_MESSAGES: Final = {
     "state": "no memory for snapshots, so the training state is not protected",
     "copies": "no memory for copies of other hosts' snapshots",
     "replay": "no memory for the older snapshots used to roll back after silent data corruption",
@@ -34,12 +34,12 @@ NO_MEMORY_FOR: Final = {
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RankNeed:
+class RankBufferSize:
     """One buffer of a rank, in bytes. Ranks with an equal ``content`` have the same shared part."""
 
-    shared: int
-    own: int
-    content: Hashable
+    shared_bytes: int
+    local_bytes: int
+    content_id: Hashable
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,7 +51,7 @@ class MemoryNeeds:
     - ``expected_copies``: the sum that ``copies`` will probably reach, None if there is no experience.
     """
 
-    ranks: tuple[RankNeed, ...]
+    ranks: tuple[RankBufferSize, ...]
     copies: tuple[int, ...] = ()
     peers: int = 0
     expected_copies: int | None = None
@@ -76,17 +76,17 @@ class MemoryBudget:
     state_bytes: int = 0
     copies_bytes: int = 0
     total_bytes: int = 0
-    lacks: Lack = ""
+    lacks: ShortageKind = ""
     needed_bytes: int = 0
 
 
-def budget(needs: MemoryNeeds, limit: int) -> MemoryBudget:
+def compute_budget(needs: MemoryNeeds, limit: int) -> MemoryBudget:
     """Return what fits into ``limit`` bytes."""
-    ranks_by_size = sorted(needs.ranks, key=lambda rank: rank.shared)
-    shared_sizes = {rank.content: rank.shared for rank in ranks_by_size}  # the largest
-    state_bytes = sum(shared_sizes.values()) + sum(rank.own for rank in needs.ranks)
+    ranks_by_size = sorted(needs.ranks, key=lambda rank: rank.shared_bytes)
+    shared_sizes = {rank.content_id: rank.shared_bytes for rank in ranks_by_size}  # the largest
+    state_bytes = sum(shared_sizes.values()) + sum(rank.local_bytes for rank in needs.ranks)
     copies_bytes = sum(needs.copies)
-    separate_bytes = max(state_bytes, sum(rank.shared + rank.own for rank in needs.ranks))
+    separate_bytes = max(state_bytes, sum(rank.shared_bytes + rank.local_bytes for rank in needs.ranks))
     if needs.expected_copies is None:
         expected_bytes = needs.peers * state_bytes
     else:
@@ -94,7 +94,7 @@ def budget(needs: MemoryNeeds, limit: int) -> MemoryBudget:
     max_buffers = BUFFERS_WITH_ANCHORS if needs.replay else BUFFERS_PER_RANK
 
     def make_budget(
-        buffers: int, hosts: int, lacks: Lack = "", needed_bytes: int = 0, *, stores_once: bool = True
+        buffers: int, hosts: int, lacks: ShortageKind = "", needed_bytes: int = 0, *, stores_once: bool = True
     ) -> MemoryBudget:
         local_bytes = state_bytes if stores_once else separate_bytes
         return MemoryBudget(
@@ -125,7 +125,7 @@ def budget(needs: MemoryNeeds, limit: int) -> MemoryBudget:
     worst_copies_bytes = max(copies_bytes, expected_bytes, needs.peers * separate_bytes)
     is_tight = max_buffers * (separate_bytes + worst_copies_bytes) > limit
     duplicate_bytes = max_buffers * (separate_bytes - state_bytes)
-    return make_budget(max_buffers, hosts, stores_once=is_tight or duplicate_bytes > SEPARATE_BYTES)
+    return make_budget(max_buffers, hosts, stores_once=is_tight or duplicate_bytes > MAX_DUPLICATE_BYTES)
 
 
 def memory_factor(*, shards: int, replicas: int, replay: bool, files: bool) -> int:
@@ -142,35 +142,35 @@ def memory_factor(*, shards: int, replicas: int, replay: bool, files: bool) -> i
     return factor
 
 
-def shortage(found: MemoryBudget, room: MemoryRoom) -> str:
+def describe_shortage(memory_budget: MemoryBudget, headroom: VaultHeadroom) -> str:
     """Return what does not fit, in numbers, and which setting changes that. Empty if everything fits."""
-    if not found.lacks:
+    if not memory_budget.lacks:
         return ""
 
-    state_size = size_text(found.state_bytes)
-    copies_size = size_text(found.copies_bytes)
+    state_size = format_size(memory_budget.state_bytes)
+    copies_size = format_size(memory_budget.copies_bytes)
     state_and_copies = f"this host's state ({state_size}) and its copies of other hosts' snapshots ({copies_size})"
-    if found.lacks == "state":
+    if memory_budget.lacks == "state":
         buffers = f"two snapshot buffers for this host's state ({state_size}, counting replicated tensors once)"
         alternative = "use more hosts"
-    elif found.lacks == "copies":
+    elif memory_budget.lacks == "copies":
         buffers = f"two snapshot buffers for {state_and_copies}"
         alternative = "lower checkpoint.replicas"
     else:
         buffers = f"four snapshot buffers for {state_and_copies}"
-        alternative = WITHOUT_ANCHORS
+        alternative = ANCHOR_MEMORY_ADVICE
 
-    advice = room.advice(found.needed_bytes, alternative)
-    return f"{buffers} need {size_text(found.needed_bytes)} of host memory, but {advice}"
+    advice = headroom.describe_limit(memory_budget.needed_bytes, alternative)
+    return f"{buffers} need {format_size(memory_budget.needed_bytes)} of host memory, but {advice}"
 
 
-def match_sizes(wanted: Iterable[int], there: Iterable[int]) -> tuple[list[int], list[int]]:
+def match_sizes(wanted: Iterable[int], existing: Iterable[int]) -> tuple[list[int], list[int]]:
     """Return the sizes of the buffers that are missing, and of those that are left over.
 
     A buffer serves only its own size. A larger one would take memory that the budget has given to something else.
     """
     needed = Counter(wanted)
-    present = Counter(there)
+    present = Counter(existing)
     missing = needed - present
     surplus = present - needed
     return list(missing.elements()), list(surplus.elements())

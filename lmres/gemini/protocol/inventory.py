@@ -12,29 +12,29 @@ from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, S
 from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
-from lmres.system.words import counted
+from lmres.system.formatting import pluralize
 
 PART_NAMES = ("shared", "own")
-Place = Literal["memory", "durable"]
+StorageTier = Literal["memory", "durable"]
 Trust = Literal["unverified", "verified"]
 
 MAX_COPIES = 2000
 """The most copies that one vault reports, so that the record fits into one value of the store."""
-FIRST_RANKS = 8
+DEFAULT_WRITER_RANKS = 8
 """A reader of files looks for a shared part at this many lowest ranks. Only a higher rank that writes one is named."""
-_MAX_COMPLETE = 200
+_MAX_COMPLETE_STEPS = 200
 """The most complete steps in files that one vault reports."""
-_MAX_OWN = 4
+_MAX_PARTIAL_SCAN_STEPS = 4
 """The most steps in files that a vault reports which has looked only at its own ranks."""
 
 _DIGEST = re.compile(r"[0-9a-f]{32}")
 _TOPOLOGY = re.compile(r"[0-9]+ ranks as ([1-9][0-9]*) nodes of ([1-9][0-9]*)")
 
-Stretches = tuple[tuple[int, int], ...]
+StepRanges = tuple[tuple[int, int], ...]
 """The first and the last step of each."""
 
 
-class Key(NamedTuple):
+class SnapshotKey(NamedTuple):
     """A captured step. Keys are ordered by step, then by origin, and equal to the plain tuple."""
 
     step: int
@@ -44,22 +44,22 @@ class Key(NamedTuple):
         return f"step {self.step} of generation {self.origin}"
 
 
-def in_past(key: Key, of: Key, bases: Mapping[int, Key]) -> bool:
+def is_ancestor(key: SnapshotKey, descendant: SnapshotKey, bases: Mapping[int, SnapshotKey]) -> bool:
     """Return whether ``key`` is ``of`` or belongs to its past. ``bases``: the key from which each generation began.
 
     A generation may begin from an older step than the last one captured. Later snapshots of the generation before it
     belong to training that was rolled back.
     """
-    while key.origin < of.origin:
-        base = bases.get(of.origin)
-        if base is None or base.origin >= of.origin:
+    while key.origin < descendant.origin:
+        base = bases.get(descendant.origin)
+        if base is None or base.origin >= descendant.origin:
             return False
-        of = base
-    return key.origin == of.origin and key.step <= of.step
+        descendant = base
+    return key.origin == descendant.origin and key.step <= descendant.step
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Doubt:
+class SuspectStepRange:
     """A range of states that may be wrong: newer than this step and origin, and captured up to generation ``until``."""
 
     step: int
@@ -86,7 +86,7 @@ class StatePart:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Copy:
+class SnapshotInfo:
     """A snapshot as one vault knows it: the digests of all parts, and which parts this vault can send (``has``).
 
     ``finite``: no NaN or infinity was found in its floating-point tensors. ``history``: 0 if its files do not name
@@ -102,7 +102,7 @@ class Copy:
     shared: StatePart
     own: StatePart
     has: tuple[str, ...]
-    place: Place
+    place: StorageTier
     finite: bool
     trust: Trust
     topology: str
@@ -123,11 +123,11 @@ class Copy:
             raise ValueError(f"copy: 'has' must list distinct parts out of {PART_NAMES}, found {self.has!r:.200}")
 
     @property
-    def key(self) -> Key:
-        return Key(self.step, self.origin)
+    def key(self) -> SnapshotKey:
+        return SnapshotKey(self.step, self.origin)
 
     @property
-    def root(self) -> int:
+    def lineage(self) -> int:
         """The history of all states that descend from this one."""
         return self.history or self.origin
 
@@ -144,16 +144,16 @@ class Copy:
     def parts(self) -> Iterator[tuple[str, StatePart]]:
         return ((name, self.part(name)) for name in PART_NAMES)
 
-    def held(self) -> Iterator[StatePart]:
+    def stored_parts(self) -> Iterator[StatePart]:
         return (self.part(name) for name in self.has)
 
-    def for_files(self, sharing: Collection[int]) -> Copy:
-        """Return the snapshot with the parts that its files get. ``sharing``: see ``sharing_ranks``."""
+    def for_checkpoint(self, sharing: Collection[int]) -> SnapshotInfo:
+        """Return the snapshot with the parts that its files get. ``sharing``: see ``shared_part_writers``."""
         return replace(self, has=("own",) if self.rank in sharing else PART_NAMES)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Holdings:
+class SnapshotInventory:
     """The snapshots that a node's vault held when it was frozen in ``generation`` (0: before the first plan).
 
     ``address`` and ``port``: where other vaults can fetch the parts. ``problem``: why snapshots are missing. ``ever``:
@@ -180,14 +180,14 @@ class Holdings:
     generation: int
     address: str = ""
     port: int = 0
-    copies: tuple[Copy, ...] = ()
+    copies: tuple[SnapshotInfo, ...] = ()
     problem: str = ""
     ever: bool = False
     unlisted: str = ""
     unreadable: str = ""
     is_partial: bool = False
     group: int | None = None
-    skipped: Stretches = ()
+    skipped: StepRanges = ()
 
     def __post_init__(self) -> None:
         if not self.node_id or not self.incarnation:
@@ -204,15 +204,15 @@ class Holdings:
             raise ValueError("snapshot inventory: copies need an address and a port to fetch them from")
 
 
-def topology_text(*, nodes: int, local_world_size: int) -> str:
-    """Return the shape of the group as it is stored. Messages use ``topology_words``."""
+def encode_topology(*, nodes: int, local_world_size: int) -> str:
+    """Return the shape of the group as it is stored. Messages use ``describe_topology``."""
     return f"{nodes * local_world_size} ranks as {nodes} nodes of {local_world_size}"
 
 
-def topology_words(topology: str) -> str:
-    if (shape := group_shape(topology)) is None:
+def describe_topology(topology: str) -> str:
+    if (shape := parse_topology(topology)) is None:
         return topology
-    return f"{counted(shape.world_size, 'rank')} as {counted(shape.nodes, 'node')} of {shape.local_world_size}"
+    return f"{pluralize(shape.world_size, 'rank')} as {pluralize(shape.nodes, 'node')} of {shape.local_world_size}"
 
 
 class GroupShape(NamedTuple):
@@ -224,20 +224,20 @@ class GroupShape(NamedTuple):
         return self.nodes * self.local_world_size
 
 
-def group_shape(topology: str) -> GroupShape | None:
-    """Return the numbers of a ``topology_text``, None for any other text."""
+def parse_topology(topology: str) -> GroupShape | None:
+    """Return the numbers of a ``encode_topology``, None for any other text."""
     match = _TOPOLOGY.fullmatch(topology)
     if match is None:
         return None
     return GroupShape(nodes=int(match[1]), local_world_size=int(match[2]))
 
 
-def donor_of(rank: int, old_world_size: int) -> int:
+def donor_rank(rank: int, old_world_size: int) -> int:
     """Return the rank of a group of another size whose snapshot this rank continues from."""
     return rank % old_world_size
 
 
-def sharing_ranks(shared: Mapping[int, Hashable]) -> dict[int, int]:
+def shared_part_writers(shared: Mapping[int, Hashable]) -> dict[int, int]:
     """Return in order the ranks whose files lack the shared part, each with the lower rank that has the same.
 
     The lowest of all replicas writes it, whichever of them are given. So writers that know different ranks, or write
@@ -247,26 +247,26 @@ def sharing_ranks(shared: Mapping[int, Hashable]) -> dict[int, int]:
     return {rank: writer_by_part[part] for rank, part in sorted(shared.items()) if writer_by_part[part] != rank}
 
 
-def named_writers(sharing: Mapping[int, int]) -> tuple[int, ...]:
-    """Return the writers of ``sharing_ranks`` in its order; nothing if a reader finds them all without being told."""
-    if max(sharing.values(), default=0) >= FIRST_RANKS:
+def writer_hints(sharing: Mapping[int, int]) -> tuple[int, ...]:
+    """Return the writers of ``shared_part_writers`` in its order; nothing if a reader finds them all without being told."""
+    if max(sharing.values(), default=0) >= DEFAULT_WRITER_RANKS:
         return tuple(sharing.values())
     return ()
 
 
-def writers_by_rank(sharing: Sequence[int], named: Sequence[int]) -> dict[int, int]:
-    """Return what ``named_writers`` has said about these ranks."""
-    return dict(zip(sharing, named, strict=False))
+def writers_by_rank(sharing: Sequence[int], hints: Sequence[int]) -> dict[int, int]:
+    """Return what ``writer_hints`` has said about these ranks."""
+    return dict(zip(sharing, hints, strict=False))
 
 
-def newest_first(copies: Iterable[Copy]) -> list[Key]:
+def newest_first(copies: Iterable[SnapshotInfo]) -> list[SnapshotKey]:
     """Return the keys of these copies, from the newest to the oldest. The history that was continued last comes first.
 
     An earlier history may have higher steps, but a run has gone on without them. Keys that are banned in files come
     after all others.
     """
-    lineages: dict[Key, int] = {}
-    banned: set[Key] = set()
+    lineages: dict[SnapshotKey, int] = {}
+    banned: set[SnapshotKey] = set()
     for copy in copies:
         if copy.is_banned:
             banned.add(copy.key)
@@ -278,16 +278,16 @@ def newest_first(copies: Iterable[Copy]) -> list[Key]:
     return sorted(lineages, key=lambda key: (key not in banned, latest_origins[lineages[key]], key), reverse=True)
 
 
-def complete_in_files(files: Collection[Copy]) -> dict[Key, Copy]:
+def complete_checkpoints(files: Collection[SnapshotInfo]) -> dict[SnapshotKey, SnapshotInfo]:
     """Return the keys whose files hold all parts of all ranks, newest first, each with a copy that stands for all."""
-    by_key: dict[Key, list[Copy]] = {key: [] for key in newest_first(files)}
+    by_key: dict[SnapshotKey, list[SnapshotInfo]] = {key: [] for key in newest_first(files)}
     for copy in files:
         by_key[copy.key].append(copy)
 
     complete = {}
     for key, copies in by_key.items():
         world_size = copies[0].world_size
-        stored_parts = {part for copy in copies for part in copy.held()}
+        stored_parts = {part for copy in copies for part in copy.stored_parts()}
         ranks_present = sum(1 for copy in copies if copy.rank < world_size)
         has_all_ranks = world_size > 0 and ranks_present == world_size
         if has_all_ranks and all(copy.shared in stored_parts for copy in copies):
@@ -296,19 +296,21 @@ def complete_in_files(files: Collection[Copy]) -> dict[Key, Copy]:
     return complete
 
 
-def to_report(memory: Collection[Copy], files: Collection[Copy], *, is_partial: bool = False) -> tuple[Copy, ...]:
+def select_for_report(
+    memory: Collection[SnapshotInfo], files: Collection[SnapshotInfo], *, is_partial: bool = False
+) -> tuple[SnapshotInfo, ...]:
     """Return at most ``MAX_COPIES`` copies that say what can be restored, however many files and ranks there are.
 
     One copy stands for a complete step. Files of incomplete steps fill the rest, since other vaults may complete them.
     The highest origin is always there, so that no later generation takes it again. ``is_partial``: see
-    ``Holdings``. For an older step than the newest few, the run then has one vault read the whole directory.
+    ``SnapshotInventory``. For an older step than the newest few, the run then has one vault read the whole directory.
     """
     if is_partial:
-        newest = newest_first(files)[:_MAX_OWN]
+        newest = newest_first(files)[:_MAX_PARTIAL_SCAN_STEPS]
         files = [copy for copy in files if copy.key in newest]
 
-    complete = complete_in_files(files)
-    newest_complete = list(complete.values())[:_MAX_COMPLETE]
+    complete = complete_checkpoints(files)
+    newest_complete = list(complete.values())[:_MAX_COMPLETE_STEPS]
     key_order = {key: index for index, key in enumerate(newest_first(files))}
     incomplete = [copy for copy in files if copy.key not in complete]
     incomplete.sort(key=lambda copy: key_order[copy.key])

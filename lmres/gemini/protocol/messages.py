@@ -14,15 +14,15 @@ from typing import Annotated, Any, Final, Literal, TypeAlias
 import msgspec
 
 from lmres.errors import RecordError
-from lmres.gemini.protocol.certify import Replayed
-from lmres.gemini.protocol.coordinator import AgreedSteps, GroupVerdict, VaultReport
-from lmres.gemini.protocol.inventory import Copy, Doubt, Key, Stretches
-from lmres.gemini.protocol.pace import IntervalChoice
+from lmres.gemini.protocol.certify import ReplayResult
+from lmres.gemini.protocol.coordinator import GroupSchedule, GroupVerdict, VaultReport
+from lmres.gemini.protocol.interval import IntervalChoice
+from lmres.gemini.protocol.inventory import SnapshotInfo, SnapshotKey, StepRanges, SuspectStepRange
 from lmres.gemini.protocol.program_changes import ProgramChanges
 from lmres.gemini.protocol.retention import Retention
 
 MAX_MESSAGE_BYTES: Final = 32 << 20
-HOLD_S: Final = 30.0
+HOLD_TIMEOUT_S: Final = 30.0
 Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0)]
 Number: TypeAlias = Annotated[float, msgspec.Meta(ge=0)]
 
@@ -95,7 +95,7 @@ class Assignment:
     members: tuple[str, ...] = ()
     late: bool = False
     is_resized: bool = False
-    skipped: Stretches = ()
+    skipped: StepRanges = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -112,7 +112,7 @@ class OldGroup:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Prepare:
+class RestoreRequest:
     """Which snapshots to load, and for which ranks.
 
     - ``sources``: vaults that may have parts of them.
@@ -129,16 +129,16 @@ class Prepare:
     origin: Count
     ranks: tuple[Count, ...]
     sources: tuple[VaultPeer, ...] = ()
-    manifests: tuple[Copy, ...] = ()
+    manifests: tuple[SnapshotInfo, ...] = ()
     on_demand: bool = False
-    abandoned: tuple[Doubt, ...] = ()
+    abandoned: tuple[SuspectStepRange, ...] = ()
     world_size: Count = 0
     old: OldGroup | None = None
     backups: tuple[Count, ...] = ()
 
     @property
-    def key(self) -> Key:
-        return Key(self.step, self.origin)
+    def key(self) -> SnapshotKey:
+        return SnapshotKey(self.step, self.origin)
 
 
 class VaultMessage(msgspec.Struct, tag=True):
@@ -215,17 +215,17 @@ class Withdraw(VaultMessage):
 
 
 class ReplayReport(VaultMessage):
-    result: Replayed
+    result: ReplayResult
 
 
-class Pace(VaultMessage, tag="Pace"):
+class IntervalRequest(VaultMessage, tag="Pace"):
     """The intervals that the worker asks for, and the cost of protection."""
 
     choice: IntervalChoice = IntervalChoice()
     overhead: dict[str, float] = {}
 
 
-class Await(VaultMessage, tag="Await"):
+class AwaitSnapshot(VaultMessage, tag="Await"):
     """The worker waits for the snapshot to continue from. ``own_first``: it has a use for ``OwnPartFound``."""
 
     own_first: bool = False
@@ -237,13 +237,13 @@ class Flush(VaultMessage):
     step: Count
 
 
-class Force(VaultMessage, tag="Force"):
+class ForceSnapshot(VaultMessage, tag="Force"):
     """Every worker waits at this step until it is captured, whatever was agreed. The answer is ``ForceAccepted``."""
 
     step: Count
 
 
-class Missed(VaultMessage, tag="Missed"):
+class CaptureMissed(VaultMessage, tag="Missed"):
     """The worker has missed a capture, and will seal no step before ``step``.
 
     ``extra_step``: it has memory again, and asks that all ranks capture this step instead; 0 if it has none yet.
@@ -253,7 +253,7 @@ class Missed(VaultMessage, tag="Missed"):
     extra_step: Count = 0
 
 
-class Overdue(VaultMessage, tag="Overdue"):
+class CaptureOverdue(VaultMessage, tag="Overdue"):
     """The worker has made far more work since its last capture than the interval."""
 
     steps: Count
@@ -290,8 +290,8 @@ class GrantBuffer(VaultMessage):
     safe_after_s: Number = 0.0
 
 
-class RoundLimit(VaultMessage, tag="RoundLimit"):
-    """See ``limits.round_limit_s``. It does not come with a grant, since a worker needs it while it waits for one."""
+class ReplicationTimeout(VaultMessage, tag="RoundLimit"):
+    """See ``limits.replication_timeout_s``. It does not come with a grant, since a worker needs it while it waits for one."""
 
     round_s: Number
 
@@ -316,7 +316,7 @@ class Loading(VaultMessage):
 class Schedule(VaultMessage):
     """The steps that the worker captures from now on."""
 
-    steps: AgreedSteps
+    steps: GroupSchedule
 
 
 class SnapshotFound(VaultMessage):
@@ -325,7 +325,7 @@ class SnapshotFound(VaultMessage):
     ``old``: it is the donor's. The worker reads the other old ranks itself, with the vault's ``options``.
     """
 
-    key: Key
+    key: SnapshotKey
     source: str
     shared_length: Count
     own_length: Count
@@ -337,7 +337,7 @@ class SnapshotFound(VaultMessage):
 class OwnPartFound(VaultMessage):
     """The snapshot is not there yet. Sent with the descriptor of a checked copy of its own part."""
 
-    key: Key
+    key: SnapshotKey
     bytes: Count
     own_length: Count
 
@@ -360,7 +360,7 @@ class Assign(VaultMessage):
 
 
 class Load(VaultMessage):
-    prepare: Prepare
+    prepare: RestoreRequest
 
 
 class FreezeSnapshots(VaultMessage):
@@ -371,7 +371,7 @@ class FreezeSnapshots(VaultMessage):
 class SaveSnapshots(VaultMessage):
     """``sharing``, ``shared_by``: see ``SetAside``. ``is_finished``: mark the files as the end of the training."""
 
-    key: Key
+    key: SnapshotKey
     ranks: tuple[Count, ...]
     sharing: tuple[Count, ...] = ()
     shared_by: tuple[Count, ...] = ()
@@ -385,12 +385,12 @@ class GetSnapshots(VaultMessage):
 class SetAside(VaultMessage):
     """Write these snapshots to the first of the ``directories`` that takes them.
 
-    ``sharing``: ranks whose shared part is written by another rank. ``shared_by``: their ``inventory.named_writers``.
+    ``sharing``: ranks whose shared part is written by another rank. ``shared_by``: their ``inventory.writer_hints``.
     ``for_good``: the files are never pruned. ``within_s``: the time for each directory. ``is_abandoned``: the run goes
     back, and the next job must too. ``is_rescue``: it is a part of a ``Rescue``.
     """
 
-    key: Key
+    key: SnapshotKey
     ranks: tuple[Count, ...]
     sharing: tuple[Count, ...]
     directories: Annotated[tuple[str, ...], msgspec.Meta(min_length=1)]
@@ -405,10 +405,10 @@ class Rescue(VaultMessage):
     """Write the newest steps of a frozen vault without a plan. Those that ``doubts`` cover count as abandoned."""
 
     directory: str
-    doubts: tuple[Doubt, ...] = ()
+    doubts: tuple[SuspectStepRange, ...] = ()
 
 
-class Limit(VaultMessage, tag="Limit"):
+class SetMemoryLimit(VaultMessage, tag="Limit"):
     fraction: Number
 
 
@@ -420,14 +420,23 @@ class EndVault(VaultMessage):
     pass
 
 
-Order: TypeAlias = (
-    Assign | Load | FreezeSnapshots | GetSnapshots | SaveSnapshots | SetAside | Rescue | Limit | GetStatus | EndVault
+VaultCommand: TypeAlias = (
+    Assign
+    | Load
+    | FreezeSnapshots
+    | GetSnapshots
+    | SaveSnapshots
+    | SetAside
+    | Rescue
+    | SetMemoryLimit
+    | GetStatus
+    | EndVault
 )
 
 
 class Request(VaultMessage):
     id: Count
-    order: Order
+    order: VaultCommand
 
 
 # -- to the agent
@@ -439,27 +448,27 @@ class AgentWelcome(VaultMessage):
     port: Count
 
 
-class Frozen(VaultMessage, tag="Frozen"):
-    """All snapshots that the vault can give. The other fields: see ``inventory.Holdings``."""
+class FrozenInventory(VaultMessage, tag="Frozen"):
+    """All snapshots that the vault can give. The other fields: see ``inventory.SnapshotInventory``."""
 
-    copies: tuple[Copy, ...]
+    copies: tuple[SnapshotInfo, ...]
     ever: bool
     problem: str
     unlisted: str = ""
     unreadable: str = ""
-    skipped: Stretches = ()
+    skipped: StepRanges = ()
 
 
 class Status(VaultMessage):
     fields: dict[str, Any]
 
 
-Result: TypeAlias = Frozen | Status | ClientRefused | None
+CommandResult: TypeAlias = FrozenInventory | Status | ClientRefused | None
 
 
-class Answer(VaultMessage, tag="Answer"):
+class CommandResponse(VaultMessage, tag="Answer"):
     id: Count
-    result: Result = None
+    result: CommandResult = None
 
 
 class Event(VaultMessage):
@@ -491,7 +500,7 @@ class Manifest(VaultMessage):
     """
 
     generation: Count
-    copy: Copy
+    copy: SnapshotInfo
     parts_address: str
     parts_port: Count
     own_bytes: Count = 0
@@ -503,7 +512,7 @@ class Report(VaultMessage):
     report: VaultReport
 
 
-class WhoHas(VaultMessage, tag="WhoHas"):
+class FindParts(VaultMessage, tag="WhoHas"):
     digests: list[str]
 
 
@@ -520,14 +529,14 @@ class CopyHeld(VaultMessage):
     """The announced snapshot is held here now."""
 
     rank: Count
-    key: Key
+    key: SnapshotKey
 
 
 class CopyNotHeld(VaultMessage):
     """The announced snapshot is not held here. ``final``: it never will be. ``full``: there is no memory for copies."""
 
     rank: Count
-    key: Key
+    key: SnapshotKey
     why: str
     final: bool = False
     full: bool = False
@@ -538,7 +547,7 @@ class Verdict(VaultMessage):
     verdict: GroupVerdict
 
 
-class Holders(VaultMessage, tag="Holders"):
+class PartHolders(VaultMessage, tag="Holders"):
     """For each digest that is known here: the ranks whose snapshots contain the part."""
 
     ranks: dict[str, tuple[int, ...]]
@@ -547,23 +556,23 @@ class Holders(VaultMessage, tag="Holders"):
 # -- between a reader (``client.source``) and a vault
 
 
-class WhichSnapshots(VaultMessage, tag="WhichSnapshots"):
+class ListSnapshots(VaultMessage, tag="WhichSnapshots"):
     """Asks for the snapshots in memory: those of one key, or all."""
 
-    key: Key | None = None
+    key: SnapshotKey | None = None
 
 
 class Snapshots(VaultMessage):
     """``kept``: the keys that all vaults of the group keep in memory, as far as this one knows."""
 
-    copies: tuple[Copy, ...]
-    kept: tuple[Key, ...] = ()
+    copies: tuple[SnapshotInfo, ...]
+    kept: tuple[SnapshotKey, ...] = ()
 
 
 class HoldStep(VaultMessage):
     """Asks the coordinator to keep a step (None: the safe one) in files and ``in_memory``, until this connection ends.
 
-    The coordinator ends the connection if no ``Ping`` comes for ``HOLD_S``, and when the hold must give way
+    The coordinator ends the connection if no ``Ping`` comes for ``HOLD_TIMEOUT_S``, and when the hold must give way
     (``ReaderHolds``).
     """
 
@@ -574,7 +583,7 @@ class HoldStep(VaultMessage):
 class StepHeld(VaultMessage):
     """``key``: what stays in memory; None if the group does not keep this step there. ``directory``: for files."""
 
-    key: Key | None
+    key: SnapshotKey | None
     directory: str | None
 
 

@@ -24,7 +24,7 @@ class PlacedHost:
     domain: str
 
 
-def placement(
+def place_copies(
     active: Sequence[PlacedHost], copies: int, standbys: Sequence[PlacedHost] = ()
 ) -> dict[str, tuple[str, ...]]:
     """Return, for each active node, the other nodes that hold copies of its state.
@@ -38,19 +38,19 @@ def placement(
     domains = {host.node_id: host.domain for host in (*sorted_active, *sorted_standbys)}
 
     peers: dict[str, list[str]] = {host.node_id: [] for host in sorted_active}
-    for members in groups([host.node_id for host in sorted_active], copies):
-        ring = _apart(members, domains, copies)
+    for members in form_groups([host.node_id for host in sorted_active], copies):
+        ring = _order_ring(members, domains, copies)
         offsets = range(1, min(copies, len(ring)))
         for index, node_id in enumerate(ring):  # in a group of ``copies`` nodes, the next ones are all others
             peers[node_id] = [ring[(index + offset) % len(ring)] for offset in offsets]
 
-    _fill_up(peers, [host.node_id for host in sorted_standbys], domains, copies)
-    while _move_apart(peers, domains, copies):  # it ends, since each move leaves one copy less in its own domain
+    _assign_standbys(peers, [host.node_id for host in sorted_standbys], domains, copies)
+    while _separate_domains(peers, domains, copies):  # it ends, since each move leaves one copy less in its own domain
         pass
     return {host.node_id: tuple(sorted(peers[host.node_id])) for host in sorted_active}
 
 
-def groups(node_ids: Sequence[str], copies: int) -> list[list[str]]:
+def form_groups(node_ids: Sequence[str], copies: int) -> list[list[str]]:
     """Deal the nodes to groups of ``copies`` in turn. The last group takes the rest, so it may be larger."""
     num_groups = max(1, len(node_ids) // copies)
     num_assigned = num_groups * copies
@@ -59,53 +59,55 @@ def groups(node_ids: Sequence[str], copies: int) -> list[list[str]]:
     return [group for group in node_groups if group]
 
 
-def _apart(members: Sequence[str], domain: Mapping[str, str], copies: int) -> list[str]:
+def _order_ring(members: Sequence[str], domains: Mapping[str, str], copies: int) -> list[str]:
     """Order a group so that close neighbours are in different domains, as far as a greedy choice finds it."""
     remaining = list(members[1:])
     ring = [members[0]]
     while remaining:
         neighbors = ring[-(copies - 1) :] if copies > 1 else []
-        nearby_domains = [domain[node] for node in neighbors]
-        domain_sizes = Counter(domain[node] for node in remaining)
+        nearby_domains = [domains[node] for node in neighbors]
+        domain_sizes = Counter(domains[node] for node in remaining)
         next_node = min(
-            remaining, key=lambda node: (nearby_domains.count(domain[node]), -domain_sizes[domain[node]], node)
+            remaining, key=lambda node: (nearby_domains.count(domains[node]), -domain_sizes[domains[node]], node)
         )
         ring.append(next_node)
         remaining.remove(next_node)
     return ring
 
 
-def _fill_up(partners: dict[str, list[str]], spare: Sequence[str], domain: Mapping[str, str], copies: int) -> None:
+def _assign_standbys(
+    peers: dict[str, list[str]], standbys: Sequence[str], domains: Mapping[str, str], copies: int
+) -> None:
     loads = Counter[str]()
-    for node_id, holders in partners.items():
+    for node_id, holders in peers.items():
         missing_copies = copies - 1 - len(holders)
-        for _ in range(min(missing_copies, len(spare))):
-            used_domains = [domain[node] for node in (node_id, *holders)]
-            candidates = set(spare) - set(holders)
-            standby = min(candidates, key=lambda node: (domain[node] in used_domains, loads[node], node))
+        for _ in range(min(missing_copies, len(standbys))):
+            used_domains = [domains[node] for node in (node_id, *holders)]
+            candidates = set(standbys) - set(holders)
+            standby = min(candidates, key=lambda node: (domains[node] in used_domains, loads[node], node))
             holders.append(standby)
             loads[standby] += 1
 
 
-def _move_apart(partners: dict[str, list[str]], domain: Mapping[str, str], copies: int) -> bool:
+def _separate_domains(peers: dict[str, list[str]], domains: Mapping[str, str], copies: int) -> bool:
     """Move copies that would be lost together with their domain. Return whether any moved, which may free room.
 
     ``domain``: has the active nodes first.
     """
-    loads = Counter(holder for holders in partners.values() for holder in holders)
+    loads = Counter(holder for holders in peers.values() for holder in holders)
     max_load = 2 * (copies - 1)
     moved = False
     exhausted: set[frozenset[str]] = set()  # outside these domains no node has room, until the next move
-    for node_id, holders in partners.items():
+    for node_id, holders in peers.items():
         for index, holder in enumerate(holders):
-            used_domains = [domain[node] for node in (node_id, *holders[:index])]
-            if domain[holder] not in used_domains:
+            used_domains = [domains[node] for node in (node_id, *holders[:index])]
+            if domains[holder] not in used_domains:
                 continue
-            used_domains += [domain[node] for node in holders[index + 1 :]]
+            used_domains += [domains[node] for node in holders[index + 1 :]]
             if frozenset(used_domains) in exhausted:
                 continue
 
-            candidates = [node for node in domain if domain[node] not in used_domains and loads[node] < max_load]
+            candidates = [node for node in domains if domains[node] not in used_domains and loads[node] < max_load]
             if candidates:
                 holders[index] = min(candidates, key=loads.__getitem__)
                 moved = True

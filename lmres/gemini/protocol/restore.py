@@ -5,7 +5,7 @@ the same key, so states of different steps or generations never mix. A key is sk
 
 - it is banned, because it is damaged or has led to a failure;
 - it holds values that are not finite;
-- it is doubted, because silent corruption may have reached it, unless nothing else is left (``choose_despite``);
+- it is doubted, because silent corruption may have reached it, unless nothing else is left (``choose_suspect_step``);
 - its replicas differ, and the group had no time to compare them;
 - it belongs to a group of another shape, and the new group can not reshard it. If such a key is complete in files, no
   older one is chosen either.
@@ -24,29 +24,29 @@ from typing import Literal, TypeAlias
 
 from lmres.gemini.protocol.inventory import (
     PART_NAMES,
-    Copy,
-    Doubt,
-    Holdings,
-    Key,
+    SnapshotInfo,
+    SnapshotInventory,
+    SnapshotKey,
     StatePart,
+    SuspectStepRange,
     Trust,
-    complete_in_files,
-    donor_of,
-    group_shape,
+    complete_checkpoints,
+    describe_topology,
+    donor_rank,
     newest_first,
-    topology_words,
+    parse_topology,
 )
 
-Source: TypeAlias = Literal["local", "replica", "peer", "durable"]
-_FARTHEST: dict[Source, int] = {"local": 0, "replica": 1, "peer": 2, "durable": 3}
-_WORDS: dict[Source, str] = {
+RestoreSource: TypeAlias = Literal["local", "replica", "peer", "durable"]
+_SOURCE_DISTANCE: dict[RestoreSource, int] = {"local": 0, "replica": 1, "peer": 2, "durable": 3}
+_SOURCE_LABELS: dict[RestoreSource, str] = {
     "local": "own memory",
     "replica": "live replicas",
     "peer": "copies on peers",
     "durable": "files",
 }
 _MAX_SHOWN = 3
-_HOLDERS = 2
+_MAX_EXTRA_HOLDERS = 2
 """How many of the nodes that have a part are named to a slot that lacks it."""
 
 
@@ -65,12 +65,12 @@ class RestoreChoice:
 
     step: int
     origin: int
-    source: dict[int, Source]
+    source: dict[int, RestoreSource]
     trust: Trust
     reason: str
     topology: str = ""
     holders: dict[int, tuple[str, ...]] = field(default_factory=dict, compare=False)
-    incomplete: tuple[Key, ...] = field(default=(), compare=False)
+    incomplete: tuple[SnapshotKey, ...] = field(default=(), compare=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -81,21 +81,21 @@ class NothingToRestore:
     """
 
     reason: str
-    lost: bool
-    refused: bool = False
-    incomplete: tuple[Key, ...] = field(default=(), compare=False)
+    is_state_lost: bool
+    is_incompatible: bool = False
+    incomplete: tuple[SnapshotKey, ...] = field(default=(), compare=False)
 
 
-def choose(
-    holdings: Iterable[Holdings] | Stock,
+def choose_restore_step(
+    inventories: Iterable[SnapshotInventory] | SnapshotIndex,
     *,
     slots: Mapping[int, str],
     local_world_size: int,
     topology: str,
     banned: frozenset[tuple[int, int]] = frozenset(),
     trusted: tuple[int, int] | None = None,
-    doubts: tuple[Doubt, ...] = (),
-    reshards: bool = False,
+    suspect_ranges: tuple[SuspectStepRange, ...] = (),
+    can_reshard: bool = False,
 ) -> RestoreChoice | NothingToRestore:
     """Return the newest key that all ranks can restore, or why there is none.
 
@@ -103,74 +103,77 @@ def choose(
     the newest key that may be restored, None for no limit. ``doubts``: those of earlier generations.
     ``reshards``: a key of another topology may be chosen.
     """
-    index = holdings if isinstance(holdings, Stock) else Stock.of(holdings)
+    index = inventories if isinstance(inventories, SnapshotIndex) else SnapshotIndex.build(inventories)
     if trusted is not None:
         trusted_step, trusted_origin = trusted
-        doubts = (*doubts, Doubt(step=trusted_step, origin=trusted_origin, until=sys.maxsize))
+        suspect_ranges = (
+            *suspect_ranges,
+            SuspectStepRange(step=trusted_step, origin=trusted_origin, until=sys.maxsize),
+        )
 
     rejections: list[str] = []
-    incomplete: list[Key] = []
-    incompatible: Copy | None = None
+    incomplete: list[SnapshotKey] = []
+    incompatible: SnapshotInfo | None = None
     for key in newest_first(index.samples):
         # The shape of the group that captured the key.
         saved_topology = topology
         saved_slots = slots
         saved_local_size = local_world_size
         sample = index.copies[key][0]
-        saved_shape = group_shape(sample.topology) if reshards else None
+        saved_shape = parse_topology(sample.topology) if can_reshard else None
         if saved_shape is not None:
             saved_topology = sample.topology
             if saved_shape.world_size != len(slots) * local_world_size:
                 saved_slots = dict.fromkeys(range(saved_shape.nodes), "")
                 saved_local_size = saved_shape.local_world_size
 
-        step = index.step(key, saved_topology, saved_local_size)
-        exclusion = _excluded(step, banned, doubts)
+        step = index.index_step(key, saved_topology, saved_local_size)
+        exclusion = _exclusion_reason(step, banned, suspect_ranges)
         if not step.by_rank:
-            if incompatible is None and not exclusion and index.is_in_files(key):
+            if incompatible is None and not exclusion and index.has_checkpoint(key):
                 incompatible = sample
             continue
 
-        lacks_ranks = step.for_all is None and len(step.by_rank) < len(saved_slots) * saved_local_size
+        lacks_ranks = step.complete_checkpoint is None and len(step.by_rank) < len(saved_slots) * saved_local_size
         if len(rejections) >= _MAX_SHOWN and lacks_ranks:
-            rejections.append(f"{_key_text(key)} is incomplete")  # only counted; a search would read all other keys
+            rejections.append(f"{_describe_key(key)} is incomplete")  # only counted; a search would read all other keys
             if not exclusion:
                 incomplete.append(key)
             continue
 
-        exclusion = exclusion or differing(index, key, saved_topology)
+        exclusion = exclusion or find_replica_mismatch(index, key, saved_topology)
         if exclusion:
-            rejections.append(f"{_key_text(key)} {exclusion}")
+            rejections.append(f"{_describe_key(key)} {exclusion}")
             continue
 
-        remote_ranks = _find(index, step, saved_slots)
+        remote_ranks = _locate_remote_ranks(index, step, saved_slots)
         missing = {rank: availability.missing for rank, availability in remote_ranks.items() if availability.missing}
         if missing:
-            rejections.append(f"{_key_text(key)} {_missing_text(missing)}")
+            rejections.append(f"{_describe_key(key)} {_describe_missing(missing)}")
             incomplete.append(key)
             continue
 
         if incompatible is not None:
             mismatch = _describe_topology_mismatch(incompatible.key, [incompatible.topology], topology)
-            reason = f"{mismatch}, which matches only the earlier {_key_text(key)}"
-            return NothingToRestore(reason=reason, lost=True, refused=True)
+            reason = f"{mismatch}, which matches only the earlier {_describe_key(key)}"
+            return NothingToRestore(reason=reason, is_state_lost=True, is_incompatible=True)
 
         if saved_slots is slots:
-            source = _of_slots(step, remote_ranks, slots)
+            source = _slot_sources(step, remote_ranks, slots)
         else:
-            source = _of_donors(step, remote_ranks, slots, local_world_size)
+            source = _resized_slot_sources(step, remote_ranks, slots, local_world_size)
         other_topology = "" if saved_topology == topology else saved_topology
-        choice = _choice(step, remote_ranks, saved_slots, source, rejections, other_topology)
+        choice = _build_choice(step, remote_ranks, saved_slots, source, rejections, other_topology)
         return replace(choice, incomplete=tuple(incomplete))
 
-    return replace(_nothing(index, topology, rejections), incomplete=tuple(incomplete))
+    return replace(_nothing_to_restore(index, topology, rejections), incomplete=tuple(incomplete))
 
 
-def choose_despite(
-    choose_with: Callable[[tuple[Doubt, ...]], RestoreChoice | NothingToRestore],
-    earlier: tuple[Doubt, ...],
-    doubts: tuple[Doubt, ...],
-) -> tuple[RestoreChoice, tuple[Doubt, ...]] | None:
+def choose_suspect_step(
+    choose_with: Callable[[tuple[SuspectStepRange, ...]], RestoreChoice | NothingToRestore],
+    earlier: tuple[SuspectStepRange, ...],
+    suspect_ranges: tuple[SuspectStepRange, ...],
+) -> tuple[RestoreChoice, tuple[SuspectStepRange, ...]] | None:
     """Return a doubted state and the doubts that remain, if no other state is left. That is better than step 0.
 
     A state that only the newest doubt covers is preferred to one that an ``earlier`` doubt has rolled back. States that
@@ -180,49 +183,51 @@ def choose_despite(
     for enforced_ranges in (earlier, abandoned):
         choice = choose_with(enforced_ranges)
         if isinstance(choice, RestoreChoice):
-            all_ranges = dict.fromkeys((*earlier, *doubts))
+            all_ranges = dict.fromkeys((*earlier, *suspect_ranges))
             remaining = tuple(suspect for suspect in all_ranges if not suspect.covers((choice.step, choice.origin)))
             reason = f"{choice.reason}; it is unverified and may be corrupt, but no trusted state is left"
             return replace(choice, trust="unverified", reason=reason), remaining
     return None
 
 
-def copies_of(holdings: Iterable[Holdings], key: tuple[int, int], ranks: Iterable[int]) -> tuple[Copy, ...]:
+def find_copies(
+    inventories: Iterable[SnapshotInventory], key: tuple[int, int], ranks: Iterable[int]
+) -> tuple[SnapshotInfo, ...]:
     """Return the copies of one key for some ranks. A vault that prepares the key learns the digests from them."""
     wanted = set(ranks)
     return tuple(
         copy
-        for inventory in holdings
+        for inventory in inventories
         for copy in inventory.copies
         if copy.key == key and (copy.rank in wanted or copy.for_all)
     )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Stock:
+class SnapshotIndex:
     """All reported copies, by key. Thousands of nodes report some hundred thousand, so little is done for each.
 
     ``nodes``: for each of ``copies``, the node that has reported it. ``samples``: enough copies to order the keys.
-    ``unlisted``, ``unreadable``: those of ``Holdings``, by node. While one of them is not empty, files may hold a state
+    ``unlisted``, ``unreadable``: those of ``SnapshotInventory``, by node. While one of them is not empty, files may hold a state
     that is not in ``copies``.
     """
 
-    copies: dict[Key, list[Copy]] = field(default_factory=dict)
-    nodes: dict[Key, list[str]] = field(default_factory=dict)
-    samples: list[Copy] = field(default_factory=list)
+    copies: dict[SnapshotKey, list[SnapshotInfo]] = field(default_factory=dict)
+    nodes: dict[SnapshotKey, list[str]] = field(default_factory=dict)
+    samples: list[SnapshotInfo] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
-    ever: list[str] = field(default_factory=list)
+    nodes_with_progress: list[str] = field(default_factory=list)
     unlisted: dict[str, str] = field(default_factory=dict)
     unreadable: dict[str, str] = field(default_factory=dict)
-    _steps: dict[tuple[Key, str, int], _Step] = field(default_factory=dict)
+    _steps: dict[tuple[SnapshotKey, str, int], _StepIndex] = field(default_factory=dict)
 
     @staticmethod
-    def of(holdings: Iterable[Holdings]) -> Stock:
-        index = Stock()
-        entries: dict[tuple[int, int], tuple[list[Copy], list[str]]] = {}
-        for inventory in sorted(holdings, key=lambda inventory: inventory.node_id):
+    def build(inventories: Iterable[SnapshotInventory]) -> SnapshotIndex:
+        index = SnapshotIndex()
+        entries: dict[tuple[int, int], tuple[list[SnapshotInfo], list[str]]] = {}
+        for inventory in sorted(inventories, key=lambda inventory: inventory.node_id):
             if inventory.ever:
-                index.ever.append(inventory.node_id)
+                index.nodes_with_progress.append(inventory.node_id)
             if inventory.problem:
                 index.problems.append(f"{inventory.node_id}: {inventory.problem}")
             if inventory.unlisted:
@@ -247,32 +252,32 @@ class Stock:
     def has_files(self) -> bool:
         return any(copy.place == "durable" and copy.has for copies in self.copies.values() for copy in copies)
 
-    def is_in_files(self, key: Key) -> bool:
+    def has_checkpoint(self, key: SnapshotKey) -> bool:
         files = {copy.rank: copy for copy in self.copies[key] if copy.place == "durable"}
-        return any(copy.for_all for copy in self.copies[key]) or bool(complete_in_files(files.values()))
+        return any(copy.for_all for copy in self.copies[key]) or bool(complete_checkpoints(files.values()))
 
-    def step(self, key: Key, topology: str, local_world_size: int) -> _Step:
+    def index_step(self, key: SnapshotKey, topology: str, local_world_size: int) -> _StepIndex:
         """Return the copies of one key by rank. A decision asks again for each group that it considers."""
         if (key, topology, local_world_size) not in self._steps:
-            step = _Step(key, local_world_size)
+            step = _StepIndex(key, local_world_size)
             self._steps[key, topology, local_world_size] = step
             step.add(zip(self.copies[key], self.nodes[key], strict=True), topology)
         return self._steps[key, topology, local_world_size]
 
-    def places(self, digests: Set[str], key: Key, homes: Set[str] | None) -> _Places:
+    def locate_parts(self, digests: Set[str], key: SnapshotKey, searched_nodes: Set[str] | None) -> _PartLocations:
         """Return where the parts with these digests are. Of other keys, look only at ``homes``, unless that is None."""
-        locations = _Places()
+        locations = _PartLocations()
         if not digests:
             return locations
 
         for stored_key, copies in self.copies.items():
-            pairs: Iterable[tuple[Copy, str]] = zip(copies, self.nodes[stored_key], strict=True)
-            if homes is not None and stored_key != key:
-                pairs = ((copies[i], node) for i, node in enumerate(self.nodes[stored_key]) if node in homes)
+            pairs: Iterable[tuple[SnapshotInfo, str]] = zip(copies, self.nodes[stored_key], strict=True)
+            if searched_nodes is not None and stored_key != key:
+                pairs = ((copies[i], node) for i, node in enumerate(self.nodes[stored_key]) if node in searched_nodes)
             for copy, node in pairs:
                 if copy.shared.digest not in digests and copy.own.digest not in digests:
                     continue
-                for content in [(part.digest, part.length) for part in copy.held() if part.digest in digests]:
+                for content in [(part.digest, part.length) for part in copy.stored_parts() if part.digest in digests]:
                     if copy.place == "durable":
                         locations.durable.add(content)
                     else:
@@ -282,24 +287,24 @@ class Stock:
 
 
 @dataclass(slots=True)
-class _Step:
+class _StepIndex:
     """The copies of one key.
 
-    - ``by_rank``: those that fit the group. ``for_all``: one of them that stands for complete files, with its node.
+    - ``by_rank``: those that fit the group. ``complete_checkpoint``: one of them that stands for complete files, with its node.
     - ``describers``: by slot, the nodes that have reported one of them.
     - ``in_memory``: by node, the digest and length of the parts in its memory.
     """
 
-    key: Key
+    key: SnapshotKey
     local_world_size: int
     finite: bool = True
-    for_all: tuple[Copy, str] | None = None
-    by_rank: defaultdict[int, list[Copy]] = field(default_factory=lambda: defaultdict(list))
-    describers: defaultdict[int, dict[str, None]] = field(default_factory=lambda: defaultdict(dict))
+    complete_checkpoint: tuple[SnapshotInfo, str] | None = None
+    by_rank: defaultdict[int, list[SnapshotInfo]] = field(default_factory=lambda: defaultdict(list))
+    reporters: defaultdict[int, dict[str, None]] = field(default_factory=lambda: defaultdict(dict))
     in_memory: defaultdict[str, dict[str, int]] = field(default_factory=lambda: defaultdict(dict))
     _trusts: dict[tuple[int, str], tuple[Trust | None, ...]] = field(default_factory=dict)
 
-    def add(self, copies: Iterable[tuple[Copy, str]], topology: str) -> None:
+    def add(self, copies: Iterable[tuple[SnapshotInfo, str]], topology: str) -> None:
         for copy, node in copies:
             if not copy.finite:
                 self.finite = False
@@ -310,25 +315,25 @@ class _Step:
                     parts[part.digest] = part.length
             if copy.topology == topology:
                 self.by_rank[copy.rank].append(copy)
-                self.describers[copy.rank // self.local_world_size][node] = None
-                if copy.for_all and self.for_all is None:
-                    self.for_all = copy, node
+                self.reporters[copy.rank // self.local_world_size][node] = None
+                if copy.for_all and self.complete_checkpoint is None:
+                    self.complete_checkpoint = copy, node
 
     def ranks(self, slot: int) -> range:
         return range(slot * self.local_world_size, (slot + 1) * self.local_world_size)
 
-    def trusts(self, slot: int, home: str) -> tuple[Trust | None, ...]:
+    def local_trusts(self, slot: int, node: str) -> tuple[Trust | None, ...]:
         """Return for each rank of the slot how far its snapshot on this node is trusted, None if it is not there."""
-        if (slot, home) not in self._trusts:
-            parts = self.in_memory.get(home, {})
-            self._trusts[slot, home] = tuple(
-                _trust_at_home(self.by_rank.get(rank, ()), parts) for rank in self.ranks(slot)
+        if (slot, node) not in self._trusts:
+            parts = self.in_memory.get(node, {})
+            self._trusts[slot, node] = tuple(
+                _local_trust(self.by_rank.get(rank, ()), parts) for rank in self.ranks(slot)
             )
-        return self._trusts[slot, home]
+        return self._trusts[slot, node]
 
 
 @dataclass(frozen=True, slots=True)
-class _Places:
+class _PartLocations:
     """For each part (digest and length): the ``nodes`` that have it in memory, and the ``ranks`` whose it is there."""
 
     nodes: defaultdict[tuple[str, int], dict[str, None]] = field(default_factory=lambda: defaultdict(dict))
@@ -340,20 +345,20 @@ class _Places:
 class _Availability:
     """``holders``: for each part that must come from another vault, the nodes that have it."""
 
-    source: Source = "local"
+    source: RestoreSource = "local"
     missing: tuple[str, ...] = ()
     trust: Trust = "unverified"
     holders: tuple[Collection[str], ...] = ()
 
     def distance(self) -> tuple[int, int, bool]:
-        return len(self.missing), _FARTHEST[self.source], self.trust != "verified"
+        return len(self.missing), _SOURCE_DISTANCE[self.source], self.trust != "verified"
 
 
-def _find(stock: Stock, step: _Step, slots: Mapping[int, str]) -> dict[int, _Availability]:
+def _locate_remote_ranks(index: SnapshotIndex, step: _StepIndex, slots: Mapping[int, str]) -> dict[int, _Availability]:
     """Return where the ranks get their snapshots that their own node can not serve. Only they need a search."""
     remote_ranks: dict[int, str] = {}
     for slot, node in slots.items():
-        local_trusts = step.trusts(slot, node)
+        local_trusts = step.local_trusts(slot, node)
         if None in local_trusts:
             for rank, trust in zip(step.ranks(slot), local_trusts, strict=True):
                 if trust is None:
@@ -362,13 +367,13 @@ def _find(stock: Stock, step: _Step, slots: Mapping[int, str]) -> dict[int, _Ava
     copies = {rank: step.by_rank.get(rank, []) for rank in remote_ranks}
     digests = {part.digest for copy in chain.from_iterable(copies.values()) for part in (copy.shared, copy.own)}
     from_files = []
-    if step.for_all is not None:
-        checkpoint, _ = step.for_all
+    if step.complete_checkpoint is not None:
+        checkpoint, _ = step.complete_checkpoint
         from_files.append(_Availability(source="durable", trust=checkpoint.trust))
 
     # Another node seldom has a part in a copy of another key, so all nodes (None) are searched only if needed.
     for searched_nodes in (set(remote_ranks.values()), None):
-        locations = stock.places(digests, step.key, searched_nodes)
+        locations = index.locate_parts(digests, step.key, searched_nodes)
         best_by_rank = {}
         for rank, node in remote_ranks.items():  # the nearest complete copy counts; vaults may disagree about digests
             candidates = [_availability(locations, copy, node) for copy in copies[rank]] + from_files
@@ -381,7 +386,7 @@ def _find(stock: Stock, step: _Step, slots: Mapping[int, str]) -> dict[int, _Ava
     return best_by_rank
 
 
-def _trust_at_home(copies: Sequence[Copy], parts: Mapping[str, int]) -> Trust | None:
+def _local_trust(copies: Sequence[SnapshotInfo], parts: Mapping[str, int]) -> Trust | None:
     """Return the trust of a rank's most trusted copy, None if not all of that copy is among these parts."""
     if not copies:
         return None
@@ -396,78 +401,84 @@ def _trust_at_home(copies: Sequence[Copy], parts: Mapping[str, int]) -> Trust | 
     return best.trust
 
 
-def _availability(places: _Places, copy: Copy, home: str) -> _Availability:
-    sources: list[Source] = ["local"]
+def _availability(locations: _PartLocations, copy: SnapshotInfo, node: str) -> _Availability:
+    sources: list[RestoreSource] = ["local"]
     missing = []
     remote_holders = []
     for name, part in copy.parts():
         content = part.digest, part.length
-        holders = places.nodes[content]
-        ranks = places.ranks[content]
-        if part.length == 0 or home in holders:
+        holders = locations.nodes[content]
+        ranks = locations.ranks[content]
+        if part.length == 0 or node in holders:
             continue
         if holders:
             is_on_other_rank = len(ranks) > 1 or copy.rank not in ranks
             sources.append("replica" if name == "shared" and is_on_other_rank else "peer")
             remote_holders.append(holders)
-        elif content in places.durable:
+        elif content in locations.durable:
             sources.append("durable")
         else:
             missing.append(name)
 
     if "replica" in sources and "durable" not in sources:
         sources = ["replica"]
-    source = max(sources, key=_FARTHEST.__getitem__)
+    source = max(sources, key=_SOURCE_DISTANCE.__getitem__)
     return _Availability(source=source, missing=tuple(missing), trust=copy.trust, holders=tuple(remote_holders))
 
 
-def _of_slots(step: _Step, found: dict[int, _Availability], slots: Mapping[int, str]) -> dict[int, Source]:
-    source: dict[int, Source] = dict.fromkeys(sorted(slots), "local")
-    for rank, availability in found.items():
+def _slot_sources(
+    step: _StepIndex, remote_ranks: dict[int, _Availability], slots: Mapping[int, str]
+) -> dict[int, RestoreSource]:
+    source: dict[int, RestoreSource] = dict.fromkeys(sorted(slots), "local")
+    for rank, availability in remote_ranks.items():
         slot = rank // step.local_world_size
-        source[slot] = max(source[slot], availability.source, key=_FARTHEST.__getitem__)
+        source[slot] = max(source[slot], availability.source, key=_SOURCE_DISTANCE.__getitem__)
     return source
 
 
-def _of_donors(
-    step: _Step, found: dict[int, _Availability], slots: Mapping[int, str], local_world_size: int
-) -> dict[int, Source]:
+def _resized_slot_sources(
+    step: _StepIndex, remote_ranks: dict[int, _Availability], slots: Mapping[int, str], local_world_size: int
+) -> dict[int, RestoreSource]:
     """Return ``RestoreChoice.source`` for a key of another number of ranks. ``found``: all of these."""
-    if any(availability.source == "durable" for availability in found.values()):
+    if any(availability.source == "durable" for availability in remote_ranks.values()):
         return dict.fromkeys(sorted(slots), "durable")
 
     def is_local(slot: int) -> bool:
         parts = step.in_memory.get(slots[slot], {})
         first_rank = slot * local_world_size
-        donors = (donor_of(rank, len(found)) for rank in range(first_rank, first_rank + local_world_size))
-        return all(_trust_at_home(step.by_rank[donor], parts) for donor in donors)
+        donors = (donor_rank(rank, len(remote_ranks)) for rank in range(first_rank, first_rank + local_world_size))
+        return all(_local_trust(step.by_rank[donor], parts) for donor in donors)
 
     return {slot: "local" if is_local(slot) else "peer" for slot in sorted(slots)}
 
 
-def _holders(step: _Step, found: dict[int, _Availability], slots: Mapping[int, str]) -> dict[int, tuple[str, ...]]:
+def _choose_holders(
+    step: _StepIndex, remote_ranks: dict[int, _Availability], slots: Mapping[int, str]
+) -> dict[int, tuple[str, ...]]:
     extra_holders: defaultdict[int, set[str]] = defaultdict(set)
-    for rank, availability in found.items():
+    for rank, availability in remote_ranks.items():
         slot = rank // step.local_world_size
         for holders in availability.holders:
-            if not any(node in holders for node in (*step.describers[slot], *extra_holders[slot])):
-                extra_holders[slot].update(islice(holders, _HOLDERS))
+            if not any(node in holders for node in (*step.reporters[slot], *extra_holders[slot])):
+                extra_holders[slot].update(islice(holders, _MAX_EXTRA_HOLDERS))
 
     checkpoint_nodes = []
-    if step.for_all is not None:
-        _, reporter = step.for_all
+    if step.complete_checkpoint is not None:
+        _, reporter = step.complete_checkpoint
         checkpoint_nodes.append(reporter)
 
     holders_by_slot = {}
     for slot, slot_node in slots.items():
-        nodes = {*step.describers.get(slot, ()), *extra_holders.get(slot, ()), *checkpoint_nodes}
+        nodes = {*step.reporters.get(slot, ()), *extra_holders.get(slot, ()), *checkpoint_nodes}
         nodes.discard(slot_node)
         holders_by_slot[slot] = tuple(sorted(nodes))
     return holders_by_slot
 
 
-def _excluded(step: _Step, banned: frozenset[tuple[int, int]], doubts: tuple[Doubt, ...]) -> str:
-    if any(doubt.covers(step.key) for doubt in doubts):
+def _exclusion_reason(
+    step: _StepIndex, banned: frozenset[tuple[int, int]], suspect_ranges: tuple[SuspectStepRange, ...]
+) -> str:
+    if any(doubt.covers(step.key) for doubt in suspect_ranges):
         return "is not trusted any more"
     if step.key in banned:
         return "is banned, because it is damaged or led to a failure"
@@ -476,25 +487,25 @@ def _excluded(step: _Step, banned: frozenset[tuple[int, int]], doubts: tuple[Dou
     return "holds values that are not finite"
 
 
-def differing(stock: Stock, key: Key, topology: str) -> str:
+def find_replica_mismatch(index: SnapshotIndex, key: SnapshotKey, topology: str) -> str:
     """Return why the key is corrupt, or "". Compares ranks that were equal in the newest verified key.
 
     A failure may come before the group has compared its newest snapshots.
     """
 
-    def shared_parts(stored_key: Key) -> dict[int, StatePart]:
+    def shared_parts(stored_key: SnapshotKey) -> dict[int, StatePart]:
         return {
             copy.rank: copy.shared
-            for copy in stock.copies[stored_key]
+            for copy in index.copies[stored_key]
             if copy.topology == topology and copy.place == "memory"
         }
 
-    def is_verified(stored_key: Key) -> bool:
-        return any(copy.trust == "verified" for copy in stock.copies[stored_key])
+    def is_verified(stored_key: SnapshotKey) -> bool:
+        return any(copy.trust == "verified" for copy in index.copies[stored_key])
 
     if is_verified(key):
         return ""
-    older_verified = (other for other in stock.copies if other < key and is_verified(other))
+    older_verified = (other for other in index.copies if other < key and is_verified(other))
     reference_key = max((other for other in older_verified if shared_parts(other)), default=None)
     if reference_key is None:
         return ""
@@ -509,28 +520,30 @@ def differing(stock: Stock, key: Key, topology: str) -> str:
     return ""
 
 
-def _choice(
-    step: _Step,
-    found: dict[int, _Availability],
+def _build_choice(
+    step: _StepIndex,
+    remote_ranks: dict[int, _Availability],
     slots: Mapping[int, str],
-    source: dict[int, Source],
-    refused: list[str],
+    source: dict[int, RestoreSource],
+    rejections: list[str],
     other_topology: str,
 ) -> RestoreChoice:
     key = step.key
     descriptions = []
-    for name in _FARTHEST:
+    for name in _SOURCE_DISTANCE:
         if source_slots := [slot for slot in source if source[slot] == name]:
-            descriptions.append(f"{_WORDS[name]}: {_numbered('slot', source_slots)}")
+            descriptions.append(f"{_SOURCE_LABELS[name]}: {_numbered('slot', source_slots)}")
     details = f"from {', '.join(descriptions)}"
     if other_topology:
-        details = f"saved by {topology_words(other_topology)}; {details}"
+        details = f"saved by {describe_topology(other_topology)}; {details}"
     reason = f"step {key.step} ({details})"
-    if refused:
-        reason += f"; {_first_few(refused)}"
+    if rejections:
+        reason += f"; {_join_truncated(rejections)}"
 
-    remote_verified = all(availability.trust == "verified" for availability in found.values())
-    verified = remote_verified and not any("unverified" in step.trusts(slot, node) for slot, node in slots.items())
+    remote_verified = all(availability.trust == "verified" for availability in remote_ranks.values())
+    verified = remote_verified and not any(
+        "unverified" in step.local_trusts(slot, node) for slot, node in slots.items()
+    )
     return RestoreChoice(
         step=key.step,
         origin=key.origin,
@@ -538,36 +551,38 @@ def _choice(
         trust="verified" if verified else "unverified",
         reason=reason,
         topology=other_topology,
-        holders=_holders(step, found, slots),
+        holders=_choose_holders(step, remote_ranks, slots),
     )
 
 
-def _nothing(stock: Stock, topology: str, refused: list[str]) -> NothingToRestore:
-    saved_topologies = {copy.topology for copies in stock.copies.values() for copy in copies}
+def _nothing_to_restore(index: SnapshotIndex, topology: str, rejections: list[str]) -> NothingToRestore:
+    saved_topologies = {copy.topology for copies in index.copies.values() for copy in copies}
     other_topologies = sorted(saved_topologies - {topology})
-    if other_topologies and not refused:
-        newest = max(copy.key for copies in stock.copies.values() for copy in copies)
+    if other_topologies and not rejections:
+        newest = max(copy.key for copies in index.copies.values() for copy in copies)
         reason = _describe_topology_mismatch(newest, other_topologies, topology)
-        return NothingToRestore(reason=reason, lost=True, refused=True)
+        return NothingToRestore(reason=reason, is_state_lost=True, is_incompatible=True)
 
-    problems = f" ({_first_few(stock.problems)})" if stock.problems else ""
-    if not stock.ever:
-        reason = _first_few(refused) or "no state has been captured yet"
-        return NothingToRestore(reason=f"{reason}{problems}", lost=False)
-    reason = _first_few(refused) or "no node has a copy any more"
-    return NothingToRestore(reason=f"no state is left that all ranks could restore: {reason}{problems}", lost=True)
-
-
-def _describe_topology_mismatch(key: Key, saved_topologies: list[str], topology: str) -> str:
-    saved_by = _first_few([topology_words(saved) for saved in saved_topologies])
-    return f"the newest state, {_key_text(key)}, was saved by {saved_by}, but this job has {topology_words(topology)}"
+    problems = f" ({_join_truncated(index.problems)})" if index.problems else ""
+    if not index.nodes_with_progress:
+        reason = _join_truncated(rejections) or "no state has been captured yet"
+        return NothingToRestore(reason=f"{reason}{problems}", is_state_lost=False)
+    reason = _join_truncated(rejections) or "no node has a copy any more"
+    return NothingToRestore(
+        reason=f"no state is left that all ranks could restore: {reason}{problems}", is_state_lost=True
+    )
 
 
-def _key_text(key: Key) -> str:
+def _describe_topology_mismatch(key: SnapshotKey, saved_topologies: list[str], topology: str) -> str:
+    saved_by = _join_truncated([describe_topology(saved) for saved in saved_topologies])
+    return f"the newest state, {_describe_key(key)}, was saved by {saved_by}, but this job has {describe_topology(topology)}"
+
+
+def _describe_key(key: SnapshotKey) -> str:
     return f"step {key.step} captured in generation {key.origin}"
 
 
-def _missing_text(missing: dict[int, tuple[str, ...]]) -> str:
+def _describe_missing(missing: dict[int, tuple[str, ...]]) -> str:
     ranks = _numbered("rank", sorted(missing))
     if all(names == PART_NAMES for names in missing.values()):
         return f"is incomplete (no copy of the state of {ranks})"
@@ -577,10 +592,10 @@ def _missing_text(missing: dict[int, tuple[str, ...]]) -> str:
 def _numbered(noun: str, numbers: list[int]) -> str:
     """Format numbers as "rank 3" or "ranks 1-3, 7"."""
     suffix = "s" if len(numbers) > 1 else ""
-    return f"{noun}{suffix} {_spans(numbers)}"
+    return f"{noun}{suffix} {_format_ranges(numbers)}"
 
 
-def _spans(numbers: list[int]) -> str:
+def _format_ranges(numbers: list[int]) -> str:
     """Format 1, 2, 3, 7 as "1-3, 7"."""
     runs: list[list[int]] = []
     previous = None
@@ -592,7 +607,7 @@ def _spans(numbers: list[int]) -> str:
     return ", ".join(str(run[0]) if len(run) == 1 else f"{run[0]}-{run[-1]}" for run in runs)
 
 
-def _first_few(texts: list[str]) -> str:
+def _join_truncated(texts: list[str]) -> str:
     shown = "; ".join(texts[:_MAX_SHOWN])
     if len(texts) > _MAX_SHOWN:
         return f"{shown}; and {len(texts) - _MAX_SHOWN} more"

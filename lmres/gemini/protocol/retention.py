@@ -1,18 +1,18 @@
 """Which checkpoints stay in files. Pure.
 
-``files.layout.prune`` asks ``Retention.stays`` about each step, for every writer and also to make room on a full disk.
+``files.layout.prune`` asks ``Retention.should_keep`` about each step, for every writer and also to make room on a full disk.
 The steps that stay in any case are listed in that module.
 """
 
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
-from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.inventory import SnapshotKey
 
 _MAX_INCOMPLETE = 16
 
 
-def is_lasting(step: int, keep_every: int) -> bool:
+def is_permanent_step(step: int, keep_every: int) -> bool:
     """Return whether this step is a multiple of ``keep_every``. Such a step is always written, and never removed."""
     return keep_every > 0 and step > 0 and step % keep_every == 0
 
@@ -32,7 +32,7 @@ class Retention:
         if self.newest < 1:
             raise ValueError(f"retention: at least one checkpoint must be kept, found {self.newest}")
 
-    def recent(self, complete: Iterable[Key], begun: Iterable[Key] = ()) -> list[Key]:
+    def recent(self, complete: Iterable[SnapshotKey], started: Iterable[SnapshotKey] = ()) -> list[SnapshotKey]:
         """Return the steps that stay because they are new, the newest first. Older ones stay only if ``stays`` says so.
 
         Args:
@@ -40,14 +40,14 @@ class Retention:
             begun: Steps that some ranks have written. The newest few stay, since they may still become complete.
         """
         newest = sorted(complete, reverse=True)[: self.newest]
-        incomplete = sorted({key for key in begun if not newest or key > newest[0]}, reverse=True)
+        incomplete = sorted({key for key in started if not newest or key > newest[0]}, reverse=True)
         return incomplete[:_MAX_INCOMPLETE] + newest
 
-    def stays(self, key: Key, steps: Collection[Key]) -> bool:
+    def should_keep(self, key: SnapshotKey, steps: Collection[SnapshotKey]) -> bool:
         """Return whether an old step stays. A rule here keeps what was written; it causes no write.
 
         Args:
             key: The step that would be removed.
             steps: All steps that have a folder now, for a rule that compares them. Some may be incomplete.
         """
-        return is_lasting(key.step, self.every)
+        return is_permanent_step(key.step, self.every)

@@ -3,41 +3,41 @@
 import threading
 import time
 
-TURN_S = 0.01
+TIME_SLICE_S = 0.01
 """The bytes of so long are sent at once. So the connections take turns quickly, and none looks dead."""
 
 
-class CopyRate:
+class CopyRateLimiter:
     """One limit for all connections, ``bytes_per_s`` or None. Any thread."""
 
     def __init__(self, bytes_per_s: float | None) -> None:
         self._bytes_per_s = bytes_per_s
-        self._lifted = threading.Event()
+        self._unlimited = threading.Event()
         self._lock = threading.Lock()
-        self._next_s = 0.0
+        self._next_send_s = 0.0
 
-    def lift(self, is_lifted: bool) -> None:
+    def set_unlimited(self, is_unlimited: bool) -> None:
         """Suspend the limit, or apply it again."""
-        if is_lifted:
-            self._lifted.set()
+        if is_unlimited:
+            self._unlimited.set()
         else:
-            self._lifted.clear()
+            self._unlimited.clear()
 
-    def take(self, wanted: int) -> int:
+    def acquire(self, requested_bytes: int) -> int:
         """Wait for a turn, and return how many of the wanted bytes may be sent in it."""
         rate = self._bytes_per_s
-        if rate is None or self._lifted.is_set():
-            return wanted
+        if rate is None or self._unlimited.is_set():
+            return requested_bytes
 
-        allowed_bytes = min(wanted, max(1, int(rate * TURN_S)))
+        allowed_bytes = min(requested_bytes, max(1, int(rate * TIME_SLICE_S)))
         now_s = time.monotonic()
         with self._lock:
-            send_at_s = max(self._next_s, now_s - TURN_S)  # a thread that woke up late may catch up
-            self._next_s = send_at_s + allowed_bytes / rate
-        self._lifted.wait(send_at_s - now_s)
+            send_at_s = max(self._next_send_s, now_s - TIME_SLICE_S)  # a thread that woke up late may catch up
+            self._next_send_s = send_at_s + allowed_bytes / rate
+        self._unlimited.wait(send_at_s - now_s)
         return allowed_bytes
 
-    def least_s(self, size: int) -> float:
+    def min_transfer_s(self, size: int) -> float:
         """Return how long so many bytes take at the limit."""
         if self._bytes_per_s is None:
             return 0.0

@@ -26,37 +26,43 @@ from lmres.gemini import vault_events
 from lmres.gemini.files import layout
 from lmres.gemini.files.bucket.failures import is_outage
 from lmres.gemini.files.damage import DamagedFile
-from lmres.gemini.memory import Segment, copy_with_digest, digest_of
-from lmres.gemini.protocol.inventory import FIRST_RANKS, PART_NAMES, Copy, StatePart, complete_in_files
-from lmres.gemini.protocol.messages import Prepare
+from lmres.gemini.memory import Segment, compute_digest, copy_with_digest
+from lmres.gemini.protocol.inventory import (
+    DEFAULT_WRITER_RANKS,
+    PART_NAMES,
+    SnapshotInfo,
+    StatePart,
+    complete_checkpoints,
+)
+from lmres.gemini.protocol.messages import RestoreRequest
 from lmres.gemini.vault.rank_memory import RankBuffer
 from lmres.gemini.vault.ranks import LocalRank
-from lmres.gemini.vault.replication.links import puller_for
+from lmres.gemini.vault.replication.links import create_puller
 from lmres.gemini.vault.replication.locator import PartLocator
 from lmres.gemini.vault.replication.transfer import Puller
-from lmres.gemini.vault.services import Services
+from lmres.gemini.vault.services import VaultServices
 
-PATIENCE_S = 30.0
-ASK_EVERY_S = 1.0
-MAX_OWN_BYTES = 256 << 20
-"""For ``Fetch.own_part``, whose memory does not count against the limit."""
+PEER_TIMEOUT_S = 30.0
+QUERY_INTERVAL_S = 1.0
+MAX_LOCAL_PART_BYTES = 256 << 20
+"""For ``SnapshotFetcher.fetch_local_part``, whose memory does not count against the limit."""
 _SOURCES_NEAREST_FIRST = ("local", "peer", "replica", "durable")
 _new_lock = _thread.RLock  # a type of C, so no other thread runs while one is created
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Fetched:
+class FetchedSnapshot:
     """A loaded snapshot and its memory; ``shared`` may belong to a replica. ``moved``: bytes that were not in place."""
 
-    copy: Copy
+    copy: SnapshotInfo
     shared: Segment
     own: Segment
     source: str
-    moved: int
+    transferred_bytes: int
     fetch_ms: float
 
 
-class DurableFiles:
+class CheckpointManifests:
     """The snapshots in the run's files, read only as far as they are needed. Any thread.
 
     The local ranks come first, then those that their manifests name as writers of the shared parts. Then come the other
@@ -64,37 +70,39 @@ class DurableFiles:
     snapshot may come twice. ``listed``: all, if they are known.
     """
 
-    def __init__(self, directory: str | None, run_id: str, prepare: Prepare, listed: Sequence[Copy] | None) -> None:
+    def __init__(
+        self, directory: str | None, run_id: str, request: RestoreRequest, listed: Sequence[SnapshotInfo] | None
+    ) -> None:
         self._directory = directory
         self._run_id = run_id
-        self._prepare = prepare
+        self._request = request
         self._lock = threading.Lock()
-        self._found: dict[Collection[int] | None, layout.Scanned] = {}
+        self._scans: dict[Collection[int] | None, layout.ScanResult] = {}
         if listed is not None:
-            self._found[None] = layout.Scanned(copies=tuple(listed))
+            self._scans[None] = layout.ScanResult(copies=tuple(listed))
 
-    def __call__(self) -> Iterator[Copy]:
+    def __call__(self) -> Iterator[SnapshotInfo]:
         """Raises DurableError if the directory cannot be read at present."""
-        if None not in self._found:
-            local_scan = self._read(self._prepare.ranks)
+        if None not in self._scans:
+            local_scan = self._scan(self._request.ranks)
             yield from local_scan.copies
-            yield from self._read(local_scan.writers).copies
+            yield from self._scan(local_scan.writers).copies
             world_size = local_scan.copies[0].world_size if local_scan.copies else 0
-            for first_rank in range(0, world_size, FIRST_RANKS):
-                yield from self._read(range(first_rank, first_rank + FIRST_RANKS)).copies
-        yield from self._read(None).copies
+            for first_rank in range(0, world_size, DEFAULT_WRITER_RANKS):
+                yield from self._scan(range(first_rank, first_rank + DEFAULT_WRITER_RANKS)).copies
+        yield from self._scan(None).copies
 
-    def _read(self, ranks: Collection[int] | None) -> layout.Scanned:
+    def _scan(self, ranks: Collection[int] | None) -> layout.ScanResult:
         with self._lock:
-            if ranks not in self._found and self._directory is not None:
-                key = None if ranks is None else self._prepare.key
+            if ranks not in self._scans and self._directory is not None:
+                key = None if ranks is None else self._request.key
                 scan = layout.scan(self._directory, self._run_id, ranks, key)
                 if scan.unlisted:
                     raise DurableError(scan.unlisted)
                 if scan.unreadable and not scan.copies:
                     raise DurableError(scan.unreadable)
-                self._found[ranks] = scan
-            return self._found.get(ranks, layout.Scanned())
+                self._scans[ranks] = scan
+            return self._scans.get(ranks, layout.ScanResult())
 
 
 class PartSources:
@@ -106,31 +114,39 @@ class PartSources:
     - ``progress``: set when bytes were allocated, moved or checked.
     """
 
-    def __init__(self, services: Services, prepare: Prepare, here: Sequence[Copy], listed: Sequence[Copy]) -> None:
+    def __init__(
+        self,
+        services: VaultServices,
+        request: RestoreRequest,
+        local_snapshots: Sequence[SnapshotInfo],
+        listed: Sequence[SnapshotInfo],
+    ) -> None:
         """``here``: the sealed snapshots of the ranks to load. ``listed``: those in files, as they were last listed."""
         options = services.options
-        self.key = prepare.key
-        candidates = (*prepare.manifests, *here)
-        self.manifests = [copy for copy in candidates if copy.key == self.key and copy.rank in prepare.ranks]
+        self.key = request.key
+        candidates = (*request.manifests, *local_snapshots)
+        self.manifests = [copy for copy in candidates if copy.key == self.key and copy.rank in request.ranks]
 
         digests = [part.digest for copy in self.manifests for _, part in copy.parts()]
-        peers = [peer for peer in prepare.sources if peer.node_id != options.node_id]
-        self.vaults = PartLocator(peers, digests, run_id=options.run_id, secret=services.secret)
+        peers = [peer for peer in request.sources if peer.node_id != options.node_id]
+        self.locator = PartLocator(peers, digests, run_id=options.run_id, secret=services.secret)
 
-        is_listed = bool(complete_in_files([copy for copy in listed if copy.key == self.key]))
+        is_listed = bool(complete_checkpoints([copy for copy in listed if copy.key == self.key]))
         cached_listing = listed if is_listed else None  # a slow directory is not read twice
-        self.files = DurableFiles(options.durable_directory, options.run_id, prepare, cached_listing)
+        self.checkpoint_manifests = CheckpointManifests(
+            options.durable_directory, options.run_id, request, cached_listing
+        )
 
         self.locks: defaultdict[str, threading.RLock] = defaultdict(_new_lock)  # atomic, also for several threads
         self.loaded: dict[StatePart, Segment] = {}
         self.progress = threading.Event()
 
 
-class Fetch:
+class SnapshotFetcher:
     """Loads the snapshot of one rank into one of its buffers, in a thread. Nothing else uses the buffer meanwhile."""
 
     def __init__(
-        self, services: Services, rank: LocalRank, sources: PartSources, buffer: RankBuffer | None = None
+        self, services: VaultServices, rank: LocalRank, sources: PartSources, buffer: RankBuffer | None = None
     ) -> None:
         self._services = services
         self._rank = rank
@@ -143,71 +159,71 @@ class Fetch:
         self._puller: Puller | None = None
         self._cancelled = False
         self._source_failed = False  # a vault or a bucket could not send a part that it has
-        self._tried: list[str] = []
-        self._moved = 0
+        self._failures: list[str] = []
+        self._transferred_bytes = 0
 
-    def run(self) -> Fetched:
+    def run(self) -> FetchedSnapshot:
         """Load the snapshot. Raises StateError if no source has it complete, VaultError if it may work later."""
         start_s = time.monotonic()
         while True:
-            self._tried = []
-            self._moved = 0
-            for manifest in self._variants():
+            self._failures = []
+            self._transferred_bytes = 0
+            for manifest in self._distinct_manifests():
                 try:
-                    shared_source = self._shared(manifest.shared)
-                    own_source = self._part("own", manifest.own)
+                    shared_source = self._load_shared_part(manifest.shared)
+                    own_source = self._load_part("own", manifest.own)
                 except PartMissing as error:
-                    self._tried.append(str(error))
+                    self._failures.append(str(error))
                     continue
-                return Fetched(
+                return FetchedSnapshot(
                     copy=replace(manifest, has=PART_NAMES, place="memory", for_all=False),
                     shared=self.buffer.segments.get("shared") or self._sources.loaded[manifest.shared],
                     own=self.buffer.segments["own"],
                     source=max(shared_source, own_source, key=_SOURCES_NEAREST_FIRST.index),
-                    moved=self._moved,
+                    transferred_bytes=self._transferred_bytes,
                     fetch_ms=(time.monotonic() - start_s) * 1000,
                 )
 
-            if not self._wait_for_silent_vaults(start_s + PATIENCE_S):
+            if not self._retry_unresponsive_peers(start_s + PEER_TIMEOUT_S):
                 raise self._no_source_error()
 
     def _no_source_error(self) -> VaultError:
-        details = "; ".join([*self._tried, *self._sources.vaults.problems])
+        details = "; ".join([*self._failures, *self._sources.locator.problems])
         if not details:
             details = "no vault or checkpoint file lists it"
         message = f"no intact copy of the snapshot is available for rank {self._rank.rank}: {details}"
-        if self._source_failed or self._sources.vaults.problems:
+        if self._source_failed or self._sources.locator.problems:
             return VaultError(message)
         return StateError(message)
 
-    def own_part(self) -> tuple[Copy, Segment] | None:
+    def fetch_local_part(self) -> tuple[SnapshotInfo, Segment] | None:
         """Load only the own part, into new memory. Return None if it is large, or if holders describe it variously."""
-        variants = self._variants()
+        variants = self._distinct_manifests()
         if len(variants) != 1:
             return None
         manifest = variants[0]
         part = manifest.own
-        if part.length > MAX_OWN_BYTES:
+        if part.length > MAX_LOCAL_PART_BYTES:
             return None
 
         segment = Segment(part.length)
         try:
             with segment.view(0, part.length) as view:
-                self._fill("own", part, view, segment)
+                self._load_from_nearest("own", part, view, segment)
         except BaseException:
             segment.close()
             raise
         return manifest, segment
 
-    def _wait_for_silent_vaults(self, end_s: float) -> bool:
+    def _retry_unresponsive_peers(self, deadline_s: float) -> bool:
         """Ask silent vaults again, since they may have a missing part. Return whether one has answered."""
-        unresponsive = self._sources.vaults.silent
-        while unresponsive and not self._cancelled and time.monotonic() < end_s:
+        unresponsive = self._sources.locator.unresponsive
+        while unresponsive and not self._cancelled and time.monotonic() < deadline_s:
             start_s = time.monotonic()
-            self._sources.vaults.ask(self._sources.vaults.rounds)
-            if self._sources.vaults.silent != unresponsive:
+            self._sources.locator.query(self._sources.locator.query_count)
+            if self._sources.locator.unresponsive != unresponsive:
                 return True
-            time.sleep(max(0.0, start_s + ASK_EVERY_S - time.monotonic()))
+            time.sleep(max(0.0, start_s + QUERY_INTERVAL_S - time.monotonic()))
         return False
 
     def cancel(self) -> None:
@@ -216,11 +232,11 @@ class Fetch:
         if self._puller is not None:
             self._puller.close()
 
-    def _variants(self) -> list[Copy]:
+    def _distinct_manifests(self) -> list[SnapshotInfo]:
         """Return the descriptions of the snapshot by different holders. Normally they are all the same."""
         manifests = self._manifests
         if not manifests:
-            for copy in self._sources.files():
+            for copy in self._sources.checkpoint_manifests():
                 if copy.key == self._sources.key and copy.rank == self._rank.rank:
                     manifests = [copy]
                     break
@@ -229,86 +245,86 @@ class Fetch:
         if self.buffer.copy is not None and self.buffer.copy.key == self._sources.key:
             ordered.insert(0, self.buffer.copy)
 
-        by_parts: dict[tuple[StatePart, StatePart], Copy] = {}
+        by_parts: dict[tuple[StatePart, StatePart], SnapshotInfo] = {}
         for copy in ordered:
             by_parts.setdefault((copy.shared, copy.own), copy)
         return list(by_parts.values())
 
-    def _shared(self, part: StatePart) -> str:
-        has_memory = "shared" in self.buffer.next
+    def _load_shared_part(self, part: StatePart) -> str:
+        has_memory = "shared" in self.buffer.next_segments
         lock = nullcontext() if has_memory else self._sources.locks[part.digest]
         with lock:
             if not has_memory and part in self._sources.loaded:
                 return "local"
-            source = self._part("shared", part)
+            source = self._load_part("shared", part)
             self._sources.loaded.setdefault(part, self.buffer.segments["shared"])
             return source
 
-    def _part(self, name: str, part: StatePart) -> str:
+    def _load_part(self, name: str, part: StatePart) -> str:
         buffer = self.buffer
         segment = buffer.segments.get(name)
         if buffer.copy is not None and segment is not None and buffer.copy.part(name) == part:
             with segment.view(0, part.length) as view:
-                if digest_of(view, self._on_progress) == part.digest:
+                if compute_digest(view, self._on_progress) == part.digest:
                     return "local"
-            self._tried.append(
+            self._failures.append(
                 f"the {name} part in the buffer of rank {self._rank.rank} is corrupted (digest mismatch)"
             )
 
-        segment = self._segment(name, part)
+        segment = self._prepare_segment(name, part)
         with segment.view(0, part.length) as view, self._sources.locks[part.digest]:
-            source = self._fill(name, part, view, segment)
+            source = self._load_from_nearest(name, part, view, segment)
             # From now on other ranks of this host find it here.
-            buffer.places.append(self._services.contents.add(part, segment, self._rank.rank))
+            buffer.locations.append(self._services.part_index.add(part, segment, self._rank.rank))
         return source
 
-    def _segment(self, name: str, part: StatePart) -> Segment:
+    def _prepare_segment(self, name: str, part: StatePart) -> Segment:
         """Return memory of the buffer for the part. The current memory is used if it is large enough."""
         buffer = self.buffer
         segment = buffer.segments.get(name)
-        self._services.contents.remove([location for location in buffer.places if location.segment is segment])
-        buffer.places = [location for location in buffer.places if location.segment is not segment]
+        self._services.part_index.remove([location for location in buffer.locations if location.segment is segment])
+        buffer.locations = [location for location in buffer.locations if location.segment is not segment]
         if segment is not None and segment.capacity >= part.length:
             return segment
 
         if segment is not None:
             del buffer.segments[name]
-            self._services.memory.give_back(segment)
-        if name in buffer.coming and buffer.coming[name].capacity >= part.length:
-            buffer.segments[name] = buffer.coming.pop(name)
+            self._services.memory.free(segment)
+        if name in buffer.pending_segments and buffer.pending_segments[name].capacity >= part.length:
+            buffer.segments[name] = buffer.pending_segments.pop(name)
             return buffer.segments[name]
 
         purpose = f"restoring the {name} part of rank {self._rank.rank}"
-        buffer.segments[name] = self._services.memory.take_touched(part.length, purpose, self._on_progress)
+        buffer.segments[name] = self._services.memory.allocate_populated(part.length, purpose, self._on_progress)
         return buffer.segments[name]
 
-    def _fill(self, name: str, part: StatePart, view: memoryview, segment: Segment) -> str:
-        self._moved += part.length
-        if part.length == 0 or self._from_memory(part, view, segment):
+    def _load_from_nearest(self, name: str, part: StatePart, view: memoryview, segment: Segment) -> str:
+        self._transferred_bytes += part.length
+        if part.length == 0 or self._load_from_memory(part, view, segment):
             return "local"
-        if source := self._from_peers(name, part, view):
+        if source := self._load_from_peers(name, part, view):
             return source
-        if self._from_files(name, part, view):
+        if self._load_from_checkpoint(name, part, view):
             return "durable"
         raise PartMissing(f"no source has the {name} part of the snapshot (digest {part.digest}, {part.length} bytes)")
 
-    def _from_memory(self, part: StatePart, view: memoryview, segment: Segment) -> bool:
-        with self._services.contents.reading(part.digest, but=segment) as location:
+    def _load_from_memory(self, part: StatePart, view: memoryview, segment: Segment) -> bool:
+        with self._services.part_index.open_part(part.digest, exclude=segment) as location:
             if location is None or location.part != part:
                 return False
             with location.segment.view(0, part.length) as source_view:
                 if copy_with_digest(source_view, view, self._on_progress) == part.digest:
                     return True
 
-        self._tried.append(
+        self._failures.append(
             f"snapshot part {part.digest} of rank {location.rank} in this vault is corrupted (digest mismatch)"
         )
-        self._services.contents.remove([location])
-        return self._from_memory(part, view, segment)
+        self._services.part_index.remove([location])
+        return self._load_from_memory(part, view, segment)
 
-    def _from_peers(self, name: str, part: StatePart, view: memoryview) -> str | None:
-        for holder in self._sources.vaults.holders(part.digest):
-            puller = puller_for(self._services, holder.peer.address, holder.port, holder.copy_address, is_copy=False)
+    def _load_from_peers(self, name: str, part: StatePart, view: memoryview) -> str | None:
+        for holder in self._sources.locator.holders(part.digest):
+            puller = create_puller(self._services, holder.peer.address, holder.port, holder.copy_address, is_copy=False)
             try:
                 with puller:
                     self._puller = puller  # before the check, so that ``cancel`` never misses it
@@ -318,7 +334,7 @@ class Fetch:
             except VaultError as error:
                 if not isinstance(error, (PartMissing, DigestMismatch)):
                     self._source_failed = True
-                self._tried.append(f"{holder.peer.node_id}: {error}")
+                self._failures.append(f"{holder.peer.node_id}: {error}")
                 continue
 
             if name != "shared" or self._rank.rank in holder.ranks:
@@ -326,10 +342,10 @@ class Fetch:
             return "replica"
         return None
 
-    def _from_files(self, name: str, part: StatePart, view: memoryview) -> bool:
+    def _load_from_checkpoint(self, name: str, part: StatePart, view: memoryview) -> bool:
         options = self._services.options
         tried = set()
-        for copy in self._sources.files():
+        for copy in self._sources.checkpoint_manifests():
             has_part = copy.part(name) == part and name in copy.has
             if not has_part or options.durable_directory is None or copy in tried:
                 continue
@@ -342,8 +358,8 @@ class Fetch:
                     self._source_failed = True
                 elif isinstance(error, DamagedFile):
                     damaged = vault_events.CheckpointDamaged(**asdict(error.damage))
-                    self._services.loop.call(partial(self._services.emit, damaged))
-                self._tried.append(str(error))
+                    self._services.loop.call_soon(partial(self._services.emit, damaged))
+                self._failures.append(str(error))
                 continue
             return True
         return False

@@ -23,33 +23,33 @@ from pathlib import Path
 import msgspec
 
 from lmres.gemini import vault_events
-from lmres.gemini.memory import PartIndex, SegmentPool, host_room
-from lmres.gemini.protocol.limits import MemoryRoom
+from lmres.gemini.memory import PartIndex, SegmentPool, measure_headroom
+from lmres.gemini.protocol.limits import VaultHeadroom
 from lmres.gemini.protocol.messages import VaultOptions
-from lmres.gemini.vault.copy_rate import CopyRate
+from lmres.gemini.vault.copy_rate import CopyRateLimiter
 from lmres.gemini.vault.core import VaultCore
-from lmres.gemini.vault.reception import Reception, listen
 from lmres.gemini.vault.replication.transfer import PartServer
-from lmres.gemini.vault.services import Services
+from lmres.gemini.vault.server import VaultServer, listen
+from lmres.gemini.vault.services import VaultServices
 from lmres.gemini.wire import unix
-from lmres.gemini.wire.loop import EventLoop, Threads
+from lmres.gemini.wire.loop import EventLoop, LoopExecutor
 from lmres.system.auth import read_secret
-from lmres.system.daemon import MAX_LOG_LINE, begin, log
+from lmres.system.daemon import MAX_LOG_LINE, init_daemon, log
 from lmres.system.listen import listen_on
 from lmres.system.process_memory import below_peak_bytes
 
-_LEAVE_S = 2.0
-_ALONE_S = 4.0
-_SWITCH_S = 0.0005
-_WRITER_S = 1.0  # so that incomplete files can be removed
-_CONNECTING = 4  # a vault has links to the coordinator and to the holders of its copies
-_TOUCHING = 8
-_MOVING = 8  # one for each rank of a usual host
-_WANTED_FILES = 16384
-_PORT_TRIES = 8
+_LEAVE_GROUP_AFTER_S = 2.0
+_ISOLATED_EXIT_AFTER_S = 4.0
+_GIL_SWITCH_INTERVAL_S = 0.0005
+_WRITER_JOIN_TIMEOUT_S = 1.0  # so that incomplete files can be removed
+_CONNECT_THREADS = 4  # a vault has links to the coordinator and to the holders of its copies
+_MAX_PREFAULT_THREADS = 8
+_MAX_DATA_THREADS = 8  # one for each rank of a usual host
+_OPEN_FILE_LIMIT = 16384
+_MAX_PORT_ATTEMPTS = 8
 
 
-def serve(options: VaultOptions, private: socket.socket, path: Path) -> None:
+def serve(options: VaultOptions, unix_listener: socket.socket, path: Path) -> None:
     """Run until the vault is no longer needed. ``path``: the socket's file, which is removed at the end."""
     socket_stat = None
     with contextlib.suppress(OSError):
@@ -62,40 +62,42 @@ def serve(options: VaultOptions, private: socket.socket, path: Path) -> None:
         server.emit(event)
 
     def changed() -> None:
-        core.changed()
+        core.on_changed()
 
-    def measure_memory(held_bytes: int) -> MemoryRoom:
-        workers = services.worker_processes.copy()  # other threads call this too
+    def measure_memory(held_bytes: int) -> VaultHeadroom:
+        workers = services.restored_bytes_by_pid.copy()  # other threads call this too
         below_peaks = [max(0, below_peak_bytes(pid) - restored_bytes) for pid, restored_bytes in workers.items()]
-        return host_room(held_bytes, services.options.memory_limit_fraction, below_peaks)
+        return measure_headroom(held_bytes, services.options.memory_limit_fraction, below_peaks)
 
     loop = EventLoop(log_exception)
     cores = len(os.sched_getaffinity(0))
-    services = Services(
+    services = VaultServices(
         options=options,
         secret=read_secret(options.secret_file),
         loop=loop,
-        connecting=Threads(loop, "connect", _CONNECTING),
+        connect_executor=LoopExecutor(loop, "connect", _CONNECT_THREADS),
         memory=SegmentPool(measure_memory),
-        contents=PartIndex(),
-        hashing=Threads(loop, "hash", max(1, min(_MOVING, cores // 2)), low_priority=True),
-        touching=Threads(loop, "touch", max(2, min(_TOUCHING, cores))),
-        pulling=Threads(loop, "pull", max(4, min(_MOVING, cores // 4)), low_priority=True),
-        restoring=Threads(loop, "restore", 8),
-        restoring_own=Threads(loop, "restore-own", 4),
-        scanning=Threads(loop, "scan", 1),
-        writing=Threads(loop, "write", 3, low_priority=True),  # a job, a removal and a mark
+        part_index=PartIndex(),
+        hash_executor=LoopExecutor(loop, "hash", max(1, min(_MAX_DATA_THREADS, cores // 2)), low_priority=True),
+        prefault_executor=LoopExecutor(loop, "touch", max(2, min(_MAX_PREFAULT_THREADS, cores))),
+        pull_executor=LoopExecutor(loop, "pull", max(4, min(_MAX_DATA_THREADS, cores // 4)), low_priority=True),
+        restore_executor=LoopExecutor(loop, "restore", 8),
+        local_part_executor=LoopExecutor(loop, "restore-own", 4),
+        scan_executor=LoopExecutor(loop, "scan", 1),
+        write_executor=LoopExecutor(loop, "write", 3, low_priority=True),  # a job, a removal and a mark
         emit=emit,
-        changed=changed,
+        notify_changed=changed,
         log=log,
-        copy_rate=CopyRate(options.copy_bytes_per_s),
+        rate_limiter=CopyRateLimiter(options.copy_bytes_per_s),
     )
     control = listen(options.address, options.ports)
-    part_server = _serve_parts(services)
+    part_server = _start_part_server(services)
     core = VaultCore(services, parts_port=part_server.port)
-    server = Reception(services, core, private=private, control=control, parts_port=part_server.port)
+    server = VaultServer(
+        services, core, unix_listener=unix_listener, control_listener=control, parts_port=part_server.port
+    )
 
-    if isinstance(private.getsockname(), str):  # else it has no file from the start
+    if isinstance(unix_listener.getsockname(), str):  # else it has no file from the start
         _listen_on_abstract_address(loop, server, path)
     _start_periodic_checks(services, core, server)
     _host, port, *_ = control.getsockname()
@@ -113,43 +115,45 @@ def serve(options: VaultOptions, private: socket.socket, path: Path) -> None:
     server.close()
     core.close()
     part_server.close()
-    services.writing.join(_WRITER_S)
+    services.write_executor.join(_WRITER_JOIN_TIMEOUT_S)
     log("the vault process is exiting")
 
 
-def _listen_on_abstract_address(loop: EventLoop, reception: Reception, path: Path) -> None:
+def _listen_on_abstract_address(loop: EventLoop, server: VaultServer, path: Path) -> None:
     try:
-        reception.accept_at(unix.listen_without_file(path))
+        server.add_listener(unix.listen_abstract(path))
     except OSError:  # the vault before this one has not ended yet
-        loop.at_tick(lambda: _listen_on_abstract_address(loop, reception, path))
+        loop.call_at_next_tick(lambda: _listen_on_abstract_address(loop, server, path))
 
 
-def _start_periodic_checks(services: Services, core: VaultCore, reception: Reception) -> None:
+def _start_periodic_checks(services: VaultServices, core: VaultCore, server: VaultServer) -> None:
     loop = services.loop
 
     def check_agent() -> None:
-        absent_s = reception.away_s
-        if absent_s > _LEAVE_S:
+        absent_s = server.agent_absent_s
+        if absent_s > _LEAVE_GROUP_AFTER_S:
             core.leave_group()
-        if absent_s > services.options.linger_s or (absent_s > _ALONE_S and not reception.visited):
+        if absent_s > services.options.linger_s or (
+            absent_s > _ISOLATED_EXIT_AFTER_S and not server.has_connected_peers
+        ):
             log(f"no agent for {absent_s:.1f} s; shutting down the vault process")
             loop.stop()
-        loop.at_tick(check_agent)
+        loop.call_at_next_tick(check_agent)
 
     def check_memory() -> None:
-        core.allocator.yield_to_workers()
-        loop.at_tick(check_memory)
+        core.allocator.relieve_memory_pressure()
+        loop.call_at_next_tick(check_memory)
 
     check_agent()
     check_memory()
 
 
-def _serve_parts(services: Services) -> PartServer:
+def _start_part_server(services: VaultServices) -> PartServer:
     """Serve the parts at the vault's address, and at the same port of its address for copies. Raises OSError."""
     options = services.options
     copy_listener = None
     listener = listen(options.address, options.ports)
-    for _ in range(_PORT_TRIES):
+    for _ in range(_MAX_PORT_ATTEMPTS):
         host, port = listener.getsockname()[:2]
         if options.copy_address is None or host in (options.copy_address, "0.0.0.0", "::"):
             break
@@ -162,18 +166,23 @@ def _serve_parts(services: Services) -> PartServer:
             listener = listen(options.address, options.ports)
 
     server = PartServer(
-        services.contents, listener, run_id=options.run_id, secret=services.secret, log=log, rate=services.copy_rate
+        services.part_index,
+        listener,
+        run_id=options.run_id,
+        secret=services.secret,
+        log=log,
+        rate_limiter=services.rate_limiter,
     )
     if copy_listener is not None:
-        server.accept_at(copy_listener)
+        server.add_listener(copy_listener)
     return server
 
 
 def main(argv: list[str]) -> None:
     # The event loop must run soon when it is needed, while the other threads move bytes.
-    sys.setswitchinterval(_SWITCH_S)
+    sys.setswitchinterval(_GIL_SWITCH_INTERVAL_S)
     listener_fd, socket_path, options_json = argv[:3]
-    listener = begin(int(listener_fd), files=_WANTED_FILES)
+    listener = init_daemon(int(listener_fd), max_open_files=_OPEN_FILE_LIMIT)
     try:
         serve(msgspec.json.decode(options_json, type=VaultOptions), listener, Path(socket_path))
     except BaseException:

@@ -5,33 +5,33 @@ from collections.abc import Collection
 
 from lmres.gemini import vault_events
 from lmres.gemini.protocol.coordinator import GroupVerdict
-from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.inventory import SnapshotKey
 from lmres.gemini.protocol.lag import LagMeter
 from lmres.gemini.vault.ranks import LocalRank
-from lmres.gemini.vault.services import Services
+from lmres.gemini.vault.services import VaultServices
 
-_VERIFIED_S = 1.0
+_CERTIFIED_EVENT_INTERVAL_S = 1.0
 
 
 class SnapshotProgress:
     """Sends each event about snapshots once, and measures how far the safe step is behind the training."""
 
-    def __init__(self, services: Services) -> None:
-        self.ever = False
-        """Whether a key was ever safe, restored or found in files here (``inventory.Holdings``)."""
+    def __init__(self, services: VaultServices) -> None:
+        self.ever_had_state = False
+        """Whether a key was ever safe, restored or found in files here (``inventory.SnapshotInventory``)."""
         self.lag = LagMeter()
         self._emit = services.emit
         self._has_reported_safe = False
-        self._verified_s = -_VERIFIED_S
-        self._anchor: Key | None = None
-        self._forced_safe: Key | None = None
+        self._last_certified_event_s = -_CERTIFIED_EVENT_INTERVAL_S
+        self._anchor: SnapshotKey | None = None
+        self._forced_safe: SnapshotKey | None = None
 
-    def follow(self, verdict: GroupVerdict, ranks: Collection[LocalRank]) -> None:
+    def on_verdict(self, verdict: GroupVerdict, ranks: Collection[LocalRank]) -> None:
         """Report what is new in this verdict."""
         newest = max(verdict.verified, default=None)
         now_s = time.monotonic()
-        if newest is not None and self._verified_s + _VERIFIED_S <= now_s:
-            self._verified_s = now_s
+        if newest is not None and self._last_certified_event_s + _CERTIFIED_EVENT_INTERVAL_S <= now_s:
+            self._last_certified_event_s = now_s
             self._emit(vault_events.SnapshotCertified(step=newest.step, origin=newest.origin, checks=["state"]))
 
         anchor = verdict.anchor
@@ -43,14 +43,14 @@ class SnapshotProgress:
         safe = verdict.safe
         if safe is None:
             return
-        self.ever = True
+        self.ever_had_state = True
         # A vault that was started late lacks the earlier keys.
         if not self._has_reported_safe and all(rank.find(safe) is not None for rank in ranks):
             self._has_reported_safe = True
             self._emit(vault_events.FirstSnapshotSafe(step=safe.step))
         self.report_forced(safe, ranks)
 
-    def report_forced(self, safe: Key, ranks: Collection[LocalRank]) -> None:
+    def report_forced(self, safe: SnapshotKey, ranks: Collection[LocalRank]) -> None:
         """Report the safe key if a worker has forced its step."""
         if safe != self._forced_safe and any(rank.forced_step == safe.step for rank in ranks):
             self._forced_safe = safe

@@ -14,28 +14,28 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple, Protocol
 
-from lmres.gemini.memory import PartPlace, Segment, Wish, whole_pages
+from lmres.gemini.memory import BufferRequest, PartLocation, Segment, round_up_to_pages
 from lmres.gemini.protocol import messages
-from lmres.gemini.protocol.budget import RankNeed
+from lmres.gemini.protocol.budget import RankBufferSize
 from lmres.gemini.protocol.buffer_table import (
     BUFFERS_PER_RANK,
     BUFFERS_WITH_ANCHORS,
     Buffer,
     BufferState,
-    grantable,
+    choose_free_buffer,
 )
 from lmres.gemini.protocol.certify import StateDigest
 from lmres.gemini.protocol.coordinator import GroupVerdict
-from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart
-from lmres.gemini.vault.services import Services
+from lmres.gemini.protocol.inventory import PART_NAMES, SnapshotInfo, SnapshotKey, StatePart
+from lmres.gemini.vault.services import VaultServices
 
-_ROUND_ROOM = 1.25  # so that the worker is not told of every small rise
+_TIMEOUT_HEADROOM = 1.25  # so that the worker is not told of every small rise
 
 
-class Worker(Protocol):
+class AttachedWorker(Protocol):
     """The vault's end of a worker's connection. ``awaits``: the worker waits for the snapshot to continue from."""
 
-    awaits: bool
+    awaits_restore: bool
 
     def send(self, message: messages.VaultMessage, fds: tuple[int, ...] = ()) -> None: ...
 
@@ -52,73 +52,73 @@ class RankBuffer(Buffer):
     """A buffer with its memory and its snapshot.
 
     - ``coming``: segments that replace the current ones at the next grant. ``sent``: those that the worker has mapped.
-    - ``allocating``: the parts for which memory is on its way. ``is_usable``: the budget gives this buffer.
+    - ``allocating``: the parts for which memory is on its way. ``is_budgeted``: the budget gives this buffer.
     - ``former_writer``: a worker that has lost its connection while it had the grant.
     - ``unmatched``: the seal and the own part of a snapshot whose shared part no replica has sealed yet.
     - ``is_dropped``: its snapshot was dropped while the digests were being computed.
     """
 
     segments: dict[str, Segment] = field(default_factory=dict)
-    coming: dict[str, Segment] = field(default_factory=dict)
-    sent: dict[str, Segment] = field(default_factory=dict)
+    pending_segments: dict[str, Segment] = field(default_factory=dict)
+    sent_segments: dict[str, Segment] = field(default_factory=dict)
     allocating: set[str] = field(default_factory=set)
-    is_usable: bool = False
-    former_writer: Worker | None = None
-    copy: Copy | None = None
-    print: StateDigest | None = None
-    places: list[PartPlace] = field(default_factory=list)
+    is_budgeted: bool = False
+    former_writer: AttachedWorker | None = None
+    copy: SnapshotInfo | None = None
+    state_digest: StateDigest | None = None
+    locations: list[PartLocation] = field(default_factory=list)
     unmatched: UnmatchedSnapshot | None = None
     is_dropped: bool = False
 
     @property
-    def next(self) -> dict[str, Segment]:
+    def next_segments(self) -> dict[str, Segment]:
         """The memory at the next grant."""
-        return self.segments | self.coming
+        return self.segments | self.pending_segments
 
 
 class RankMemory:
-    """``granted_checksum``: the present grant has asked for a checksum. ``replays``: the last worker that knew it had
+    """``grant_requires_checksum``: the present grant has asked for a checksum. ``replays``: the last worker that knew it had
     modules to replay."""
 
-    def __init__(self, rank: int, services: Services) -> None:
+    def __init__(self, rank: int, services: VaultServices) -> None:
         self.rank = rank
         buffer_count = BUFFERS_WITH_ANCHORS if services.options.anchors else BUFFERS_PER_RANK
         self.buffers = [RankBuffer() for _ in range(buffer_count)]
-        self.worker: Worker | None = None
+        self.worker: AttachedWorker | None = None
         self.is_closed = False
-        self.granted_checksum = False
-        self.replays = True
+        self.grant_requires_checksum = False
+        self.can_replay = True
 
         self._services = services
-        self._asked: messages.Reserve | None = None
-        self._learned = ""  # a digest or checksum that this rank's replicas have had too
+        self._reservation: messages.Reserve | None = None
+        self._replica_digest = ""  # a digest or checksum that this rank's replicas have had too
         self._sizes: dict[str, int] = {}  # of the parts that this rank stores
-        self._has_asked = False  # of the present worker
-        self._reserved = False  # of the present worker
+        self._has_worker_reserved = False  # of the present worker
+        self._is_allocated = False  # of the present worker
         self._wants_checksum = False
-        self._number = 0
-        self._round_s = 0.0  # as the present worker knows it
+        self._grant_number = 0
+        self._sent_timeout_s = 0.0  # as the present worker knows it
 
-    def attach(self, worker: Worker) -> None:
+    def attach(self, worker: AttachedWorker) -> None:
         assert self.worker is None
         self.worker = worker
-        self._round_s = 0.0
+        self._sent_timeout_s = 0.0
         for buffer in self.buffers:
-            buffer.sent = {}
+            buffer.sent_segments = {}
 
     def detach(self, *, dead: bool) -> None:
         """Release the worker. Its unfinished capture is lost, sealed ones stay. ``dead``: its process has ended."""
         worker = self.worker
         self.worker = None
-        self._has_asked = False
-        self._reserved = False
+        self._has_worker_reserved = False
+        self._is_allocated = False
 
-        granted = self.granted
+        granted = self.granted_buffer
         if granted is not None:
             self.clear(granted)
             granted.former_writer = None if dead else worker
 
-    def died(self, worker: Worker) -> None:
+    def on_worker_exited(self, worker: AttachedWorker) -> None:
         """Note that the process of a detached worker has ended."""
         for buffer in self.buffers:
             if buffer.former_writer is worker:
@@ -130,167 +130,173 @@ class RankMemory:
             buffer.former_writer = None
             while buffer.segments:
                 _, segment = buffer.segments.popitem()
-                self._services.memory.give_back(segment)
+                self._services.memory.free(segment)
 
-    def reserve(self, asked: messages.Reserve) -> None:
+    def reserve(self, reservation: messages.Reserve) -> None:
         """Note the sizes that the worker needs. It learns of its memory by its next grant."""
-        self._asked = asked
-        self._has_asked = True
-        if asked.replays is not None:
-            self.replays = asked.replays
+        self._reservation = reservation
+        self._has_worker_reserved = True
+        if reservation.replays is not None:
+            self.can_replay = reservation.replays
         for buffer in self.buffers:
             self.replace_memory(buffer)
 
-    def forget_sizes(self) -> None:
-        self._asked = None
+    def clear_reservation(self) -> None:
+        self._reservation = None
         self._sizes = {}
 
-    def learn(self, digest: str) -> None:
+    def set_replica_digest(self, digest: str) -> None:
         """Note that the replicas of this rank are the ranks for which this digest or checksum is noted too."""
-        self._learned = digest
+        self._replica_digest = digest
 
     @property
-    def content(self) -> Hashable:
+    def content_id(self) -> Hashable:
         """A value that is equal for the ranks that probably have the same shared part."""
-        reservation = self._asked
+        reservation = self._reservation
         if reservation is None or not reservation.layout or not reservation.shared_bytes:
             return self.rank
-        if self._learned:
-            return self._learned
+        if self._replica_digest:
+            return self._replica_digest
         return reservation.layout, reservation.shared_bytes
 
     @property
-    def need(self) -> RankNeed | None:
+    def required_size(self) -> RankBufferSize | None:
         """The size of one buffer, None if no worker of this generation has asked yet."""
-        reservation = self._asked
+        reservation = self._reservation
         if reservation is None:
             return None
-        return RankNeed(
-            shared=whole_pages(reservation.shared_bytes), own=whole_pages(reservation.own_bytes), content=self.content
+        return RankBufferSize(
+            shared_bytes=round_up_to_pages(reservation.shared_bytes),
+            local_bytes=round_up_to_pages(reservation.own_bytes),
+            content_id=self.content_id,
         )
 
     @property
-    def shared_buffers(self) -> int:
+    def shared_buffer_count(self) -> int:
         """How many buffers have memory for a shared part, or are about to."""
-        return sum(1 for buffer in self.buffers if "shared" in buffer.next or "shared" in buffer.allocating)
+        return sum(1 for buffer in self.buffers if "shared" in buffer.next_segments or "shared" in buffer.allocating)
 
-    def fit(self, count: int, verdict: GroupVerdict, *, stores_shared: bool, wants_checksum: bool) -> list[Wish]:
+    def apply_budget(
+        self, buffer_count: int, verdict: GroupVerdict, *, stores_shared: bool, wants_checksum: bool
+    ) -> list[BufferRequest]:
         """Use ``count`` buffers from now on. Free what they do not need, and return the memory that they lack."""
-        need = self.need
+        need = self.required_size
         assert need is not None
         if stores_shared:
-            self._sizes = {"shared": need.shared, "own": need.own}
+            self._sizes = {"shared": need.shared_bytes, "own": need.local_bytes}
         else:
-            self._sizes = {"own": need.own}
+            self._sizes = {"own": need.local_bytes}
         self._wants_checksum = wants_checksum
 
-        def priority(buffer: RankBuffer) -> tuple[bool, bool, Key, int]:
+        def priority(buffer: RankBuffer) -> tuple[bool, bool, SnapshotKey, int]:
             """The safe key comes first, then buffers being written, the newest snapshots, and those with memory."""
             is_safe = buffer.key is not None and buffer.key == verdict.safe
             is_busy = buffer.state in (BufferState.GRANTED, BufferState.FILLED)
-            allocated_parts = len({*buffer.next, *buffer.allocating})
-            return is_safe, is_busy, buffer.key or Key(-1, -1), allocated_parts
+            allocated_parts = len({*buffer.next_segments, *buffer.allocating})
+            return is_safe, is_busy, buffer.key or SnapshotKey(-1, -1), allocated_parts
 
-        usable = sorted(self.buffers, key=priority, reverse=True)[:count]
-        self._use_only(usable, verdict.reusable)
-        if not self._has_asked:
+        usable = sorted(self.buffers, key=priority, reverse=True)[:buffer_count]
+        self._trim_to(usable, verdict.is_reusable)
+        if not self._has_worker_reserved:
             return []
 
         requests = []
         for index, buffer in enumerate(usable):
-            segments = self._serving(buffer, buffer.next)
+            segments = self._usable_segments(buffer, buffer.next_segments)
             for name, size in self._sizes.items():
                 if name in segments or name in buffer.allocating:
                     continue
-                request = Wish(
+                request = BufferRequest(
                     size=size,
-                    what=f"a snapshot buffer for the {name} part of rank {self.rank}",
+                    purpose=f"a snapshot buffer for the {name} part of rank {self.rank}",
                     is_urgent=index < BUFFERS_PER_RANK and buffer.state is BufferState.EMPTY,
                     on_begin=partial(buffer.allocating.add, name),
-                    on_done=partial(self._allocated, buffer, name),
+                    on_done=partial(self._on_allocated, buffer, name),
                 )
                 requests.append(request)
         return requests
 
     @property
-    def is_tidy(self) -> bool:
+    def is_trimmed(self) -> bool:
         """Whether all memory of the buffers is of use."""
-        return all(self._serving(buffer, buffer.segments) == buffer.segments for buffer in self.buffers)
+        return all(self._usable_segments(buffer, buffer.segments) == buffer.segments for buffer in self.buffers)
 
     @property
-    def has_room(self) -> bool:
+    def has_anchor_buffers(self) -> bool:
         """Return whether there is memory for the keys that are kept beside the safe one."""
-        return self._reserved and sum(1 for buffer in self.buffers if buffer.is_usable) >= BUFFERS_WITH_ANCHORS
+        return self._is_allocated and sum(1 for buffer in self.buffers if buffer.is_budgeted) >= BUFFERS_WITH_ANCHORS
 
     def free_empty(self) -> None:
         """Free the memory that holds no snapshot, since this rank has moved to another host."""
-        self._use_only([], lambda _: False)
+        self._trim_to([], lambda _: False)
 
-    def _serving(self, buffer: RankBuffer, segments: dict[str, Segment]) -> dict[str, Segment]:
+    def _usable_segments(self, buffer: RankBuffer, segments: dict[str, Segment]) -> dict[str, Segment]:
         """Return those of these segments that the buffer needs, and that are large enough."""
-        if not buffer.is_usable:
+        if not buffer.is_budgeted:
             return {}
         sizes = self._sizes
         return {
             name: segment for name, segment in segments.items() if name in sizes and segment.capacity >= sizes[name]
         }
 
-    def _use_only(self, usable: list[RankBuffer], reusable: Callable[[Key], bool]) -> None:
+    def _trim_to(self, usable: list[RankBuffer], reusable: Callable[[SnapshotKey], bool]) -> None:
         """Free the memory that these buffers do not need, as soon as its snapshot is not needed either."""
         for buffer in self.buffers:
-            buffer.is_usable = buffer in usable
-            for name in buffer.coming.keys() - self._serving(buffer, buffer.coming):
-                self._services.memory.give_back(buffer.coming.pop(name))
+            buffer.is_budgeted = buffer in usable
+            for name in buffer.pending_segments.keys() - self._usable_segments(buffer, buffer.pending_segments):
+                self._services.memory.free(buffer.pending_segments.pop(name))
 
-            unneeded = buffer.segments.keys() - self._serving(buffer, buffer.segments)
+            unneeded = buffer.segments.keys() - self._usable_segments(buffer, buffer.segments)
             if unneeded and (buffer.state is BufferState.EMPTY or buffer.is_free(reusable)):
                 self.clear(buffer)
                 for name in unneeded:
-                    self._services.memory.give_back(buffer.segments.pop(name))
+                    self._services.memory.free(buffer.segments.pop(name))
 
-    def _allocated(self, buffer: RankBuffer, name: str, segment: Segment | None) -> None:
+    def _on_allocated(self, buffer: RankBuffer, name: str, segment: Segment | None) -> None:
         buffer.allocating.discard(name)
         if segment is None:
             return
         if self.is_closed:
-            self._services.memory.give_back(segment)
+            self._services.memory.free(segment)
         else:
-            buffer.coming[name] = segment
+            buffer.pending_segments[name] = segment
 
-    def offer(self, reusable: Callable[[Key], bool], round_s: float, safe_after_s: float) -> None:
+    def grant_buffer(self, reusable: Callable[[SnapshotKey], bool], timeout_s: float, safe_after_s: float) -> None:
         """Send the worker its memory, and grant it a buffer if one may be overwritten. ``round_s``: for its waits.
         ``safe_after_s``: for its interval."""
-        if self.worker is None or not self._has_asked or not self._sizes:
+        if self.worker is None or not self._has_worker_reserved or not self._sizes:
             return
-        if round_s > self._round_s:
-            self._round_s = _ROUND_ROOM * round_s
-            self.worker.send(messages.RoundLimit(self._round_s))
+        if timeout_s > self._sent_timeout_s:
+            self._sent_timeout_s = _TIMEOUT_HEADROOM * timeout_s
+            self.worker.send(messages.ReplicationTimeout(self._sent_timeout_s))
 
-        if not self._reserved:
+        if not self._is_allocated:
             if any(buffer.allocating for buffer in self.buffers):
                 return
-            self._reserved = True
+            self._is_allocated = True
 
         ready = [index for index in range(len(self.buffers)) if self._send_buffer(index)]
-        index = grantable(self.buffers, reusable, ready)
+        index = choose_free_buffer(self.buffers, reusable, ready)
         if index is None:
             return
 
         buffer = self.buffers[index]
         self.clear(buffer)
-        self._replace_segments(buffer, dict(buffer.sent))
-        buffer.move(BufferState.GRANTED)
-        self._number += 1
-        self.granted_checksum = self._wants_checksum
+        self._replace_segments(buffer, dict(buffer.sent_segments))
+        buffer.transition(BufferState.GRANTED)
+        self._grant_number += 1
+        self.grant_requires_checksum = self._wants_checksum
         stores_shared = "shared" in self._sizes
-        self.worker.send(messages.GrantBuffer(index, self._number, stores_shared, self._wants_checksum, safe_after_s))
+        self.worker.send(
+            messages.GrantBuffer(index, self._grant_number, stores_shared, self._wants_checksum, safe_after_s)
+        )
 
     def _send_buffer(self, index: int) -> bool:
         """Send the memory that the buffer will have at its next grant. Return whether that is all it needs."""
         buffer = self.buffers[index]
-        segments = self._serving(buffer, buffer.next)
-        if self.worker is not None and segments != buffer.sent and buffer.state is not BufferState.GRANTED:
-            buffer.sent = segments
+        segments = self._usable_segments(buffer, buffer.next_segments)
+        if self.worker is not None and segments != buffer.sent_segments and buffer.state is not BufferState.GRANTED:
+            buffer.sent_segments = segments
             sizes = {name: segment.capacity for name, segment in segments.items()}
             message = messages.BufferMemory(
                 buffer=index, shared_bytes=sizes.get("shared", 0), own_bytes=sizes.get("own", 0)
@@ -300,20 +306,20 @@ class RankMemory:
         return segments.keys() == self._sizes.keys()
 
     def _replace_segments(self, buffer: RankBuffer, segments: dict[str, Segment]) -> None:
-        for segment in (*buffer.segments.values(), *buffer.coming.values()):
+        for segment in (*buffer.segments.values(), *buffer.pending_segments.values()):
             if segment not in segments.values():
-                self._services.memory.give_back(segment)
+                self._services.memory.free(segment)
         buffer.segments = segments
-        buffer.coming = {}
+        buffer.pending_segments = {}
 
     @property
-    def granted(self) -> RankBuffer | None:
+    def granted_buffer(self) -> RankBuffer | None:
         return next((buffer for buffer in self.buffers if buffer.state is BufferState.GRANTED), None)
 
-    def buffer_of(self, message: messages.Seal | messages.Discard) -> RankBuffer:
+    def buffer_for(self, message: messages.Seal | messages.Discard) -> RankBuffer:
         """Return the buffer that a message ends the grant of. Raises ValueError."""
-        granted = self.granted
-        if granted is None or message.number != self._number:
+        granted = self.granted_buffer
+        if granted is None or message.number != self._grant_number:
             raise ValueError(
                 f"the worker returned a snapshot buffer that is not granted to it (grant {message.number})"
             )
@@ -321,14 +327,14 @@ class RankMemory:
 
     def clear(self, buffer: RankBuffer) -> None:
         """Empty the buffer and remove its parts from the index."""
-        self._services.contents.remove(buffer.places)
+        self._services.part_index.remove(buffer.locations)
         buffer.copy = None
-        buffer.print = None
+        buffer.state_digest = None
         buffer.unmatched = None
-        buffer.places = []
+        buffer.locations = []
         buffer.is_dropped = False
         if buffer.state is not BufferState.EMPTY:
-            buffer.move(BufferState.EMPTY)
+            buffer.transition(BufferState.EMPTY)
 
     def close(self) -> None:
         self.is_closed = True

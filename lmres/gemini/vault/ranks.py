@@ -13,22 +13,22 @@ from functools import partial
 from typing import NamedTuple
 
 from lmres.gemini import vault_events
-from lmres.gemini.memory import Segment, digest_of
+from lmres.gemini.memory import Segment, compute_digest
 from lmres.gemini.protocol import messages
-from lmres.gemini.protocol.budget import RankNeed
+from lmres.gemini.protocol.budget import RankBufferSize
 from lmres.gemini.protocol.buffer_table import BufferState
-from lmres.gemini.protocol.certify import NOT_FINITE, Replayed, StateDigest
-from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart
+from lmres.gemini.protocol.certify import NOT_FINITE, ReplayResult, StateDigest
+from lmres.gemini.protocol.inventory import PART_NAMES, SnapshotInfo, SnapshotKey, StatePart
 from lmres.gemini.protocol.limits import STEP_HASHES_BYTES
-from lmres.gemini.vault.rank_memory import RankBuffer, RankMemory, UnmatchedSnapshot, Worker
-from lmres.gemini.vault.services import Services
+from lmres.gemini.vault.rank_memory import AttachedWorker, RankBuffer, RankMemory, UnmatchedSnapshot
+from lmres.gemini.vault.services import VaultServices
 
-MAX_REPLAYED = 8
-_QUICK_BYTES = 2 << 20  # hashing so much takes less time than handing it to a thread
+MAX_REPLAY_RESULTS = 8
+_MAX_INLINE_HASH_BYTES = 2 << 20  # hashing so much takes less time than handing it to a thread
 
 
 class _NonFiniteStep(NamedTuple):
-    key: Key
+    key: SnapshotKey
     digest: StateDigest
 
 
@@ -44,7 +44,7 @@ class _RestorePriority(NamedTuple):
 class LocalRank:
     """A local rank, in the event loop. ``on_sealed`` gets each sealed snapshot."""
 
-    def __init__(self, rank: int, services: Services, *, on_sealed: Callable[[Copy], None]) -> None:
+    def __init__(self, rank: int, services: VaultServices, *, on_sealed: Callable[[SnapshotInfo], None]) -> None:
         self.rank = rank
         self._services = services
         self._on_sealed = on_sealed
@@ -53,29 +53,29 @@ class LocalRank:
         self._step_hashes = Segment(STEP_HASHES_BYTES, name="lmres-hashes")
         self._generation = 0
         self._topology = ""
-        self._history = 0
+        self._lineage = 0
         self.last_step = -1
         self.forced_step = -1
         self.extra_step = 0
-        """See ``messages.Missed``."""
-        self.restoring = False
-        self.replayed: tuple[Replayed, ...] = ()
+        """See ``messages.CaptureMissed``."""
+        self.is_restoring = False
+        self.replay_results: tuple[ReplayResult, ...] = ()
         """The last few replays."""
-        self.pace = messages.Pace()
+        self.intervals = messages.IntervalRequest()
         """The worker's last message about capture intervals and the cost of protection."""
         self._not_finite: _NonFiniteStep | None = None
         self._has_recovered = False
         """Whether a snapshot was sealed after ``_not_finite``."""
         self.not_finite_step: int | None = None
         """The first step since the last snapshot whose parameters are not finite, if the run trains on."""
-        self.is_calm = True
-        self._to_hash: deque[tuple[RankBuffer, Key, messages.Seal]] = deque()  # a thread is at the first one
+        self.is_loss_stable = True
+        self._hash_queue: deque[tuple[RankBuffer, SnapshotKey, messages.Seal]] = deque()  # a thread is at the first one
 
     @property
-    def worker(self) -> Worker | None:
+    def worker(self) -> AttachedWorker | None:
         return self.memory.worker
 
-    def attach(self, worker: Worker, generation: int) -> None:
+    def attach(self, worker: AttachedWorker, generation: int) -> None:
         self.memory.attach(worker)
         self._generation = generation
         worker.send(messages.WorkerWelcome(pid=os.getpid()), (self._step_hashes.fd,))
@@ -88,32 +88,32 @@ class LocalRank:
 
     def seal(self, message: messages.Seal) -> None:
         """Accept a buffer that the worker has filled. Raises ValueError if the message does not fit the grant."""
-        buffer = self.memory.buffer_of(message)
+        buffer = self.memory.buffer_for(message)
         for name, segment in buffer.segments.items():
             length = getattr(message, f"{name}_length")
             if length > segment.capacity:
                 raise ValueError(
                     f"the {name} part has {length} bytes, but its snapshot buffer holds only {segment.capacity}"
                 )
-        if self.memory.granted_checksum and not message.checksum:
+        if self.memory.grant_requires_checksum and not message.checksum:
             raise ValueError(f"the snapshot of step {message.step} has no checksum, but the vault requested one")
 
-        key = Key(message.step, self._generation)
+        key = SnapshotKey(message.step, self._generation)
         if key.step <= self.last_step or self.find(key) is not None:
             self._services.log(f"rank {self.rank}: dropping a duplicate or out-of-order snapshot of {key}")
             self.memory.clear(buffer)
             return
 
         self.last_step = key.step
-        self.is_calm = message.is_calm
+        self.is_loss_stable = message.is_calm
         self._has_recovered = True
         self.not_finite_step = None
-        buffer.move(BufferState.FILLED, key)
-        self._to_hash.append((buffer, key, message))
-        if len(self._to_hash) == 1:
-            self._hash_first()
+        buffer.transition(BufferState.FILLED, key)
+        self._hash_queue.append((buffer, key, message))
+        if len(self._hash_queue) == 1:
+            self._hash_next()
 
-    def report_not_finite(self, message: messages.StepNotFinite) -> None:
+    def record_not_finite(self, message: messages.StepNotFinite) -> None:
         """Note that a step has no snapshot because its parameters are not finite.
 
         Only the first such step since the last snapshot matters.
@@ -121,16 +121,16 @@ class LocalRank:
         if self._not_finite is None or self._has_recovered:
             self._has_recovered = False
             digest = StateDigest(layout=message.layout, digest=NOT_FINITE, finite=False)
-            self._not_finite = _NonFiniteStep(Key(message.step, self._generation), digest)
+            self._not_finite = _NonFiniteStep(SnapshotKey(message.step, self._generation), digest)
         if message.trains_on and self.not_finite_step is None:
             self.not_finite_step = message.step
 
-    def replay(self, result: Replayed) -> None:
-        self.replayed = (*self.replayed, result)[-MAX_REPLAYED:]
+    def record_replay(self, result: ReplayResult) -> None:
+        self.replay_results = (*self.replay_results, result)[-MAX_REPLAY_RESULTS:]
 
-    def withdraw(self, step: int, *, safe: Key | None) -> Copy | None:
+    def withdraw(self, step: int, *, safe: SnapshotKey | None) -> SnapshotInfo | None:
         """Withdraw the snapshot of this step. Return it marked as not finite, or None if it was not sealed."""
-        key = Key(step, self._generation)
+        key = SnapshotKey(step, self._generation)
         buffer = self.find(key)
         if buffer is None or buffer.copy is None:
             self.drop(key)
@@ -143,62 +143,64 @@ class LocalRank:
             self.drop(key)
         return copy
 
-    def set_pace(self, pace: messages.Pace) -> bool:
+    def set_intervals(self, intervals: messages.IntervalRequest) -> bool:
         """Note the worker's intervals. Return whether it asks for other ones than before."""
-        previous = self.pace.choice
-        self.pace = pace
-        return (previous.steps, previous.replay_steps) != (pace.choice.steps, pace.choice.replay_steps)
+        previous = self.intervals.choice
+        self.intervals = intervals
+        return (previous.steps, previous.replay_steps) != (intervals.choice.steps, intervals.choice.replay_steps)
 
     def force(self, step: int) -> None:
         self.forced_step = step
         self.skip_before(step)
 
-    def missed(self, message: messages.Missed) -> None:
+    def record_missed_capture(self, message: messages.CaptureMissed) -> None:
         self.extra_step = max(self.extra_step, message.extra_step)
         self.skip_before(message.step)
 
-    def find(self, key: Key) -> RankBuffer | None:
+    def find(self, key: SnapshotKey) -> RankBuffer | None:
         """Return the buffer in which this key is filled or sealed."""
         return next((buffer for buffer in self.buffers if buffer.key == key), None)
 
     @property
-    def sealed_keys(self) -> list[Key]:
+    def sealed_keys(self) -> list[SnapshotKey]:
         return [buffer.key for buffer in self.buffers if buffer.key and buffer.state is BufferState.SEALED]
 
     @property
-    def likely_need(self) -> RankNeed | None:
+    def estimated_size(self) -> RankBufferSize | None:
         """The size of one buffer, by the newest snapshot if no worker has asked yet."""
-        copy = max(self.copies(), key=lambda copy: copy.key, default=None)
-        if self.memory.need is not None or copy is None:
-            return self.memory.need
-        return RankNeed(shared=copy.shared.length, own=copy.own.length, content=copy.shared.digest)
+        copy = max(self.snapshots(), key=lambda copy: copy.key, default=None)
+        if self.memory.required_size is not None or copy is None:
+            return self.memory.required_size
+        return RankBufferSize(
+            shared_bytes=copy.shared.length, local_bytes=copy.own.length, content_id=copy.shared.digest
+        )
 
-    def copies(self) -> list[Copy]:
+    def snapshots(self) -> list[SnapshotInfo]:
         """Return the sealed snapshots. One whose shared part a replica has stored may have lost that part."""
         snapshots = []
         for buffer in self.buffers:
             copy = buffer.copy
             if copy is None:
                 continue
-            if not self._services.contents.has(copy.shared):
+            if not self._services.part_index.has(copy.shared):
                 copy = replace(copy, has=("own",))
             snapshots.append(copy)
         return snapshots
 
-    def stored(self, key: Key) -> tuple[StatePart, str] | None:
+    def stored_shared_part(self, key: SnapshotKey) -> tuple[StatePart, str] | None:
         """Return the shared part of this key and its checksum, if it is sealed in this rank's memory."""
         buffer = self.find(key)
-        if buffer is None or buffer.copy is None or buffer.print is None or "shared" not in buffer.segments:
+        if buffer is None or buffer.copy is None or buffer.state_digest is None or "shared" not in buffer.segments:
             return None
-        return buffer.copy.shared, buffer.print.checksum
+        return buffer.copy.shared, buffer.state_digest.checksum
 
-    def unmatched(self) -> dict[Key, str]:
+    def unmatched_checksums(self) -> dict[SnapshotKey, str]:
         """Return the checksums of the snapshots that wait for a replica's shared part."""
         return {
             buffer.key: buffer.unmatched.seal.checksum for buffer in self.buffers if buffer.key and buffer.unmatched
         }
 
-    def match(self, key: Key, shared: StatePart) -> None:
+    def seal_with_shared_part(self, key: SnapshotKey, shared: StatePart) -> None:
         """Seal an unmatched snapshot with the shared part of a replica."""
         buffer = self.find(key)
         assert buffer is not None and buffer.unmatched is not None
@@ -207,45 +209,47 @@ class LocalRank:
         self._seal(buffer, key, message, shared=shared, own=own)
 
     @property
-    def digested(self) -> frozenset[Key]:
+    def digested_keys(self) -> frozenset[SnapshotKey]:
         """The keys for which this rank has a digest or a checksum, or will never have one that is finite."""
-        keys = [*self.sealed_keys, *self.unmatched()]
+        keys = [*self.sealed_keys, *self.unmatched_checksums()]
         if self._not_finite is not None:
             keys.append(self._not_finite.key)
         return frozenset(keys)
 
-    def prints(self, since: Key | None, complete: Collection[Key]) -> dict[Key, StateDigest]:
+    def state_digests(
+        self, since: SnapshotKey | None, complete: Collection[SnapshotKey]
+    ) -> dict[SnapshotKey, StateDigest]:
         """Return the digests of shared parts from this key on. Ranks without a shared part have none.
 
         ``complete``: the keys of which no more shared parts will be sealed here.
         """
-        digests: dict[Key, StateDigest] = {}
+        digests: dict[SnapshotKey, StateDigest] = {}
         if self._not_finite is not None and self._not_finite.key.origin == self._generation:
             digests[self._not_finite.key] = self._not_finite.digest
 
         for buffer in self.buffers:
             copy = buffer.copy
             if buffer.unmatched and buffer.key and buffer.key in complete:
-                digests.setdefault(buffer.key, _print(buffer.unmatched.seal, ""))
-            elif buffer.print and copy and copy.shared.length and (since is None or copy.key >= since):
-                digests[copy.key] = buffer.print
+                digests.setdefault(buffer.key, _state_digest(buffer.unmatched.seal, ""))
+            elif buffer.state_digest and copy and copy.shared.length and (since is None or copy.key >= since):
+                digests[copy.key] = buffer.state_digest
         return digests
 
-    def verified(self, keys: Collection[Key]) -> None:
+    def mark_certified(self, keys: Collection[SnapshotKey]) -> None:
         """Mark the snapshots of these keys as verified by the group."""
         for buffer in self.buffers:
             if buffer.copy is not None and buffer.copy.key in keys:
                 buffer.copy = replace(buffer.copy, trust="verified")
 
     @property
-    def busy(self) -> bool:
+    def is_hashing(self) -> bool:
         """Return whether digests are being computed."""
-        return bool(self._to_hash)
+        return bool(self._hash_queue)
 
-    def drop(self, key: Key) -> None:
+    def drop(self, key: SnapshotKey) -> None:
         self.drop_except(lambda other: other != key)
 
-    def drop_except(self, keep: Callable[[Key], bool]) -> None:
+    def drop_except(self, keep: Callable[[SnapshotKey], bool]) -> None:
         """Drop every snapshot whose key is not to be kept."""
         for buffer in self.buffers:
             if buffer.key is None or keep(buffer.key):
@@ -255,14 +259,14 @@ class LocalRank:
             else:
                 self.memory.clear(buffer)
 
-    def has_shared_memory_for(self, key: Key) -> bool:
+    def has_shared_buffer_for(self, key: SnapshotKey) -> bool:
         """Return whether a restore would load this key into a buffer that has memory for a shared part."""
         buffer = self.find(key)
         if buffer is None:
-            return bool(self.memory.shared_buffers)
-        return "shared" in buffer.next
+            return bool(self.memory.shared_buffer_count)
+        return "shared" in buffer.next_segments
 
-    def begin_restore(self, key: Key, wanted: Sequence[Copy]) -> RankBuffer:
+    def begin_restore(self, key: SnapshotKey, manifests: Sequence[SnapshotInfo]) -> RankBuffer:
         """Return the buffer for a snapshot: the one that has most parts of it, otherwise the least useful with memory.
 
         ``wanted``: the descriptions of the snapshot. The buffers are left to a thread until ``end_restore``.
@@ -271,11 +275,11 @@ class LocalRank:
         def priority(buffer: RankBuffer) -> _RestorePriority:
             copy = buffer.copy
             if copy is None:
-                return _RestorePriority(allocated_parts=len(buffer.next), is_empty=True)
+                return _RestorePriority(allocated_parts=len(buffer.next_segments), is_empty=True)
             if copy.key == key:
                 return _RestorePriority(has_key=True)
-            matching_parts = max((_count_matching_parts(copy, manifest) for manifest in wanted), default=0)
-            return _RestorePriority(matching_parts=matching_parts, allocated_parts=len(buffer.next))
+            matching_parts = max((_count_matching_parts(copy, manifest) for manifest in manifests), default=0)
+            return _RestorePriority(matching_parts=matching_parts, allocated_parts=len(buffer.next_segments))
 
         candidates = [buffer for buffer in self.buffers if buffer.former_writer is None]
         if not candidates:
@@ -286,35 +290,35 @@ class LocalRank:
         best_priority = priority(best)
         if not best_priority.has_key and best_priority.matching_parts == 0:
             self.memory.clear(best)
-        self.restoring = True
+        self.is_restoring = True
         return best
 
     def end_restore(self) -> None:
-        self.restoring = False
+        self.is_restoring = False
 
-    def put(self, buffer: RankBuffer, copy: Copy) -> None:
+    def register_restored(self, buffer: RankBuffer, copy: SnapshotInfo) -> None:
         """Register a complete snapshot whose parts are in the buffer's memory."""
         if buffer.state is not BufferState.SEALED or buffer.key != copy.key:
             self.memory.clear(buffer)
-            buffer.move(BufferState.SEALED, copy.key)
+            buffer.transition(BufferState.SEALED, copy.key)
         self._publish(buffer, copy, StateDigest(layout="", digest=copy.shared.digest, finite=copy.finite))
-        self.memory.learn(copy.shared.digest)
+        self.memory.set_replica_digest(copy.shared.digest)
 
-    def begin(self, generation: int, safe: Key | None, topology: str, history: int) -> None:
+    def begin_generation(self, generation: int, safe: SnapshotKey | None, topology: str, lineage: int) -> None:
         """Start a generation. Its steps count from the restored key."""
         self._generation = generation
         self._topology = topology
-        self._history = history
-        self.replayed = ()
+        self._lineage = lineage
+        self.replay_results = ()
         self._not_finite = None
-        self.pace = messages.Pace()
+        self.intervals = messages.IntervalRequest()
         self.forced_step = -1
         self.extra_step = 0
         self.not_finite_step = None
 
-        self.memory.forget_sizes()
+        self.memory.clear_reservation()
         if safe is None:
-            self.memory.learn("")
+            self.memory.set_replica_digest("")
             self.last_step = -1
         else:
             self.last_step = safe.step
@@ -332,8 +336,8 @@ class LocalRank:
         self.memory.close()
         self._step_hashes.close()
 
-    def _hash_first(self) -> None:
-        buffer, _, message = self._to_hash[0]
+    def _hash_next(self) -> None:
+        buffer, _, message = self._hash_queue[0]
         segments = dict(buffer.segments)
         acquired = [segment for segment in segments.values() if segment.acquire()]
 
@@ -341,17 +345,17 @@ class LocalRank:
             parts = {}
             for name, segment in segments.items():
                 with segment.view(0, getattr(message, f"{name}_length")) as view:
-                    parts[name] = StatePart(digest=digest_of(view), length=len(view))
+                    parts[name] = StatePart(digest=compute_digest(view), length=len(view))
             return parts
 
-        is_small = message.shared_length + message.own_length <= _QUICK_BYTES
-        self._services.hashing.run(compute_digests, partial(self._hashed, acquired), is_quick=is_small)
+        is_small = message.shared_length + message.own_length <= _MAX_INLINE_HASH_BYTES
+        self._services.hash_executor.run(compute_digests, partial(self._on_hashed, acquired), inline=is_small)
 
-    def _hashed(self, kept: list[Segment], parts: dict[str, StatePart] | None, error: Exception | None) -> None:
-        buffer, key, message = self._to_hash.popleft()
-        if self._to_hash:
-            self._hash_first()
-        for segment in kept:
+    def _on_hashed(self, acquired: list[Segment], parts: dict[str, StatePart] | None, error: Exception | None) -> None:
+        buffer, key, message = self._hash_queue.popleft()
+        if self._hash_queue:
+            self._hash_next()
+        for segment in acquired:
             segment.release()
 
         if parts is None or buffer.is_dropped or self.memory.is_closed:
@@ -363,10 +367,12 @@ class LocalRank:
             self._seal(buffer, key, message, shared=parts["shared"], own=parts["own"])
         else:
             buffer.unmatched = UnmatchedSnapshot(message, parts["own"])
-        self._services.changed()
+        self._services.notify_changed()
 
-    def _seal(self, buffer: RankBuffer, key: Key, message: messages.Seal, *, shared: StatePart, own: StatePart) -> None:
-        copy = Copy(
+    def _seal(
+        self, buffer: RankBuffer, key: SnapshotKey, message: messages.Seal, *, shared: StatePart, own: StatePart
+    ) -> None:
+        copy = SnapshotInfo(
             rank=self.rank,
             step=key.step,
             origin=key.origin,
@@ -377,25 +383,27 @@ class LocalRank:
             finite=message.finite,
             trust="unverified",
             topology=message.topology or self._topology,
-            history=self._history,
+            history=self._lineage,
         )
-        buffer.move(BufferState.SEALED, key)
-        self._publish(buffer, copy, _print(message, shared.digest))
+        buffer.transition(BufferState.SEALED, key)
+        self._publish(buffer, copy, _state_digest(message, shared.digest))
         self._on_sealed(copy)
 
-    def _publish(self, buffer: RankBuffer, copy: Copy, digest: StateDigest) -> None:
-        contents = self._services.contents
-        contents.remove(buffer.places)
+    def _publish(self, buffer: RankBuffer, copy: SnapshotInfo, digest: StateDigest) -> None:
+        contents = self._services.part_index
+        contents.remove(buffer.locations)
         buffer.copy = copy
-        buffer.print = digest
-        buffer.places = [contents.add(copy.part(name), segment, self.rank) for name, segment in buffer.segments.items()]
+        buffer.state_digest = digest
+        buffer.locations = [
+            contents.add(copy.part(name), segment, self.rank) for name, segment in buffer.segments.items()
+        ]
 
 
-def _count_matching_parts(first: Copy, second: Copy) -> int:
+def _count_matching_parts(first: SnapshotInfo, second: SnapshotInfo) -> int:
     return sum(1 for name, part in second.parts() if first.part(name) == part)
 
 
-def _print(message: messages.Seal, digest: str) -> StateDigest:
+def _state_digest(message: messages.Seal, digest: str) -> StateDigest:
     finite = message.finite and message.all_finite
     return StateDigest(
         layout=message.layout,

@@ -20,88 +20,90 @@ from typing import TypeAlias
 from lmres.errors import StateError, VaultError
 from lmres.gemini.memory import MemoryRefused, Segment
 from lmres.gemini.protocol import messages
-from lmres.gemini.protocol.inventory import Copy
-from lmres.gemini.protocol.messages import Prepare
-from lmres.gemini.vault.fetch import Fetch, Fetched, PartSources
+from lmres.gemini.protocol.inventory import SnapshotInfo
+from lmres.gemini.protocol.messages import RestoreRequest
+from lmres.gemini.vault.fetch import FetchedSnapshot, PartSources, SnapshotFetcher
 from lmres.gemini.vault.rank_memory import RankBuffer
 from lmres.gemini.vault.ranks import LocalRank
-from lmres.gemini.vault.services import Services
+from lmres.gemini.vault.services import VaultServices
 
-MEMORY_S = 10.0
+MEMORY_TIMEOUT_S = 10.0
 """How long a restore waits for memory."""
 _MEMORY_POLL_S = 0.1
-_PROGRESS_S = 1.0
+_PROGRESS_INTERVAL_S = 1.0
 _POLL_S = 0.005
 
 
 @dataclass(slots=True)
-class _Pending:
-    """A load that has not ended. ``fetch``: None while it waits. ``memory_until_s``: how long it may lack memory."""
+class _PendingLoad:
+    """A load that has not ended. ``fetch``: None while it waits. ``memory_deadline_s``: how long it may lack memory."""
 
-    fetch: Fetch | None = None
-    memory_until_s: float | None = None
+    fetcher: SnapshotFetcher | None = None
+    memory_deadline_s: float | None = None
 
 
-_Failed: TypeAlias = messages.SnapshotNotFound | messages.ClientRefused
+_FailedLoad: TypeAlias = messages.SnapshotNotFound | messages.ClientRefused
 """The answer to the worker: the snapshot is damaged or lost, or else a later attempt may work."""
 
 
 @dataclass(eq=False)
-class Restoration:
+class RestoreJob:
     """Loads the snapshots for one request, in the event loop. ``ranks``: those into which they are loaded."""
 
-    services: Services
-    prepare: Prepare
+    services: VaultServices
+    request: RestoreRequest
     donors: Mapping[LocalRank, LocalRank]
     """For each local rank, the rank into which its snapshot is loaded; as a rule itself."""
     _: KW_ONLY
     backups: Sequence[LocalRank]
-    listed: Sequence[Copy]
+    listed: Sequence[SnapshotInfo]
     """The snapshots in files, as they were last listed."""
-    is_held: Callable[[], bool]
+    is_blocked: Callable[[], bool]
     """Returns whether the buffers must not be written to yet."""
-    make_room: Callable[[], None]
-    done: Callable[[LocalRank, Fetched | None, str], None]
+    free_memory: Callable[[], None]
+    on_done: Callable[[LocalRank, FetchedSnapshot | None, str], None]
     """Gets each rank with the loaded snapshot, or with the reason it failed."""
 
     def __post_init__(self) -> None:
         self.ranks = list(dict.fromkeys([*self.donors.values(), *self.backups]))
-        self.prepare = replace(self.prepare, ranks=tuple(rank.rank for rank in self.ranks))
-        local_snapshots = [copy for rank in self.ranks for copy in rank.copies()]
-        self._sources = PartSources(self.services, self.prepare, local_snapshots, self.listed)
-        self._loads: dict[int, _Pending | Fetched | _Failed] = {}  # by rank
-        self._with_memory = {rank.rank for rank in self.donors.values() if rank.has_shared_memory_for(self.prepare.key)}
+        self.request = replace(self.request, ranks=tuple(rank.rank for rank in self.ranks))
+        local_snapshots = [copy for rank in self.ranks for copy in rank.snapshots()]
+        self._sources = PartSources(self.services, self.request, local_snapshots, self.listed)
+        self._loads: dict[int, _PendingLoad | FetchedSnapshot | _FailedLoad] = {}  # by rank
+        self._ranks_with_shared_buffer = {
+            rank.rank for rank in self.donors.values() if rank.has_shared_buffer_for(self.request.key)
+        }
         self._is_cancelled = False
 
-        if not self.prepare.on_demand:
-            for rank in sorted(self.ranks, key=lambda rank: rank.rank not in self._with_memory):
+        if not self.request.on_demand:
+            for rank in sorted(self.ranks, key=lambda rank: rank.rank not in self._ranks_with_shared_buffer):
                 self._load(rank)
 
     def cancel(self) -> None:
         """Stop loading, since another generation has begun."""
         self._is_cancelled = True
         for load in self._loads.values():
-            if isinstance(load, _Pending) and load.fetch is not None:
-                load.fetch.cancel()
+            if isinstance(load, _PendingLoad) and load.fetcher is not None:
+                load.fetcher.cancel()
 
-    def begin(self, rank: LocalRank) -> None:
+    def start(self, rank: LocalRank) -> None:
         """Start to load the snapshot for this local rank, unless that has already started."""
         self._load(self.donors.get(rank, rank))
 
-    def running(self, rank: LocalRank) -> bool:
+    def is_loading(self, rank: LocalRank) -> bool:
         return self._is_pending(self.donors.get(rank, rank).rank)
 
-    def answer(self, rank: LocalRank) -> tuple[messages.VaultMessage, tuple[int, ...]] | None:
+    def answer_for(self, rank: LocalRank) -> tuple[messages.VaultMessage, tuple[int, ...]] | None:
         """Return the answer for a worker of this rank, or None while it is not known."""
         donor = self.donors.get(rank, rank)
-        old_group = self.prepare.old
+        old_group = self.request.old
         result = self._loads.get(donor.rank)
-        if result is None or isinstance(result, _Pending):
+        if result is None or isinstance(result, _PendingLoad):
             return None
-        if not isinstance(result, Fetched):
+        if not isinstance(result, FetchedSnapshot):
             return result, ()
         if result.shared.is_closed:
-            return messages.ClientRefused(f"the shared part of {self.prepare.key} is no longer in this vault"), ()
+            return messages.ClientRefused(f"the shared part of {self.request.key} is no longer in this vault"), ()
 
         copy = result.copy
         message = messages.SnapshotFound(
@@ -115,44 +117,46 @@ class Restoration:
         )
         return message, (result.shared.fd, result.own.fd)
 
-    def send_own_part(self, rank: LocalRank) -> None:
+    def send_local_part(self, rank: LocalRank) -> None:
         """Send the waiting worker a copy of the own part, with which it can run its set-up meanwhile."""
 
-        def send(result: tuple[Copy, Segment] | None, _: Exception | None) -> None:  # the load reports what is wrong
+        def send(
+            result: tuple[SnapshotInfo, Segment] | None, _: Exception | None
+        ) -> None:  # the load reports what is wrong
             if result is not None:
                 copy, segment = result
-                if rank.worker is not None and rank.worker.awaits and not self._is_cancelled:
+                if rank.worker is not None and rank.worker.awaits_restore and not self._is_cancelled:
                     size = copy.shared.length + copy.own.length
                     rank.worker.send(messages.OwnPartFound(copy.key, size, copy.own.length), (segment.fd,))
                 segment.close()
 
-        if self.prepare.old is None:
-            fetch = Fetch(self.services, rank, self._sources, RankBuffer())
-            self.services.restoring_own.run(fetch.own_part, send)
+        if self.request.old is None:
+            fetch = SnapshotFetcher(self.services, rank, self._sources, RankBuffer())
+            self.services.local_part_executor.run(fetch.fetch_local_part, send)
 
     def _is_pending(self, number: int) -> bool:
-        return isinstance(self._loads.get(number), _Pending)
+        return isinstance(self._loads.get(number), _PendingLoad)
 
     def _load(self, rank: LocalRank) -> None:
         if rank.rank not in self._loads:
             if not any(map(self._is_pending, self._loads)):
-                self.services.loop.after(_PROGRESS_S, self._tell)
-            load = _Pending()
+                self.services.loop.call_later(_PROGRESS_INTERVAL_S, self._report_progress)
+            load = _PendingLoad()
             self._loads[rank.rank] = load
-            self._when_idle(rank, load)
+            self._start_when_idle(rank, load)
 
-    def _tell(self) -> None:
+    def _report_progress(self) -> None:
         """Tell the waiting workers of any progress. Digests and files that hold up the restore end by themselves."""
         if self._is_cancelled or not any(map(self._is_pending, self._loads)):
             return
-        if self._sources.progress.is_set() or self.is_held() or any(rank.busy for rank in self.ranks):
+        if self._sources.progress.is_set() or self.is_blocked() or any(rank.is_hashing for rank in self.ranks):
             self._sources.progress.clear()
             for rank in self.donors:
-                if rank.worker is not None and rank.worker.awaits:
+                if rank.worker is not None and rank.worker.awaits_restore:
                     rank.worker.send(messages.Loading())
-        self.services.loop.after(_PROGRESS_S, self._tell)
+        self.services.loop.call_later(_PROGRESS_INTERVAL_S, self._report_progress)
 
-    def _when_idle(self, rank: LocalRank, load: _Pending) -> None:
+    def _start_when_idle(self, rank: LocalRank, load: _PendingLoad) -> None:
         """Start when the rank is idle: computing digests or an earlier restore may still use its buffers.
 
         A rank without memory for its shared part starts after the others, since one of them may have that part.
@@ -160,37 +164,44 @@ class Restoration:
         if self._is_cancelled:
             return
         if rank.memory.is_closed:
-            self._loads[rank.rank] = messages.ClientRefused(f"{self.prepare.key} is no longer in this vault")
+            self._loads[rank.rank] = messages.ClientRefused(f"{self.request.key} is no longer in this vault")
             return
 
-        if rank.busy or rank.restoring or self._waits_for_other_ranks(rank) or self.is_held():
-            self.services.loop.after(_POLL_S, partial(self._when_idle, rank, load))
+        if rank.is_hashing or rank.is_restoring or self._waits_for_other_ranks(rank) or self.is_blocked():
+            self.services.loop.call_later(_POLL_S, partial(self._start_when_idle, rank, load))
             return
 
-        load.fetch = Fetch(self.services, rank, self._sources)
-        self.services.restoring.run(load.fetch.run, partial(self._finish, rank, load, load.fetch.buffer))
+        load.fetcher = SnapshotFetcher(self.services, rank, self._sources)
+        self.services.restore_executor.run(load.fetcher.run, partial(self._on_fetched, rank, load, load.fetcher.buffer))
 
     def _waits_for_other_ranks(self, rank: LocalRank) -> bool:
-        if rank.rank not in self._with_memory and any(map(self._is_pending, self._with_memory)):
+        if rank.rank not in self._ranks_with_shared_buffer and any(
+            map(self._is_pending, self._ranks_with_shared_buffer)
+        ):
             return True
-        return rank in self.backups and any(map(self.running, self.donors))
+        return rank in self.backups and any(map(self.is_loading, self.donors))
 
-    def _finish(
-        self, rank: LocalRank, load: _Pending, buffer: RankBuffer, fetched: Fetched | None, error: Exception | None
+    def _on_fetched(
+        self,
+        rank: LocalRank,
+        load: _PendingLoad,
+        buffer: RankBuffer,
+        fetched: FetchedSnapshot | None,
+        error: Exception | None,
     ) -> None:
         rank.end_restore()
-        load.fetch = None
-        had_key = buffer.key == self.prepare.key
+        load.fetcher = None
+        had_key = buffer.key == self.request.key
         if self._is_cancelled:
             del self._loads[rank.rank]
-            if fetched is None or fetched.moved or not had_key:
+            if fetched is None or fetched.transferred_bytes or not had_key:
                 rank.memory.clear(buffer)  # else it was only checked, and the next restore may need it
             return
 
         if fetched is not None:
-            rank.put(buffer, fetched.copy)
+            rank.register_restored(buffer, fetched.copy)
             self._loads[rank.rank] = fetched
-            self.done(rank, fetched, "")
+            self.on_done(rank, fetched, "")
             return
 
         lacks_memory = isinstance(error, MemoryRefused)
@@ -198,24 +209,24 @@ class Restoration:
             rank.memory.clear(buffer)
         loop = self.services.loop
         if lacks_memory and rank not in self.backups:
-            if load.memory_until_s is None:
-                load.memory_until_s = loop.attended_s + MEMORY_S
-            if loop.attended_s < load.memory_until_s:
-                self.make_room()
-                loop.after(_MEMORY_POLL_S, partial(self._when_idle, rank, load))
+            if load.memory_deadline_s is None:
+                load.memory_deadline_s = loop.active_time_s + MEMORY_TIMEOUT_S
+            if loop.active_time_s < load.memory_deadline_s:
+                self.free_memory()
+                loop.call_later(_MEMORY_POLL_S, partial(self._start_when_idle, rank, load))
                 return
 
         self._record_failure(rank, error)
 
     def _record_failure(self, rank: LocalRank, error: Exception | None) -> None:
         if isinstance(error, VaultError):
-            reason = f"{self.prepare.key}: {error}"
+            reason = f"{self.request.key}: {error}"
         else:
-            reason = f"{self.prepare.key}: rank {rank.rank} could not be restored: {error!r}"
+            reason = f"{self.request.key}: rank {rank.rank} could not be restored: {error!r}"
 
         is_transient = isinstance(error, VaultError) and not isinstance(error, StateError)
         if is_transient:
             self._loads[rank.rank] = messages.ClientRefused(reason)
         else:
             self._loads[rank.rank] = messages.SnapshotNotFound(reason)
-        self.done(rank, None, reason)
+        self.on_done(rank, None, reason)

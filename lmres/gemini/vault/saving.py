@@ -21,18 +21,24 @@ from functools import partial
 
 from lmres.gemini import vault_events
 from lmres.gemini.files import layout
-from lmres.gemini.files.job import FINISH, STOP, SnapshotToWrite, WriteJob, WriteReason
+from lmres.gemini.files.job import FINISH, STOP, SnapshotToWrite, WriteJob, WriteMode
 from lmres.gemini.protocol.coordinator import GroupVerdict
-from lmres.gemini.protocol.inventory import Copy, Key, named_writers, sharing_ranks, writers_by_rank
-from lmres.gemini.protocol.limits import write_limit_s
+from lmres.gemini.protocol.inventory import (
+    SnapshotInfo,
+    SnapshotKey,
+    shared_part_writers,
+    writer_hints,
+    writers_by_rank,
+)
+from lmres.gemini.protocol.limits import write_timeout_s
 from lmres.gemini.protocol.messages import Rescue, SaveSnapshots, SetAside
-from lmres.gemini.protocol.restore import Stock, differing
-from lmres.gemini.vault.listing import KnownFiles
+from lmres.gemini.protocol.restore import SnapshotIndex, find_replica_mismatch
+from lmres.gemini.vault.listing import CheckpointCatalog
 from lmres.gemini.vault.replication.announcer import CopyAnnouncer, ReplicationState
-from lmres.gemini.vault.services import Services
-from lmres.gemini.wire.loop import Threads
+from lmres.gemini.vault.services import VaultServices
+from lmres.gemini.wire.loop import LoopExecutor
 
-SEAL_S = 5.0
+SEAL_TIMEOUT_S = 5.0
 """How long to wait for snapshots to be sealed here, or for copies on other hosts. A round's time is added."""
 
 
@@ -40,33 +46,33 @@ SEAL_S = 5.0
 class Saver:
     """Carries out the agent's orders to write snapshots, in the event loop."""
 
-    services: Services
-    files: KnownFiles
+    services: VaultServices
+    catalog: CheckpointCatalog
     announcer: CopyAnnouncer
-    copies: Callable[[], list[Copy]]
+    list_snapshots: Callable[[], list[SnapshotInfo]]
     """Returns all snapshots that are readable here."""
-    round_s: Callable[[], float]
+    snapshot_timeout_s: Callable[[], float]
     """Returns how long a snapshot may take from its capture until it is safe."""
-    _last_save: tuple[Key, frozenset[int], bool] | None = None
-    _writes: list[_OrderedWrite] = field(default_factory=list)
-    _rescues: list[SetAside] = field(default_factory=list)  # the first one is being written
+    _last_save: tuple[SnapshotKey, frozenset[int], bool] | None = None
+    _writes: list[_WriteTask] = field(default_factory=list)
+    _rescue_queue: list[SetAside] = field(default_factory=list)  # the first one is being written
 
     @property
     def is_setting_aside(self) -> bool:
-        return any(isinstance(write.order, SetAside) for write in self._writes)
+        return any(isinstance(write.command, SetAside) for write in self._writes)
 
-    def save(self, order: SaveSnapshots) -> None:
+    def save(self, command: SaveSnapshots) -> None:
         """Start to save, as soon as the snapshots are sealed. Repeating the same order does nothing."""
-        key = order.key
-        ranks = frozenset(order.ranks)
-        if self._last_save == (key, ranks, order.is_finished):
+        key = command.key
+        ranks = frozenset(command.ranks)
+        if self._last_save == (key, ranks, command.is_finished):
             return
 
-        self._last_save = key, ranks, order.is_finished
-        self.end_rescue()
+        self._last_save = key, ranks, command.is_finished
+        self.cancel_rescue()
         directory = self.services.options.durable_directory
-        unsaved_ranks = ranks - self.files.ranks(key)
-        timeout_s = SEAL_S + self.round_s()
+        unsaved_ranks = ranks - self.catalog.persisted_ranks(key)
+        timeout_s = SEAL_TIMEOUT_S + self.snapshot_timeout_s()
 
         def report(problem: str) -> None:
             if problem:
@@ -74,65 +80,69 @@ class Saver:
             self.services.emit(vault_events.SaveFinished(step=key.step, origin=key.origin, problem=problem))
 
         def missing_ranks() -> list[int]:
-            return sorted(unsaved_ranks - {copy.rank for copy in self.copies() if copy.key == key})
+            return sorted(unsaved_ranks - {copy.rank for copy in self.list_snapshots() if copy.key == key})
 
         def is_ready() -> bool:
             if missing_ranks():
                 return False
             if directory is not None:
                 return True
-            return all(self.announcer.verdict(rank, key) is ReplicationState.COMPLETE for rank in unsaved_ranks)
+            return all(
+                self.announcer.replication_state(rank, key) is ReplicationState.COMPLETE for rank in unsaved_ranks
+            )
 
         def start() -> None:
             if missing_ranks():
                 report(f"this vault has no snapshot of {key} for rank {', '.join(map(str, missing_ranks()))}")
             elif directory is not None:
-                self._write(order, [directory], lambda _, problem: report(problem))
+                self._write(command, [directory], lambda _, problem: report(problem))
             elif is_ready():
                 report("")
             else:
                 report(f"no other host holds a copy of {key} after {timeout_s:.0f} s")
 
-        self.services.loop.when(is_ready, start, timeout_s)
+        self.services.loop.call_when(is_ready, start, timeout_s)
 
-    def set_aside(self, order: SetAside) -> None:
+    def set_aside(self, command: SetAside) -> None:
         """Start to write a state that the run goes on without."""
 
         def report(directory: str, problem: str) -> None:
             finished = vault_events.SetAsideFinished(
-                step=order.key.step,
-                origin=order.key.origin,
-                ranks=list(order.ranks),
+                step=command.key.step,
+                origin=command.key.origin,
+                ranks=list(command.ranks),
                 directory=directory,
                 problem=problem,
             )
             self.services.emit(finished)
-            if self._rescues and self._rescues[0] is order:
-                self._rescue_next(self._rescues[1:])
-            self.services.changed()
+            if self._rescue_queue and self._rescue_queue[0] is command:
+                self._rescue_next(self._rescue_queue[1:])
+            self.services.notify_changed()
 
-        self._write(order, order.directories, report)
+        self._write(command, command.directories, report)
 
-    def rescue(self, order: Rescue, verdict: GroupVerdict, local: Collection[int]) -> None:
+    def rescue(self, command: Rescue, verdict: GroupVerdict, local_ranks: Collection[int]) -> None:
         """Start to write the safe key and those that may be safe elsewhere: the ``local`` ranks, then the copies."""
-        self.end_rescue()
-        timeout_s = write_limit_s(self.services.memory.held)
-        index = Stock()
-        for copy in self.copies():
+        self.cancel_rescue()
+        timeout_s = write_timeout_s(self.services.memory.held_bytes)
+        index = SnapshotIndex()
+        for copy in self.list_snapshots():
             index.copies.setdefault(copy.key, []).append(copy)
 
         commands = []
         for key, copies in sorted(index.copies.items()):
             is_newer = verdict.safe is None or key > verdict.safe
-            may_be_safe = is_newer and not verdict.is_aborted(key) and not differing(index, key, copies[0].topology)
+            may_be_safe = (
+                is_newer and not verdict.is_aborted(key) and not find_replica_mismatch(index, key, copies[0].topology)
+            )
             ranks = {copy.rank for copy in copies}
-            if key != verdict.safe and not (may_be_safe and ranks.issuperset(local)):
+            if key != verdict.safe and not (may_be_safe and ranks.issuperset(local_ranks)):
                 continue
 
-            sharing = sharing_ranks({copy.rank: copy.shared for copy in copies})
-            writers = named_writers(sharing)
-            is_abandoned = any(step_range.covers(key) for step_range in order.doubts)
-            for rank_group in (ranks.intersection(local), ranks.difference(local)):
+            sharing = shared_part_writers({copy.rank: copy.shared for copy in copies})
+            writers = writer_hints(sharing)
+            is_abandoned = any(step_range.covers(key) for step_range in command.doubts)
+            for rank_group in (ranks.intersection(local_ranks), ranks.difference(local_ranks)):
                 if not rank_group:
                     continue
                 set_aside = SetAside(
@@ -140,7 +150,7 @@ class Saver:
                     ranks=tuple(sorted(rank_group)),
                     sharing=tuple(sharing),
                     shared_by=writers,
-                    directories=(order.directory,),
+                    directories=(command.directory,),
                     for_good=False,
                     within_s=timeout_s,
                     is_abandoned=is_abandoned,
@@ -149,20 +159,20 @@ class Saver:
                 commands.append(set_aside)
         self._rescue_next(commands)
 
-    def _rescue_next(self, orders: list[SetAside]) -> None:
-        self._rescues = orders
-        if orders:
-            self.set_aside(orders[0])
+    def _rescue_next(self, commands: list[SetAside]) -> None:
+        self._rescue_queue = commands
+        if commands:
+            self.set_aside(commands[0])
 
-    def end_rescue(self) -> None:
+    def cancel_rescue(self) -> None:
         """Give up a rescue because the run goes on. Its restore and its captures would wait for the write."""
-        if not self._rescues:
+        if not self._rescue_queue:
             return
-        current = self._rescues[0]
-        self._rescues = []
+        current = self._rescue_queue[0]
+        self._rescue_queue = []
         for write in list(self._writes):
-            if write.order == current:
-                write.cancel(waits=False)
+            if write.command == current:
+                write.cancel(wait=False)
                 self._writes.remove(write)
 
     def close(self) -> None:
@@ -171,74 +181,74 @@ class Saver:
             write.cancel()
 
     def _write(
-        self, order: SaveSnapshots | SetAside, directories: Sequence[str], report: Callable[[str, str], None]
+        self, command: SaveSnapshots | SetAside, directories: Sequence[str], report: Callable[[str, str], None]
     ) -> None:
         def on_end(directory: str, problem: str) -> None:
             self._writes.remove(write)
             report(directory, problem)
 
-        copies = [copy for copy in self.copies() if copy.key == order.key]
-        write = _OrderedWrite(self.services, self.files, order, directories, copies, on_end)
+        copies = [copy for copy in self.list_snapshots() if copy.key == command.key]
+        write = _WriteTask(self.services, self.catalog, command, directories, copies, on_end)
         self._writes.append(write)
 
 
 @dataclass(eq=False)
-class _OrderedWrite:
+class _WriteTask:
     """One order, with a ``WriteJob`` for each directory that is tried. ``on_end`` gets a directory and the problem."""
 
-    services: Services
-    files: KnownFiles
-    order: SaveSnapshots | SetAside
+    services: VaultServices
+    catalog: CheckpointCatalog
+    command: SaveSnapshots | SetAside
     directories: Sequence[str]
-    copies: Sequence[Copy]
+    copies: Sequence[SnapshotInfo]
     on_end: Callable[[str, str], None]
 
     def __post_init__(self) -> None:
-        self._in_files = self.files.ranks(self.order.key)
+        self._persisted_ranks = self.catalog.persisted_ranks(self.command.key)
         self._memory = ExitStack()
         self._snapshots: dict[int, SnapshotToWrite] = {}
-        self._lacking = dict.fromkeys(self.order.ranks, "this vault does not have its snapshot")
+        self._missing_ranks = dict.fromkeys(self.command.ranks, "this vault does not have its snapshot")
         self._problems: list[str] = []  # one for each directory that was given up
-        self._running: dict[WriteJob, Threads] = {}
-        self._current: WriteJob | None = None  # None when the order has ended
+        self._running_jobs: dict[WriteJob, LoopExecutor] = {}
+        self._current_job: WriteJob | None = None  # None when the order has ended
 
         for copy in self.copies:
-            for sharing in ((), self.order.sharing):  # with its shared part, if that is here
-                if copy.rank in self._lacking:
-                    self._keep_open(copy.for_files(sharing))
-        self._try_next()
+            for sharing in ((), self.command.sharing):  # with its shared part, if that is here
+                if copy.rank in self._missing_ranks:
+                    self._acquire_snapshot(copy.for_checkpoint(sharing))
+        self._try_next_directory()
 
-    def cancel(self, *, waits: bool = True) -> None:
-        self._current = None
-        for job in self._running:
+    def cancel(self, *, wait: bool = True) -> None:
+        self._current_job = None
+        for job in self._running_jobs:
             job.cancel()
-        if waits:
-            for threads in self._running.values():
+        if wait:
+            for threads in self._running_jobs.values():
                 threads.join(1.0)
 
-    def _keep_open(self, copy: Copy) -> None:
+    def _acquire_snapshot(self, copy: SnapshotInfo) -> None:
         """Keep the memory of a snapshot open until all jobs have ended, or note which part is gone."""
         fds = {}
         for name in copy.has:
-            location = self._memory.enter_context(self.services.contents.reading(copy.part(name).digest))
+            location = self._memory.enter_context(self.services.part_index.open_part(copy.part(name).digest))
             if location is None:
-                self._lacking[copy.rank] = f"its {name} part is no longer in this vault"
+                self._missing_ranks[copy.rank] = f"its {name} part is no longer in this vault"
                 return
             fds[name] = location.segment.fd
         self._snapshots[copy.rank] = SnapshotToWrite(copy, fds)
-        del self._lacking[copy.rank]
+        del self._missing_ranks[copy.rank]
 
-    def _try_next(self) -> None:
-        command = self.order
+    def _try_next_directory(self) -> None:
+        command = self.command
         options = self.services.options
         loop = self.services.loop
         directory = self.directories[len(self._problems)]
         is_run_directory = directory == options.durable_directory
-        written_ranks = self._in_files if is_run_directory else frozenset[int]()
+        written_ranks = self._persisted_ranks if is_run_directory else frozenset[int]()
 
         reason = self._write_reason(is_run_directory=is_run_directory, has_files=bool(written_ranks))
-        snapshots = self._to_write(written_ranks)
-        manifest = self.copies[0] if self.copies else self.files.listed.get(command.key)
+        snapshots = self._snapshots_to_write(written_ranks)
+        manifest = self.copies[0] if self.copies else self.catalog.listed.get(command.key)
         job = WriteJob(
             reason,
             directory,
@@ -246,24 +256,24 @@ class _OrderedWrite:
             command.key,
             snapshots,
             retention=options.retention,
-            known=manifest,
-            skipped=self.files.skipped,
+            sample_snapshot=manifest,
+            skipped_steps=self.catalog.skipped,
         )
-        self._current = job
+        self._current_job = job
 
         problems = [
             f"rank {rank} was not written: {cause}"
-            for rank, cause in self._lacking.items()
+            for rank, cause in self._missing_ranks.items()
             if rank not in written_ranks
         ]
-        self._running[job] = Threads(loop, "save", 1)
-        self._running[job].run(job.run, partial(self._job_ended, job, directory, "; ".join(problems)))
+        self._running_jobs[job] = LoopExecutor(loop, "save", 1)
+        self._running_jobs[job].run(job.run, partial(self._on_job_done, job, directory, "; ".join(problems)))
         if isinstance(command, SetAside):
             timeout_message = f"writing to {directory} did not finish within {command.within_s:.0f} s"
-            loop.after(command.within_s, partial(self._give_up, job, timeout_message))
+            loop.call_later(command.within_s, partial(self._on_job_failed, job, timeout_message))
 
-    def _write_reason(self, *, is_run_directory: bool, has_files: bool) -> WriteReason:
-        command = self.order
+    def _write_reason(self, *, is_run_directory: bool, has_files: bool) -> WriteMode:
+        command = self.command
         if not isinstance(command, SetAside):
             return FINISH if command.is_finished else STOP
 
@@ -276,50 +286,50 @@ class _OrderedWrite:
             marks_before.append(layout.RESCUED)
         if command.for_good and (self._snapshots or has_files):
             marks_after.append(layout.SET_ASIDE)
-        return WriteReason(
-            skips_written=command.is_rescue, marks_before=tuple(marks_before), marks_after=tuple(marks_after)
+        return WriteMode(
+            skips_written=command.is_rescue, markers_before=tuple(marks_before), markers_after=tuple(marks_after)
         )
 
-    def _to_write(self, there: Collection[int]) -> list[SnapshotToWrite]:
+    def _snapshots_to_write(self, written_ranks: Collection[int]) -> list[SnapshotToWrite]:
         """Return the snapshots for the next directory, without the shared parts that another rank brings there."""
-        sharing: Collection[int] = self.order.sharing
-        writers = writers_by_rank(self.order.sharing, self.order.shared_by)
+        sharing: Collection[int] = self.command.sharing
+        writers = writers_by_rank(self.command.sharing, self.command.shared_by)
         if self._problems:
             shared_parts = {
                 rank: snapshot.copy.shared for rank, snapshot in self._snapshots.items() if "shared" in snapshot.fds
             }
-            sharing = sharing_ranks(shared_parts)
+            sharing = shared_part_writers(shared_parts)
             writers = sharing
 
         snapshots = []
         for rank, snapshot in sorted(self._snapshots.items()):
-            if rank in there:
+            if rank in written_ranks:
                 continue
             copy = snapshot.copy
             if "shared" in snapshot.fds:
-                copy = copy.for_files(sharing)
+                copy = copy.for_checkpoint(sharing)
             snapshots.append(SnapshotToWrite(copy, snapshot.fds, writers.get(rank)))
         return snapshots
 
-    def _job_ended(self, job: WriteJob, directory: str, lacking: str, _: None, error: Exception | None) -> None:
-        del self._running[job]
+    def _on_job_done(self, job: WriteJob, directory: str, problem: str, _: None, error: Exception | None) -> None:
+        del self._running_jobs[job]
         if error is not None:
-            self._give_up(job, str(error))
-        elif job is self._current:
-            self._current = None
-            self.on_end(directory, lacking)
-        if not self._running:
+            self._on_job_failed(job, str(error))
+        elif job is self._current_job:
+            self._current_job = None
+            self.on_end(directory, problem)
+        if not self._running_jobs:
             self._memory.close()
 
-    def _give_up(self, job: WriteJob, problem: str) -> None:
+    def _on_job_failed(self, job: WriteJob, problem: str) -> None:
         """Go on to the next directory, after an error or when the time is over. Only the first of the two counts."""
-        if job is not self._current:
+        if job is not self._current_job:
             return
 
         job.cancel()
         self._problems.append(problem)
         if len(self._problems) < len(self.directories):
-            self._try_next()
+            self._try_next_directory()
         else:
-            self._current = None
+            self._current_job = None
             self.on_end(self.directories[0], "; ".join(dict.fromkeys(self._problems)))

@@ -11,12 +11,12 @@ from functools import partial
 
 from lmres.gemini import vault_events
 from lmres.gemini.protocol import messages
-from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.inventory import SnapshotKey
 from lmres.gemini.protocol.messages import VaultMessage
 from lmres.gemini.vault.core import VaultCore
 from lmres.gemini.vault.ranks import LocalRank
 from lmres.gemini.vault.replication.announcer import ReplicationState
-from lmres.gemini.vault.services import Services
+from lmres.gemini.vault.services import VaultServices
 from lmres.gemini.wire.channel import VaultChannel
 from lmres.system import linux
 
@@ -25,23 +25,23 @@ class WorkerLink:
     """The connection of one worker, after its first message. It carries out the worker's requests."""
 
     def __init__(
-        self, services: Services, core: VaultCore, channel: VaultChannel, rank: LocalRank, *, pid: int
+        self, services: VaultServices, core: VaultCore, channel: VaultChannel, rank: LocalRank, *, pid: int
     ) -> None:
         self._services = services
         self._core = core
         self._channel = channel
         self._rank = rank
         self._pid = pid
-        self.awaits = False
+        self.awaits_restore = False
         self._pidfd: int | None = None
         with contextlib.suppress(OSError):  # on an old kernel only the socket shows it
             self._pidfd = linux.pidfd_open(pid)
-            services.loop.watch(self._pidfd, self._died)
+            services.loop.watch(self._pidfd, self._on_process_exited)
 
-        channel.switch_handlers(on_message=self._receive, on_close=self._closed)
+        channel.switch_handlers(on_message=self._on_message, on_close=self._on_closed)
         rank.attach(self, core.generation)
         self.send(messages.Schedule(core.coordinator.verdict.steps))
-        core.changed()
+        core.on_changed()
 
     def send(self, message: VaultMessage, fds: tuple[int, ...] = ()) -> None:
         self._channel.send(message, fds)
@@ -50,10 +50,10 @@ class WorkerLink:
         """Disconnect the worker for good: it does not connect again."""
         self._channel.refuse(reason)
 
-    def _receive(self, _: VaultChannel, message: VaultMessage) -> None:
+    def _on_message(self, _: VaultChannel, message: VaultMessage) -> None:
         try:
             if self._handle(message):
-                self._services.loop.call(self._core.changed)  # one report for all that this turn has changed
+                self._services.loop.call_soon(self._core.on_changed)  # one report for all that this turn has changed
         except ValueError as error:
             self.close(str(error))
 
@@ -64,42 +64,44 @@ class WorkerLink:
         match message:
             case messages.Seal():
                 rank.seal(message)
-                core.progress.lag.captured(message.step, time.monotonic() - message.blocking_ms / 1000)
+                core.progress.lag.record_capture(message.step, time.monotonic() - message.blocking_ms / 1000)
             case messages.Discard():
-                rank.memory.clear(rank.memory.buffer_of(message))
+                rank.memory.clear(rank.memory.buffer_for(message))
             case messages.StepNotFinite():
-                rank.report_not_finite(message)
+                rank.record_not_finite(message)
             case messages.ReplayReport():
-                rank.replay(message.result)
-            case messages.Missed():
-                rank.missed(message)
+                rank.record_replay(message.result)
+            case messages.CaptureMissed():
+                rank.record_missed_capture(message)
             case messages.Withdraw():
                 copy = rank.withdraw(message.step, safe=core.coordinator.safe)
                 if copy is not None:
-                    core.announcer.withdrawn(copy)
+                    core.announcer.announce_withdrawal(copy)
                     self._services.log(
                         f"rank {rank.rank}: the snapshot of step {message.step} was withdrawn by the worker as unusable"
                     )
-            case messages.Force():
+            case messages.ForceSnapshot():
                 self._force(message.step)
-            case messages.Pace():
-                return rank.set_pace(message)
+            case messages.IntervalRequest():
+                return rank.set_intervals(message)
             case messages.Reserve():
-                self._services.loop.when(lambda: not core.is_restoring(rank), partial(self._reserve, message))
+                self._services.loop.call_when(lambda: not core.is_restoring(rank), partial(self._reserve, message))
             case messages.Flush():
-                self._flush(Key(message.step, core.generation))
-            case messages.Overdue():
+                self._flush(SnapshotKey(message.step, core.generation))
+            case messages.CaptureOverdue():
                 self._services.emit(
                     vault_events.SnapshotOverdue(rank=rank.rank, steps=message.steps, work_s=message.work_s)
                 )
-            case messages.Await():
-                self.awaits = True
+            case messages.AwaitSnapshot():
+                self.awaits_restore = True
                 core.answer_workers()
-                if self.awaits and message.own_first:
-                    core.send_own_part(rank)
+                if self.awaits_restore and message.own_first:
+                    core.send_local_part(rank)
             case _:
                 self._channel.close(f"unexpected {type(message).__name__} message")
-        return not isinstance(message, messages.Reserve | messages.Flush | messages.Overdue | messages.Await)
+        return not isinstance(
+            message, messages.Reserve | messages.Flush | messages.CaptureOverdue | messages.AwaitSnapshot
+        )
 
     def _reserve(self, message: messages.Reserve) -> None:
         if self._rank.worker is self:
@@ -108,11 +110,11 @@ class WorkerLink:
                 restored_bytes = message.shared_bytes + message.own_bytes
             else:
                 restored_bytes = 0
-            self._services.worker_processes[self._pid] = restored_bytes
-            self._core.allocator.needs_changed(measure=True)
-            self._core.changed()
+            self._services.restored_bytes_by_pid[self._pid] = restored_bytes
+            self._core.allocator.invalidate_budget(measure=True)
+            self._core.on_changed()
 
-    def _flush(self, key: Key) -> None:
+    def _flush(self, key: SnapshotKey) -> None:
         """Answer when the snapshot has its copies, and the rank's digests are computed.
 
         A freeze does not wait long for digests, and this host may leave before another one has fetched the step. The
@@ -123,19 +125,19 @@ class WorkerLink:
         loop = self._services.loop
 
         def is_replication_over() -> bool:
-            return core.announcer.verdict(rank.rank, key) is not ReplicationState.PENDING
+            return core.announcer.replication_state(rank.rank, key) is not ReplicationState.PENDING
 
         def reply_after_hashing() -> None:
-            loop.when(lambda: not rank.busy, partial(self.send, messages.Flushed(key.step)))
+            loop.call_when(lambda: not rank.is_hashing, partial(self.send, messages.Flushed(key.step)))
 
-        loop.when(is_replication_over, reply_after_hashing, core.round_s())
+        loop.call_when(is_replication_over, reply_after_hashing, core.snapshot_timeout_s())
 
     def _force(self, step: int) -> None:
         def is_accepted_or_detached() -> bool:
             return self._core.coordinator.verdict.accepted_step >= step or self._rank.worker is not self
 
         self._rank.force(step)
-        self._services.loop.when(is_accepted_or_detached, partial(self._answer_force, step))
+        self._services.loop.call_when(is_accepted_or_detached, partial(self._answer_force, step))
 
     def _answer_force(self, step: int) -> None:
         core = self._core
@@ -145,26 +147,26 @@ class WorkerLink:
             return
 
         is_safe = verdict.safe is not None and verdict.safe.step == step  # also a restored one
-        buffer = rank.find(Key(step, core.generation))
+        buffer = rank.find(SnapshotKey(step, core.generation))
         is_sealed = is_safe or (buffer is not None and not buffer.is_dropped)
         self.send(messages.ForceAccepted(step=step, is_sealed=is_sealed))
 
         if verdict.safe is not None:
             core.progress.report_forced(verdict.safe, core.ranks.values())
-        if not is_sealed and rank.memory.granted is None:
-            self._services.loop.call(core.holds.give_way)
+        if not is_sealed and rank.memory.granted_buffer is None:
+            self._services.loop.call_soon(core.reader_holds.revoke_memory_holds)
 
-    def _died(self, _: int) -> None:
+    def _on_process_exited(self, _: int) -> None:
         assert self._pidfd is not None
         self._services.loop.unwatch(self._pidfd)
         os.close(self._pidfd)
         self._pidfd = None
         self._channel.read_and_close(f"process {self._pid} exited")
-        self._rank.memory.died(self)
+        self._rank.memory.on_worker_exited(self)
 
-    def _closed(self, _: VaultChannel, reason: str) -> None:
+    def _on_closed(self, _: VaultChannel, reason: str) -> None:
         if self._rank.worker is self:
-            self._services.worker_processes.pop(self._pid, None)
+            self._services.restored_bytes_by_pid.pop(self._pid, None)
             self._rank.memory.detach(dead=self._pidfd is None)
             self._services.log(f"rank {self._rank.rank}: worker {self._pid} disconnected ({reason})")
-            self._core.changed()
+            self._core.on_changed()

@@ -23,14 +23,14 @@ _MAX_UNSENT_BYTES = 64 << 20
 _MAX_FDS = 16
 
 
-def pack(message: VaultMessage, fds: int = 0) -> bytes:
+def pack(message: VaultMessage, fd_count: int = 0) -> bytes:
     """Return the bytes of a message that is sent with this number of descriptors."""
-    return frame(encode(message), bytes([fds]))
+    return frame(encode(message), bytes([fd_count]))
 
 
-def read_message(receive: Callable[[int], bytes], limit: int) -> VaultMessage:
+def read_message(receive: Callable[[int], bytes], max_bytes: int) -> VaultMessage:
     """Wait for one message without descriptors, and read no byte after it. See ``FrameReader.read``."""
-    return decode(FrameReader(limit, head_bytes=1).read(receive)[1:])
+    return decode(FrameReader(max_bytes, head_bytes=1).read(receive)[1:])
 
 
 class MessageReader:
@@ -96,10 +96,10 @@ class VaultChannel:
         self.fds: list[int] = []
         self._unsent: deque[tuple[memoryview, list[int]]] = deque()
         self._unsent_bytes = 0
-        self._is_heard = True
+        self._can_send = True
         self.closed = False
         self.sock.setblocking(False)
-        self.loop.watch(self.sock, self._ready)
+        self.loop.watch(self.sock, self._on_ready)
 
     def switch_handlers(
         self, *, on_message: Callable[[VaultChannel, VaultMessage], None], on_close: Callable[[VaultChannel, str], None]
@@ -110,7 +110,7 @@ class VaultChannel:
 
     def send(self, message: VaultMessage, fds: Sequence[int] = ()) -> None:
         """Send a message as soon as the other end reads. The caller still owns the descriptors and may close them."""
-        if self.closed or not self._is_heard:
+        if self.closed or not self._can_send:
             return
 
         data = pack(message, len(fds))
@@ -133,10 +133,10 @@ class VaultChannel:
         close_all(self.fds)
         self.on_close(self, reason)
 
-    def refuse(self, why: str) -> None:
+    def refuse(self, reason: str) -> None:
         """Tell a client that it is not served, or no longer, and close the channel."""
-        self.send(ClientRefused(why))
-        self.close(why)
+        self.send(ClientRefused(reason))
+        self.close(reason)
 
     def read_and_close(self, reason: str) -> None:
         """Close the channel of a process that has ended, after the messages that it had sent."""
@@ -149,7 +149,7 @@ class VaultChannel:
             close_all(fds)
         self._unsent.clear()
 
-    def _ready(self, events: int) -> None:
+    def _on_ready(self, events: int) -> None:
         if events & selectors.EVENT_WRITE:
             self._flush()
         if events & selectors.EVENT_READ and not self.closed:
@@ -167,7 +167,7 @@ class VaultChannel:
             except BlockingIOError:
                 break
             except ConnectionError:  # the other end is gone, but what it has sent is still to be read, and then the end
-                self._is_heard = False
+                self._can_send = False
                 self._drop_unsent()
                 break
             except OSError as error:
@@ -184,7 +184,7 @@ class VaultChannel:
         events = selectors.EVENT_READ
         if self._unsent:
             events |= selectors.EVENT_WRITE
-        self.loop.watch(self.sock, self._ready, events)
+        self.loop.watch(self.sock, self._on_ready, events)
 
     def _read(self) -> bool:
         """Handle the messages that have arrived. Return False if there was nothing to read."""

@@ -1,7 +1,7 @@
 """The vault's event loop: sockets, timers, and threads that return their results to the loop.
 
 Only the loop's thread changes the vault's tables. Long work (hashing, fetching, allocating memory, files) runs in
-``Threads``, and its result arrives as a call in the loop. Selectors are used instead of asyncio, because descriptors
+``LoopExecutor``, and its result arrives as a call in the loop. Selectors are used instead of asyncio, because descriptors
 travel over these sockets, and because the process stays small and starts fast.
 """
 
@@ -24,7 +24,7 @@ from typing import Any, NamedTuple, TypeVar
 
 T = TypeVar("T")
 _MAX_WAIT_S = 1.0
-_LATE_S = 0.5
+_MAX_WAKEUP_DELAY_S = 0.5
 _POLL_S = 0.005
 LOW_PRIORITY_NICE = 5
 """On a busy processor such a thread gets about a third of the time of a normal one."""
@@ -39,51 +39,55 @@ class _Timer(NamedTuple):
 class EventLoop:
     """An event loop for one thread. ``problem`` gets the exceptions of callbacks, which must not end the vault."""
 
-    def __init__(self, problem: Callable[[BaseException], None]) -> None:
-        self._problem = problem
+    def __init__(self, on_error: Callable[[BaseException], None]) -> None:
+        self._on_error = on_error
         self._selector = selectors.DefaultSelector()
         self._timers: list[_Timer] = []
-        self._numbers = itertools.count()
-        self._calls: deque[Callable[[], None]] = deque()
+        self._sequence_numbers = itertools.count()
+        self._callbacks: deque[Callable[[], None]] = deque()
         self._conditions: list[Callable[[], None]] = []
         self._wake_read, self._wake_write = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         self._selector.register(self._wake_read, selectors.EVENT_READ, lambda _: os.read(self._wake_read, 4096))
         self._running = False
-        self.attended_s = 0.0
+        self.active_time_s = 0.0
         """Seconds in which this loop really ran. Time in which the process was stopped does not count."""
 
-    def watch(self, fd: int | socket.socket, call: Callable[[int], None], events: int = selectors.EVENT_READ) -> None:
+    def watch(
+        self, fd: int | socket.socket, callback: Callable[[int], None], events: int = selectors.EVENT_READ
+    ) -> None:
         """Call ``call`` with the events of this descriptor. It replaces an earlier callback."""
         try:
-            self._selector.modify(fd, events, call)
+            self._selector.modify(fd, events, callback)
         except KeyError:
-            self._selector.register(fd, events, call)
+            self._selector.register(fd, events, callback)
 
     def unwatch(self, fd: int | socket.socket) -> None:
         with contextlib.suppress(KeyError, ValueError):
             self._selector.unregister(fd)
 
-    def after(self, delay_s: float, call: Callable[[], None]) -> None:
-        heapq.heappush(self._timers, _Timer(time.monotonic() + delay_s, next(self._numbers), call))
+    def call_later(self, delay_s: float, callback: Callable[[], None]) -> None:
+        heapq.heappush(self._timers, _Timer(time.monotonic() + delay_s, next(self._sequence_numbers), callback))
 
-    def at_tick(self, call: Callable[[], None]) -> None:
+    def call_at_next_tick(self, callback: Callable[[], None]) -> None:
         """Call it at the clock's next full second. Waking the loop costs more than most calls, so they share that."""
         next_second_s = math.floor(time.monotonic()) + 1
-        heapq.heappush(self._timers, _Timer(next_second_s, next(self._numbers), call))
+        heapq.heappush(self._timers, _Timer(next_second_s, next(self._sequence_numbers), callback))
 
-    def call(self, call: Callable[[], None]) -> None:
+    def call_soon(self, callback: Callable[[], None]) -> None:
         """Run ``call`` in the loop soon. This is the only method for other threads."""
-        self._calls.append(call)
+        self._callbacks.append(callback)
         with contextlib.suppress(OSError):
             os.write(self._wake_write, b"\0")
 
-    def when(self, condition: Callable[[], bool], call: Callable[[], None], limit_s: float = math.inf) -> None:
+    def call_when(
+        self, condition: Callable[[], bool], callback: Callable[[], None], timeout_s: float = math.inf
+    ) -> None:
         """Call ``call`` as soon as the condition holds, or after ``limit_s``. Each round of the loop checks that."""
-        deadline_s = time.monotonic() + limit_s
+        deadline_s = time.monotonic() + timeout_s
 
         def check() -> None:
             if condition() or time.monotonic() >= deadline_s:
-                call()
+                callback()
             else:
                 self._conditions.append(check)
 
@@ -99,43 +103,43 @@ class EventLoop:
             wait_s = _POLL_S if self._conditions else _MAX_WAIT_S
             if self._timers:
                 wait_s = max(0.0, min(wait_s, self._timers[0].due_s - time.monotonic()))
-            ready = self._selector.select(0.0 if self._calls else wait_s)
+            ready = self._selector.select(0.0 if self._callbacks else wait_s)
 
             now_s = time.monotonic()
-            self.attended_s += min(now_s - last_s, wait_s + _LATE_S)
+            self.active_time_s += min(now_s - last_s, wait_s + _MAX_WAKEUP_DELAY_S)
             last_s = now_s
 
             for key, events in ready:
-                self._run(partial(key.data, events))
+                self._run_callback(partial(key.data, events))
             while self._timers and self._timers[0].due_s <= now_s:
-                self._run(heapq.heappop(self._timers).callback)
-            for _ in range(len(self._calls)):
-                self._run(self._calls.popleft())
+                self._run_callback(heapq.heappop(self._timers).callback)
+            for _ in range(len(self._callbacks)):
+                self._run_callback(self._callbacks.popleft())
 
             conditions, self._conditions = self._conditions, []
             for check in conditions:
-                self._run(check)
+                self._run_callback(check)
 
-    def _run(self, call: Callable[[], object]) -> None:
+    def _run_callback(self, callback: Callable[[], object]) -> None:
         try:
-            call()
+            callback()
         except Exception as error:
-            self._problem(error)
+            self._on_error(error)
 
 
-class Threads:
+class LoopExecutor:
     """Up to ``count`` threads, which run jobs in order. ``low_priority``: with the processor time that training leaves.
 
     The vault process does not wait for them when it ends.
     """
 
-    def __init__(self, loop: EventLoop, name: str, count: int, *, low_priority: bool = False) -> None:
+    def __init__(self, loop: EventLoop, name: str, max_workers: int, *, low_priority: bool = False) -> None:
         self._loop = loop
-        self._pool = ThreadPoolExecutor(count, name, initializer=lower_priority if low_priority else None)
+        self._pool = ThreadPoolExecutor(max_workers, name, initializer=lower_priority if low_priority else None)
         self._jobs: set[Future[Any]] = set()
 
     def run(
-        self, job: Callable[[], T], done: Callable[[T | None, Exception | None], None], *, is_quick: bool = False
+        self, job: Callable[[], T], on_done: Callable[[T | None, Exception | None], None], *, inline: bool = False
     ) -> None:
         """Run ``job`` in a thread, or here if it ``is_quick``. Then call ``done`` in the loop, with the result or the
         exception."""
@@ -145,10 +149,10 @@ class Threads:
             if not future.cancelled():
                 error = future.exception()
                 result = future.result() if error is None else None
-                self._loop.call(lambda: done(result, error))  # type: ignore[arg-type]
+                self._loop.call_soon(lambda: on_done(result, error))  # type: ignore[arg-type]
 
         future: Future[T]
-        if is_quick:
+        if inline:
             future = Future()
             try:
                 future.set_result(job())

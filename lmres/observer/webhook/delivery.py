@@ -17,14 +17,14 @@ from urllib.request import HTTPHandler, HTTPSHandler, OpenerDirector, ProxyHandl
 
 from lmres import __version__
 
-REQUEST_S = 10.0
-PAUSES_S = (0.5, 2.0)
+REQUEST_TIMEOUT_S = 10.0
+RETRY_DELAYS_S = (0.5, 2.0)
 """Before the second and the third try."""
 MAX_RETRY_AFTER_S = 30.0
 
 
 def post(
-    url: str, body: Mapping[str, object], *, sleep: Callable[[float], object], timeout_s: float = REQUEST_S
+    url: str, body: Mapping[str, object], *, sleep: Callable[[float], object], timeout_s: float = REQUEST_TIMEOUT_S
 ) -> str:
     """Return why the body was not delivered, or "" if it was."""
     opener = OpenerDirector()  # without the handlers of redirects, files and FTP
@@ -40,7 +40,7 @@ def post(
     target = url_parts._replace(netloc=host_and_port).geturl()
     data = json.dumps(body, default=str).encode()
 
-    for delay_s in (*PAUSES_S, None):
+    for delay_s in (*RETRY_DELAYS_S, None):
         retry_after_s = 0.0
         try:
             with opener.open(Request(target, data, headers), timeout=timeout_s) as response:
@@ -53,17 +53,17 @@ def post(
                     requested_s = float(response.headers.get("Retry-After", ""))
                     retry_after_s = min(MAX_RETRY_AFTER_S, max(0.0, requested_s))
         except urllib.error.URLError as error:  # the request was not sent
-            problem = f"the server cannot be reached ({_cause(error.reason)})"
+            problem = f"the server cannot be reached ({_describe_error(error.reason)})"
         except (OSError, ValueError, http.client.HTTPException) as error:
             # It may show the message, so there is no second try.
-            return f"no valid response from the server ({_cause(error)})"
+            return f"no valid response from the server ({_describe_error(error)})"
 
         if delay_s is not None:
             sleep(max(delay_s, retry_after_s))
     return problem
 
 
-def _cause(error: object) -> str:
+def _describe_error(error: object) -> str:
     """Name an error without its text, which may hold the URL."""
     if isinstance(error, OSError) and not isinstance(error, ssl.SSLError):
         code = error.errno or 0

@@ -13,27 +13,27 @@ MAX_DETAIL_CHARS = 1500
 MAX_NAME_CHARS = 100
 MAX_FIELD_CHARS = 2000
 """A longer field, such as the stacks of all ranks, is left out."""
-_DISCORD = (".discord.com", ".discordapp.com")
-_TEAMS = (".logic.azure.com", ".api.powerplatform.com", ".webhook.office.com")
+_DISCORD_DOMAINS = (".discord.com", ".discordapp.com")
+_TEAMS_DOMAINS = (".logic.azure.com", ".api.powerplatform.com", ".webhook.office.com")
 # Code marks switch markup off, but not mentions such as <!channel>, <users/all> and @everyone. The services have no
 # escape in common, so these characters are replaced by ones that look alike.
-_HARMLESS = str.maketrans({"`": "'", "<": "‹", ">": "›", "@": "＠"})
+_MARKUP_REPLACEMENTS = str.maketrans({"`": "'", "<": "‹", ">": "›", "@": "＠"})
 
 
-def payload(message: Message, url: str) -> dict[str, object]:
+def build_payload(message: Message, url: str) -> dict[str, object]:
     """Return the body of the request."""
-    run_id = _plain(message.event["run_id"], MAX_NAME_CHARS)
-    title = _plain(message.title, 2 * MAX_NAME_CHARS)
-    detail = _plain(message.detail, MAX_DETAIL_CHARS)
+    run_id = _sanitize(message.event["run_id"], MAX_NAME_CHARS)
+    title = _sanitize(message.title, 2 * MAX_NAME_CHARS)
+    detail = _sanitize(message.detail, MAX_DETAIL_CHARS)
     text = f"lmres, run `{run_id}`: {title}\n```\n{detail}\n```"
 
     url_parts = urlsplit(url)
     host = f".{url_parts.hostname}"
     if host == ".chat.googleapis.com":
         return {"text": text}
-    if host.endswith(_DISCORD) and not url_parts.path.endswith("/slack"):
+    if host.endswith(_DISCORD_DOMAINS) and not url_parts.path.endswith("/slack"):
         return {"content": text, "allowed_mentions": {"parse": []}}
-    if host.endswith(_TEAMS):
+    if host.endswith(_TEAMS_DOMAINS):
         lines = (f"lmres, run {run_id}: {title}", detail)  # unlike a TextBlock, a TextRun has no markup
         body = [{"type": "RichTextBlock", "inlines": [{"type": "TextRun", "text": line}]} for line in lines]
         card = {"type": "AdaptiveCard", "version": "1.2", "body": body}
@@ -46,10 +46,10 @@ def payload(message: Message, url: str) -> dict[str, object]:
     return {**fields, "text": text}
 
 
-def _plain(text: str, most: int) -> str:
+def _sanitize(text: str, max_chars: int) -> str:
     """Return one line of limited length in which nothing ends a code block or mentions a person."""
-    printable = "".join(char if char.isprintable() else " " for char in text[:most])
-    line = printable.translate(_HARMLESS)
-    if len(text) > most:
+    printable = "".join(char if char.isprintable() else " " for char in text[:max_chars])
+    line = printable.translate(_MARKUP_REPLACEMENTS)
+    if len(text) > max_chars:
         line += "…"
     return line

@@ -15,11 +15,11 @@ from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any, NamedTuple
 
-from lmres.adapters.capture.tensors import memory_of
+from lmres.adapters.capture.tensors import writable_view
 from lmres.quorum.checkpointing.transport import CheckpointTransport, T
 from lmres.quorum.collectives import transport
-from lmres.quorum.lighthouse.client import ADDRESS
-from lmres.store.address import joined
+from lmres.quorum.lighthouse.client import LOCAL_ADDR_ENV
+from lmres.store.address import join_host_port
 from lmres.system.addresses import advertised_address
 from lmres.system.time_limit import TimeLimit
 
@@ -46,54 +46,56 @@ class HTTPTransport(CheckpointTransport[T]):
             log.warning("HTTPTransport does not use num_chunks: it sends a state over one connection")
         self._timeout_s = timeout.total_seconds()
         self._token = secrets.token_urlsafe(16)
-        self._changed = threading.Condition()
-        self._offer: _StagedCheckpoint | None = None
-        self._sending: set[socket.socket] = set()
+        self._condition = threading.Condition()
+        self._staged: _StagedCheckpoint | None = None
+        self._active_connections: set[socket.socket] = set()
         self._server: ThreadingHTTPServer | None = None
 
     def metadata(self) -> str:
-        with self._changed:
+        with self._condition:
             if self._server is None:
-                self._server = self._listen()
+                self._server = self._start_server()
             host, port = self._server.server_address[:2]
-        return f"http://{joined(str(host), port)}/{self._token}/"
+        return f"http://{join_host_port(str(host), port)}/{self._token}/"
 
     def send_checkpoint(self, dst_ranks: list[int], step: int, state_dict: T, timeout: timedelta) -> None:
         staged = _StagedCheckpoint(step, transport.pack(state_dict))
-        with self._changed:
-            self._offer = staged
-            self._changed.notify_all()
+        with self._condition:
+            self._staged = staged
+            self._condition.notify_all()
 
     def disallow_checkpoint(self) -> None:
-        self._end_offer(self._timeout_s)
+        self._unstage(self._timeout_s)
 
     def recv_checkpoint(self, src_rank: int, metadata: str, step: int, timeout: timedelta) -> T:
         if not metadata.startswith("http://"):
             raise ValueError(f"metadata: found {metadata!r:.80}; expected what metadata() of an HTTPTransport returns")
         proxyless_opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         with proxyless_opener.open(f"{metadata}{int(step)}", timeout=timeout.total_seconds()) as body:
-            return transport.receive(_Stream(body, "recv"), src_rank)  # type: ignore[no-any-return]
+            return transport.receive(_StreamLink(body, "recv"), src_rank)  # type: ignore[no-any-return]
 
     def shutdown(self, wait: bool = True) -> None:
-        self._end_offer(self._timeout_s if wait else 0.0)
-        with self._changed:
+        self._unstage(self._timeout_s if wait else 0.0)
+        with self._condition:
             server, self._server = self._server, None
-            self._changed.notify_all()
+            self._condition.notify_all()
         if server is not None:
             server.shutdown()
             server.server_close()
 
-    def _end_offer(self, within_s: float) -> None:
+    def _unstage(self, timeout_s: float) -> None:
         """Cut the transfers that do not end in time: their receivers would get tensors that have changed."""
-        with self._changed:
-            self._offer = None
-            if not self._changed.wait_for(lambda: not self._sending, within_s):
-                for connection in self._sending:
+        with self._condition:
+            self._staged = None
+            if not self._condition.wait_for(lambda: not self._active_connections, timeout_s):
+                for connection in self._active_connections:
                     connection.shutdown(socket.SHUT_RDWR)
 
-    def _listen(self) -> ThreadingHTTPServer:
-        host = advertised_address(local_addr=os.environ.get(ADDRESS), endpoint_host="", connected_address="127.0.0.1")
-        handle_request = self._answer
+    def _start_server(self) -> ThreadingHTTPServer:
+        host = advertised_address(
+            local_addr=os.environ.get(LOCAL_ADDR_ENV), endpoint_host="", connected_address="127.0.0.1"
+        )
+        handle_request = self._handle_request
 
         class _Handler(BaseHTTPRequestHandler):
             timeout = self._timeout_s
@@ -111,18 +113,18 @@ class HTTPTransport(CheckpointTransport[T]):
         threading.Thread(target=server.serve_forever, args=(_POLL_S,), name="lmres-http", daemon=True).start()
         return server
 
-    def _answer(self, request: BaseHTTPRequestHandler) -> None:
+    def _handle_request(self, request: BaseHTTPRequestHandler) -> None:
         token, _, step = request.path.removeprefix("/").partition("/")
         is_authorized = hmac.compare_digest(token.encode(), self._token.encode())
         if not is_authorized or not step.removeprefix("-").isdecimal():
             request.send_error(HTTPStatus.NOT_FOUND)
             return
 
-        with self._changed:
-            self._changed.wait_for(lambda: self._offer is not None or self._server is None, self._timeout_s)
-            staged = self._offer
+        with self._condition:
+            self._condition.wait_for(lambda: self._staged is not None or self._server is None, self._timeout_s)
+            staged = self._staged
             if staged is not None and str(staged.step) == step:
-                self._sending.add(request.connection)
+                self._active_connections.add(request.connection)
 
         try:
             if staged is None:
@@ -132,16 +134,16 @@ class HTTPTransport(CheckpointTransport[T]):
             else:
                 request.send_response(HTTPStatus.OK)
                 request.end_headers()
-                transport.send(_Stream(request.wfile, "send"), 0, staged.state)
+                transport.send(_StreamLink(request.wfile, "send"), 0, staged.state)
         except OSError as error:
             log.info("HTTPTransport: failed to send the state to %s: %s", request.client_address[0], error)
         finally:
-            with self._changed:
-                self._sending.discard(request.connection)
-                self._changed.notify_all()
+            with self._condition:
+                self._active_connections.discard(request.connection)
+                self._condition.notify_all()
 
 
-class _Stream:
+class _StreamLink:
     """A link in one direction. Nothing confirms what is sent."""
 
     def __init__(self, file: io.BufferedIOBase, direction: str) -> None:
@@ -150,7 +152,7 @@ class _Stream:
 
     def start(self, collective: str, *args: Any) -> None:
         tensors = args[0]
-        buffer = memory_of(tensors[0])
+        buffer = writable_view(tensors[0])
         if collective != self._direction:
             return
         if collective == "send":

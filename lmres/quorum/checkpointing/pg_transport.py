@@ -34,24 +34,24 @@ class PGTransport(CheckpointTransport[T]):
         self.pg = pg
         self._timeout = timeout
         self._device = device
-        self._own = state_dict
+        self._state_dict_fn = state_dict
 
     def metadata(self) -> str:
         return "<n/a>"
 
     def send_checkpoint(self, dst_ranks: list[int], step: int, state_dict: T, timeout: timedelta) -> None:
         packed = transport.pack((step, state_dict))
-        link = _Link(self.pg, timeout, self._timeout)
+        link = _ProcessGroupLink(self.pg, timeout, self._timeout)
         for rank in dst_ranks:
             transport.send(link, rank, packed)
 
     def recv_checkpoint(self, src_rank: int, metadata: str, step: int, timeout: timedelta) -> T:
-        received_step, state = transport.receive(_Link(self.pg, timeout, self._timeout), src_rank)
+        received_step, state = transport.receive(_ProcessGroupLink(self.pg, timeout, self._timeout), src_rank)
         if received_step != step:
             raise RuntimeError(f"rank {src_rank} sent the state of step {received_step}, but step {step} was requested")
 
-        if self._own is not None:
-            destinations = dict(pytree.tree_leaves_with_path(self._own()))
+        if self._state_dict_fn is not None:
+            destinations = dict(pytree.tree_leaves_with_path(self._state_dict_fn()))
         else:
             destinations = {}
 
@@ -68,18 +68,18 @@ class PGTransport(CheckpointTransport[T]):
         return state  # type: ignore[no-any-return]
 
 
-class _Link:
+class _ProcessGroupLink:
     """A ``ByteLink`` over a process group, with a limit for the whole transfer and one for each part."""
 
-    def __init__(self, pg: dist.ProcessGroup, whole: timedelta, part: timedelta | None) -> None:
+    def __init__(self, pg: dist.ProcessGroup, total_timeout: timedelta, chunk_timeout: timedelta | None) -> None:
         self._pg = pg
-        self._end_s = time.monotonic() + whole.total_seconds()
-        self._part = part or whole
+        self._deadline_s = time.monotonic() + total_timeout.total_seconds()
+        self._chunk_timeout = chunk_timeout or total_timeout
 
     def start(self, collective: str, *args: object) -> dist.Work:
         return getattr(self._pg, collective)(*args)
 
     def wait(self, works: Sequence[dist.Work], limit: TimeLimit) -> None:
         for work in works:
-            remaining_s = max(0.001, self._end_s - time.monotonic())
-            work.wait(min(self._part, timedelta(seconds=remaining_s)))
+            remaining_s = max(0.001, self._deadline_s - time.monotonic())
+            work.wait(min(self._chunk_timeout, timedelta(seconds=remaining_s)))

@@ -16,10 +16,10 @@ import torch.distributed as dist
 
 from lmres.quorum.collectives import gloo
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
-from lmres.quorum.collectives.reconfigure import ConnectedEpoch, EntryAgreement
-from lmres.quorum.collectives.states import Entering, Finishing, ReplicaRules, ReplicaState, Skipping
+from lmres.quorum.collectives.reconfigure import ConnectedEpoch, StepAgreement
+from lmres.quorum.collectives.states import Finishing, JoiningQuorum, QuorumConfig, ReplicaState, Skipping
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.epoch import STOPPED_S, has_lost, newcomers
+from lmres.quorum.epoch import STOPPED_MEMBER_TIMEOUT_S, has_lost_member, joining_members
 from lmres.quorum.membership.heartbeat import is_alive
 from lmres.quorum.membership.membership import Membership
 from lmres.rendezvous.protocol.records import Epoch, EpochMember
@@ -27,20 +27,20 @@ from lmres.system.time_limit import TimeLimit
 
 log = logging.getLogger("lmres")
 
-CONNECT_S = 30.0
-GROUP_S = CONNECT_S
+CONNECT_TIMEOUT_S = 30.0
+GROUP_TIMEOUT_S = CONNECT_TIMEOUT_S
 """How long a group of the program may take to connect."""
-POLL_S = 0.02
-RETRY_S = 0.5
-RENEW_S = 1.0
+POLL_INTERVAL_S = 0.02
+RETRY_DELAY_S = 0.5
+RENEW_AFTER_S = 1.0
 """A process that waits so long for a newer epoch asks for one."""
-LAST_S = 5.0
+FINISH_TIMEOUT_S = 5.0
 """How long the members wait for each other at the end of the training."""
-NOT_FIT = 75
+RESTART_EXIT_CODE = 75
 """Exit code of a process that must not continue, because its state may differ from that of the others."""
-RETURNS = 5
+MAX_REJOIN_ATTEMPTS = 5
 """How often in a row a replica tries to come back with its state, if the others remove it each time."""
-LEFT_OUT_S = 1.5
+EVICTED_EXIT_DELAY_S = 1.5
 """The agents get so long to name a frozen rank, before the exit of a healthy one looks like the cause."""
 
 
@@ -49,12 +49,12 @@ class Outdated(RuntimeError):
 
 
 class LaneMember(Protocol):
-    """What the connector's threads ask of ``Replicas``, which documents the methods."""
+    """What the connector's threads ask of ``QuorumSession``, which documents the methods."""
 
     state: ReplicaState
 
     def training_step(self) -> int | None: ...
-    def on_connected(self, met: ConnectedEpoch) -> None: ...
+    def on_connected(self, entered: ConnectedEpoch) -> None: ...
 
 
 class ReplicaThreads:
@@ -62,66 +62,66 @@ class ReplicaThreads:
     and is notified of each change. Once ``leaving`` is set, no thread starts."""
 
     def __init__(self) -> None:
-        self.changed = threading.Condition()
-        self.leaving = threading.Event()
+        self.condition = threading.Condition()
+        self.stopping = threading.Event()
         self.started: list[threading.Thread] = []
 
-    def start(self, work: Callable[[], None], name: str) -> None:
+    def start(self, target: Callable[[], None], name: str) -> None:
         """Run ``work`` in a thread that ends before this process does."""
-        with self.changed:
-            if not self.leaving.is_set():
-                thread = threading.Thread(target=work, name=name, daemon=True)
+        with self.condition:
+            if not self.stopping.is_set():
+                thread = threading.Thread(target=target, name=name, daemon=True)
                 thread.start()
                 running = [other for other in self.started if other.is_alive()]
                 self.started = [*running, thread]
 
-    def leave(self) -> None:
-        with self.changed:
-            self.leaving.set()
+    def request_stop(self) -> None:
+        with self.condition:
+            self.stopping.set()
 
 
 class WaitDeadline:
     """The program's own timeout for its waits for other replicas. ``cut`` ends the collectives that wait. Once the time
     is over, ``reason`` has the text of the TimeoutError; ``changed`` guards it."""
 
-    def __init__(self, changed: threading.Condition, cut: Callable[[], None]) -> None:
-        self._changed = changed
-        self._cut = cut
+    def __init__(self, condition: threading.Condition, abort: Callable[[], None]) -> None:
+        self._condition = condition
+        self._abort = abort
         self.reason = ""
-        self._spares = False
+        self._is_transferring = False
 
-    def spare(self, is_transferring: bool) -> None:
+    def set_transferring(self, is_transferring: bool) -> None:
         """Cut nothing while results or a state are on their way, which has time limits of its own."""
-        self._spares = is_transferring
+        self._is_transferring = is_transferring
 
     @contextlib.contextmanager
-    def within(self, limit_s: float | None, what: str) -> Iterator[None]:
+    def within(self, timeout_s: float | None, waiting_for: str) -> Iterator[None]:
         """Raise TimeoutError if the block still waits for other replicas after this time. ``what``: for whom."""
-        if limit_s is None:
+        if timeout_s is None:
             yield
             return
 
         def expire() -> None:
-            with self._changed:
+            with self._condition:
                 if timer.finished.is_set():
                     return
-                self.reason = f"timed out after {limit_s:g} s of waiting for {what}"
-                self._changed.notify_all()
-            if not self._spares:
-                self._cut()
+                self.reason = f"timed out after {timeout_s:g} s of waiting for {waiting_for}"
+                self._condition.notify_all()
+            if not self._is_transferring:
+                self._abort()
 
-        timer = threading.Timer(limit_s, expire)
+        timer = threading.Timer(timeout_s, expire)
         timer.daemon = True
         timer.start()
         try:
             yield
         finally:
-            with self._changed:
+            with self._condition:
                 timer.cancel()
                 self.reason = ""
 
 
-class Connector:
+class EpochConnector:
     """The epochs of one process. A committed epoch is connected, then entered, and then used by the program.
 
     Attributes:
@@ -135,84 +135,88 @@ class Connector:
     """
 
     def __init__(
-        self, member: LaneMember, membership: Membership, rules: ReplicaRules, open_store: Callable[[str], RunStore]
+        self, member: LaneMember, membership: Membership, config: QuorumConfig, open_store: Callable[[str], RunStore]
     ) -> None:
         self._member = member
         self.membership = membership
-        self.rules = rules
+        self.config = config
         self.open_store = open_store
         self.threads = ReplicaThreads()
-        solo_epoch = _alone(membership.me)
-        self.now = solo_epoch
-        self.met = solo_epoch
+        solo_epoch = _solo_epoch(membership.local_member)
+        self.active = solo_epoch
+        self.entered = solo_epoch
         self.newest = solo_epoch
-        self.deadline = WaitDeadline(self.threads.changed, lambda: self.met.cut())  # noqa: PLW0108
-        self.seen = 0
-        self._awaited = 0
-        self._returns_left = 0
+        self.deadline = WaitDeadline(self.threads.condition, lambda: self.entered.abort())  # noqa: PLW0108
+        self.last_committed = 0
+        self._last_awaited = 0
+        self._rejoins_left = 0
         self.is_last = False
-        self.is_out = False
-        self.is_expected = False
+        self.is_evicted = False
+        self.will_enter_next = False
         self._has_left = False
         """Whether another rank of this replica has ended the program, and the replica is no member any more."""
-        self._passed: list[ConnectedEpoch] = []
+        self._skipped_epochs: list[ConnectedEpoch] = []
         """Epochs in which this process did not take part. Their members need its connections."""
         self._stores: list[RunStore] = []
-        self._deserted: TimeLimit | None = None
+        self._stopped_replica_limit: TimeLimit | None = None
 
     @property
     def slot(self) -> int:
-        return self.now.epoch.members[self.now.control.rank].slot
+        return self.active.epoch.members[self.active.control.rank].slot
 
     @property
-    def least(self) -> int:
+    def min_replicas(self) -> int:
         """The number of members that an epoch needs to be connected."""
         state = self._member.state
-        if isinstance(state, Entering) and state.least:
-            return state.least
-        return self.rules.least
+        if isinstance(state, JoiningQuorum) and state.min_replicas:
+            return state.min_replicas
+        return self.config.min_replicas
 
     def start(self, after: int) -> None:
         """Follow the epochs that are newer than ``after``."""
-        self.seen = after
-        threading.Thread(target=self._follow, name="lmres-enter", daemon=True).start()
+        self.last_committed = after
+        threading.Thread(target=self._watch_epochs, name="lmres-enter", daemon=True).start()
 
     def stop(self) -> None:
         """End the threads, and wait for them a little longer than a connection may take."""
-        self.threads.leave()
-        gloo.stop_connecting(self.threads.started)
+        self.threads.request_stop()
+        gloo.abort_pending_connects(self.threads.started)
         for store in self._stores:
             store.close()
 
-        limit = TimeLimit(CONNECT_S + LAST_S)
+        limit = TimeLimit(CONNECT_TIMEOUT_S + FINISH_TIMEOUT_S)
         for thread in self.threads.started:
-            while thread.is_alive() and not limit.is_over():
-                thread.join(limit.next_turn_s())
+            while thread.is_alive() and not limit.is_expired():
+                thread.join(limit.next_tick_s())
 
     def close(self) -> None:
         """Free all groups. Call ``stop`` before."""
-        for connected in (*self._passed, self.now, self.met, self.newest):
-            connected.leave()
+        for connected in (*self._skipped_epochs, self.active, self.entered, self.newest):
+            connected.abort_and_wait()
             connected.free()
 
     # -- from one epoch to the next ------------------------------------------------------------------------------------
 
-    def await_entry(self, limit_s: float) -> None:
+    def wait_for_agreement(self, timeout_s: float) -> None:
         """Wait, at most so long, until the ranks have agreed on the step at which they enter the newest epoch."""
 
         def is_settled() -> bool:
             newest = self.newest
-            was_handled = self.seen <= max(self._awaited, self.met.epoch.number)
-            if was_handled or self.is_last or self.is_out or self.deadline.reason:
+            was_handled = self.last_committed <= max(self._last_awaited, self.entered.epoch.number)
+            if was_handled or self.is_last or self.is_evicted or self.deadline.reason:
                 return True
-            return newest.epoch.number >= self.seen and newest.entry is not None and newest.entry.is_settled
+            return (
+                newest.epoch.number >= self.last_committed
+                and newest.agreement is not None
+                and newest.agreement.is_settled
+            )
 
-        with self.threads.changed:
+        with self.threads.condition:
             if not is_settled():
-                gloo.as_wait(self.threads.changed.wait_for, is_settled, limit_s)
-                self._awaited = self.seen
+                gloo.call_as_peer_wait(self.threads.condition.wait_for, is_settled, timeout_s)
+                self._last_awaited = self.last_committed
 
-    def enter_newer(self, after: int, meanwhile: Callable[[], None]) -> None:
+    def enter_newer(self, after: int, on_poll: Callable[[], None]) -> None:
         """Leave ``met``, wait until a newer epoch than ``after`` is connected, and make that ``met``.
 
         Raises:
@@ -220,124 +224,134 @@ class Connector:
             Outdated: The others have removed this process, which has the training state.
             SystemExit: The others have finished the training without this newcomer.
         """
-        if self.met.takes_part:
-            self._leave(self.met)
+        if self.entered.is_participating:
+            self._leave(self.entered)
         else:
-            self._passed.append(self.met)
+            self._skipped_epochs.append(self.entered)
 
-        condition = self.threads.changed
+        condition = self.threads.condition
         while True:
-            if isinstance(self._member.state, Skipping) and self.is_out:
+            if isinstance(self._member.state, Skipping) and self.is_evicted:
                 self.membership.join()
 
             with condition:
-                condition.wait_for(lambda: self.deadline.reason or self.newest.epoch.number > after, RENEW_S)
+                condition.wait_for(lambda: self.deadline.reason or self.newest.epoch.number > after, RENEW_AFTER_S)
                 state = self._member.state
                 if self.deadline.reason:
                     raise TimeoutError(self.deadline.reason)
-                if self.is_out and not isinstance(state, Entering):
+                if self.is_evicted and not isinstance(state, JoiningQuorum):
                     raise Outdated("this replica was removed from the quorum, and the others continued without it")
                 if self.newest.epoch.number > after:
-                    self.met = self.newest
+                    self.entered = self.newest
                     return
 
             if gloo.on_wait is not None:
                 gloo.on_wait()
-            if isinstance(state, Finishing) and (self.is_last or state.limit.is_over()):
+            if isinstance(state, Finishing) and (self.is_last or state.limit.is_expired()):
                 raise TimeoutError("the other replicas have already finished")
             if self._has_left:
-                self._end_unfit()
-            if self.is_last and isinstance(state, Entering) and not isinstance(state, Skipping):
-                self.end_with_others()
-            if self.seen <= after:
+                self._exit_evicted()
+            if self.is_last and isinstance(state, JoiningQuorum) and not isinstance(state, Skipping):
+                self.exit_if_finished()
+            if self.last_committed <= after:
                 self.membership.renew(after)
-            meanwhile()
+            on_poll()
 
-    def pass_newest(self) -> bool:
+    def skip_newest(self) -> bool:
         """Enter the newest epoch without taking part. Return False instead if its members wait for this newcomer."""
-        with self.threads.changed:
-            if self.is_expected:
+        with self.threads.condition:
+            if self.will_enter_next:
                 return False
-            self._passed.append(self.met)
-            self.met = self.newest
-        self.met.takes_part = False
+            self._skipped_epochs.append(self.entered)
+            self.entered = self.newest
+        self.entered.is_participating = False
         return True
 
-    def use_met(self) -> None:
+    def activate_entered(self) -> None:
         """Let the program use the groups of the epoch that was entered last."""
-        self.now = self.met
-        while self._passed:
-            self._leave(self._passed.pop())
+        self.active = self.entered
+        while self._skipped_epochs:
+            self._leave(self._skipped_epochs.pop())
 
-    def step_aside(self) -> None:
+    def switch_to_solo_epoch(self) -> None:
         """Leave the other members, and let the program use the groups of an epoch of this process alone."""
-        self._leave(self.met)
-        self.met.takes_part = False
-        self.now = _alone(replace(self.membership.me, slot=self.slot))
-        self._passed.append(self.now)
+        self._leave(self.entered)
+        self.entered.is_participating = False
+        self.active = _solo_epoch(replace(self.membership.local_member, slot=self.slot))
+        self._skipped_epochs.append(self.active)
 
-    def note_taking_part(self, step: int) -> None:
+    def record_participation(self, step: int) -> None:
         """Note that the members of ``met`` train on from this step. The first of them writes that to the store."""
-        self._returns_left = RETURNS if self.rules.may_return else 0
-        self._deserted = None
-        if self.met.control.rank == self.met.present[0]:
-            heartbeats = [self.met.epoch.members[i].heartbeat(self.membership.rank) for i in self.met.present]
-            self.threads.start(functools.partial(self.membership.note_holders, heartbeats, step), "lmres-holders")
+        self._rejoins_left = MAX_REJOIN_ATTEMPTS if self.config.can_rejoin else 0
+        self._stopped_replica_limit = None
+        if self.entered.control.rank == self.entered.participants[0]:
+            heartbeats = [
+                self.entered.epoch.members[i].heartbeat_address(self.membership.rank) for i in self.entered.participants
+            ]
+            self.threads.start(
+                functools.partial(self.membership.record_state_holders, heartbeats, step), "lmres-holders"
+            )
 
-    def awaits_stopped(self, step: int) -> bool:
+    def should_wait_for_stopped(self, step: int) -> bool:
         """Return whether the training must not begin again at this step yet, because a replica that was removed may
         return with a later one. Meanwhile the program would overwrite its checkpoints with older ones."""
-        if not self.rules.may_return or not self.membership.is_left_behind(step, self.met.epoch):
+        if not self.config.can_rejoin or not self.membership.has_evicted_state_holder(step, self.entered.epoch):
             return False
-        if self._deserted is None:
-            self._deserted = TimeLimit(STOPPED_S, turn_s=CONNECT_S)
+        if self._stopped_replica_limit is None:
+            self._stopped_replica_limit = TimeLimit(STOPPED_MEMBER_TIMEOUT_S, tick_s=CONNECT_TIMEOUT_S)
             log.warning(
                 "a stopped replica may have a newer state, so this replica is waiting for it; resume the stopped"
                 " process, or kill it to continue without it"
             )
-        return not self._deserted.is_over()
+        return not self._stopped_replica_limit.is_expired()
 
-    def end_with_others(self) -> None:
+    def exit_if_finished(self) -> None:
         """Raise SystemExit if the others have really finished. One that has failed with an exit code looks like that
         until its agent starts it again."""
-        wait_for_restart = functools.partial(self.threads.changed.wait_for, lambda: not self.is_last)
-        with self.threads.changed:
-            if TimeLimit(LAST_S).wait(wait_for_restart):
+        wait_for_restart = functools.partial(self.threads.condition.wait_for, lambda: not self.is_last)
+        with self.threads.condition:
+            if TimeLimit(FINISH_TIMEOUT_S).wait(wait_for_restart):
                 return
         log.warning("the other replicas have finished the training; exiting")
-        self.threads.leave()
+        self.threads.request_stop()
         raise SystemExit(0)
 
     # -- connecting ----------------------------------------------------------------------------------------------------
 
     def connect(
-        self, now: ConnectedEpoch, name: str, members: Sequence[int], create: Callable[..., GlooGroup] = GlooGroup
+        self,
+        connected: ConnectedEpoch,
+        name: str,
+        members: Sequence[int],
+        group_factory: Callable[..., GlooGroup] = GlooGroup,
     ) -> GlooGroup:
         """Return a new group of these members of an epoch, which are given by their index. Raises GroupBroken.
 
         A thread connects it, because that blocks if a member dies meanwhile."""
-        rank = members.index(now.control.rank)
+        rank = members.index(connected.control.rank)
         size = len(members)
         results: list[GlooGroup | Exception] = []
 
         def connect_group() -> None:
             try:
-                result: GlooGroup | Exception = create(dist.PrefixStore(name, now.store), rank, size, GROUP_S)
+                result: GlooGroup | Exception = group_factory(
+                    dist.PrefixStore(name, connected.store), rank, size, GROUP_TIMEOUT_S
+                )
             except RuntimeError as error:
                 result = GroupBroken(str(error))  # its frames would keep the parts of the group
-            with self.threads.changed:
+            with self.threads.condition:
                 results.append(result)
-                self.threads.changed.notify_all()
+                self.threads.condition.notify_all()
 
         def wait_for_group() -> None:  # a member comes only when its program needs the group
-            while not results and not self.is_over(now):
-                with self.threads.changed:
-                    self.threads.changed.wait_for(lambda: results, POLL_S)
+            while not results and not self.is_broken(connected):
+                with self.threads.condition:
+                    self.threads.condition.wait_for(lambda: results, POLL_INTERVAL_S)
                 if gloo.on_wait is not None:
                     gloo.on_wait()
 
         self.threads.start(connect_group, "lmres-connect")
-        gloo.as_wait(wait_for_group)
+        gloo.call_as_peer_wait(wait_for_group)
 
         if not results:
             raise GroupBroken("a replica left the quorum while the process group was connecting")
@@ -346,144 +360,148 @@ class Connector:
             raise GroupBroken(str(outcome))
         return outcome
 
-    def is_over(self, connected: ConnectedEpoch) -> bool:
+    def is_broken(self, connected: ConnectedEpoch) -> bool:
         """Return whether a member has left this epoch."""
-        return connected.control.is_broken or has_lost(connected.epoch, self.newest.epoch)
+        return connected.control.is_broken or has_lost_member(connected.epoch, self.newest.epoch)
 
     def _leave(self, connected: ConnectedEpoch) -> None:
-        connected.leave()
+        connected.abort_and_wait()
         self.threads.start(connected.free, "lmres-free")
 
-    def _follow(self) -> None:
+    def _watch_epochs(self) -> None:
         while True:
-            epoch = self.membership.next(self.seen)
-            is_last = epoch.is_last
-            with self.threads.changed:
-                self.seen = epoch.number
+            epoch = self.membership.wait_for_epoch(self.last_committed)
+            is_last = epoch.is_training_finished
+            with self.threads.condition:
+                self.last_committed = epoch.number
                 self.is_last = is_last
-                self.threads.changed.notify_all()
-            if self.threads.leaving.is_set() or (is_last and isinstance(self._member.state, Finishing)):
+                self.threads.condition.notify_all()
+            if self.threads.stopping.is_set() or (is_last and isinstance(self._member.state, Finishing)):
                 return
 
-            is_member = epoch.index(self.membership.me.life) is not None
+            is_member = epoch.index(self.membership.local_member.life) is not None
             if not is_member:
                 self._has_left = self.slot in epoch.finished
                 if self._has_left:  # this rank may still save its results, which needs no other replica
-                    self.met.cut()
+                    self.entered.abort()
                     return
                 self._on_evicted()
                 continue
 
-            self.is_out = False
-            if len(epoch.members) >= self.least or is_last:
-                self.threads.start(functools.partial(self._prepare, epoch), "lmres-prepare")
+            self.is_evicted = False
+            if len(epoch.members) >= self.min_replicas or is_last:
+                self.threads.start(functools.partial(self._connect_epoch, epoch), "lmres-prepare")
 
     def _on_evicted(self) -> None:
         """Abort the collectives so that this process can rejoin, or exit if it has no attempts left."""
-        if not self.is_out:
-            self._returns_left -= 1
-        if self._returns_left < 0:
-            self._end_unfit()
-        with self.threads.changed:
-            self.is_out = True
-            self.met.cut()
-            self.newest.cut()
+        if not self.is_evicted:
+            self._rejoins_left -= 1
+        if self._rejoins_left < 0:
+            self._exit_evicted()
+        with self.threads.condition:
+            self.is_evicted = True
+            self.entered.abort()
+            self.newest.abort()
 
-    def _end_unfit(self) -> NoReturn:
+    def _exit_evicted(self) -> NoReturn:
         log.error("this replica (slot %d) is no longer in the quorum, which continues without it; exiting", self.slot)
-        has_several_ranks = len(self.membership.me.pulses) > 1
+        has_several_ranks = len(self.membership.local_member.pulses) > 1
         if has_several_ranks:
-            time.sleep(LEFT_OUT_S)
-        os._exit(NOT_FIT)
+            time.sleep(EVICTED_EXIT_DELAY_S)
+        os._exit(RESTART_EXIT_CODE)
 
-    def _prepare(self, epoch: Epoch) -> None:
+    def _connect_epoch(self, epoch: Epoch) -> None:
         """Connect an epoch beside the training. If a member was lost, end the collectives that wait for it."""
-        index = epoch.index(self.membership.me.life)
+        index = epoch.index(self.membership.local_member.life)
         assert index is not None
-        with self.threads.changed:
-            if self.threads.leaving.is_set():
+        with self.threads.condition:
+            if self.threads.stopping.is_set():
                 return
             store = self.open_store(f"{epoch.number}/{self.membership.rank}/")
             agreement_store = self.open_store(f"{epoch.number}/entry/")
             self._stores = [other for other in self._stores if not other.is_closed] + [store, agreement_store]
-        store.set_timeout(timedelta(seconds=CONNECT_S))
+        store.set_timeout(timedelta(seconds=CONNECT_TIMEOUT_S))
         # The other ranks of a replica may connect later.
-        agreement_store.set_timeout(timedelta(seconds=2 * CONNECT_S))
+        agreement_store.set_timeout(timedelta(seconds=2 * CONNECT_TIMEOUT_S))
 
         with TimeLimit(math.inf).running() as timer:
             try:
-                control = GlooGroup(dist.PrefixStore("control", store), index, len(epoch.members), CONNECT_S)
+                control = GlooGroup(dist.PrefixStore("control", store), index, len(epoch.members), CONNECT_TIMEOUT_S)
             except RuntimeError as error:  # gloo's own timeouts go on while the job is stopped
-                was_stopped = timer.missed_s() > CONNECT_S / 10
-                self._try_again(epoch, store, error, was_stopped=was_stopped)
+                was_stopped = timer.suspended_s() > CONNECT_TIMEOUT_S / 10
+                self._on_connect_failure(epoch, store, error, was_stopped=was_stopped)
                 store.close()
                 agreement_store.close()
                 return
         store.set_timeout(gloo.FOREVER)  # a member may still compute when another one needs a group of the program
 
         num_ranks = sum(len(member.pulses) for member in epoch.members)
-        agreement = EntryAgreement(
-            agreement_store, num_ranks, self.threads.changed, self._member.training_step, self.rules.enters_every
+        agreement = StepAgreement(
+            agreement_store, num_ranks, self.threads.condition, self._member.training_step, self.config.sync_every
         )
         all_members = tuple(range(len(epoch.members)))
-        connected = ConnectedEpoch(epoch, store, control, all_members, entry=agreement)
-        with self.threads.changed:
+        connected = ConnectedEpoch(epoch, store, control, all_members, agreement=agreement)
+        with self.threads.condition:
             if self.newest.epoch.number > epoch.number:
                 self._leave(connected)
                 return
             superseded = self.newest
-            entered = self.met
+            entered = self.entered
             self.newest = connected
-            self.threads.changed.notify_all()
+            self.threads.condition.notify_all()
 
         if superseded is not entered:  # so the program will never enter it
             self._leave(superseded)
-        if has_lost(entered.epoch, epoch):
-            entered.cut()
+        if has_lost_member(entered.epoch, epoch):
+            entered.abort()
         self._member.on_connected(entered)
 
         try:
             agreement.agree()
         except RuntimeError as error:
-            self._try_again(epoch, store, error)
+            self._on_connect_failure(epoch, store, error)
 
-    def _remove_unconnected(self, epoch: Epoch, store: RunStore) -> None:
+    def _evict_unreachable(self, epoch: Epoch, store: RunStore) -> None:
         """Go on without the members that do not answer, if an epoch could not be entered. If all do, go on without a
         newcomer: the others were connected before.
 
         Of two replicas that do not reach each other, the first that asks here stays. One that reaches few others needs
         longer for that."""
-        if isinstance(self._member.state, Entering) or self.newest.epoch.number > epoch.number:
+        if isinstance(self._member.state, JoiningQuorum) or self.newest.epoch.number > epoch.number:
             return
 
         unreachable = []
         try:
             for index, member in enumerate(epoch.members):
                 has_published_address = store.check([f"control/0/{index}"])
-                if not has_published_address or not is_alive(member.heartbeat(self.membership.rank)):
+                if not has_published_address or not is_alive(member.heartbeat_address(self.membership.rank)):
                     unreachable.append(member)
         except RuntimeError as error:  # no member is to blame if the store fails
             log.debug("failed to check which replicas reached membership epoch %d: %s", epoch.number, error)
             return
-        if any(member.life == self.membership.me.life for member in unreachable):
+        if any(member.life == self.membership.local_member.life for member in unreachable):
             return
 
-        to_evict = unreachable or newcomers(epoch, self.met.epoch)[:1]
+        to_evict = unreachable or joining_members(epoch, self.entered.epoch)[:1]
         for member in to_evict:
             self.membership.remove(member, "the other replicas cannot connect to it")
 
-    def _try_again(self, epoch: Epoch, store: RunStore, error: RuntimeError, *, was_stopped: bool = False) -> None:
+    def _on_connect_failure(
+        self, epoch: Epoch, store: RunStore, error: RuntimeError, *, was_stopped: bool = False
+    ) -> None:
         """Ask for a new epoch, because this one could not be entered."""
-        if self.threads.leaving.is_set():
+        if self.threads.stopping.is_set():
             return
         if not (was_stopped or isinstance(error, dist.DistNetworkError)):  # else no member is to blame
-            self._remove_unconnected(epoch, store)
-        time.sleep(RETRY_S)
-        if epoch.number == self.seen:
+            self._evict_unreachable(epoch, store)
+        time.sleep(RETRY_DELAY_S)
+        if epoch.number == self.last_committed:
             log.warning("the replicas failed to connect (membership epoch %d): %s; retrying", epoch.number, error)
             self.membership.renew(epoch.number)
 
 
-def _alone(me: EpochMember) -> ConnectedEpoch:
+def _solo_epoch(member: EpochMember) -> ConnectedEpoch:
     store = dist.HashStore()
-    return ConnectedEpoch(Epoch(number=0, members=(me,)), store, GlooGroup(store, 0, 1), (0,), takes_part=False)
+    return ConnectedEpoch(
+        Epoch(number=0, members=(member,)), store, GlooGroup(store, 0, 1), (0,), is_participating=False
+    )

@@ -31,16 +31,16 @@ import torch
 from lmres.adapters.runtime.device_waits import is_in_backward
 from lmres.quorum.collectives import program_group
 from lmres.quorum.collectives.gloo import GlooGroup
-from lmres.quorum.collectives.replicas import Replicas
+from lmres.quorum.collectives.replicas import QuorumSession
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.scout.evidence import NO_MAJORITY
 from lmres.scout.hangs.wait_graph import rank_ranges
 
-TURN_S = 3.0
+CHECK_INTERVAL_S = 3.0
 """A member writes its position after this time, and compares after each further one, when the others have written."""
 _COLLECTIVES = ("allreduce", "allgather", "broadcast", "barrier", "monitored_barrier")
-_GRADIENTS = "the reduction of gradients"
-_FIRST_UNITS = 16
+_GRADIENT_REDUCTION = "the reduction of gradients"
+_UNCHECKED_UNITS = 16
 """So many units of a new group get no barrier, which would delay the step after a death."""
 _MAX_PAIRS = 4096
 
@@ -49,19 +49,19 @@ _MAX_PAIRS = 4096
 class SizeHistory:
     """The sizes of the units in one group, which are the same on all its members."""
 
-    _units: int = 0
-    _last: int = 0
-    _pairs: set[tuple[int, int]] = field(default_factory=set)
+    _num_units: int = 0
+    _last_size: int = 0
+    _seen_pairs: set[tuple[int, int]] = field(default_factory=set)
 
     def is_unusual(self, size: int) -> bool:
         """Note the size of the next unit, and return whether it needs a barrier."""
-        pair = (self._last, size)
-        self._last = size
-        self._units += 1
-        is_new = pair not in self._pairs
-        if is_new and len(self._pairs) < _MAX_PAIRS:
-            self._pairs.add(pair)
-        return is_new and self._units > _FIRST_UNITS
+        pair = (self._last_size, size)
+        self._last_size = size
+        self._num_units += 1
+        is_new = pair not in self._seen_pairs
+        if is_new and len(self._seen_pairs) < _MAX_PAIRS:
+            self._seen_pairs.add(pair)
+        return is_new and self._num_units > _UNCHECKED_UNITS
 
 
 class LanePosition(msgspec.Struct, frozen=True):
@@ -70,7 +70,7 @@ class LanePosition(msgspec.Struct, frozen=True):
     begun: tuple[int, ...]
     waits_in: str
 
-    def fits(self, other: LanePosition) -> bool:
+    def is_consistent_with(self, other: LanePosition) -> bool:
         """Return whether one program can come to both positions."""
         counts = list(zip_longest(self.begun, other.begun, fillvalue=0))
         is_ahead = any(count > other_count for count, other_count in counts)
@@ -85,11 +85,11 @@ class LanePosition(msgspec.Struct, frozen=True):
 _DECODER = msgspec.json.Decoder(LanePosition)
 
 
-def deviation(positions: Mapping[int, LanePosition], rank: int) -> str:
+def describe_mismatch(positions: Mapping[int, LanePosition], rank: int) -> str:
     """Return why this rank must end, or an empty string. ``positions``: those of its lane, by rank."""
     counts = Counter(positions[peer] for peer in sorted(positions))
     expected, num_agreeing = counts.most_common(1)[0]
-    if positions[rank].fits(expected):
+    if positions[rank].is_consistent_with(expected):
         return ""
 
     agreeing_ranks = rank_ranges(peer for peer, position in positions.items() if position == expected)
@@ -99,7 +99,7 @@ def deviation(positions: Mapping[int, LanePosition], rank: int) -> str:
     message = (
         f"mismatched collectives: rank {rank} waits in {actual_call}, but rank {agreeing_ranks} in {expected_call}"
     )
-    if actual_call.startswith(_GRADIENTS) != expected_call.startswith(_GRADIENTS):
+    if actual_call.startswith(_GRADIENT_REDUCTION) != expected_call.startswith(_GRADIENT_REDUCTION):
         message += " (ranks with different numbers of batches need DDP's join())"
 
     has_majority = 2 * num_agreeing > len(positions)
@@ -108,28 +108,28 @@ def deviation(positions: Mapping[int, LanePosition], rank: int) -> str:
     return f"{message}; {NO_MAJORITY}"
 
 
-class DesyncWatch:
+class DesyncDetector:
     """Compares the position of this process with those of its lane while it waits. ``store``: the folder of the epochs'
     groups. ``end`` ends this process with a reason."""
 
-    def __init__(self, replicas: Replicas, store: RunStore, end: Callable[[str], None]) -> None:
+    def __init__(self, replicas: QuorumSession, store: RunStore, exit_worker: Callable[[str], None]) -> None:
         self._replicas = replicas
         self._store = store
-        self._end = end
+        self._exit_worker = exit_worker
         store.set_timeout(timedelta(seconds=1))
-        self._place: object = None
+        self._last_progress: object = None
         self._due_s = 0.0
-        self._is_written = False
-        self._sizes: WeakKeyDictionary[GlooGroup, SizeHistory] = WeakKeyDictionary()
+        self._is_published = False
+        self._size_histories: WeakKeyDictionary[GlooGroup, SizeHistory] = WeakKeyDictionary()
 
-    def before_unit(self, group: GlooGroup, writes: list[torch.Tensor]) -> None:
+    def before_unit(self, group: GlooGroup, outputs: list[torch.Tensor]) -> None:
         """Run a barrier if the next collective of the program has an unusual size. Raises GroupBroken."""
-        history = self._sizes.setdefault(group, SizeHistory())
-        num_elements = sum(tensor.numel() for tensor in writes)
+        history = self._size_histories.setdefault(group, SizeHistory())
+        num_elements = sum(tensor.numel() for tensor in outputs)
         if history.is_unusual(num_elements):
             group.run("barrier")
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Compare the positions if the wait for other replicas is long. Call it again and again during that wait."""
         replicas = self._replicas
         now_s = time.monotonic()
@@ -137,20 +137,20 @@ class DesyncWatch:
         if not is_training_thread or len(replicas.slots) < 2:
             return
 
-        progress = replicas.epoch, [(tracker.begun, tracker.finished) for tracker in replicas.units]
-        if progress != self._place:
-            self._place = progress
-            self._due_s = now_s + TURN_S
-            self._is_written = False
+        progress = replicas.epoch, [(tracker.num_started, tracker.num_finished) for tracker in replicas.trackers]
+        if progress != self._last_progress:
+            self._last_progress = progress
+            self._due_s = now_s + CHECK_INTERVAL_S
+            self._is_published = False
         elif now_s >= self._due_s:
-            self._due_s = now_s + TURN_S
+            self._due_s = now_s + CHECK_INTERVAL_S
             with contextlib.suppress(RuntimeError):  # a member does not wait, or the store is lost
-                self._compare()
+                self._compare_positions()
 
-    def _compare(self) -> None:
+    def _compare_positions(self) -> None:
         replicas = self._replicas
         store = self._store
-        position = self._position()
+        position = self._local_position()
         if position.waits_in.startswith("monitored_barrier"):
             return  # its timeout ends the wait, and the program may rely on that
 
@@ -159,33 +159,33 @@ class DesyncWatch:
         rank = replicas.slot * ranks_per_replica + replicas.rank
         keys = [f"{replicas.epoch}/position/{peer}" for peer in lane_ranks]
         index = lane_ranks.index(rank)
-        if not self._is_written:
+        if not self._is_published:
             store.set(keys[index], msgspec.json.encode(position))
-            self._is_written = True
+            self._is_published = True
             return
 
         successor_key = keys[(index + 1) % len(keys)]
         successor_json = store.find(successor_key)
-        if successor_json is None or position.fits(_DECODER.decode(successor_json)):
+        if successor_json is None or position.is_consistent_with(_DECODER.decode(successor_json)):
             return
 
         positions = map(_DECODER.decode, store.multi_get(keys))
         position_by_rank = dict(zip(lane_ranks, positions, strict=True))
-        reason = deviation(position_by_rank, rank)
+        reason = describe_mismatch(position_by_rank, rank)
         if reason:
-            self._end(reason)
+            self._exit_worker(reason)
 
-    def _position(self) -> LanePosition:
-        unfinished = [tracker for tracker in self._replicas.units if tracker.finished < tracker.begun]
+    def _local_position(self) -> LanePosition:
+        unfinished = [tracker for tracker in self._replicas.trackers if tracker.num_finished < tracker.num_started]
         description = ""
         if unfinished:
             description = _current_collective()
-            shapes = [_describe_tensor(tensor) for tracker in unfinished for tensor in tracker.writes[:1]]
+            shapes = [_describe_tensor(tensor) for tracker in unfinished for tensor in tracker.outputs[:1]]
             if shapes:
                 description += f" ({', '.join(shapes)})"
-            if unfinished[0].group > 0:
-                description += f" of process group {unfinished[0].group}"
-        return LanePosition(tuple(tracker.begun for tracker in self._replicas.units), description)
+            if unfinished[0].group_id > 0:
+                description += f" of process group {unfinished[0].group_id}"
+        return LanePosition(tuple(tracker.num_started for tracker in self._replicas.trackers), description)
 
 
 def _current_collective() -> str:
@@ -194,7 +194,7 @@ def _current_collective() -> str:
         code = frame.f_code
         if code.co_filename == program_group.__file__ and code.co_name in _COLLECTIVES:
             return code.co_name
-    return _GRADIENTS
+    return _GRADIENT_REDUCTION
 
 
 def _describe_tensor(tensor: torch.Tensor) -> str:

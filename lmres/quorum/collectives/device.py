@@ -31,8 +31,8 @@ from torch.utils import _pytree as pytree
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
 from lmres.system.time_limit import NO_LIMIT, TimeLimit
 
-_POLL_S = 0.0002
-_TURN_S = 0.02
+_EVENT_POLL_S = 0.0002
+_LAUNCH_POLL_S = 0.02
 
 
 @contextlib.contextmanager
@@ -42,38 +42,38 @@ def writable(tensor: torch.Tensor) -> Iterator[torch.Tensor]:
         yield tensor if tensor.is_sparse else tensor.data
 
 
-def overwrite(tensor: torch.Tensor, values: torch.Tensor, *, waits: bool = True) -> None:
+def overwrite(tensor: torch.Tensor, values: torch.Tensor, *, blocking: bool = True) -> None:
     """Copy values into a tensor, which may require a gradient or come from ``inference_mode``. Without ``waits`` a copy
     between a GPU and pinned memory is only enqueued."""
     with writable(tensor) as memory:
-        memory.copy_(values, non_blocking=not waits and not tensor.is_sparse)
+        memory.copy_(values, non_blocking=not blocking and not tensor.is_sparse)
 
 
 @functools.cache
-def _stream(device: torch.device, use: Literal["copies", "free"]) -> torch.cuda.Stream:
+def _get_stream(device: torch.device, purpose: Literal["copies", "free"]) -> torch.cuda.Stream:
     return torch.cuda.Stream(device)
 
 
 @contextlib.contextmanager
-def aside(device: torch.device) -> Iterator[None]:
+def independent_stream(device: torch.device) -> Iterator[None]:
     """Use a stream that never waits for the program's streams. Any thread may do that: a new one is on GPU 0."""
     if device.type != "cuda":
         yield
         return
-    with torch.cuda.device(device), torch.cuda.stream(_stream(device, "free")):
+    with torch.cuda.device(device), torch.cuda.stream(_get_stream(device, "free")):
         yield
 
 
 @contextlib.contextmanager
-def behind(device: torch.device) -> Iterator[torch.cuda.Stream]:
+def copy_stream(device: torch.device) -> Iterator[torch.cuda.Stream]:
     """Use a stream that continues where the current one is now, and does not hold that one up. Yields the stream."""
-    stream = _stream(device, "copies")
+    stream = _get_stream(device, "copies")
     stream.wait_stream(torch.cuda.current_stream(device))
     with torch.cuda.device(device), torch.cuda.stream(stream):
         yield stream
 
 
-def on_host_like(tensor: torch.Tensor) -> torch.Tensor:
+def host_buffer_like(tensor: torch.Tensor) -> torch.Tensor:
     """Return memory for the values of a tensor. That for a GPU is pinned, and comes from torch's cache."""
     if not tensor.is_cuda or tensor.is_sparse:
         return torch.empty_like(tensor, device="cpu")
@@ -83,30 +83,30 @@ def on_host_like(tensor: torch.Tensor) -> torch.Tensor:
 class HostCopy:
     """The values that a tensor has at this place of the current stream. ``memory``: where to keep them."""
 
-    def __init__(self, tensor: torch.Tensor, memory: torch.Tensor | None = None) -> None:
-        self.memory = on_host_like(tensor) if memory is None else memory
-        overwrite(self.memory, tensor, waits=False)
-        self._copied: torch.cuda.Event | None = None
+    def __init__(self, tensor: torch.Tensor, buffer: torch.Tensor | None = None) -> None:
+        self.buffer = host_buffer_like(tensor) if buffer is None else buffer
+        overwrite(self.buffer, tensor, blocking=False)
+        self._copy_event: torch.cuda.Event | None = None
         if tensor.is_cuda:
-            self._copied = torch.cuda.current_stream(tensor.device).record_event()
+            self._copy_event = torch.cuda.current_stream(tensor.device).record_event()
 
     def values(self) -> torch.Tensor:
         """Wait for the copy, and return it."""
-        if self._copied is not None and not self._copied.query():
-            self._copied.synchronize()
-        return self.memory
+        if self._copy_event is not None and not self._copy_event.query():
+            self._copy_event.synchronize()
+        return self.buffer
 
     def restore(self, tensor: torch.Tensor) -> None:
         """Write the values into a tensor, on the current stream."""
-        if self._copied is not None:
-            torch.cuda.current_stream(tensor.device).wait_event(self._copied)
-        overwrite(tensor, self.memory, waits=False)
+        if self._copy_event is not None:
+            torch.cuda.current_stream(tensor.device).wait_event(self._copy_event)
+        overwrite(tensor, self.buffer, blocking=False)
 
 
-def restorer(tensor: torch.Tensor) -> functools.partial[None]:
+def make_restore_fn(tensor: torch.Tensor) -> functools.partial[None]:
     """Return a function that gives a tensor its present values again. Until then only a ``DeviceGroup`` may write to
     it: that waits for the copy, and the program's stream does not."""
-    stream_context = behind(tensor.device) if tensor.is_cuda else contextlib.nullcontext()
+    stream_context = copy_stream(tensor.device) if tensor.is_cuda else contextlib.nullcontext()
     with stream_context:
         return functools.partial(HostCopy(tensor).restore, tensor)
 
@@ -118,11 +118,11 @@ class DeferredCollective:
 
     launch: Callable[[], dist.Work] | None
     device: torch.device
-    inputs: torch.cuda.Event | None = None
+    inputs_ready: torch.cuda.Event | None = None
     results: list[tuple[torch.Tensor, torch.Tensor]] = field(default_factory=list)
     work: dist.Work | None = None
     error: Exception | None = None
-    is_launched: threading.Event = field(default_factory=threading.Event)
+    launched: threading.Event = field(default_factory=threading.Event)
 
     def is_completed(self) -> bool:
         return self.work is not None and bool(self.work.is_completed())
@@ -131,10 +131,10 @@ class DeferredCollective:
 class DeviceGroup(GlooGroup):
     """A ``GlooGroup`` that also takes the tensors of a GPU. A collective writes the tensors of its first argument."""
 
-    def __init__(self, store: dist.Store, rank: int, size: int, connect_s: float = 30.0) -> None:
-        super().__init__(store, rank, size, connect_s)
+    def __init__(self, store: dist.Store, rank: int, size: int, connect_timeout_s: float = 30.0) -> None:
+        super().__init__(store, rank, size, connect_timeout_s)
         self._deferred: deque[DeferredCollective] = deque()
-        self._deferring = threading.Lock()
+        self._deferred_lock = threading.Lock()
 
     def start(self, collective: str, *args: object) -> dist.Work:
         first_leaf: object = args
@@ -147,36 +147,36 @@ class DeviceGroup(GlooGroup):
             return self._defer(DeferredCollective(launch, torch.device("cpu")))  # all members launch in the same order
 
         outputs = args[0]
-        to_host = on_host_like if collective == "allgather" else _copied
-        with behind(first_leaf.device) as stream:
+        to_host = host_buffer_like if collective == "allgather" else _copy_to_host
+        with copy_stream(first_leaf.device) as stream:
             host_outputs = pytree.tree_map(to_host, outputs)
-            host_args = pytree.tree_map_only(torch.Tensor, _copied, args[1:])
+            host_args = pytree.tree_map_only(torch.Tensor, _copy_to_host, args[1:])
             launch = functools.partial(self._launch, collective, host_outputs, *host_args)
             results = list(zip(pytree.tree_leaves(outputs), pytree.tree_leaves(host_outputs), strict=True))
             return self._defer(DeferredCollective(launch, first_leaf.device, stream.record_event(), results))
 
     def wait(
-        self, works: Sequence[dist.Work], limit: TimeLimit = NO_LIMIT, meanwhile: Callable[[], None] | None = None
+        self, works: Sequence[dist.Work], limit: TimeLimit = NO_LIMIT, on_poll: Callable[[], None] | None = None
     ) -> None:
-        super().wait(works, limit, meanwhile)
+        super().wait(works, limit, on_poll)
         for work in works:
             while isinstance(work, DeferredCollective) and work.results:
-                overwrite(*work.results.pop(), waits=False)
+                overwrite(*work.results.pop(), blocking=False)
 
-    def leave(self) -> None:
-        for work in self._running:
+    def abort_and_wait(self) -> None:
+        for work in self._pending_works:
             if isinstance(work, DeferredCollective):
                 work.results.clear()
-        super().leave()
+        super().abort_and_wait()
 
     def _defer(self, deferred: DeferredCollective) -> DeferredCollective:
-        if self._cut.is_set():
+        if self._aborted.is_set():
             raise GroupBroken("the process group was aborted")
-        with self._deferring:
+        with self._deferred_lock:
             self._deferred.append(deferred)
             if len(self._deferred) == 1:
                 threading.Thread(target=self._launch_all, name="lmres-launch", daemon=True).start()
-        self._running.append(deferred)
+        self._pending_works.append(deferred)
         return deferred
 
     def _launch_all(self) -> None:
@@ -185,9 +185,9 @@ class DeviceGroup(GlooGroup):
         while not is_drained:
             deferred = self._deferred[0]
             try:
-                with aside(deferred.device):  # else NCCL would wait for the default stream
-                    while deferred.inputs is not None and not deferred.inputs.query():
-                        if self._cut.wait(_POLL_S):
+                with independent_stream(deferred.device):  # else NCCL would wait for the default stream
+                    while deferred.inputs_ready is not None and not deferred.inputs_ready.query():
+                        if self._aborted.wait(_EVENT_POLL_S):
                             break
                     assert deferred.launch is not None
                     deferred.work = deferred.launch()
@@ -197,28 +197,28 @@ class DeviceGroup(GlooGroup):
                 deferred.error = error
             deferred.launch = None  # it holds tensors
 
-            with self._deferring:
+            with self._deferred_lock:
                 self._deferred.popleft()
                 is_drained = not self._deferred
-            deferred.is_launched.set()
+            deferred.launched.set()
 
-    def _wait(self, work: dist.Work, limit: TimeLimit, meanwhile: Callable[[], None] | None) -> None:
+    def _wait(self, work: dist.Work, limit: TimeLimit, on_poll: Callable[[], None] | None) -> None:
         if not isinstance(work, DeferredCollective):
-            super()._wait(work, limit, meanwhile)
+            super()._wait(work, limit, on_poll)
             return
-        while not work.is_launched.wait(_TURN_S):
-            self._while_waiting(limit, meanwhile)
+        while not work.launched.wait(_LAUNCH_POLL_S):
+            self._on_wait_tick(limit, on_poll)
         if isinstance(work.error, GroupBroken):
             raise RuntimeError(str(work.error))  # as gloo reports it
         if work.error is not None:
             raise work.error
-        self._wait(work.work, limit, meanwhile)
+        self._wait(work.work, limit, on_poll)
 
-    def _while_waiting(self, limit: TimeLimit, meanwhile: Callable[[], None] | None) -> None:
+    def _on_wait_tick(self, limit: TimeLimit, on_poll: Callable[[], None] | None) -> None:
         if self._deferred:  # the own GPU is late, so this is no wait for other replicas
-            self._told_s = time.monotonic()
-        super()._while_waiting(limit, meanwhile)
+            self._last_wait_report_s = time.monotonic()
+        super()._on_wait_tick(limit, on_poll)
 
 
-def _copied(tensor: torch.Tensor) -> torch.Tensor:
-    return HostCopy(tensor).memory
+def _copy_to_host(tensor: torch.Tensor) -> torch.Tensor:
+    return HostCopy(tensor).buffer

@@ -25,16 +25,16 @@ import torch.distributed as dist
 import xxhash
 
 from lmres.quorum.collectives import gloo
-from lmres.quorum.collectives.gloo import GroupBroken, as_wait
-from lmres.quorum.collectives.replicas import Replicas
-from lmres.quorum.collectives.units import Units
+from lmres.quorum.collectives.gloo import GroupBroken, call_as_peer_wait
+from lmres.quorum.collectives.replicas import QuorumSession
+from lmres.quorum.collectives.units import UnitTracker
 from lmres.system.time_limit import TimeLimit
 
-HEALING_S = 60.0
+HEAL_GRACE_S = 60.0
 """Added to the timeout until the first collective after a replica has joined, which may still load its state."""
-_FIRST_POLL_S = 0.0005
-_LONGEST_POLL_S = 0.1
-_RESULT = "result"
+_MIN_POLL_S = 0.0005
+_MAX_POLL_S = 0.1
+_RESULT_KEY = "result"
 
 
 class BarrierTimeout(RuntimeError):
@@ -42,7 +42,7 @@ class BarrierTimeout(RuntimeError):
 
 
 @dataclass(slots=True)
-class _Arrivals:
+class _StoreBarrier:
     """The state of one barrier in the store. All barriers of a group reuse the same keys.
 
     Attributes:
@@ -54,49 +54,49 @@ class _Arrivals:
 
     store: dist.Store
     prefix: str
-    number: int
+    barrier_id: int
     ranks: Sequence[int]
-    own_rank: int
-    membership: str = ""
+    rank: int
+    membership_hash: str = ""
     missing: list[int] = field(init=False)
     _has_reported: bool = False
 
     def __post_init__(self) -> None:
-        self.missing = [rank for rank in self.ranks if rank != self.own_rank]
+        self.missing = [rank for rank in self.ranks if rank != self.rank]
 
     @property
-    def _timed_out(self) -> str:
-        return f"{self.membership} timed out"
+    def _timed_out_value(self) -> str:
+        return f"{self.membership_hash} timed out"
 
-    def poll(self, *, gives_up: bool) -> Literal["passed", "timed_out", "pending"]:
+    def poll(self, *, give_up: bool) -> Literal["passed", "timed_out", "pending"]:
         """Report this rank's arrival, and return the status of the barrier.
 
         The result is written with a compare-and-set, so all ranks see the same one.
         """
-        passed_value = f"{self.membership} {self.number}"
-        if self.own_rank == self.ranks[0]:
+        passed_value = f"{self.membership_hash} {self.barrier_id}"
+        if self.rank == self.ranks[0]:
             self.missing = [rank for rank in self.missing if self._read(str(rank)) != passed_value]
         elif not self._has_reported:
-            self.store.set(f"{self.prefix}{self.own_rank}", passed_value)
+            self.store.set(f"{self.prefix}{self.rank}", passed_value)
             self._has_reported = True
 
-        result = self._read(_RESULT)
-        is_decided = result in (passed_value, self._timed_out)
-        if not is_decided and (gives_up or not self.missing):
-            proposal = self._timed_out if self.missing else passed_value
-            result = self.store.compare_set(self.prefix + _RESULT, result, proposal).decode()
+        result = self._read(_RESULT_KEY)
+        is_decided = result in (passed_value, self._timed_out_value)
+        if not is_decided and (give_up or not self.missing):
+            proposal = self._timed_out_value if self.missing else passed_value
+            result = self.store.compare_set(self.prefix + _RESULT_KEY, result, proposal).decode()
 
         if result == passed_value:
             return "passed"
-        if result == self._timed_out:
+        if result == self._timed_out_value:
             return "timed_out"
         return "pending"
 
     def has_timed_out(self) -> bool:
-        return self._read(_RESULT) == self._timed_out
+        return self._read(_RESULT_KEY) == self._timed_out_value
 
     def publish_timeout(self) -> None:
-        self.store.set(self.prefix + _RESULT, self._timed_out)
+        self.store.set(self.prefix + _RESULT_KEY, self._timed_out_value)
 
     def _read(self, key: str) -> str:
         """Return the value of a key. Unlike ``get``, this does not wait for a key that is missing."""
@@ -115,8 +115,8 @@ class BarrierMonitor:
 
     def __init__(
         self,
-        replicas: Replicas,
-        units: Units,
+        replicas: QuorumSession,
+        tracker: UnitTracker,
         store: dist.Store | None,
         *,
         rank: int,
@@ -124,90 +124,94 @@ class BarrierMonitor:
         group_timeout: timedelta,
     ) -> None:
         self._replicas = replicas
-        self._units = units
+        self._tracker = tracker
         self._store = store
         self._rank = rank
         self._ranks_per_replica = ranks_per_replica
         self._group_timeout = group_timeout
         self._timeout = group_timeout
-        self._names_all_ranks = False
-        self._calls = 0
+        self._wait_all_ranks = False
+        self._num_calls = 0
         self._limits: dict[tuple[str, ...], TimeLimit] = {}  # of the present barrier, by level and members
         self._replica_prefix: str | None = None
         if ranks_per_replica > 1 and store is not None:
-            prefix = f"{replicas.membership.me.life}/monitored/"
+            prefix = f"{replicas.membership.local_member.life}/monitored/"
             use_count = store.add(f"{prefix}uses/{rank}", 1)  # torch reuses the names of destroyed groups
             self._replica_prefix = f"{prefix}{use_count}/"
 
     def begin(self, timeout: timedelta | None, *, wait_all_ranks: bool) -> None:
         """Start the next barrier, with the arguments of ``torch.distributed.monitored_barrier``."""
-        self._calls += 1
+        self._num_calls += 1
         self._limits.clear()
         self._timeout = self._group_timeout if timeout is None else timeout
-        self._names_all_ranks = wait_all_ranks
+        self._wait_all_ranks = wait_all_ranks
 
     def wait_for_replica(self) -> None:
         """Wait for the ranks of this replica. Raises BarrierTimeout."""
-        arrivals = self._in_replica()
+        arrivals = self._replica_barrier()
         if arrivals is not None:
-            while not as_wait(self._wait, arrivals, self._in_lane()):
-                time.sleep(_LONGEST_POLL_S)  # a thread of ``Replicas`` enters the next epoch
+            while not call_as_peer_wait(self._wait, arrivals, self._lane_barrier()):
+                time.sleep(_MAX_POLL_S)  # a thread of ``QuorumSession`` enters the next epoch
 
     def wait_for_lane(self) -> None:
         """Wait for the other replicas, inside the barrier's unit. Raises BarrierTimeout and GroupBroken."""
-        arrivals = self._in_lane()
-        if arrivals is not None and not as_wait(self._wait, arrivals, self._in_replica()):
+        arrivals = self._lane_barrier()
+        if arrivals is not None and not call_as_peer_wait(self._wait, arrivals, self._replica_barrier()):
             raise GroupBroken("the quorum changed during a monitored barrier")
 
-    def error(self, missing: Sequence[int] = ()) -> BarrierTimeout:
+    def timeout_error(self, missing: Sequence[int] = ()) -> BarrierTimeout:
         """Return the error for the program. It begins like that of gloo, since programs search it for these words."""
         if not missing:
             return BarrierTimeout(
                 f"Rank {self._rank} successfully reached monitoredBarrier, but a rank of the group was too late"
             )
-        if self._names_all_ranks:
+        if self._wait_all_ranks:
             late_ranks = f"Ranks {', '.join(map(str, missing))}"
         else:
             late_ranks = f"Rank {missing[0]}"
         timeout_ms = self._timeout // timedelta(milliseconds=1)
         return BarrierTimeout(f"[Rank {self._rank}]: {late_ranks} failed to pass monitoredBarrier in {timeout_ms} ms")
 
-    def _in_replica(self) -> _Arrivals | None:
+    def _replica_barrier(self) -> _StoreBarrier | None:
         if self._replica_prefix is None:
             return None
         first_rank = self._rank - self._rank % self._ranks_per_replica
         ranks = range(first_rank, first_rank + self._ranks_per_replica)
-        return _Arrivals(self._store, self._replica_prefix, self._calls, ranks, self._rank)
+        return _StoreBarrier(self._store, self._replica_prefix, self._num_calls, ranks, self._rank)
 
-    def _in_lane(self) -> _Arrivals | None:
+    def _lane_barrier(self) -> _StoreBarrier | None:
         replicas = self._replicas
-        active_epoch = replicas.connector.now
+        active_epoch = replicas.connector.active
         if len(active_epoch.slots) < 2:
             return None
         rank_in_replica = self._rank % self._ranks_per_replica
         ranks = [slot * self._ranks_per_replica + rank_in_replica for slot in sorted(active_epoch.slots)]
-        prefix = f"monitored/{replicas.rank}/{self._units.group}/"
-        membership_hash = xxhash.xxh3_64_hexdigest(" ".join(active_epoch.lives).encode())
-        return _Arrivals(replicas.barrier_store(), prefix, self._units.begun, ranks, self._rank, membership_hash)
+        prefix = f"monitored/{replicas.rank}/{self._tracker.group_id}/"
+        membership_hash = xxhash.xxh3_64_hexdigest(" ".join(active_epoch.incarnations).encode())
+        return _StoreBarrier(
+            replicas.barrier_store(), prefix, self._tracker.num_started, ranks, self._rank, membership_hash
+        )
 
-    def _wait(self, arrivals: _Arrivals, other_level: _Arrivals | None) -> bool:
+    def _wait(self, barrier: _StoreBarrier, other_barrier: _StoreBarrier | None) -> bool:
         """Return True when all ranks have arrived, and False if the epoch ends before. Raises BarrierTimeout."""
         connector = self._replicas.connector
-        epoch = connector.now
+        epoch = connector.active
         is_first_rank = self._rank == min(epoch.slots, default=0) * self._ranks_per_replica
         timeout = self._timeout if is_first_rank else self._group_timeout
         limit_s = timeout.total_seconds()
         if self._replicas.may_be_healing:
-            limit_s += HEALING_S
-        limit = self._limits.setdefault((arrivals.prefix, *epoch.lives), TimeLimit(limit_s))
+            limit_s += HEAL_GRACE_S
+        limit = self._limits.setdefault((barrier.prefix, *epoch.incarnations), TimeLimit(limit_s))
 
-        poll_interval_s = _FIRST_POLL_S
+        poll_interval_s = _MIN_POLL_S
         while True:
-            has_epoch_ended = connector.now is not epoch or (not self._replicas.is_new and connector.is_over(epoch))
-            is_overdue = limit.is_over() and not has_epoch_ended
+            has_epoch_ended = connector.active is not epoch or (
+                not self._replicas.is_joining and connector.is_broken(epoch)
+            )
+            is_overdue = limit.is_expired() and not has_epoch_ended
             try:
-                give_up = is_overdue or (other_level is not None and other_level.has_timed_out())
-                status = arrivals.poll(gives_up=give_up)
+                give_up = is_overdue or (other_barrier is not None and other_barrier.has_timed_out())
+                status = barrier.poll(give_up=give_up)
             except RuntimeError:  # no rank can report while the store is down; the agents handle a lost store
                 status = "pending"
                 limit.restart()
@@ -215,14 +219,14 @@ class BarrierMonitor:
             if status == "passed":
                 return True
             if status == "timed_out":
-                if other_level is not None:
+                if other_barrier is not None:
                     with contextlib.suppress(RuntimeError):  # those ranks have timeouts of their own
-                        other_level.publish_timeout()
-                raise self.error(arrivals.missing if is_first_rank else ())
+                        other_barrier.publish_timeout()
+                raise self.timeout_error(barrier.missing if is_first_rank else ())
             if has_epoch_ended:
                 return False
 
             if gloo.on_wait is not None:
                 gloo.on_wait()
             time.sleep(poll_interval_s)
-            poll_interval_s = min(1.5 * poll_interval_s, _LONGEST_POLL_S)
+            poll_interval_s = min(1.5 * poll_interval_s, _MAX_POLL_S)

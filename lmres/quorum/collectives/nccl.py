@@ -27,22 +27,22 @@ import torch
 import torch.distributed as dist
 
 from lmres.errors import LmresError
-from lmres.quorum.collectives.device import DeviceGroup, aside, behind
-from lmres.quorum.collectives.gloo import FOREVER, GroupBroken, reducing
+from lmres.quorum.collectives.device import DeviceGroup, copy_stream, independent_stream
+from lmres.quorum.collectives.gloo import FOREVER, GroupBroken, allreduce_options
 from lmres.system.time_limit import NO_LIMIT, TimeLimit
 
 log = logging.getLogger("lmres")
 
-START_S = 120.0
+INIT_TIMEOUT_S = 120.0
 """How long NCCL may take to create a communicator."""
-ABORT_S = 60.0
-STUCK_S = 60.0
-STUCK_BYTES_PER_S = 1e7
-"""A kernel that all members have launched is stuck after ``STUCK_S`` more than a very slow network needs for it."""
-_LAUNCH_S = 1.0
-_TURN_S = 0.1
-_POLL_S = 0.0001
-_WATCHDOG = (
+ABORT_TIMEOUT_S = 60.0
+KERNEL_TIMEOUT_S = 60.0
+MIN_BYTES_PER_S = 1e7
+"""A kernel that all members have launched is stuck after ``KERNEL_TIMEOUT_S`` more than a very slow network needs for it."""
+_LAUNCH_TIMEOUT_S = 1.0
+_ABORT_POLL_S = 0.1
+_KERNEL_POLL_S = 0.0001
+_WATCHDOG_SETTINGS = (
     "ASYNC_ERROR_HANDLING",
     "BLOCKING_WAIT",
     "DUMP_ON_TIMEOUT",
@@ -54,10 +54,10 @@ _WATCHDOG = (
 
 
 @contextlib.contextmanager
-def _only_reporting() -> Iterator[None]:
+def _passive_watchdog() -> Iterator[None]:
     """Let torch's watchdog only report the errors of a group that is created now, and neither sleep nor end the
     process."""
-    names = [f"TORCH_NCCL_{name}" for name in _WATCHDOG]
+    names = [f"TORCH_NCCL_{name}" for name in _WATCHDOG_SETTINGS]
     saved_env = {name: os.environ[name] for name in names if name in os.environ}
     os.environ.update(dict.fromkeys(names, "0"))
     saved_debug_level = dist.get_debug_level()
@@ -78,7 +78,7 @@ class Communicator:
         options = dist.ProcessGroupNCCL.Options()
         options._timeout = FOREVER
         options.config.blocking = 0
-        with _only_reporting():
+        with _passive_watchdog():
             self._group = dist.ProcessGroupNCCL(store, rank, size, options)
         self._stream = torch.cuda.Stream(device)
 
@@ -89,7 +89,7 @@ class Communicator:
     def all_reduce(self, tensor: torch.Tensor, operation: dist.ReduceOp) -> Callable[[], bool]:
         """Start an all-reduce. Return a function that says whether its kernel has ended."""
         with torch.cuda.device(tensor.device):
-            work = self._group.allreduce([tensor], reducing(operation))
+            work = self._group.allreduce([tensor], allreduce_options(operation))
             with torch.cuda.stream(self._stream):  # the program's stream must not wait, because it still computes
                 work.wait()
         is_completed: Callable[[], bool] = self._stream.record_event().query
@@ -103,24 +103,24 @@ class Communicator:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class _Kernel:
-    has_ended: Callable[[], bool]
+class _KernelWork:
+    is_completed: Callable[[], bool]
     nbytes: int
 
 
-class NcclUse:
+class NcclAvailability:
     """What all groups of one process share. Create it before the program uses NCCL."""
 
     def __init__(self) -> None:
-        self.is_possible = True
-        """False after a start of NCCL has failed. Each further one could delay the training for ``START_S``."""
+        self.is_available = True
+        """False after a start of NCCL has failed. Each further one could delay the training for ``INIT_TIMEOUT_S``."""
         if dist.is_nccl_available():
             # Else torch lets the program's first group end the process, minutes after an error of a group here.
             os.environ.setdefault("TORCH_NCCL_DUMP_ON_TIMEOUT", "0")
 
 
-def _in_daemon(work: Callable[[], None], name: str) -> None:
-    threading.Thread(target=work, name=name, daemon=True).start()
+def _start_daemon_thread(target: Callable[[], None], name: str) -> None:
+    threading.Thread(target=target, name=name, daemon=True).start()
 
 
 class NcclGroup(DeviceGroup):
@@ -132,21 +132,21 @@ class NcclGroup(DeviceGroup):
         store: dist.Store,
         rank: int,
         size: int,
-        connect_s: float,
+        connect_timeout_s: float,
         *,
-        use: NcclUse,
-        in_thread: Callable[[Callable[[], None], str], None] = _in_daemon,
+        availability: NcclAvailability,
+        start_thread: Callable[[Callable[[], None], str], None] = _start_daemon_thread,
     ) -> None:
-        super().__init__(store, rank, size, connect_s)
+        super().__init__(store, rank, size, connect_timeout_s)
         self._store = dist.PrefixStore("nccl", store)
-        self._use = use
-        self._in_thread = in_thread
+        self._availability = availability
+        self._start_thread = start_thread
         self._device: torch.device | None = None
         self._communicator: Communicator | None = None
-        self._launching = threading.Lock()
-        self._kernels: list[_Kernel] = []
+        self._launch_lock = threading.Lock()
+        self._pending_kernels: list[_KernelWork] = []
         """The works of kernels that no ``wait`` has had yet."""
-        self._all_launched: dist.Work = None
+        self._launch_barrier: dist.Work = None
         """A barrier that ends when all members have launched the kernels of the present ``wait``."""
 
     def start(self, collective: str, *args: Any) -> dist.Work:
@@ -158,69 +158,74 @@ class NcclGroup(DeviceGroup):
 
         (tensor,), options = args
         if tensor.is_cuda:
-            with behind(tensor.device) as stream:
+            with copy_stream(tensor.device) as stream:
                 input_ready = stream.record_event()
-            while not input_ready.query() and not self._cut.wait(_POLL_S):
-                self._told_s = time.monotonic()  # the own GPU is late, so this is no wait for other replicas
-                self._while_waiting(NO_LIMIT, None)
+            while not input_ready.query() and not self._aborted.wait(_KERNEL_POLL_S):
+                self._last_wait_report_s = (
+                    time.monotonic()
+                )  # the own GPU is late, so this is no wait for other replicas
+                self._on_wait_tick(NO_LIMIT, None)
 
-        with aside(tensor.device), self._launching:  # else NCCL would wait for what other threads add to the stream
-            if self._cut.is_set():
+        with (
+            independent_stream(tensor.device),
+            self._launch_lock,
+        ):  # else NCCL would wait for what other threads add to the stream
+            if self._aborted.is_set():
                 raise GroupBroken("the process group was aborted")
             try:
-                work = _Kernel(communicator.all_reduce(tensor, options.reduceOp), tensor.nbytes)
+                work = _KernelWork(communicator.all_reduce(tensor, options.reduceOp), tensor.nbytes)
             except dist.DistBackendError as error:
-                self.cut()
+                self.abort()
                 raise GroupBroken(str(error)) from error
-        self._running.append(work)
-        self._kernels.append(work)
+        self._pending_works.append(work)
+        self._pending_kernels.append(work)
         return work
 
     def wait(
-        self, works: Sequence[dist.Work], limit: TimeLimit = NO_LIMIT, meanwhile: Callable[[], None] | None = None
+        self, works: Sequence[dist.Work], limit: TimeLimit = NO_LIMIT, on_poll: Callable[[], None] | None = None
     ) -> None:
-        remaining_kernels = [kernel for kernel in self._kernels if kernel not in works]
-        includes_kernels = len(remaining_kernels) != len(self._kernels)
+        remaining_kernels = [kernel for kernel in self._pending_kernels if kernel not in works]
+        includes_kernels = len(remaining_kernels) != len(self._pending_kernels)
         if not includes_kernels:
-            super().wait(works, limit, meanwhile)
+            super().wait(works, limit, on_poll)
             return
 
-        self._kernels = remaining_kernels
+        self._pending_kernels = remaining_kernels
         try:
-            self._all_launched = self.start("barrier")
+            self._launch_barrier = self.start("barrier")
         except GroupBroken:
-            self.cut()  # the kernels must end nevertheless
-        super().wait(works, limit, meanwhile)
-        super().wait([self._all_launched, self.start("barrier")], limit, meanwhile)
+            self.abort()  # the kernels must end nevertheless
+        super().wait(works, limit, on_poll)
+        super().wait([self._launch_barrier, self.start("barrier")], limit, on_poll)
 
     def free(self) -> None:
         super().free()
         self._communicator = None
 
-    def _poll(self, work: dist.Work, limit: TimeLimit, meanwhile: Callable[[], None] | None) -> None:
-        if not isinstance(work, _Kernel):
-            super()._poll(work, limit, meanwhile)
+    def _poll(self, work: dist.Work, limit: TimeLimit, on_poll: Callable[[], None] | None) -> None:
+        if not isinstance(work, _KernelWork):
+            super()._poll(work, limit, on_poll)
             return
 
-        timeout_s = STUCK_S + work.nbytes / STUCK_BYTES_PER_S
+        timeout_s = KERNEL_TIMEOUT_S + work.nbytes / MIN_BYTES_PER_S
         kernel_limit = TimeLimit(timeout_s)
-        while not work.has_ended() and not self._cut.wait(_POLL_S):
-            if not self._all_launched.is_completed():
+        while not work.is_completed() and not self._aborted.wait(_KERNEL_POLL_S):
+            if not self._launch_barrier.is_completed():
                 kernel_limit.restart()
-            elif kernel_limit.is_over():
+            elif kernel_limit.is_expired():
                 log.warning("an NCCL all-reduce between replicas did not finish within %.0f s; retrying it", timeout_s)
-                self.cut()
+                self.abort()
             if self._communicator is None or self._communicator.has_failed():
-                self.cut()
-            self._while_waiting(limit, meanwhile)
+                self.abort()
+            self._on_wait_tick(limit, on_poll)
 
-        abort_limit = TimeLimit(ABORT_S)
-        while not work.has_ended():  # it could overwrite the tensor after that is filled again
-            if abort_limit.is_over():
+        abort_limit = TimeLimit(ABORT_TIMEOUT_S)
+        while not work.is_completed():  # it could overwrite the tensor after that is filled again
+            if abort_limit.is_expired():
                 raise LmresError(
-                    f"an NCCL kernel is still running {ABORT_S:g} s after it was aborted. Check the GPU {self._device}"
+                    f"an NCCL kernel is still running {ABORT_TIMEOUT_S:g} s after it was aborted. Check the GPU {self._device}"
                 )
-            time.sleep(_POLL_S)
+            time.sleep(_KERNEL_POLL_S)
 
     def _communicator_for(self, tensors: list[torch.Tensor]) -> Communicator | None:
         """Return the communicator that reduces these tensors, None if gloo must. The first use connects it."""
@@ -228,14 +233,14 @@ class NcclGroup(DeviceGroup):
             return None
         if self._device is None:
             self._device = tensors[0].device
-            self._communicator = self._open(self._device)
+            self._communicator = self._init_communicator(self._device)
         if tensors[0].device == self._device:
             return self._communicator
         return None
 
-    def _open(self, device: torch.device) -> Communicator | None:
+    def _init_communicator(self, device: torch.device) -> Communicator | None:
         """Return a connected communicator, None if a member can not create one. Raises GroupBroken."""
-        if not self._is_true_for_all(self._use.is_possible):
+        if not self._is_true_for_all(self._availability.is_available):
             return None
 
         is_connected: Callable[[], bool] | None = None
@@ -245,35 +250,35 @@ class NcclGroup(DeviceGroup):
             """Connect, which waits if a member dies. Abort here too: one abort may wait for that of another group."""
             nonlocal is_connected
             try:
-                with aside(device):
+                with independent_stream(device):
                     is_connected = communicator.all_reduce(torch.zeros(1, device=device), dist.ReduceOp.SUM)
             except Exception as error:
                 errors.append(error)
 
-            while not self._cut.wait(_TURN_S):
-                if self._launching.locked() and self.is_broken:  # a launch may connect, and wait for the dead member
-                    self.cut()
+            while not self._aborted.wait(_ABORT_POLL_S):
+                if self._launch_lock.locked() and self.is_broken:  # a launch may connect, and wait for the dead member
+                    self.abort()
 
-            if self._launching.acquire(timeout=_LAUNCH_S):  # a launch that is stuck needs the abort
-                self._launching.release()
-            with aside(device):
+            if self._launch_lock.acquire(timeout=_LAUNCH_TIMEOUT_S):  # a launch that is stuck needs the abort
+                self._launch_lock.release()
+            with independent_stream(device):
                 communicator.abort()
 
         try:
             communicator = Communicator(self._store, self.rank, self.size, device)
-            self._in_thread(lambda: run_communicator(communicator), "lmres-nccl")
+            self._start_thread(lambda: run_communicator(communicator), "lmres-nccl")
         except (AttributeError, RuntimeError, ValueError) as error:  # AttributeError: this torch has no NCCL
             errors.append(error)
 
-        init_limit = TimeLimit(START_S)
+        init_limit = TimeLimit(INIT_TIMEOUT_S)
         while not errors:
             if is_connected is not None and is_connected():
                 break
-            if self._cut.wait(_POLL_S):
+            if self._aborted.wait(_KERNEL_POLL_S):
                 break
-            self._while_waiting(NO_LIMIT, None)
-            if init_limit.is_over():
-                errors.append(TimeoutError(f"no connection within {START_S:g} s"))
+            self._on_wait_tick(NO_LIMIT, None)
+            if init_limit.is_expired():
+                errors.append(TimeoutError(f"no connection within {INIT_TIMEOUT_S:g} s"))
         if self._is_true_for_all(not errors):
             return communicator
 
@@ -283,11 +288,11 @@ class NcclGroup(DeviceGroup):
             " NCCL_DEBUG=WARN for details",
             reason,
         )
-        self._use.is_possible = False
-        self.cut()  # the first kernel of a member may still run
+        self._availability.is_available = False
+        self.abort()  # the first kernel of a member may still run
         raise GroupBroken("failed to initialize NCCL")
 
     def _is_true_for_all(self, is_true: bool) -> bool:
         vote = torch.tensor(int(is_true), device="cpu")
-        self.run("allreduce", [vote], reducing(dist.ReduceOp.MIN))
+        self.run("allreduce", [vote], allreduce_options(dist.ReduceOp.MIN))
         return bool(vote)

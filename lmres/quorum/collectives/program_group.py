@@ -33,59 +33,59 @@ import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import Work
 
-from lmres.adapters.capture.tensors import as_bytes, bytes_of
-from lmres.adapters.runtime.any_source import may_come_from_any
+from lmres.adapters.capture.tensors import as_byte_tensor, as_bytes
+from lmres.adapters.runtime.any_source import is_any_source_allowed
 from lmres.adapters.runtime.device_waits import is_in_backward
 from lmres.errors import ProgramError
 from lmres.quorum.collectives.device import DeviceGroup, HostCopy, overwrite, writable
-from lmres.quorum.collectives.gloo import GlooGroup, reducing
+from lmres.quorum.collectives.gloo import GlooGroup, allreduce_options
 from lmres.quorum.collectives.monitored_barrier import BarrierMonitor, BarrierTimeout
-from lmres.quorum.collectives.nccl import NcclGroup, NcclUse
-from lmres.quorum.collectives.replicas import Replicas
+from lmres.quorum.collectives.nccl import NcclAvailability, NcclGroup
+from lmres.quorum.collectives.replicas import QuorumSession
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.collectives.units import Units
-from lmres.quorum.collectives.works import done
-from lmres.quorum.epoch import players
+from lmres.quorum.collectives.units import UnitTracker
+from lmres.quorum.collectives.works import completed_work
+from lmres.quorum.epoch import members_by_slot
 
-_LIVING_ONLY = (dist.ReduceOp.MIN, dist.ReduceOp.MAX, dist.ReduceOp.PRODUCT, dist.ReduceOp.BAND, dist.ReduceOp.BOR)
-_CONNECT_S = 5 * dist.default_pg_timeout.total_seconds()
+_UNWEIGHTED_OPS = (dist.ReduceOp.MIN, dist.ReduceOp.MAX, dist.ReduceOp.PRODUCT, dist.ReduceOp.BAND, dist.ReduceOp.BOR)
+_CONNECT_TIMEOUT_S = 5 * dist.default_pg_timeout.total_seconds()
 """gloo waits a fifth of this for a rank that is late in its set-up: as long as in a group of torch's own."""
 
 
 Tensors = list[torch.Tensor]
-BeforeUnit = Callable[[GlooGroup, Tensors], None]
-PIECE_BYTES = 1 << 18
+BeforeUnitHook = Callable[[GlooGroup, Tensors], None]
+CHUNK_BYTES = 1 << 18
 MAX_TENSOR_BYTES = 1 << 18
 """Larger tensors, such as the model's first parameters, are not needed: they are replaced by the others' state."""
 MAX_OBJECT_BYTES = 1 << 24
 """For pickled objects, such as a list of files. torch sends them as bytes."""
 
 
-class FirstResults:
+class SetupResultCache:
     """What the program's collectives have returned before its first step, such as the name of the run.
 
     A replica that ``is_new`` runs its set-up alone, so it reads these results from the store, where the first replica
     has written them. ``rank`` is the program's, and a replica has so many ``ranks``.
     """
 
-    def __init__(self, store: RunStore, rank: int, ranks: int, *, is_new: bool) -> None:
+    def __init__(self, store: RunStore, rank: int, ranks_per_replica: int, *, is_joining: bool) -> None:
         self._store = store
-        self._folder = f"first/{rank % ranks}"
-        self._is_new = is_new
-        self._writes = rank < ranks and not is_new
+        self._prefix = f"first/{rank % ranks_per_replica}"
+        self._is_reader = is_joining
+        self._is_writer = rank < ranks_per_replica and not is_joining
 
-    def end(self) -> None:
+    def disable(self) -> None:
         """Neither read nor write from now on, because the set-up is over."""
-        self._is_new = False
-        self._writes = False
+        self._is_reader = False
+        self._is_writer = False
 
-    def take(self, group: int, unit: int, tensors: Sequence[torch.Tensor]) -> bool:
+    def load(self, group: int, unit: int, tensors: Sequence[torch.Tensor]) -> bool:
         """Fill the tensors with the result that the others got. Return False if it is not known."""
-        if not self._is_new or not _is_needed(tensors):
+        if not self._is_reader or not _is_cacheable(tensors):
             return False
 
         size = sum(tensor.nbytes for tensor in tensors)
-        chunk_keys = [f"{self._folder}/{group}/{unit}/{offset}" for offset in range(0, size, PIECE_BYTES)]
+        chunk_keys = [f"{self._prefix}/{group}/{unit}/{offset}" for offset in range(0, size, CHUNK_BYTES)]
         if not self._store.check(chunk_keys[-1:]):
             return False
         data = torch.frombuffer(bytearray().join(self._store.multi_get(chunk_keys)), dtype=torch.uint8)
@@ -98,14 +98,14 @@ class FirstResults:
                 overwrite(tensor, part.clone().view(tensor.dtype).view(tensor.shape))
         return True
 
-    def note(self, group: int, unit: int, tensors: Sequence[torch.Tensor]) -> None:
-        if self._writes and _is_needed(tensors):
-            data = as_bytes(torch.cat([bytes_of(tensor.detach()).cpu() for tensor in tensors if tensor.nbytes]))
-            for offset in range(0, len(data), PIECE_BYTES):
-                self._store.set(f"{self._folder}/{group}/{unit}/{offset}", data[offset : offset + PIECE_BYTES])
+    def save(self, group: int, unit: int, tensors: Sequence[torch.Tensor]) -> None:
+        if self._is_writer and _is_cacheable(tensors):
+            data = as_bytes(torch.cat([as_byte_tensor(tensor.detach()).cpu() for tensor in tensors if tensor.nbytes]))
+            for offset in range(0, len(data), CHUNK_BYTES):
+                self._store.set(f"{self._prefix}/{group}/{unit}/{offset}", data[offset : offset + CHUNK_BYTES])
 
 
-def _is_needed(tensors: Sequence[torch.Tensor]) -> bool:
+def _is_cacheable(tensors: Sequence[torch.Tensor]) -> bool:
     if any(tensor.is_sparse for tensor in tensors):
         return False
     if all(tensor.dtype == torch.uint8 for tensor in tensors):
@@ -119,19 +119,19 @@ def _is_needed(tensors: Sequence[torch.Tensor]) -> bool:
 class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
     """Takes the place of ``ProcessGroupGloo`` and ``ProcessGroupNCCL``, with the arguments that any version of torch
     gives them; of those after the size, only ``timeout`` has an effect, and only on ``monitored_barrier``.
-    ``replicas``: by default those given to ``serve_all``."""
+    ``replicas``: by default those given to ``set_defaults``."""
 
-    replicas: Replicas
+    replicas: QuorumSession
     Options: object = None
     """Those of ``ProcessGroupNCCL``, which torch makes. They have no effect."""
     has_equal_values = False
     """Whether any replica can take the place of a missing source."""
-    keeps_own = False
+    keeps_local_values = False
     """Whether each replica keeps its own values in a broadcast."""
-    _is_of_nccl: ClassVar[bool] = False
-    _first_results: ClassVar[FirstResults | None] = None
-    _before_unit: ClassVar[BeforeUnit | None] = None
-    _connected_parts: ClassVar[list[GlooGroup]] = []
+    _wants_nccl: ClassVar[bool] = False
+    _setup_results: ClassVar[SetupResultCache | None] = None
+    _before_unit: ClassVar[BeforeUnitHook | None] = None
+    _local_subgroups: ClassVar[list[GlooGroup]] = []
     """They outlive ``destroy_process_group``: a rank that still waits would take closed connections for a death."""
 
     def __init__(
@@ -140,22 +140,27 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         rank: int,
         size: int,
         *options: object,
-        replicas: Replicas | None = None,
+        replicas: QuorumSession | None = None,
         timeout: timedelta = dist.default_pg_timeout,
-        **settings: object,
+        **kwargs: object,
     ) -> None:
         super().__init__(rank, size)
         self._rank = rank
         self._size = size
         if replicas is not None:
             self.replicas = replicas
-        self._slots = self.replicas.rules.size
-        self._local = self._join_places(store)
-        self._ranks = self._local.size if self._local is not None else 1
-        self._needs_all: str | None = None
-        self.units: Units = self.replicas.new_group()
+        self._num_slots = self.replicas.config.num_slots
+        self._local_group = self._connect_local_group(store)
+        self._ranks_per_replica = self._local_group.size if self._local_group is not None else 1
+        self._all_slots_reason: str | None = None
+        self.tracker: UnitTracker = self.replicas.new_tracker()
         self._monitor = BarrierMonitor(
-            self.replicas, self.units, store, rank=rank, ranks_per_replica=self._ranks, group_timeout=timeout
+            self.replicas,
+            self.tracker,
+            store,
+            rank=rank,
+            ranks_per_replica=self._ranks_per_replica,
+            group_timeout=timeout,
         )
 
         # torch asks which backend serves a device. No collective reaches this one.
@@ -170,35 +175,37 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         self.options._timeout = timeout  # programs read it, and pass it to ``monitored_barrier``
 
     @staticmethod
-    def serve_all(replicas: Replicas, first_results: FirstResults, before_unit: BeforeUnit | None) -> None:
+    def set_defaults(
+        replicas: QuorumSession, setup_results: SetupResultCache, before_unit: BeforeUnitHook | None
+    ) -> None:
         """Prepare the groups that torch creates from now on. ``before_unit`` is called with the group and the written
         tensors before a collective starts (``desync.py``)."""
         ProgramGroup.replicas = replicas
-        ProgramGroup._first_results = first_results
+        ProgramGroup._setup_results = setup_results
         ProgramGroup._before_unit = before_unit
 
     @staticmethod
-    def expect(*, is_of_nccl: bool) -> None:
+    def prepare_next_group(*, wants_nccl: bool) -> None:
         """Note whether the program has asked for NCCL in the group that torch creates next."""
-        ProgramGroup._is_of_nccl = is_of_nccl
+        ProgramGroup._wants_nccl = wants_nccl
         nccl_backend = getattr(dist.distributed_c10d, "ProcessGroupNCCL", None)
         ProgramGroup.Options = getattr(nccl_backend, "Options", None)
 
-    def _join_places(self, store: dist.Store | None) -> GlooGroup | None:
+    def _connect_local_group(self, store: dist.Store | None) -> GlooGroup | None:
         """Return a group of the ranks that this one has in this replica, None if it has only one."""
         replica_group = self.replicas.ranks.group
-        ranks_per_replica = self._size // self._slots
+        ranks_per_replica = self._size // self._num_slots
         if replica_group is None or ranks_per_replica == 1:
             return None
-        if ranks_per_replica == replica_group.size and not self._is_of_nccl:
+        if ranks_per_replica == replica_group.size and not self._wants_nccl:
             return replica_group
 
-        group_factory = partial(NcclGroup, use=NcclUse()) if self._is_of_nccl else DeviceGroup
-        replica_store = dist.PrefixStore(self.replicas.membership.me.life, store)
+        group_factory = partial(NcclGroup, availability=NcclAvailability()) if self._wants_nccl else DeviceGroup
+        replica_store = dist.PrefixStore(self.replicas.membership.local_member.life, store)
         subgroup: GlooGroup = group_factory(
-            replica_store, self._rank % ranks_per_replica, ranks_per_replica, _CONNECT_S
+            replica_store, self._rank % ranks_per_replica, ranks_per_replica, _CONNECT_TIMEOUT_S
         )
-        self._connected_parts.append(subgroup)
+        self._local_subgroups.append(subgroup)
         return subgroup
 
     # Since 2.14 torch would ask the placeholder.
@@ -215,14 +222,14 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         """Do nothing: units are counted instead."""
 
     @contextmanager
-    def needing_all(self, why: str) -> Iterator[None]:
+    def require_all_slots(self, reason: str) -> Iterator[None]:
         """Play no missing slot within this block: all replicas begin again instead."""
-        outer_reason = self._needs_all
-        self._needs_all = why
+        outer_reason = self._all_slots_reason
+        self._all_slots_reason = reason
         try:
             yield
         finally:
-            self._needs_all = outer_reason
+            self._all_slots_reason = outer_reason
 
     # -- collectives --------------------------------------------------------------------------------------------------
 
@@ -230,67 +237,67 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         if isinstance(tensors, torch.Tensor):  # torch's own method accepts both
             tensors = [tensors]
         if not isinstance(opts, dist.AllreduceOptions):
-            opts = reducing(opts)
+            opts = allreduce_options(opts)
 
         if opts.reduceOp == dist.ReduceOp.AVG:  # gloo does not have it
             self.allreduce(tensors)
             for tensor in tensors:
                 with writable(tensor) as memory:
                     memory.div_(self.size())
-            return done(tensors)
+            return completed_work(tensors)
 
-        if self.replicas.rules.trains_alone and is_in_backward():
-            self._in_replica("allreduce", tensors, opts)
+        if self.replicas.config.uses_local_steps and is_in_backward():
+            self._run_in_replica("allreduce", tensors, opts)
             for tensor in tensors:
                 with writable(tensor) as memory:
-                    memory.mul_(self._slots)  # the sum if all replicas had this gradient
-            return done(tensors)
+                    memory.mul_(self._num_slots)  # the sum if all replicas had this gradient
+            return completed_work(tensors)
 
         backups = [HostCopy(tensor) for tensor in tensors]
         attempts = itertools.count()
 
         def attempt(group: GlooGroup) -> None:
-            is_unweighted = any(opts.reduceOp == op for op in _LIVING_ONLY)  # ``in`` never finds a reduceOp
+            is_unweighted = any(opts.reduceOp == op for op in _UNWEIGHTED_OPS)  # ``in`` never finds a reduceOp
             is_retry = next(attempts) > 0
             for tensor, backup in zip(tensors, backups, strict=True):
                 if is_retry:
                     backup.restore(tensor)
-                weight = 1.0 if is_unweighted else self._weight(group, tensor)
+                weight = 1.0 if is_unweighted else self._sum_weight(group, tensor)
                 if weight != 1.0 and tensor.dtype is not torch.bool:
                     with writable(tensor) as memory:
                         memory.mul_(weight)
             group.run("allreduce", tensors, opts)
 
-        self._run(attempt, tensors)
-        self._in_replica("allreduce", tensors, opts)
-        return done(tensors)
+        self._run_unit(attempt, tensors)
+        self._run_in_replica("allreduce", tensors, opts)
+        return completed_work(tensors)
 
     def allreduce_coalesced(self, tensors: Tensors, opts: object = None) -> Work:
         for tensor in tensors:
-            self.allreduce([tensor], reducing(opts))
-        return done(tensors)
+            self.allreduce([tensor], allreduce_options(opts))
+        return completed_work(tensors)
 
     def allgather(self, outputs: list[Tensors], inputs: Tensors, opts: object = None) -> Work:
         (local_input,) = inputs
-        by_slot = torch.empty((self._slots, *local_input.shape), dtype=local_input.dtype, device=local_input.device)
+        by_slot = torch.empty((self._num_slots, *local_input.shape), dtype=local_input.dtype, device=local_input.device)
 
         def attempt(group: GlooGroup) -> None:
             by_member = [torch.empty_like(local_input) for _ in range(group.size)]
             group.run("allgather", [by_member], inputs)
-            for output, member in zip(by_slot, self._players(), strict=True):
+            for output, member in zip(by_slot, self._members_by_slot(), strict=True):
                 output.copy_(by_member[member])
 
-        self._run(attempt, [by_slot])
+        self._run_unit(attempt, [by_slot])
 
-        if self._local is None:
+        if self._local_group is None:
             by_lane = [by_slot]
         else:
-            by_lane = [torch.empty_like(by_slot) for _ in range(self._ranks)]
-        self._in_replica("allgather", [by_lane], [by_slot])
+            by_lane = [torch.empty_like(by_slot) for _ in range(self._ranks_per_replica)]
+        self._run_in_replica("allgather", [by_lane], [by_slot])
         for rank, output in enumerate(outputs[0]):
-            slot, lane = divmod(rank, self._ranks)
+            slot, lane = divmod(rank, self._ranks_per_replica)
             overwrite(output, by_lane[lane][slot])
-        return done(outputs, outputs[0])
+        return completed_work(outputs, outputs[0])
 
     def _allgather_base(self, output: torch.Tensor, local_input: torch.Tensor, opts: object = None) -> Work:
         outputs = list(output.view(self.size(), *local_input.shape).unbind())
@@ -300,31 +307,31 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         """Gather for the functional collectives, and so for DTensor."""
         for output, local_input in zip(outputs, inputs, strict=True):
             self._allgather_base(output, local_input)
-        return done(outputs)
+        return completed_work(outputs)
 
     # The names differ between the versions of torch.
     all_gather_single = _allgather_base
     allgather_into_tensor_coalesced = all_gather_single_coalesced
 
     def broadcast(self, tensors: Tensors, opts: dist.BroadcastOptions) -> Work:
-        root_slot, root_lane = divmod(opts.rootRank, self._ranks)
+        root_slot, root_lane = divmod(opts.rootRank, self._ranks_per_replica)
         options = dist.BroadcastOptions()
         options.rootTensor = opts.rootTensor
 
         def attempt(group: GlooGroup) -> None:
-            any_source_works = self.has_equal_values or may_come_from_any()
+            any_source_works = self.has_equal_values or is_any_source_allowed()
             if not any_source_works and self.replicas.is_missing(root_slot):
-                self._begin_again(group, f"the program broadcasts from rank {opts.rootRank}, which is missing")
-            options.rootRank = self._players()[root_slot]
+                self._restart_all(group, f"the program broadcasts from rank {opts.rootRank}, which is missing")
+            options.rootRank = self._members_by_slot()[root_slot]
             group.run("broadcast", tensors, options)
             group.run("barrier")  # else the source could run ahead by more than one unit
 
-        is_in_root_lane = self._local is None or self._local.rank == root_lane
-        if not self.keeps_own and is_in_root_lane:
-            self._run(attempt, tensors)
+        is_in_root_lane = self._local_group is None or self._local_group.rank == root_lane
+        if not self.keeps_local_values and is_in_root_lane:
+            self._run_unit(attempt, tensors)
         options.rootRank = root_lane
-        self._in_replica("broadcast", tensors, options)
-        return done(tensors)
+        self._run_in_replica("broadcast", tensors, options)
+        return completed_work(tensors)
 
     def scatter(self, outputs: Tensors, inputs: list[Tensors], opts: dist.ScatterOptions) -> Work:
         """Send all parts to all ranks, so that any replica can hand on the result."""
@@ -337,7 +344,7 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         options.rootRank = opts.rootRank
         self.broadcast([parts], options)
         overwrite(output, parts[self.rank()])
-        return done(outputs)
+        return completed_work(outputs)
 
     def reduce(self, tensors: Tensors, opts: dist.ReduceOptions) -> Work:
         """Send the result to all ranks, so that any replica can hand it on."""
@@ -345,8 +352,8 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
             buffers = tensors
         else:
             buffers = [tensor.detach().clone() for tensor in tensors]
-        self.allreduce(buffers, reducing(opts.reduceOp))
-        return done(tensors)
+        self.allreduce(buffers, allreduce_options(opts.reduceOp))
+        return completed_work(tensors)
 
     def gather(self, outputs: list[Tensors], inputs: Tensors, opts: dist.GatherOptions) -> Work:
         if not outputs:
@@ -361,95 +368,95 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
     gather_into_tensor = gather_single
 
     def barrier(self, opts: object = None) -> Work:
-        self._in_replica("barrier")
-        self._run(lambda group: group.run("barrier"), [])
-        return done([])
+        self._run_in_replica("barrier")
+        self._run_unit(lambda group: group.run("barrier"), [])
+        return completed_work([])
 
     def monitored_barrier(self, timeout: timedelta | None = None, wait_all_ranks: bool = False) -> None:
         """Wait for the ranks of all living replicas. Raises RuntimeError on all of them if one is too late."""
         monitor = self._monitor
         monitor.begin(timeout, wait_all_ranks=wait_all_ranks)
         monitor.wait_for_replica()
-        self._in_replica("barrier")
+        self._run_in_replica("barrier")
         try:
-            self._run(lambda group: group.run("barrier"), [], before_attempt=monitor.wait_for_lane)
+            self._run_unit(lambda group: group.run("barrier"), [], before_attempt=monitor.wait_for_lane)
         except BarrierTimeout:
-            self._is_true_on_any_own_rank(True)
+            self._any_in_replica(True)
             raise
-        if self._is_true_on_any_own_rank(False):  # the timeout has expired in another lane
-            raise monitor.error()
+        if self._any_in_replica(False):  # the timeout has expired in another lane
+            raise monitor.timeout_error()
 
-    def _is_true_on_any_own_rank(self, flag: bool) -> bool:
+    def _any_in_replica(self, flag: bool) -> bool:
         """Combine a flag over the group's ranks in this replica. All of them must call this."""
         count = torch.tensor([int(flag)], device="cpu")
-        self._in_replica("allreduce", [count], reducing())
+        self._run_in_replica("allreduce", [count], allreduce_options())
         return bool(count)
 
-    def _in_replica(self, collective: str, *args: object) -> None:
+    def _run_in_replica(self, collective: str, *args: object) -> None:
         """Run a collective of the ranks of this replica, if the group has them."""
-        if self._local is not None:
-            self.replicas.ranks.run(collective, args, group=self._local)
+        if self._local_group is not None:
+            self.replicas.ranks.run(collective, args, group=self._local_group)
 
-    def _weight(self, group: GlooGroup, tensor: torch.Tensor) -> float:
+    def _sum_weight(self, group: GlooGroup, tensor: torch.Tensor) -> float:
         """Return how often this member counts in a sum. Sums within a backward are means of gradients: there all
         members count alike."""
         if is_in_backward() and (tensor.is_floating_point() or tensor.is_complex()):
-            return self._slots / group.size
-        return max(1, self._players().count(group.rank))  # with the API, most members have no slot to play
+            return self._num_slots / group.size
+        return max(1, self._members_by_slot().count(group.rank))  # with the API, most members have no slot to play
 
-    def _players(self) -> tuple[int, ...]:
-        return players(self.replicas.slots, self._slots)
+    def _members_by_slot(self) -> tuple[int, ...]:
+        return members_by_slot(self.replicas.slots, self._num_slots)
 
-    def _begin_again(self, group: GlooGroup, why: str) -> None:
+    def _restart_all(self, group: GlooGroup, reason: str) -> None:
         group.run("barrier")  # end together, so that none gets the state of another one
-        self.replicas.begin_again(why)
+        self.replicas.restart_all(reason)
 
-    def _run(
-        self, attempt: Callable[[GlooGroup], None], writes: Tensors, before_attempt: Callable[[], None] | None = None
+    def _run_unit(
+        self, attempt: Callable[[GlooGroup], None], outputs: Tensors, before_attempt: Callable[[], None] | None = None
     ) -> None:
         """Run one unit. ``before_attempt`` is called before anything that waits for another replica."""
-        tracker = self.units
-        setup_results = self._first_results
-        tracker.begin(writes)
-        if setup_results is not None and setup_results.take(tracker.group, tracker.begun, writes):
-            tracker.continue_after(tracker.begun)
+        tracker = self.tracker
+        setup_results = self._setup_results
+        tracker.begin(outputs)
+        if setup_results is not None and setup_results.load(tracker.group_id, tracker.num_started, outputs):
+            tracker.advance_to(tracker.num_started)
 
         def checked_attempt() -> None:
             if before_attempt is not None:
                 before_attempt()
-            group = self.replicas.connected(tracker)
-            if self._needs_all is not None and group.size < self._slots:
-                missing_slot = next(filter(self.replicas.is_missing, range(self._slots)), None)
+            group = self.replicas.get_group(tracker)
+            if self._all_slots_reason is not None and group.size < self._num_slots:
+                missing_slot = next(filter(self.replicas.is_missing, range(self._num_slots)), None)
                 if missing_slot is None:
                     raise ProgramError(
-                        f"{self._needs_all} before its training loop, but a joining replica runs that code without the"
+                        f"{self._all_slots_reason} before its training loop, but a joining replica runs that code without the"
                         " other replicas. Do that after the first step, or use mode: restart"
                     )
-                self._begin_again(group, f"{self._needs_all}, but slot {missing_slot} is missing")
+                self._restart_all(group, f"{self._all_slots_reason}, but slot {missing_slot} is missing")
             if ProgramGroup._before_unit is not None:
-                ProgramGroup._before_unit(group, writes)
+                ProgramGroup._before_unit(group, outputs)
             attempt(group)
 
         tracker.finish(checked_attempt)
         if setup_results is not None:
-            setup_results.note(tracker.group, tracker.begun, writes)
+            setup_results.save(tracker.group_id, tracker.num_started, outputs)
 
 
-def refuse_other_collectives(kind: type, message: str) -> None:
+def reject_unsupported_collectives(group_class: type, message: str) -> None:
     """Let each collective of this version of torch raise that the class does not define. ``message`` gets its name."""
 
     def raise_unsupported(name: str, /, *args: object, **kwargs: object) -> None:
         raise ProgramError(message.format(name))
 
-    for name in set(dir(dist.ProcessGroup)) - set(vars(kind)):
+    for name in set(dir(dist.ProcessGroup)) - set(vars(group_class)):
         signature = getattr(dist.ProcessGroup, name, None).__doc__ or ""
         returns_work = re.search(r"\) -> \S*Work\b", signature)
         if returns_work:
-            setattr(kind, name, staticmethod(partial(raise_unsupported, name)))
+            setattr(group_class, name, staticmethod(partial(raise_unsupported, name)))
 
 
 # Else torch would run them in the placeholder.
-refuse_other_collectives(
+reject_unsupported_collectives(
     ProgramGroup,
     "mode: quorum does not support the collective {!r} between replicas. Each replica must hold the whole model: make"
     " replication the first dimension of the mesh, and keep shards and tensor parallelism within the"

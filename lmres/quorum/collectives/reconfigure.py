@@ -12,11 +12,11 @@ from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.rendezvous.protocol.records import Epoch
 
-_FIRST_PAUSE_S = 0.001
-_LONGEST_PAUSE_S = 0.05
+_MIN_POLL_S = 0.001
+_MAX_POLL_S = 0.05
 
 
-class EntryAgreement:
+class StepAgreement:
     """The agreement of all ranks on the step after which they enter one epoch.
 
     The ranks of a replica depend on each other, so a newcomer must get the state of the same step from all of them.
@@ -32,14 +32,19 @@ class EntryAgreement:
     """
 
     def __init__(
-        self, store: RunStore, ranks: int, changed: threading.Condition, step: Callable[[], int | None], every: int = 1
+        self,
+        store: RunStore,
+        num_ranks: int,
+        condition: threading.Condition,
+        get_step: Callable[[], int | None],
+        step_multiple: int = 1,
     ) -> None:
         self._store = store
-        self._ranks = ranks
-        self._changed = changed
-        self._step = step
-        self._every = every
-        self._promised: int | None = None
+        self._num_ranks = num_ranks
+        self._condition = condition
+        self._get_step = get_step
+        self._step_multiple = step_multiple
+        self._promised_step: int | None = None
         self._is_agreed = False
 
     def agree(self) -> None:
@@ -47,52 +52,52 @@ class EntryAgreement:
         the store fails. Then all ranks need a new epoch, because this one did not answer."""
         store = self._store
         try:
-            if store.add("connected", 1) == self._ranks:
+            if store.add("connected", 1) == self._num_ranks:
                 store.set("all", "1")
             store.get("all")  # a rank that can not connect must not delay the training
             for attempt in itertools.count():
-                if self._attempt(f"{attempt}/", ahead=2**attempt):
+                if self._try_agree(f"{attempt}/", steps_ahead=2**attempt):
                     return
         except RuntimeError:
             if not store.is_closed:
                 self.close()
                 raise
 
-    def _attempt(self, key: str, ahead: int) -> bool:
+    def _try_agree(self, prefix: str, steps_ahead: int) -> bool:
         store = self._store
-        proposed_step = self._proposed(f"{key}step", ahead)
-        with self._changed:
-            step = self._step()
+        proposed_step = self._propose_step(f"{prefix}step", steps_ahead)
+        with self._condition:
+            step = self._get_step()
             is_late = step is not None and step >= proposed_step
-            self._promised = None if is_late else proposed_step
+            self._promised_step = None if is_late else proposed_step
 
         if is_late:
-            store.set(f"{key}late", "1")
-        is_last_to_answer = store.add(f"{key}answers", 1) == self._ranks
+            store.set(f"{prefix}late", "1")
+        is_last_to_answer = store.add(f"{prefix}answers", 1) == self._num_ranks
         if is_last_to_answer:
-            is_any_late = store.check([f"{key}late"])
-            store.set(f"{key}result", "late" if is_any_late else "agreed")
+            is_any_late = store.check([f"{prefix}late"])
+            store.set(f"{prefix}result", "late" if is_any_late else "agreed")
 
-        is_agreed = store.get(f"{key}result") == b"agreed"
-        with self._changed:
+        is_agreed = store.get(f"{prefix}result") == b"agreed"
+        with self._condition:
             self._is_agreed = is_agreed
             if not is_agreed:
-                self._promised = None
-            self._changed.notify_all()
+                self._promised_step = None
+            self._condition.notify_all()
         return is_agreed
 
-    def _proposed(self, key: str, ahead: int) -> int:
+    def _propose_step(self, key: str, steps_ahead: int) -> int:
         """Return the step that the first training rank has proposed. At first perhaps none trains, because all meet."""
-        poll_interval_s = _FIRST_PAUSE_S  # the others may stand still until this rank has answered
-        while (step := self._step()) is None:
+        poll_interval_s = _MIN_POLL_S  # the others may stand still until this rank has answered
+        while (step := self._get_step()) is None:
             proposed = self._store.find(key)
             if proposed is not None:
                 return int(proposed)
-            with self._changed:
-                self._changed.wait(poll_interval_s)
-            poll_interval_s = min(1.5 * poll_interval_s, _LONGEST_PAUSE_S)
+            with self._condition:
+                self._condition.wait(poll_interval_s)
+            poll_interval_s = min(1.5 * poll_interval_s, _MAX_POLL_S)
 
-        target_step = math.ceil((step + ahead) / self._every) * self._every
+        target_step = math.ceil((step + steps_ahead) / self._step_multiple) * self._step_multiple
         return int(self._store.compare_set(key, "", str(target_step)))
 
     @property
@@ -100,28 +105,28 @@ class EntryAgreement:
         """Whether the ranks have agreed, or never will."""
         return self._is_agreed or self._store.is_closed
 
-    def is_after(self, step: int) -> bool:
+    def is_agreed_step(self, step: int) -> bool:
         """Return whether all ranks enter after this step, which this process has just completed."""
-        with self._changed:
-            self._changed.wait_for(lambda: self._is_agreed or self._promised != step)
-            return self._promised == step
+        with self._condition:
+            self._condition.wait_for(lambda: self._is_agreed or self._promised_step != step)
+            return self._promised_step == step
 
-    def forget_if_missed(self, step: int) -> bool:
+    def discard_if_missed(self, step: int) -> bool:
         """Forget the agreed step if it is before this one, and return whether it was. A rank that was in a
         meeting has agreed to any step."""
-        with self._changed:
-            is_missed = self._is_agreed and self._promised is not None and self._promised < step
+        with self._condition:
+            is_missed = self._is_agreed and self._promised_step is not None and self._promised_step < step
             if is_missed:
-                self._promised = None
+                self._promised_step = None
             return is_missed
 
     def close(self) -> None:
         """End the agreement. No rank waits for it any more."""
         self._store.close()
-        with self._changed:
+        with self._condition:
             if not self._is_agreed:
-                self._promised = None
-            self._changed.notify_all()
+                self._promised_step = None
+            self._condition.notify_all()
 
 
 @dataclass(slots=True)
@@ -141,42 +146,42 @@ class ConnectedEpoch:
     epoch: Epoch
     store: dist.Store
     control: GlooGroup
-    present: tuple[int, ...]
+    participants: tuple[int, ...]
     groups: dict[int, GlooGroup] = field(default_factory=dict)
-    takes_part: bool = True
-    entry: EntryAgreement | None = None
+    is_participating: bool = True
+    agreement: StepAgreement | None = None
     refusal: str = ""
 
     @property
     def slots(self) -> tuple[int, ...]:
         """The slots of the present members."""
-        return tuple(self.epoch.members[i].slot for i in self.present)
+        return tuple(self.epoch.members[i].slot for i in self.participants)
 
     @property
-    def lives(self) -> tuple[str, ...]:
+    def incarnations(self) -> tuple[str, ...]:
         """The ``life`` of each present member. It differs between a replica and the next one in the same slot."""
-        return tuple(self.epoch.members[i].life for i in self.present)
+        return tuple(self.epoch.members[i].life for i in self.participants)
 
-    def settle(self, present: tuple[int, ...]) -> None:
+    def set_participants(self, participants: tuple[int, ...]) -> None:
         """Note which members take part, as all have agreed."""
-        self.present = present
-        self.takes_part = self.control.rank in present
+        self.participants = participants
+        self.is_participating = self.control.rank in participants
 
-    def close_entry(self) -> None:
-        if self.entry is not None:
-            self.entry.close()
+    def close_agreement(self) -> None:
+        if self.agreement is not None:
+            self.agreement.close()
 
-    def cut(self) -> None:
+    def abort(self) -> None:
         """End all collectives of all members. Any thread may call it."""
-        self.close_entry()
+        self.close_agreement()
         for group in [self.control, *self.groups.values()]:
-            group.cut()
+            group.abort()
 
-    def leave(self) -> None:
+    def abort_and_wait(self) -> None:
         """Cut the groups, and wait until nothing writes to the tensors of their collectives."""
-        self.cut()
+        self.abort()
         for group in [self.control, *self.groups.values()]:
-            group.leave()
+            group.abort_and_wait()
 
     def free(self) -> None:
         """Free the groups and the store, which takes 10 ms or more. Call ``leave`` before."""

@@ -12,18 +12,18 @@ import torch
 import torch.distributed as dist
 import torch.nn.functional as F
 
-from lmres.adapters.capture.tensors import quiet
+from lmres.adapters.capture.tensors import plain_tensor_ops
 from lmres.quorum.collectives.device import overwrite
-from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken, reducing
-from lmres.quorum.collectives.replicas import Replicas
-from lmres.quorum.collectives.units import Units
+from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken, allreduce_options
+from lmres.quorum.collectives.replicas import QuorumSession
+from lmres.quorum.collectives.units import UnitTracker
 from lmres.quorum.collectives.works import LaterWork
 
-BLOCK = 256
-_LARGEST = 127
+BLOCK_SIZE = 256
+_INT8_MAX = 127
 
 
-def local_part(parameter: torch.Tensor) -> torch.Tensor:
+def local_shard(parameter: torch.Tensor) -> torch.Tensor:
     """Return the memory of a parameter, of the local shard if it is a DTensor."""
     if hasattr(parameter, "to_local"):
         return parameter.to_local().detach()
@@ -34,7 +34,7 @@ def sharded_like(parameter: torch.Tensor, shard: torch.Tensor) -> torch.Tensor:
     """Return a local gradient as a DTensor, if its parameter is one."""
     if not hasattr(parameter, "to_local"):
         return shard
-    with quiet():
+    with plain_tensor_ops():
         return type(parameter).from_local(
             shard, parameter.device_mesh, parameter.placements, shape=parameter.shape, stride=parameter.stride()
         )
@@ -54,34 +54,34 @@ class QuantizedSum:
         self._tensor = tensor
         self._group = group
         values = tensor.detach().reshape(-1)
-        padding = -len(values) % (BLOCK * group.size)
-        send_buffer = _quantized(F.pad(values, (0, padding)).view(-1, BLOCK))
+        padding = -len(values) % (BLOCK_SIZE * group.size)
+        send_buffer = _quantize(F.pad(values, (0, padding)).view(-1, BLOCK_SIZE))
         self._blocks = torch.empty_like(send_buffer)
-        self.started = group.start("alltoall_base", self._blocks, send_buffer, [], [], dist.AllToAllOptions())
+        self.alltoall_work = group.start("alltoall_base", self._blocks, send_buffer, [], [], dist.AllToAllOptions())
 
-    def share(self) -> dist.Work:
+    def start_allgather(self) -> dist.Work:
         """Start the second exchange, once the first one is over."""
         size = self._group.size
-        shard_sum = _quantized(_numbers(self._blocks).view(size, -1, BLOCK).sum(0))
+        shard_sum = _quantize(_dequantize(self._blocks).view(size, -1, BLOCK_SIZE).sum(0))
         outputs = list(self._blocks.view(size, *shard_sum.shape))
         return self._group.start("allgather", [outputs], [shard_sum])
 
-    def write(self) -> None:
+    def write_result(self) -> None:
         """Put the sum into the tensor, once the second exchange is over."""
-        padded_sum = _numbers(self._blocks).view(-1)
+        padded_sum = _dequantize(self._blocks).view(-1)
         overwrite(self._tensor, padded_sum[: self._tensor.numel()].view(self._tensor.shape))
 
 
-def _quantized(blocks: torch.Tensor) -> torch.Tensor:
+def _quantize(blocks: torch.Tensor) -> torch.Tensor:
     """Return a row of bytes for each block: its numbers, then the four of its scale."""
-    scales = blocks.abs().amax(1, keepdim=True).float() / _LARGEST
-    rounded = (blocks / scales).nan_to_num_(0.0).round_().clamp_(-_LARGEST, _LARGEST).to(torch.int8)
+    scales = blocks.abs().amax(1, keepdim=True).float() / _INT8_MAX
+    rounded = (blocks / scales).nan_to_num_(0.0).round_().clamp_(-_INT8_MAX, _INT8_MAX).to(torch.int8)
     return torch.cat([rounded, scales.view(torch.int8)], 1)
 
 
-def _numbers(rows: torch.Tensor) -> torch.Tensor:
-    scales = rows[:, BLOCK:].contiguous().view(torch.float32)
-    return rows[:, :BLOCK] * scales
+def _dequantize(rows: torch.Tensor) -> torch.Tensor:
+    scales = rows[:, BLOCK_SIZE:].contiguous().view(torch.float32)
+    return rows[:, :BLOCK_SIZE] * scales
 
 
 def no_scaling(num_replicas: int) -> float:
@@ -104,79 +104,81 @@ class Reduction:
 
     tensor: torch.Tensor
     restore: Callable[[], None]
-    options: dist.AllreduceOptions = field(default_factory=reducing)
+    options: dist.AllreduceOptions = field(default_factory=allreduce_options)
     scale: Callable[[int], float] = no_scaling
-    answer: LaterWork = field(default_factory=LaterWork)
+    result_work: LaterWork = field(default_factory=LaterWork)
     value: object = None
     is_quantized: bool = False
-    quantized: QuantizedSum | None = None
+    quantized_sum: QuantizedSum | None = None
     group: GlooGroup | None = None
     """In which group it was started, None if it must be started again."""
-    started: dist.Work = None
+    backend_work: dist.Work = None
 
 
-class Reductions:
+class ReductionBatch:
     """The all-reduces of one process group that are not finished yet. ``within``: the ranks of this replica that
     they join too."""
 
-    def __init__(self, replicas: Replicas, units: Units, *, within: GlooGroup | None = None) -> None:
+    def __init__(self, replicas: QuorumSession, tracker: UnitTracker, *, local_group: GlooGroup | None = None) -> None:
         self._replicas = replicas
-        self.units = units
-        self._within = within
-        self._open: list[Reduction] = []
+        self.tracker = tracker
+        self._local_group = local_group
+        self._pending: list[Reduction] = []
 
     def __bool__(self) -> bool:
-        return bool(self._open)
+        return bool(self._pending)
 
     def start(self, reduction: Reduction) -> LaterWork:
-        if not self._open:
-            self.units.begin([])
-        self.units.writes.append(reduction.tensor)
-        previous = self._open[-1] if self._open else None
-        self._open.append(reduction)
+        if not self._pending:
+            self.tracker.begin([])
+        self.tracker.outputs.append(reduction.tensor)
+        previous = self._pending[-1] if self._pending else None
+        self._pending.append(reduction)
 
-        with self._replicas.presence, contextlib.suppress(GroupBroken):  # done again in ``finish``
-            group = self._replicas.connected(self.units)
+        with self._replicas.gate, contextlib.suppress(GroupBroken):  # done again in ``finish``
+            group = self._replicas.get_group(self.tracker)
             if previous is None or previous.group is group:  # else the order would not be that of the other replicas
-                self._start(reduction, group)
-        return reduction.answer
+                self._launch(reduction, group)
+        return reduction.result_work
 
-    def _start(self, reduction: Reduction, group: GlooGroup) -> None:
+    def _launch(self, reduction: Reduction, group: GlooGroup) -> None:
         if reduction.is_quantized and group.size > 1:
-            reduction.quantized = QuantizedSum(reduction.tensor, group)
-            reduction.started = reduction.quantized.started
+            reduction.quantized_sum = QuantizedSum(reduction.tensor, group)
+            reduction.backend_work = reduction.quantized_sum.alltoall_work
         else:
-            reduction.quantized = None
-            reduction.started = group.start("allreduce", [reduction.tensor], reduction.options)
+            reduction.quantized_sum = None
+            reduction.backend_work = group.start("allreduce", [reduction.tensor], reduction.options)
         reduction.group = group
 
     def finish(self) -> None:
         """Finish all started all-reduces. Afterwards the tensors have the same values on all replicas."""
-        reductions, self._open = self._open, []
+        reductions, self._pending = self._pending, []
 
         def attempt() -> None:
-            group = self._replicas.connected(self.units)
+            group = self._replicas.get_group(self.tracker)
             for reduction in reductions:
                 if reduction.group is not group:
                     reduction.restore()
-                    self._start(reduction, group)
-            group.wait([reduction.started for reduction in reductions])
+                    self._launch(reduction, group)
+            group.wait([reduction.backend_work for reduction in reductions])
 
-            quantized_sums = [reduction.quantized for reduction in reductions if reduction.quantized is not None]
+            quantized_sums = [
+                reduction.quantized_sum for reduction in reductions if reduction.quantized_sum is not None
+            ]
             if quantized_sums:
-                group.wait([quantized_sum.share() for quantized_sum in quantized_sums])
+                group.wait([quantized_sum.start_allgather() for quantized_sum in quantized_sums])
 
             for reduction in reductions:
-                if reduction.quantized is not None:
-                    reduction.quantized.write()
+                if reduction.quantized_sum is not None:
+                    reduction.quantized_sum.write_result()
                 factor = reduction.scale(group.size)
                 if factor != 1.0:
                     reduction.tensor.mul_(factor)
 
         if reductions:
-            self.units.finish(attempt)
-        if self._within is not None:  # last, see ``program_group.py``
+            self.tracker.finish(attempt)
+        if self._local_group is not None:  # last, see ``program_group.py``
             calls = (([reduction.tensor], reduction.options) for reduction in reductions)
-            self._replicas.ranks.run("allreduce", *calls, group=self._within)
+            self._replicas.ranks.run("allreduce", *calls, group=self._local_group)
         for reduction in reductions:
-            reduction.answer.future.set_result(reduction.value)
+            reduction.result_work.future.set_result(reduction.value)

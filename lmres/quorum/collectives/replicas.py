@@ -1,6 +1,6 @@
 """This process among its replicas: it follows the committed epochs and carries each unit through a change of them.
 
-The ``Connector`` prepares each new epoch. Members enter it when a step is over, or at once if a member was lost, and
+The ``EpochConnector`` prepares each new epoch. Members enter it when a step is over, or at once if a member was lost, and
 meet there. If the program waits elsewhere, a thread meets the others in its place.
 """
 
@@ -19,44 +19,44 @@ import torch.distributed as dist
 
 from lmres.adapters.runtime import agent_link
 from lmres.errors import ProgramError
-from lmres.link.messages import Participation, ReplicasMet
+from lmres.link.messages import Participation, ReplicasReconciled
 from lmres.quorum.collectives import gloo
 from lmres.quorum.collectives.connector import (
-    CONNECT_S,
-    LAST_S,
-    NOT_FIT,
-    POLL_S,
-    RENEW_S,
-    Connector,
+    CONNECT_TIMEOUT_S,
+    FINISH_TIMEOUT_S,
+    POLL_INTERVAL_S,
+    RENEW_AFTER_S,
+    RESTART_EXIT_CODE,
+    EpochConnector,
     Outdated,
 )
 from lmres.quorum.collectives.device import DeviceGroup
-from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken, reducing
-from lmres.quorum.collectives.hand_over import HandOver, ReplicatedProgram
+from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken, allreduce_options
 from lmres.quorum.collectives.nccl import NcclGroup
 from lmres.quorum.collectives.reconfigure import ConnectedEpoch
+from lmres.quorum.collectives.state_transfer import ReplicatedProgram, StateTransfer
 from lmres.quorum.collectives.states import (
-    Alone,
-    Entering,
     Finishing,
-    ReplicaRules,
+    JoiningQuorum,
+    NotJoined,
+    QuorumConfig,
     ReplicaState,
     Restoring,
     Skipping,
     Training,
 )
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.collectives.units import Contributors, ProgramPresence, Units
+from lmres.quorum.collectives.units import CollectiveGate, Contributors, UnitTracker
 from lmres.quorum.epoch import (
     MAX_GROUPS,
     HeldState,
     MemberProgress,
     StateLost,
-    agree,
-    is_divided,
-    is_overtaken,
-    leavers,
-    newcomers,
+    has_mixed_phases,
+    joiner_is_ahead,
+    joining_members,
+    leaving_members,
+    plan_reconciliation,
 )
 from lmres.quorum.membership.heartbeat import Heartbeat
 from lmres.quorum.membership.membership import Membership
@@ -65,23 +65,25 @@ from lmres.system.time_limit import TimeLimit
 
 log = logging.getLogger("lmres")
 
-STAND_IN_S = 1.0
+TAKEOVER_DELAY_S = 1.0
 """How long the program may take to enter a new epoch by itself, once the last one is over."""
-SAY_AFTER_S = 5.0
-SAY_EVERY_S = 60.0
-_REFUSAL = "refusal"
-_MAXIMUM = reducing(dist.ReduceOp.MAX)
+WARN_AFTER_S = 5.0
+WARN_INTERVAL_S = 60.0
+_REFUSAL_KEY = "refusal"
+_MAX_OPTIONS = allreduce_options(dist.ReduceOp.MAX)
 
 
-class OwnRanks:
+class ReplicaRanks:
     """The ranks of this process's replica. ``group`` joins them, unless this process is the only one. ``meet_if_over``
     enters a newer epoch if a member has left the current one."""
 
-    def __init__(self, group: GlooGroup | None, presence: ProgramPresence, meet_if_over: Callable[[], None]) -> None:
+    def __init__(
+        self, group: GlooGroup | None, gate: CollectiveGate, reconfigure_if_broken: Callable[[], None]
+    ) -> None:
         self.group = group
         self.size = 1 if group is None else group.size
-        self._presence = presence
-        self._meet_if_over = meet_if_over
+        self._gate = gate
+        self._reconfigure_if_broken = reconfigure_if_broken
 
     def run(self, collective: str, *calls: tuple[object, ...], group: GlooGroup | None = None) -> None:
         """Run collectives of the ranks of this replica, or those in ``group``, one for each of ``calls``, which are the
@@ -90,10 +92,10 @@ class OwnRanks:
         group = group or self.group
         assert group is not None
         works = [group.start(collective, *arguments) for arguments in calls]  # NCCL may connect: a thread stands in
-        with self._presence:
-            group.wait(works, meanwhile=self._meet_if_over)
+        with self._gate:
+            group.wait(works, on_poll=self._reconfigure_if_broken)
 
-    def max_of(self, *values: int, meets: bool = True) -> list[int]:
+    def allreduce_max(self, *values: int, allow_reconfigure: bool = True) -> list[int]:
         """Return the maximum of each value over the ranks of this replica. All must call this.
 
         ``meets``: meet the other replicas meanwhile, as ``run`` does; a newcomer must not.
@@ -101,13 +103,13 @@ class OwnRanks:
         if self.group is None:
             return list(values)
         maxima = torch.tensor(values, dtype=torch.int64, device="cpu")
-        if meets:
-            self.run("allreduce", ([maxima], _MAXIMUM))
+        if allow_reconfigure:
+            self.run("allreduce", ([maxima], _MAX_OPTIONS))
         else:
-            self.group.wait([self.group.start("allreduce", [maxima], _MAXIMUM)])
+            self.group.wait([self.group.start("allreduce", [maxima], _MAX_OPTIONS)])
         return list(maxima.tolist())
 
-    def await_leaving(self, limit: TimeLimit) -> None:
+    def exit_barrier(self, limit: TimeLimit) -> None:
         """Wait until all ranks are ready to leave, because the replica leaves as soon as one of them does."""
         if self.group is not None:
             with contextlib.suppress(GroupBroken):
@@ -115,17 +117,17 @@ class OwnRanks:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _Meeting:
+class _ReconciliationOutcome:
     """How a meeting has ended for this process. ``has_joined``: it takes part, or has received the variables that it
-    has asked for. ``source``: the member whose state it continues from. ``is_skipped``: a member was skipping."""
+    has asked for. ``source``: the member whose state it continues from. ``any_skipping``: a member was skipping."""
 
     has_joined: bool = False
     received: object = None
     source: MemberProgress | None = None
-    is_skipped: bool = False
+    any_skipping: bool = False
 
 
-class Replicas:
+class QuorumSession:
     """One rank's part in the training of all replicas. Its collectives join the ranks of its lane.
 
     Args:
@@ -147,47 +149,47 @@ class Replicas:
         self,
         membership: Membership,
         open_store: Callable[[str], RunStore],
-        rules: ReplicaRules,
+        config: QuorumConfig,
         *,
-        local: GlooGroup | None = None,
+        local_group: GlooGroup | None = None,
         secret: Secret | None = None,
         heartbeat: Heartbeat | None = None,
     ) -> None:
         self.membership = membership
-        self.rules = rules
+        self.config = config
         self._heartbeat = heartbeat
         self.rank = membership.rank
-        self.state: ReplicaState = Alone()
+        self.state: ReplicaState = NotJoined()
         self.step = 0
-        self.compares_every = 1
-        self.can_give = False
-        self.is_late = False
-        self._is_meeting = False
-        self._has_met_skipping = False
-        self.units: list[Units] = []
+        self.compare_interval = 1
+        self.can_donate = False
+        self.was_healed = False
+        self._is_reconfiguring = False
+        self._saw_skipping_member = False
+        self.trackers: list[UnitTracker] = []
         self.contributors = Contributors()
-        self.presence = ProgramPresence()
-        self.connector = Connector(self, membership, rules, open_store)
+        self.gate = CollectiveGate()
+        self.connector = EpochConnector(self, membership, config, open_store)
         self.threads = self.connector.threads
-        self.hand_over = HandOver(self.connector, secret)
-        self.ranks = OwnRanks(local, self.presence, self._meet_if_over)
+        self.state_transfer = StateTransfer(self.connector, secret)
+        self.ranks = ReplicaRanks(local_group, self.gate, self._reconfigure_if_broken)
         self._program = ReplicatedProgram()
         self._participation = Participation()
         self._barrier_store: RunStore | None = None
-        self._lives_in_last_unit: tuple[str, ...] = ()
+        self._last_unit_incarnations: tuple[str, ...] = ()
 
-    def serve(self, program: ReplicatedProgram) -> None:
+    def set_program(self, program: ReplicatedProgram) -> None:
         """Ask this program for its state from now on, and report to it. Call it before ``enter``."""
         self._program = program
 
-    def _become(self, state: ReplicaState) -> None:
+    def _set_state(self, state: ReplicaState) -> None:
         self.state = state
-        self.membership.note_taking_part(not self.is_new)
+        self.membership.set_participating(not self.is_joining)
 
     @property
-    def is_new(self) -> bool:
+    def is_joining(self) -> bool:
         """Whether this process is a member without the training state."""
-        return isinstance(self.state, Entering)
+        return isinstance(self.state, JoiningQuorum)
 
     @property
     def slot(self) -> int:
@@ -196,24 +198,24 @@ class Replicas:
     @property
     def slots(self) -> tuple[int, ...]:
         """The slots of the replicas that take part now."""
-        return self.connector.now.slots
+        return self.connector.active.slots
 
     @property
     def epoch(self) -> int:
         """The number of the epoch whose groups the program uses."""
-        return self.connector.now.epoch.number
+        return self.connector.active.epoch.number
 
     def is_missing(self, slot: int) -> bool:
         """Return whether the others train without a replica in this slot. For a newcomer no slot is missing yet."""
-        return self.connector.now.takes_part and slot not in self.slots
+        return self.connector.active.is_participating and slot not in self.slots
 
-    def compare_every(self, boundaries: int) -> None:
+    def set_compare_interval(self, boundaries: int) -> None:
         """All members of the lane must set the same."""
-        self.compares_every = boundaries
+        self.compare_interval = boundaries
 
     # -- joining -------------------------------------------------------------------------------------------------------
 
-    def enter(self, request: Entering, step: int = 0, *, may_begin_anew: bool = False) -> object:
+    def join(self, request: JoiningQuorum, step: int = 0, *, allow_fresh_start: bool = False) -> object:
         """Become a member, and meet the others as soon as there are enough.
 
         Args:
@@ -225,98 +227,101 @@ class Replicas:
 
         Raises:
             StateLost: No member has a state.
-            TimeoutError: The program's deadline is over. Call ``come_back`` to wait on.
+            TimeoutError: The program's deadline is over. Call ``rejoin`` to wait on.
             SystemExit: The others have finished the training.
         """
-        first_epoch = self.membership.join(may_begin_anew=may_begin_anew).number
-        self._become(request)
-        with self.presence:
+        first_epoch = self.membership.join(allow_fresh_start=allow_fresh_start).number
+        self._set_state(request)
+        with self.gate:
             self.connector.start(first_epoch - 1)
-            return self.come_back(step)
+            return self.rejoin(step)
 
-    def come_back(self, step: int) -> object:
+    def rejoin(self, step: int) -> object:
         """Meet the others as ``enter`` does, after ``skip_step`` or a TimeoutError. ``step``: of the state here."""
-        with self.presence:
+        with self.gate:
             self.step = step
-            self.can_give = True
-            if isinstance(self.state, Skipping) and self.connector.seen <= self.connector.met.epoch.number:
-                self.membership.renew(self.connector.seen)
-            received = self.meet()
+            self.can_donate = True
+            if (
+                isinstance(self.state, Skipping)
+                and self.connector.last_committed <= self.connector.entered.epoch.number
+            ):
+                self.membership.renew(self.connector.last_committed)
+            received = self.reconfigure()
         self.contributors.expect(self.slots)
         return received
 
-    def catch_up(self, request: Entering, step: int) -> object:
+    def catch_up(self, request: JoiningQuorum, step: int) -> object:
         """Meet the others once more as a newcomer that has the variables of ``step``. Return what they send. All ranks
         of this replica must call this."""
-        with self.presence:
+        with self.gate:
             self.step = step
-            self._become(request)
-            with self.threads.changed:
-                last_epoch = self.connector.met.epoch.number
-                self.connector.is_expected = True
+            self._set_state(request)
+            with self.threads.condition:
+                last_epoch = self.connector.entered.epoch.number
+                self.connector.will_enter_next = True
 
             # Some ranks have passed an epoch that others have not seen.
-            (last_epoch,) = self.ranks.max_of(last_epoch, meets=False)
+            (last_epoch,) = self.ranks.allreduce_max(last_epoch, allow_reconfigure=False)
             self.membership.renew(last_epoch)
-            received = self.meet(last_epoch)
-            self.connector.is_expected = False
+            received = self.reconfigure(last_epoch)
+            self.connector.will_enter_next = False
             return received
 
-    def take_part(self) -> None:
+    def start_participating(self) -> None:
         """Use the groups of the others from now on, because the program has loaded their state."""
         if isinstance(self.state, Restoring):
             source = self.state.source
-            self.connector.use_met()
-            self.compares_every = source.compares_every
-            for tracker in self.units:
-                tracker.continue_after(source.finished[tracker.group])
-            self._become(Training())
+            self.connector.activate_entered()
+            self.compare_interval = source.compare_interval
+            for tracker in self.trackers:
+                tracker.advance_to(source.finished_units[tracker.group_id])
+            self._set_state(Training())
 
     def skip_step(self) -> None:
-        """Let the others finish this step without this process, until ``come_back``. The program must not be in a
+        """Let the others finish this step without this process, until ``rejoin``. The program must not be in a
         collective now."""
-        with self.threads.changed:
-            if self.is_new:
+        with self.threads.condition:
+            if self.is_joining:
                 return
-            self._become(Skipping(holds=HeldState.INITIAL))
-        self.connector.step_aside()
-        self.threads.start(lambda: self.membership.renew(self.connector.seen), "lmres-renew")
+            self._set_state(Skipping(held_state=HeldState.INITIAL))
+        self.connector.switch_to_solo_epoch()
+        self.threads.start(lambda: self.membership.renew(self.connector.last_committed), "lmres-renew")
 
     # -- the end -------------------------------------------------------------------------------------------------------
 
-    def begin_again(self, why: str) -> NoReturn:
+    def restart_all(self, reason: str) -> NoReturn:
         """End this process. All replicas must do that at the same collective. They come back when all slots are
         filled."""
-        log.error("%s. All replicas restart from their newest state once all slots are filled", why)
-        self._program.before_beginning_again()
-        os._exit(NOT_FIT)
+        log.error("%s. All replicas restart from their newest state once all slots are filled", reason)
+        self._program.before_restart_all()
+        os._exit(RESTART_EXIT_CODE)
 
     def finish(self) -> None:
-        """Wait until the other members have ended too, at most ``LAST_S``: they may need a result from here."""
-        if self.threads.leaving.is_set():
+        """Wait until the other members have ended too, at most ``FINISH_TIMEOUT_S``: they may need a result from here."""
+        if self.threads.stopping.is_set():
             return
 
-        limit = TimeLimit(LAST_S, turn_s=RENEW_S)
-        with self.threads.changed:  # another thread may skip the step
-            if not self.is_new:
-                self._become(Finishing(limit))
+        limit = TimeLimit(FINISH_TIMEOUT_S, tick_s=RENEW_AFTER_S)
+        with self.threads.condition:  # another thread may skip the step
+            if not self.is_joining:
+                self._set_state(Finishing(limit))
 
-        with self.presence, contextlib.suppress(TimeoutError):
+        with self.gate, contextlib.suppress(TimeoutError):
             while True:
                 try:
-                    self.connector.met.control.run("barrier", limit=limit)
+                    self.connector.entered.control.run("barrier", limit=limit)
                     break
                 except GroupBroken:  # a member has died, and others may repeat their last unit
-                    if limit.is_over() or self.is_new:
+                    if limit.is_expired() or self.is_joining:
                         break
-                    self.meet()
-        self.ranks.await_leaving(limit)
+                    self.reconfigure()
+        self.ranks.exit_barrier(limit)
 
     def stop(self) -> None:
         """Wait until no thread is in C++ code: Python's exit aborts a process in which one returns from there. One may
         still connect to a member that has died."""
-        self.threads.leave()
-        self.connector.met.cut()
+        self.threads.request_stop()
+        self.connector.entered.abort()
         self.connector.stop()
 
     def close(self) -> None:
@@ -331,37 +336,41 @@ class Replicas:
 
     # -- groups of the program -----------------------------------------------------------------------------------------
 
-    def new_group(self) -> Units:
+    def new_tracker(self) -> UnitTracker:
         """Count the units of one more process group. All replicas must create their groups in the same order."""
-        if len(self.units) == MAX_GROUPS:
+        if len(self.trackers) == MAX_GROUPS:
             raise ProgramError(
                 f"quorum mode supports {MAX_GROUPS} process groups that span replicas, but the program creates more;"
                 " reuse existing groups, or use mode: restart"
             )
-        self.units.append(Units(self, len(self.units), self._program.call_site()))
-        return self.units[-1]
+        self.trackers.append(UnitTracker(self, len(self.trackers), self._program.call_site()))
+        return self.trackers[-1]
 
-    def renumber(self, units: Sequence[Units]) -> None:
+    def renumber_groups(self, trackers: Sequence[UnitTracker]) -> None:
         """Give the process groups the numbers that they have in this list."""
-        self.units = list(units)
-        for number, tracker in enumerate(units):
+        self.trackers = list(trackers)
+        for number, tracker in enumerate(trackers):
             tracker.renumber(number)
 
-    def connected(self, units: Units) -> GlooGroup:
+    def get_group(self, tracker: UnitTracker) -> GlooGroup:
         """Return the group in which the collectives of ``units`` run now. Raises GroupBroken if the epoch has ended."""
-        active_epoch = self.connector.now
-        if units.group not in active_epoch.groups:
+        active_epoch = self.connector.active
+        if tracker.group_id not in active_epoch.groups:
             group_factory: Callable[..., GlooGroup] = DeviceGroup
-            if self.rules.nccl is not None and len(active_epoch.present) > 1:
-                group_factory = functools.partial(NcclGroup, use=self.rules.nccl, in_thread=self.threads.start)
-            group = self.connector.connect(active_epoch, f"group{units.group}", active_epoch.present, group_factory)
+            if self.config.nccl is not None and len(active_epoch.participants) > 1:
+                group_factory = functools.partial(
+                    NcclGroup, availability=self.config.nccl, start_thread=self.threads.start
+                )
+            group = self.connector.connect(
+                active_epoch, f"group{tracker.group_id}", active_epoch.participants, group_factory
+            )
 
-            with self.threads.changed:
-                if self.connector.is_over(active_epoch):  # its groups have been cut, this one too late
-                    group.cut()
+            with self.threads.condition:
+                if self.connector.is_broken(active_epoch):  # its groups have been cut, this one too late
+                    group.abort()
                     raise GroupBroken("a replica left the quorum while the process group was connecting")
-                active_epoch.groups[units.group] = group
-        return active_epoch.groups[units.group]
+                active_epoch.groups[tracker.group_id] = group
+        return active_epoch.groups[tracker.group_id]
 
     def barrier_store(self) -> RunStore:
         """Return the connection for monitored barriers. That of the epoch may be blocked by a thread that connects."""
@@ -369,57 +378,61 @@ class Replicas:
             self._barrier_store = self.connector.open_store("")
         return self._barrier_store
 
-    def note_unit(self) -> None:
+    def on_unit_finished(self) -> None:
         """Note that a unit is finished. A newcomer would begin with an earlier one than the others from now on."""
-        self.can_give = False
-        self.contributors.note(self.slots)
-        self._lives_in_last_unit = self.connector.now.lives
+        self.can_donate = False
+        self.contributors.record(self.slots)
+        self._last_unit_incarnations = self.connector.active.incarnations
 
     @property
     def may_be_healing(self) -> bool:
         """Whether a replica has joined the training since the last unit, and so may still be loading its state."""
-        return self.step > 0 and not set(self.connector.now.lives).issubset(self._lives_in_last_unit)
+        return self.step > 0 and not set(self.connector.active.incarnations).issubset(self._last_unit_incarnations)
 
     # -- between two steps ---------------------------------------------------------------------------------------------
 
-    def at_boundary(self, step: int) -> None:
+    def on_step_boundary(self, step: int) -> None:
         """Enter a new epoch if all do that now. Call it when ``step`` steps are over, before anything changes the
         state."""
-        with self.threads.changed:
+        with self.threads.condition:
             self.step = step
-            entered = self.connector.met
+            entered = self.connector.entered
             newest = self.connector.newest
 
-        agreement = newest.entry if newest is not entered else None
+        agreement = newest.agreement if newest is not entered else None
         is_due = False
         if agreement is not None:
-            is_due = agreement.is_after(step)
-            if agreement.forget_if_missed(step):  # else a newcomer would wait there for ever
+            is_due = agreement.is_agreed_step(step)
+            if agreement.discard_if_missed(step):  # else a newcomer would wait there for ever
                 self.threads.start(lambda: self.membership.renew(newest.epoch.number), "lmres-renew")
 
-        with self.presence:
-            if self._is_meeting or self.connector.is_out:  # the first: the last call has raised TimeoutError
-                self._meet_unless_skipping()
-            self.can_give = is_due and self.connector.met is entered and not isinstance(self.state, Skipping)
-            if self.can_give:
+        with self.gate:
+            if self._is_reconfiguring or self.connector.is_evicted:  # the first: the last call has raised TimeoutError
+                self._reconfigure_unless_skipping()
+            self.can_donate = is_due and self.connector.entered is entered and not isinstance(self.state, Skipping)
+            if self.can_donate:
                 has_joiners = len(newest.epoch.members) > len(self.slots)
                 if has_joiners:
-                    self._program.before_giving(step)
-                self.meet()
-            self._leave_if_asked(have_met=self.can_give)
-            self.wait_for_enough(step)
+                    self._program.before_donation(step)
+                self.reconfigure()
+            self._leave_if_requested(just_reconfigured=self.can_donate)
+            self.wait_for_min_replicas(step)
 
-    def wait_for_enough(self, step: int) -> None:
-        """Wait between two steps while fewer than ``ReplicaRules.least`` replicas take part."""
-        with self.presence:
-            while self.rules.least > 1 and step % self.rules.enters_every == 0:
+    def wait_for_min_replicas(self, step: int) -> None:
+        """Wait between two steps while fewer than ``QuorumConfig.min_replicas`` replicas take part."""
+        with self.gate:
+            while self.config.min_replicas > 1 and step % self.config.sync_every == 0:
                 connector = self.connector
                 is_skipping = isinstance(self.state, Skipping)
-                has_too_few = connector.now.takes_part and len(self.slots) < self.rules.least and not connector.is_last
-                has_lost_replica = has_too_few and not self._has_met_skipping
+                has_too_few = (
+                    connector.active.is_participating
+                    and len(self.slots) < self.config.min_replicas
+                    and not connector.is_last
+                )
+                has_lost_replica = has_too_few and not self._saw_skipping_member
 
                 # One rank may know of a death before another.
-                any_too_few, any_skipping, any_enough, any_lost_replica = self.ranks.max_of(
+                any_too_few, any_skipping, any_enough, any_lost_replica = self.ranks.allreduce_max(
                     has_too_few, is_skipping, not has_too_few, has_lost_replica
                 )
                 # If only some ranks of a replica skip this step, its other ranks already wait for our gradients.
@@ -427,49 +440,51 @@ class Replicas:
                 if any_skipping or not any_too_few or is_awaited:
                     break
 
-                log.info("waiting for other replicas; training needs %d to continue", self.rules.least)
-                self.can_give = True
-                self._program.before_giving(step)
-                self._meet_unless_skipping()
+                log.info("waiting for other replicas; training needs %d to continue", self.config.min_replicas)
+                self.can_donate = True
+                self._program.before_donation(step)
+                self._reconfigure_unless_skipping()
             self.contributors.expect(self.slots)
 
-    def give_within_step(self) -> None:
+    def allow_mid_step_donation(self) -> None:
         """Let newcomers start from the present state until a unit is finished, so that they can take part in a step
         for which too few replicas are left. The ranks of a larger replica could not agree on that."""
-        self.can_give = self.ranks.size == 1
+        self.can_donate = self.ranks.size == 1
 
-    def stop_giving(self) -> None:
+    def disallow_donation(self) -> None:
         """Note that the training state is not that of the last boundary any more."""
-        self.can_give = False
+        self.can_donate = False
 
-    def refuse(self, why: str) -> None:
-        """Report to newcomers that this process can not give them its state. Call it in place of ``at_boundary``."""
+    def refuse_donation(self, reason: str) -> None:
+        """Report to newcomers that this process can not give them its state. Call it in place of ``on_step_boundary``."""
         newest = self.connector.newest
 
         def publish() -> None:
             with contextlib.suppress(RuntimeError):  # the epoch is over; the next one gets its own report
-                newest.store.set(_REFUSAL, newest.refusal)
+                newest.store.set(_REFUSAL_KEY, newest.refusal)
 
-        if not newest.refusal and newcomers(newest.epoch, self.connector.met.epoch):
-            newest.refusal = f"replica {self.slot} cannot send its state to a joining replica, because {why}"
+        if not newest.refusal and joining_members(newest.epoch, self.connector.entered.epoch):
+            newest.refusal = f"replica {self.slot} cannot send its state to a joining replica, because {reason}"
             log.warning("%s", newest.refusal)
             self.threads.start(publish, "lmres-refuse")
 
-    def _leave_if_asked(self, *, have_met: bool) -> None:
+    def _leave_if_requested(self, *, just_reconfigured: bool) -> None:
         """Leave the training if this replica's agent has asked for that. The agent then stops this process.
 
         ``have_met``: all replicas have just met after the same step, so none needs a result from here. Otherwise they
         meet once more before."""
-        entered = self.connector.met
-        if self.connector.now is not entered or entered.control.rank not in leavers(entered.epoch, entered.present):
+        entered = self.connector.entered
+        if self.connector.active is not entered or entered.control.rank not in leaving_members(
+            entered.epoch, entered.participants
+        ):
             return
-        if not have_met:
+        if not just_reconfigured:
             self.membership.renew(entered.epoch.number)
             return
 
         log.info("this replica is leaving the quorum between two steps, as requested by the agents")
-        self.threads.leave()
-        self.ranks.await_leaving(TimeLimit(CONNECT_S))
+        self.threads.request_stop()
+        self.ranks.exit_barrier(TimeLimit(CONNECT_TIMEOUT_S))
         self.membership.leave(has_finished=False)
         threading.Event().wait()
 
@@ -477,106 +492,106 @@ class Replicas:
 
     def training_step(self) -> int | None:
         """Return the number of steps, None if this process does not train now."""
-        if self._is_meeting or self.is_new:
+        if self._is_reconfiguring or self.is_joining:
             return None
         return self.step
 
-    def on_connected(self, met: ConnectedEpoch) -> None:
+    def on_connected(self, entered: ConnectedEpoch) -> None:
         """Handle a newly connected epoch. ``met``: the one that this process has entered last."""
-        if self.ranks.size > 1 or self.is_new:
-            self.threads.start(functools.partial(self._stand_in, met), "lmres-stand-in")
+        if self.ranks.size > 1 or self.is_joining:
+            self.threads.start(functools.partial(self._reconfigure_in_background, entered), "lmres-stand-in")
 
-    def _stand_in(self, met: ConnectedEpoch) -> None:
+    def _reconfigure_in_background(self, entered: ConnectedEpoch) -> None:
         """Leave ``met`` for the program if it is over and the program does not come. It may wait in a group of torch's
         own for another rank of this replica, which needs a result from its partner in another replica, whose own ranks
         wait for a result from here.
 
         The program of a newcomer may move its loaders for minutes, so it stays away."""
-        while self.connector.met is met:
-            delay_s = POLL_S if self.is_new else STAND_IN_S
-            if self.threads.leaving.wait(delay_s):
+        while self.connector.entered is entered:
+            delay_s = POLL_INTERVAL_S if self.is_joining else TAKEOVER_DELAY_S
+            if self.threads.stopping.wait(delay_s):
                 return
-            with self.presence.replaced() as has_taken_over:
+            with self.gate.try_exclusive() as has_taken_over:
                 # The program may have entered a newer epoch meanwhile.
-                if not has_taken_over or self.connector.met is not met:
+                if not has_taken_over or self.connector.entered is not entered:
                     continue
-                if self.is_new:
-                    if self.connector.pass_newest():  # the others enter that epoch without this newcomer
+                if self.is_joining:
+                    if self.connector.skip_newest():  # the others enter that epoch without this newcomer
                         self._report_absence()
                 elif isinstance(self.state, Training) and self.ranks.size > 1:
                     with contextlib.suppress(TimeoutError):  # the program has ended meanwhile, or waits no longer
-                        if self.connector.now is met:
-                            self._meet_if_over()
+                        if self.connector.active is entered:
+                            self._reconfigure_if_broken()
 
     def _report_absence(self) -> None:
         """Tell the other members to continue without this process in the epoch that it just entered."""
         if isinstance(self.state, Skipping):
             held_state = HeldState.SKIPPING
         else:
-            held_state = HeldState.AWAY
-        progress = replace(self._progress(), holds=held_state)
+            held_state = HeldState.SEEKING
+        progress = replace(self._local_progress(), held_state=held_state)
         with contextlib.suppress(GroupBroken):
-            self.connector.met.control.gather(progress.as_row())
+            self.connector.entered.control.allgather_rows(progress.to_row())
 
     # -- a meeting -----------------------------------------------------------------------------------------------------
 
-    def meet(self, after: int = 0) -> object:
+    def reconfigure(self, after: int = 0) -> object:
         """Enter the newest epoch, send the results that other members lack, and receive those that this process lacks.
         Return what another member sends to this newcomer. ``after``: an epoch that is too old."""
-        self._is_meeting = True
+        self._is_reconfiguring = True
         try:
-            outcome = self._meet_until_joined(max(after, self.connector.met.epoch.number))
+            outcome = self._reconcile_until_joined(max(after, self.connector.entered.epoch.number))
         except Outdated as error:
-            self._is_meeting = False
+            self._is_reconfiguring = False
             self.skip_step()
-            self._program.has_skipped(Outdated(str(error)))  # its frames and its context would keep the old groups
+            self._program.on_step_skipped(Outdated(str(error)))  # its frames and its context would keep the old groups
             return None
 
-        self._has_met_skipping = outcome.is_skipped
+        self._saw_skipping_member = outcome.any_skipping
         # A loss brings all lanes here. After a skipped step, another lane may wait for this rank to agree on a step.
-        if self.ranks.size == 1 or not outcome.is_skipped:
-            self.connector.met.close_entry()
-        if self.connector.met.takes_part:
+        if self.ranks.size == 1 or not outcome.any_skipping:
+            self.connector.entered.close_agreement()
+        if self.connector.entered.is_participating:
             self._continue_from(outcome.source)
-        self._is_meeting = False
+        self._is_reconfiguring = False
         return outcome.received
 
-    def meet_within_step(self) -> None:
+    def reconfigure_mid_step(self) -> None:
         """Enter a newer epoch, because the last one is over. Newcomers that need the state of several ranks must wait:
         other ranks of this replica may be at another step."""
-        self.can_give = self.can_give and self.ranks.size == 1
-        self.meet()
+        self.can_donate = self.can_donate and self.ranks.size == 1
+        self.reconfigure()
 
-    def _meet_if_over(self) -> None:
-        if self.connector.is_over(self.connector.now):
-            self.meet_within_step()
+    def _reconfigure_if_broken(self) -> None:
+        if self.connector.is_broken(self.connector.active):
+            self.reconfigure_mid_step()
 
-    def _meet_unless_skipping(self) -> None:
+    def _reconfigure_unless_skipping(self) -> None:
         if not isinstance(self.state, Skipping):  # a thread may have skipped the step for the program
-            self.meet()
+            self.reconfigure()
 
-    def _meet_until_joined(self, after: int) -> _Meeting:
+    def _reconcile_until_joined(self, after: int) -> _ReconciliationOutcome:
         """Meet in one epoch after the other, until a meeting succeeds on all ranks of this replica."""
         while True:
             self._enter_newer(after)
-            if isinstance(self.state, Entering) and not self.state.is_in_loop:
+            if isinstance(self.state, JoiningQuorum) and not self.state.is_in_loop:
                 self._enter_with_all_ranks()
-            after = self.connector.met.epoch.number
+            after = self.connector.entered.epoch.number
 
             try:
-                outcome = self._meet_in(self.connector.met)
+                outcome = self._reconcile(self.connector.entered)
             except GroupBroken as error:
                 log.debug("reconfiguration to membership epoch %d was interrupted; retrying: %s", after, error)
-                outcome = _Meeting()
+                outcome = _ReconciliationOutcome()
             else:
                 # This newcomer must wait until all are at the same step. Its other ranks may still wait in this epoch.
                 if not outcome.has_joined:
                     self.membership.renew(after)
 
             ranks_agree = True
-            if self.is_new and self.ranks.group is not None:
+            if self.is_joining and self.ranks.group is not None:
                 source_step = outcome.source.step if outcome.source is not None else -1
-                rows = self.ranks.group.gather([after, outcome.has_joined, source_step])
+                rows = self.ranks.group.allgather_rows([after, outcome.has_joined, source_step])
                 ranks_agree = all(row == rows[0] for row in rows)
                 after = max(epoch_number for epoch_number, _, _ in rows)
             if outcome.has_joined and ranks_agree:
@@ -586,8 +601,8 @@ class Replicas:
         """Move on until all ranks of this new replica are in one epoch. A sender may need all of its own ranks to
         gather its state, and each of these waits for its partner here."""
         while True:
-            epoch_number = self.connector.met.epoch.number
-            newest, negated_oldest = self.ranks.max_of(epoch_number, -epoch_number, meets=False)
+            epoch_number = self.connector.entered.epoch.number
+            newest, negated_oldest = self.ranks.allreduce_max(epoch_number, -epoch_number, allow_reconfigure=False)
             oldest = -negated_oldest
             if newest == oldest:
                 return
@@ -595,144 +610,150 @@ class Replicas:
                 self._enter_newer(newest - 1)
 
     def _enter_newer(self, after: int) -> None:
-        warn = _Reminder(lambda: f"waiting for other replicas; training needs {self.connector.least} to continue")
-        gloo.as_wait(self.connector.enter_newer, after, warn)
+        warn = _PeriodicWarning(
+            lambda: f"waiting for other replicas; training needs {self.connector.min_replicas} to continue"
+        )
+        gloo.call_as_peer_wait(self.connector.enter_newer, after, warn)
 
-    def _meet_in(self, now: ConnectedEpoch) -> _Meeting:
+    def _reconcile(self, connected: ConnectedEpoch) -> _ReconciliationOutcome:
         """Exchange the progress of all members, and do what follows from it. Raises GroupBroken."""
         state = self.state
-        rank = now.control.rank
+        rank = connected.control.rank
         warn = None
-        if isinstance(state, Entering):
-            if state.holds is not HeldState.ALIKE:
-                warn = _Reminder(functools.partial(_why_no_state, now))
-        elif len(now.epoch.members) > len(self.slots):
-            self.threads.start(functools.partial(self._check_newcomers, now, self.step), "lmres-newcomers")
+        if isinstance(state, JoiningQuorum):
+            if state.held_state is not HeldState.IDENTICAL:
+                warn = _PeriodicWarning(functools.partial(_heal_wait_message, connected))
+        elif len(connected.epoch.members) > len(self.slots):
+            self.threads.start(functools.partial(self._renew_if_stalled, connected, self.step), "lmres-newcomers")
 
-        rows = now.control.gather(self._progress().as_row(), warn)
-        progress = [MemberProgress.of(row) for row in rows]
-        self._check_members(now, progress)
-        plan = agree(progress)
+        rows = connected.control.allgather_rows(self._local_progress().to_row(), warn)
+        progress = [MemberProgress.from_row(row) for row in rows]
+        self._check_members(connected, progress)
+        plan = plan_reconciliation(progress)
 
         source = None
-        if plan.sender is not None and rank in (*plan.receivers, *plan.far):
-            self._report(sender=now.epoch.slots[plan.sender])
+        if plan.donor is not None and rank in (*plan.receivers, *plan.variable_receivers):
+            self._report_participation(sender=connected.epoch.slots[plan.donor])
             if rank in plan.receivers:
-                source = progress[plan.sender]
-        elif rank in plan.present and progress[rank].holds is HeldState.STORED:
+                source = progress[plan.donor]
+        elif rank in plan.participants and progress[rank].held_state is HeldState.STORED:
             source = progress[rank]
 
-        request = state if isinstance(state, Entering) else None
-        received = self.hand_over.carry_out(now, plan, progress, self.units, self._program, request)
-        return _Meeting(
-            has_joined=now.takes_part or rank in plan.far,
+        request = state if isinstance(state, JoiningQuorum) else None
+        received = self.state_transfer.execute(connected, plan, progress, self.trackers, self._program, request)
+        return _ReconciliationOutcome(
+            has_joined=connected.is_participating or rank in plan.variable_receivers,
             received=received,
             source=source,
-            is_skipped=any(member.holds is HeldState.SKIPPING for member in progress),
+            any_skipping=any(member.held_state is HeldState.SKIPPING for member in progress),
         )
 
-    def _progress(self) -> MemberProgress:
+    def _local_progress(self) -> MemberProgress:
         state = self.state
-        batches, missed = self._participation.counts(self.step)
+        batches, missed = self._participation.batch_counts_at(self.step)
         progress = MemberProgress(
-            holds=HeldState.TRAINED,
-            can_give=self.can_give,
+            held_state=HeldState.TRAINED,
+            can_donate=self.can_donate,
             step=self.step,
-            compares_every=self.compares_every,
-            patience_ms=round(self.hand_over.patience_s * 1000),
+            compare_interval=self.compare_interval,
+            donor_timeout_ms=round(self.state_transfer.requested_timeout_s * 1000),
             batches=batches,
-            missed=missed,
-            finished=tuple(tracker.finished for tracker in self.units),
+            missed_batches=missed,
+            finished_units=tuple(tracker.num_finished for tracker in self.trackers),
         )
-        if not isinstance(state, Entering):
+        if not isinstance(state, JoiningQuorum):
             return progress
-        return replace(progress, holds=state.holds, is_in_loop=state.is_in_loop, is_far=state.is_far)
+        return replace(
+            progress, held_state=state.held_state, is_in_loop=state.is_in_loop, variables_only=state.variables_only
+        )
 
-    def _check_members(self, now: ConnectedEpoch, progress: Sequence[MemberProgress]) -> None:
+    def _check_members(self, connected: ConnectedEpoch, progress: Sequence[MemberProgress]) -> None:
         """Raise GroupBroken, StateLost or Outdated if these members must not train together."""
-        local_progress = progress[now.control.rank]
+        local_progress = progress[connected.control.rank]
         newest_step = max(member.step for member in progress)
-        are_all_joining = all(member.holds < HeldState.TRAINED for member in progress)
+        are_all_joining = all(member.held_state < HeldState.TRAINED for member in progress)
 
-        if now.epoch.is_last and are_all_joining and not isinstance(self.state, Skipping):
-            self.connector.end_with_others()
+        if connected.epoch.is_training_finished and are_all_joining and not isinstance(self.state, Skipping):
+            self.connector.exit_if_finished()
             raise GroupBroken("a replica that seemed to have finished training was restarted")
-        if is_divided(progress):
+        if has_mixed_phases(progress):
             if local_progress.is_in_loop:
                 raise StateLost("the other replicas restarted the program, so this replica must restart too")
             raise GroupBroken("another replica must restart its program first")
-        if is_overtaken(progress):
-            if local_progress.holds is HeldState.TRAINED:
+        if joiner_is_ahead(progress):
+            if local_progress.held_state is HeldState.TRAINED:
                 raise Outdated(f"another replica joined with a newer state (step {newest_step})")
             raise GroupBroken("the training replicas have an older state than a joining replica")
-        if are_all_joining and self.connector.awaits_stopped(newest_step):
+        if are_all_joining and self.connector.should_wait_for_stopped(newest_step):
             raise GroupBroken("a stopped replica may have a newer state")
 
-    def _check_newcomers(self, now: ConnectedEpoch, step: int) -> None:
+    def _renew_if_stalled(self, connected: ConnectedEpoch, step: int) -> None:
         """Ask for a new epoch if the training stands still after this meeting has begun. A process whose threads all
         hang still has its heartbeat, but it can not connect again, and is removed for that."""
-        limit = TimeLimit(2 * CONNECT_S)
-        while not self.threads.leaving.wait(limit.next_turn_s()):
-            if self.connector.met is not now or self.step != step:
+        limit = TimeLimit(2 * CONNECT_TIMEOUT_S)
+        while not self.threads.stopping.wait(limit.next_tick_s()):
+            if self.connector.entered is not connected or self.step != step:
                 return
-            if limit.is_over():
-                self.membership.renew(now.epoch.number)
+            if limit.is_expired():
+                self.membership.renew(connected.epoch.number)
                 return
 
     def _continue_from(self, source: MemberProgress | None) -> None:
         """Take part in the epoch that was met, with the state of ``source``, or else with the one here."""
-        entered = self.connector.met
+        entered = self.connector.entered
         previous_state = self.state
         if source is not None:
             self.step = source.step
-            self.is_late = source.holds is HeldState.TRAINED
-            self._become(Restoring(source))
-            must_load_first = isinstance(previous_state, Entering) and previous_state.is_in_loop
+            self.was_healed = source.held_state is HeldState.TRAINED
+            self._set_state(Restoring(source))
+            must_load_first = isinstance(previous_state, JoiningQuorum) and previous_state.is_in_loop
             if not must_load_first:
-                self.take_part()
+                self.start_participating()
             step = source.step
             batches = source.batches
-            missed = source.missed
+            missed = source.missed_batches
         else:
             rejoined_slots = [slot for slot in entered.slots if slot not in self.slots]
-            self.connector.use_met()
-            if isinstance(previous_state, Entering):
-                self._become(Training())
+            self.connector.activate_entered()
+            if isinstance(previous_state, JoiningQuorum):
+                self._set_state(Training())
             else:
                 for slot in rejoined_slots:
                     log.info("replica %d rejoined the quorum after step %d", slot, self.step)
-            step = max(self.step, self._program.steps_made())
-            batches, missed = self._participation.counts(step)
+            step = max(self.step, self._program.completed_steps())
+            batches, missed = self._participation.batch_counts_at(step)
 
-        absent = max(0, self.rules.size - len(entered.present))
-        self._report(step=step, replicas=self.rules.size, absent=absent, batches=batches, missed=missed)
-        self.connector.note_taking_part(self.step)
+        absent = max(0, self.config.num_slots - len(entered.participants))
+        self._report_participation(
+            step=step, replicas=self.config.num_slots, absent=absent, batches=batches, missed=missed
+        )
+        self.connector.record_participation(self.step)
 
-    def _report(self, **changes: int) -> None:
+    def _report_participation(self, **changes: int) -> None:
         participation = replace(self._participation, **changes)
         self._participation = participation
         session = agent_link.current()
         if session is not None:
-            session.send(ReplicasMet(participation))
+            session.send(ReplicasReconciled(participation))
 
 
-class _Reminder:
-    """Logs a warning when it is still called after ``SAY_AFTER_S``, and again after each ``SAY_EVERY_S``."""
+class _PeriodicWarning:
+    """Logs a warning when it is still called after ``WARN_AFTER_S``, and again after each ``WARN_INTERVAL_S``."""
 
-    def __init__(self, text: Callable[[], str]) -> None:
-        self._text = text
-        self._due_s = time.monotonic() + SAY_AFTER_S
+    def __init__(self, get_message: Callable[[], str]) -> None:
+        self._get_message = get_message
+        self._due_s = time.monotonic() + WARN_AFTER_S
 
     def __call__(self) -> None:
         if time.monotonic() > self._due_s:
-            self._due_s = time.monotonic() + SAY_EVERY_S
-            log.warning("%s", self._text())
+            self._due_s = time.monotonic() + WARN_INTERVAL_S
+            log.warning("%s", self._get_message())
 
 
-def _why_no_state(now: ConnectedEpoch) -> str:
+def _heal_wait_message(connected: ConnectedEpoch) -> str:
     refusal = None
     with contextlib.suppress(RuntimeError):  # the store is lost, which is reported elsewhere
-        refusal = now.store.find(_REFUSAL)
+        refusal = connected.store.find(_REFUSAL_KEY)
     if refusal:
         reason = refusal.decode()
     else:

@@ -1,6 +1,6 @@
 """The states of a process among its replicas, and the rules that hold in all of them.
 
-The README of the package has the table of transitions. Only ``Replicas`` changes the state.
+The README of the package has the table of transitions. Only ``QuorumSession`` changes the state.
 """
 
 from collections.abc import Callable
@@ -9,13 +9,13 @@ from typing import TypeAlias
 
 import torch
 
-from lmres.quorum.collectives.nccl import NcclUse
+from lmres.quorum.collectives.nccl import NcclAvailability
 from lmres.quorum.epoch import HeldState, MemberProgress
 from lmres.system.time_limit import TimeLimit
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ReplicaRules:
+class QuorumConfig:
     """How the replicas of a run train together.
 
     Attributes:
@@ -29,41 +29,41 @@ class ReplicaRules:
         state_s: The least time that the program gets to return its state for a newcomer.
     """
 
-    size: int = 1
-    least: int = 1
-    enters_every: int = 1
-    trains_alone: bool = False
-    nccl: NcclUse | None = None
-    may_return: bool = False
-    state_s: float = 60.0
+    num_slots: int = 1
+    min_replicas: int = 1
+    sync_every: int = 1
+    uses_local_steps: bool = False
+    nccl: NcclAvailability | None = None
+    can_rejoin: bool = False
+    state_dict_timeout_s: float = 60.0
 
 
-class Alone:
+class NotJoined:
     """The process has not joined. Its program runs in an epoch of its own."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Entering:
+class JoiningQuorum:
     """The process is a member that does not take part yet. It asks the others for the training state.
 
     Attributes:
         holds: The state that it brings.
-        least: It waits for so many members, in place of ``ReplicaRules.least``.
-        is_in_loop: Its program has run its set-up alone, and takes part only after ``Replicas.take_part``.
+        least: It waits for so many members, in place of ``QuorumConfig.min_replicas``.
+        is_in_loop: Its program has run its set-up alone, and takes part only after ``QuorumSession.start_participating``.
         is_far: It asks only for the program's variables.
         memory: Where it receives the state, if that fits there.
         stored: Returns what it sends to the others if its stored state is the newest.
     """
 
-    holds: HeldState = HeldState.NOTHING
-    least: int | None = None
+    held_state: HeldState = HeldState.NOTHING
+    min_replicas: int | None = None
     is_in_loop: bool = False
-    is_far: bool = False
-    memory: torch.Tensor | None = None
-    stored: Callable[[], object] | None = None
+    variables_only: bool = False
+    recv_buffer: torch.Tensor | None = None
+    load_snapshot: Callable[[], object] | None = None
 
 
-class Skipping(Entering):
+class Skipping(JoiningQuorum):
     """The process has given up its step, and joins again at the next one. Its collectives reach no other replica."""
 
 
@@ -85,4 +85,4 @@ class Finishing:
     limit: TimeLimit
 
 
-ReplicaState: TypeAlias = Alone | Entering | Restoring | Training | Finishing
+ReplicaState: TypeAlias = NotJoined | JoiningQuorum | Restoring | Training | Finishing

@@ -22,7 +22,7 @@ from typing import Any, Protocol, TypeAlias
 import torch
 import torch.distributed as dist
 
-from lmres.adapters.capture.tensors import as_bytes, bytes_of, quiet
+from lmres.adapters.capture.tensors import as_byte_tensor, as_bytes, plain_tensor_ops
 from lmres.errors import NotTrusted
 from lmres.quorum.collectives import unpickling
 from lmres.quorum.collectives.gloo import GroupBroken
@@ -32,17 +32,17 @@ from lmres.system.time_limit import TimeLimit
 log = logging.getLogger("lmres")
 
 ALIGNMENT = 64
-SMALL_BYTES = 1 << 20
+SMALL_TENSOR_BYTES = 1 << 20
 """Smaller tensors are joined: each transfer costs about as much as so many bytes."""
-LARGE_BYTES = 1 << 26
+MAX_CHUNK_BYTES = 1 << 26
 """Larger tensors are sent in parts, each with its own time limit."""
-PART_S = 30.0
+CHUNK_TIMEOUT_S = 30.0
 """How long one part may take."""
-FIRST_S = 1800.0
+START_TIMEOUT_S = 1800.0
 """How long the sender may take to begin. It may serve others before."""
-_PLAIN = (torch.Tensor, torch.nn.Parameter)
+_PLAIN_TENSOR_TYPES = (torch.Tensor, torch.nn.Parameter)
 
-_Place: TypeAlias = tuple[int, Sequence[int], torch.dtype]
+_TensorLayout: TypeAlias = tuple[int, Sequence[int], torch.dtype]
 """Where a tensor begins, its shape and its type."""
 
 
@@ -58,7 +58,7 @@ class TooSlow(GroupBroken):
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class JoinedTensors:
+class ConcatenatedTensors:
     """Tensors whose bytes arrive as one tensor."""
 
     tensors: Sequence[torch.Tensor]
@@ -69,43 +69,43 @@ class PackedObject:
     """An object that is ready to be sent. ``pieces``: the bytes of its tensors, in the memory that they have."""
 
     body: bytes
-    places: Sequence[_Place]
+    layouts: Sequence[_TensorLayout]
     pieces: Sequence[torch.Tensor]
 
 
-class _Packer(pickle.Pickler):
+class _TensorPickler(pickle.Pickler):
     """Pickles an object without its tensors, whose bytes it collects."""
 
     def __init__(self, file: io.BytesIO) -> None:
         super().__init__(file, pickle.HIGHEST_PROTOCOL)
         self.pieces: list[torch.Tensor] = []
-        self.places: list[_Place] = []
+        self.layouts: list[_TensorLayout] = []
         self.size = 0
-        self._known: dict[int, int] = {}
+        self._index_by_id: dict[int, int] = {}
 
     def persistent_id(self, obj: object) -> int | None:
-        if isinstance(obj, JoinedTensors):
+        if isinstance(obj, ConcatenatedTensors):
             tensors = obj.tensors
             shape = (sum(tensor.nbytes for tensor in tensors),)
             dtype = torch.uint8
-        elif isinstance(obj, torch.Tensor) and type(obj) in _PLAIN and not obj.is_sparse:
+        elif isinstance(obj, torch.Tensor) and type(obj) in _PLAIN_TENSOR_TYPES and not obj.is_sparse:
             tensors = [obj]
             shape = tuple(obj.shape)
             dtype = obj.dtype
         else:  # torch pickles a sparse tensor as two dense ones
             return None
 
-        if id(obj) not in self._known:
-            self._known[id(obj)] = len(self.places)
-            self.places.append((self.size, shape, dtype))
+        if id(obj) not in self._index_by_id:
+            self._index_by_id[id(obj)] = len(self.layouts)
+            self.layouts.append((self.size, shape, dtype))
             for tensor in tensors:
                 data = tensor.detach()
                 if tensor.is_cuda and not tensor.is_contiguous():  # a GPU may have no room for copies of those
                     data = data.cpu()
-                self._append(bytes_of(data))
+                self._append(as_byte_tensor(data))
             padding = -self.size % ALIGNMENT
             self._append(torch.zeros(padding, dtype=torch.uint8, device="cpu"))
-        return self._known[id(obj)]
+        return self._index_by_id[id(obj)]
 
     def reducer_override(self, obj: object) -> Any:
         """Rebuild a wrapper such as a DTensor on the CPU, where its inner tensors arrive.
@@ -126,17 +126,17 @@ class _Packer(pickle.Pickler):
             self.size += piece.numel()
 
 
-def _blocks(pieces: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
+def _group_into_chunks(pieces: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
     """Group small pieces that follow one another, and divide large ones."""
     small_pieces: list[torch.Tensor] = []
     for piece in pieces:
-        if piece.numel() < SMALL_BYTES:
+        if piece.numel() < SMALL_TENSOR_BYTES:
             small_pieces.append(piece)
             continue
         if small_pieces:
             yield small_pieces
         small_pieces = []
-        for chunk in piece.split(LARGE_BYTES):
+        for chunk in piece.split(MAX_CHUNK_BYTES):
             yield [chunk]
     if small_pieces:
         yield small_pieces
@@ -148,7 +148,7 @@ def _digest(secret: Secret | None, header: bytes) -> bytes:
     return secret.digest(b"parcel", header)
 
 
-def allocate(size: int) -> torch.Tensor:
+def allocate_prefaulted(size: int) -> torch.Tensor:
     """Return so many bytes. Their pages exist already, because to create them takes longer than to fill them."""
     memory = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE)
     with contextlib.suppress(OSError):  # not every kernel has them
@@ -158,32 +158,32 @@ def allocate(size: int) -> torch.Tensor:
     return tensor
 
 
-def _wait(group: ByteLink, work: dist.Work, limit_s: float) -> None:
-    limit = TimeLimit(limit_s)
+def _wait(group: ByteLink, work: dist.Work, timeout_s: float) -> None:
+    limit = TimeLimit(timeout_s)
     try:
         group.wait([work], limit)
     except GroupBroken as error:
-        if not limit.is_over():
+        if not limit.is_expired():
             raise
-        raise TooSlow(f"state transfer stalled: a chunk did not arrive within {limit_s:g} s") from error
+        raise TooSlow(f"state transfer stalled: a chunk did not arrive within {timeout_s:g} s") from error
 
 
 def pack(payload: object) -> PackedObject:
     file = io.BytesIO()
-    packer = _Packer(file)
-    with quiet():
+    packer = _TensorPickler(file)
+    with plain_tensor_ops():
         packer.dump(payload)
-    return PackedObject(file.getvalue(), packer.places, packer.pieces)
+    return PackedObject(file.getvalue(), packer.layouts, packer.pieces)
 
 
 def send(group: ByteLink, receiver: int, payload: object, secret: Secret | None = None) -> None:
     """Send ``payload`` to the member with index ``receiver``, and wait until it is there. ``secret``: that of the run.
-    Raises GroupBroken, and TooSlow if a part takes longer than ``PART_S``. The group is cut then."""
+    Raises GroupBroken, and TooSlow if a part takes longer than ``CHUNK_TIMEOUT_S``. The group is cut then."""
     packed = payload if isinstance(payload, PackedObject) else pack(payload)
-    with quiet():
-        blocks = list(_blocks(packed.pieces))
+    with plain_tensor_ops():
+        blocks = list(_group_into_chunks(packed.pieces))
         sizes = [sum(piece.numel() for piece in block) for block in blocks]
-        header = pickle.dumps((packed.body, packed.places, sizes))
+        header = pickle.dumps((packed.body, packed.layouts, sizes))
         header = _digest(secret, header) + header
         length_tensor = torch.tensor([len(header)], device="cpu")
         header_tensor = torch.frombuffer(bytearray(header), dtype=torch.uint8)
@@ -193,20 +193,20 @@ def send(group: ByteLink, receiver: int, payload: object, secret: Secret | None 
                 chunk = block[0]
             else:
                 chunk = torch.cat([piece.cpu() for piece in block])
-            _wait(group, group.start("send", [chunk.cpu()], receiver, 0), PART_S)
+            _wait(group, group.start("send", [chunk.cpu()], receiver, 0), CHUNK_TIMEOUT_S)
 
         ack = torch.zeros(1, device="cpu")  # sent data may still be on its way
-        _wait(group, group.start("recv", [ack], receiver, 0), PART_S)
+        _wait(group, group.start("recv", [ack], receiver, 0), CHUNK_TIMEOUT_S)
 
 
 def receive(
     group: ByteLink,
     sender: int,
     secret: Secret | None = None,
-    memory: torch.Tensor | None = None,
+    buffer: torch.Tensor | None = None,
     *,
-    within_s: float = FIRST_S,
-    what: str = "",
+    timeout_s: float = START_TIMEOUT_S,
+    log_label: str = "",
     on_begin: Callable[[], None] = lambda: None,
 ) -> Any:
     """Return what the member with index ``sender`` sends. Its tensors are on the CPU, in ``memory`` if they fit there.
@@ -214,13 +214,15 @@ def receive(
 
     Raises GroupBroken, TooSlow if a part does not come, and NotLoadable. Raises NotTrusted if the sender does not know
     the secret: gloo accepts any connection."""
-    chunk_timeout_s = min(within_s, 2 * PART_S)  # longer than the sender, so that it finds out whom it can not reach
+    chunk_timeout_s = min(
+        timeout_s, 2 * CHUNK_TIMEOUT_S
+    )  # longer than the sender, so that it finds out whom it can not reach
 
     def transfer(direction: str, tensor: torch.Tensor, limit_s: float = chunk_timeout_s) -> torch.Tensor:
         _wait(group, group.start(direction, [tensor], sender, 0), limit_s)
         return tensor
 
-    header_length = int(transfer("recv", torch.zeros(1, dtype=torch.int64, device="cpu"), within_s))
+    header_length = int(transfer("recv", torch.zeros(1, dtype=torch.int64, device="cpu"), timeout_s))
     header = as_bytes(transfer("recv", torch.empty(header_length, dtype=torch.uint8, device="cpu")))
     digest_length = len(_digest(secret, b""))
     digest = header[:digest_length]
@@ -233,21 +235,21 @@ def receive(
     body, layouts, chunk_sizes = unpickling.loads(header)
 
     size = sum(chunk_sizes)
-    if memory is None or memory.numel() < size:
-        memory = torch.empty(size, dtype=torch.uint8, device="cpu")
+    if buffer is None or buffer.numel() < size:
+        buffer = torch.empty(size, dtype=torch.uint8, device="cpu")
     on_begin()
     start_s = time.monotonic()
-    for chunk in memory[:size].split(chunk_sizes):
+    for chunk in buffer[:size].split(chunk_sizes):
         transfer("recv", chunk)
     transfer("send", torch.zeros(1, device="cpu"))  # the acknowledgement
-    if what:
-        log.debug("received %d bytes from another replica in %.2f s: %s", size, time.monotonic() - start_s, what)
+    if log_label:
+        log.debug("received %d bytes from another replica in %.2f s: %s", size, time.monotonic() - start_s, log_label)
 
     tensors = []
     for offset, shape, dtype in layouts:
         nbytes = math.prod(shape) * dtype.itemsize
-        tensor = memory[offset : offset + nbytes].view(dtype).view(shape)
-        if tensor.nbytes < SMALL_BYTES:  # programs keep small tensors, but not all the memory
+        tensor = buffer[offset : offset + nbytes].view(dtype).view(shape)
+        if tensor.nbytes < SMALL_TENSOR_BYTES:  # programs keep small tensors, but not all the memory
             tensor = tensor.clone()
         tensors.append(tensor)
     return unpickling.loads(body, tensors)

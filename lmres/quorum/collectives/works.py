@@ -51,7 +51,7 @@ class LaterWork(FutureWork):
         return super().wait()
 
 
-def done(result: Any, tensors: Iterable[torch.Tensor] | None = None) -> FutureWork:
+def completed_work(result: Any, tensors: Iterable[torch.Tensor] | None = None) -> FutureWork:
     """Return a finished work. ``tensors``: those in its result, if that is not a list of them."""
     work = LaterWork(result if tensors is None else tensors)
     work.future.set_result(result)

@@ -6,7 +6,7 @@ own, and has no effect, if
 - what the program has done since the replicas were last equal explains it (``ProgramChanges``);
 - three or more replicas all differ from each other;
 - no majority exists, and the replicas have never agreed on the subject;
-- a rank differs again although it was removed for that, and its node cannot be the cause (``RankRemoval``).
+- a rank differs again although it was removed for that, and its node cannot be the cause (``RankEviction``).
 """
 
 import math
@@ -15,22 +15,22 @@ from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 from lmres.gemini.protocol.program_changes import ProgramChanges, explain_difference
-from lmres.scout.consensus import judge
+from lmres.scout.consensus import majority_vote
 
-STATE_SHARE = 0.5
-REPLAY_SHARE = 0.25
+STATE_BUDGET_SHARE = 0.5
+REPLAY_BUDGET_SHARE = 0.25
 """The parts of the overhead budget for digests and for replays. Snapshots take a tenth."""
 
 
 class Ballot(NamedTuple):
     """What one rank has found. Only ballots of the same ``kind`` are compared; 0: this rank has nothing to compare.
     ``was_equal``: this process has seen the replicas agree on the subject.
-    ``is_excused``: see ``RankRemoval``. The other fields are the ``ProgramChanges`` since they last agreed."""
+    ``is_exempt``: see ``RankEviction``. The other fields are the ``ProgramChanges`` since they last agreed."""
 
-    kind: int = 0
+    comparison_key: int = 0
     digest: int = 0
     was_equal: int = False
-    is_excused: int = False
+    is_exempt: int = False
     writes: int = 0
     large_writes: int = 0
     rates: int = 0
@@ -50,16 +50,18 @@ class Tally:
 
     result: Literal["alone", "equal", "program", "majority", "tie"]
     groups: tuple[tuple[int, ...], ...] = ()
-    wrong: tuple[int, ...] = ()
+    outvoted: tuple[int, ...] = ()
     was_equal: bool = False
 
 
 def tally(ballots: Mapping[int, Ballot], slot: int) -> Tally:
     """Return what the ballots of a lane, by slot, mean for the replica in ``slot``."""
     local_ballot = ballots[slot]
-    if not local_ballot.kind:
+    if not local_ballot.comparison_key:
         return Tally(result="alone")
-    peers = {peer: ballot for peer, ballot in sorted(ballots.items()) if ballot.kind == local_ballot.kind}
+    peers = {
+        peer: ballot for peer, ballot in sorted(ballots.items()) if ballot.comparison_key == local_ballot.comparison_key
+    }
     if len(peers) < 2:
         return Tally(result="alone")
     if len({ballot.digest for ballot in peers.values()}) == 1:
@@ -69,52 +71,52 @@ def tally(ballots: Mapping[int, Ballot], slot: int) -> Tally:
 
     slots_by_digest: dict[int, list[int]] = {}
     for peer, ballot in peers.items():
-        if not ballot.is_excused:
+        if not ballot.is_exempt:
             slots_by_digest.setdefault(ballot.digest, []).append(peer)
     groups = tuple(map(tuple, slots_by_digest.values()))
     num_voters = sum(map(len, slots_by_digest.values()))
     all_differ = num_voters > 2 and len(groups) == num_voters
-    if local_ballot.is_excused or num_voters == 1 or all_differ:
+    if local_ballot.is_exempt or num_voters == 1 or all_differ:
         return Tally(result="program")
     if len(groups) == 1:
         return Tally(result="equal", groups=groups)
 
     was_equal = any(ballot.was_equal for ballot in peers.values())
-    outvoted = judge(groups).wrong
+    outvoted = majority_vote(groups).wrong
     if outvoted:
-        return Tally(result="majority", groups=groups, wrong=outvoted, was_equal=was_equal)
+        return Tally(result="majority", groups=groups, outvoted=outvoted, was_equal=was_equal)
     if was_equal:
         return Tally(result="tie", groups=groups, was_equal=True)
     return Tally(result="program")
 
 
-def leaving(found: Tally, *, can_go_back: bool) -> tuple[int, ...]:
+def slots_to_evict(outcome: Tally, *, can_roll_back: bool) -> tuple[int, ...]:
     """Return the slots that give up their state, so that the run has one result again.
 
     In a tie all do, if each has stored a state on which they agreed. Otherwise the largest group keeps its state: to
     begin the program again would lose all work."""
-    if found.result != "tie":
-        return found.wrong
-    survivors = () if can_go_back else max(found.groups, key=len)
-    voters = sorted(slot for group in found.groups for slot in group)
+    if outcome.result != "tie":
+        return outcome.outvoted
+    survivors = () if can_roll_back else max(outcome.groups, key=len)
+    voters = sorted(slot for group in outcome.groups for slot in group)
     return tuple(slot for slot in voters if slot not in survivors)
 
 
-class RankRemoval(NamedTuple):
+class RankEviction(NamedTuple):
     """A rank was removed for a difference after ``step``, and has not agreed at a later step since. ``node_id``: the
     node that was accused; empty in a tie, and if the replicas had never agreed."""
 
     step: int
     node_id: str
 
-    def excuses(self, node_id: str) -> bool:
+    def exempts(self, node_id: str) -> bool:
         """Return whether the program is the cause if the rank differs again on this node."""
         return self.node_id != node_id
 
 
-def interval_for(cost_s: float, step_s: float, share: float, least: int) -> int:
+def interval_within_budget(cost_s: float, step_s: float, budget: float, min_interval: int) -> int:
     """Return the shortest interval of at least ``least`` steps in which work of ``cost_s`` takes at most ``share`` of
     the time. It is a power of two, as that of the snapshots, so each snapshot is compared."""
-    affordable_interval = cost_s / (share * step_s)
-    interval = max(affordable_interval, least, 1)
+    affordable_interval = cost_s / (budget * step_s)
+    interval = max(affordable_interval, min_interval, 1)
     return 1 << math.ceil(math.log2(interval))

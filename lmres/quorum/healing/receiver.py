@@ -17,22 +17,22 @@ from lmres.adapters.replica import buckets
 from lmres.adapters.replica.boundary import DonorState
 from lmres.adapters.replica.engine import ReplicaEngine
 from lmres.errors import ResumeError
-from lmres.quorum.collectives.connector import NOT_FIT
+from lmres.quorum.collectives.connector import RESTART_EXIT_CODE
 from lmres.quorum.collectives.gradients import ddp_modules
-from lmres.quorum.collectives.program_group import FirstResults
-from lmres.quorum.collectives.replicas import Replicas
-from lmres.quorum.collectives.states import Entering
-from lmres.quorum.collectives.transport import allocate
-from lmres.quorum.collectives.units import Units
+from lmres.quorum.collectives.program_group import SetupResultCache
+from lmres.quorum.collectives.replicas import QuorumSession
+from lmres.quorum.collectives.states import JoiningQuorum
+from lmres.quorum.collectives.transport import allocate_prefaulted
+from lmres.quorum.collectives.units import UnitTracker
 from lmres.quorum.epoch import HeldState, StateLost
 from lmres.quorum.healing.sender import TrainingRecords
 
 log = logging.getLogger("lmres")
 
-ROOM_BYTES = 1 << 20
-FAST_S = 0.2
-SHRINKS = 0.8
-MAX_ROUNDS = 16
+HEADROOM_BYTES = 1 << 20
+CAUGHT_UP_S = 0.2
+PLATEAU_RATIO = 0.8
+MAX_CATCH_UPS = 16
 """A newcomer asks for the complete state after a round that is so fast, or that has taken this share of the time of the
 one before, or after so many rounds."""
 
@@ -42,77 +42,79 @@ class HealReceiver:
 
     The snapshot in this process's vault is used if no replica has the training state any more, and it is the newest."""
 
-    passed_on: tuple[type[BaseException], ...] = (SystemExit, StateLost)
+    propagated_errors: tuple[type[BaseException], ...] = (SystemExit, StateLost)
 
     def __init__(
-        self, engine: ReplicaEngine, replicas: Replicas, records: TrainingRecords, first_results: FirstResults
+        self, engine: ReplicaEngine, replicas: QuorumSession, records: TrainingRecords, setup_results: SetupResultCache
     ) -> None:
         self._engine = engine
         self._replicas = replicas
         self._records = records
-        self._first_results = first_results
-        self._stored = engine.stored
-        self._last: DonorState | None = None
-        self._memory: torch.Tensor | None = None
-        self._rounds = 0
-        self._took_s = math.inf
-        self._is_ready = False
+        self._setup_results = setup_results
+        self._snapshot = engine.stored_snapshot
+        self._last_state: DonorState | None = None
+        self._recv_buffer: torch.Tensor | None = None
+        self._num_catch_ups = 0
+        self._last_duration_s = math.inf
+        self._is_caught_up = False
 
-    def begin_together(self) -> None:
+    def join_initial_quorum(self) -> None:
         """Join the others before the program of any replica has begun. If a vault has a snapshot of an earlier run, all
         continue from the newest one."""
-        received = self._enter(Entering(holds=HeldState.ALIKE, least=self._replicas.rules.size))
-        self._records.note_begun(True)
-        if self._replicas.is_late:
+        received = self._join(
+            JoiningQuorum(held_state=HeldState.IDENTICAL, min_replicas=self._replicas.config.num_slots)
+        )
+        self._records.set_started(True)
+        if self._replicas.was_healed:
             log.warning("the other replicas are already training; restarting this worker to rejoin the quorum")
-            os._exit(NOT_FIT)
-        self._replicas.stop_giving()  # the program has no state yet
-        self._engine.begin_together(self, received)
+            os._exit(RESTART_EXIT_CODE)
+        self._replicas.disallow_donation()  # the program has no state yet
+        self._engine.resume_together(self, received)
 
-    def come_later(self) -> None:
+    def join_running_quorum(self) -> None:
         """Let the program run its set-up alone, and then join the others, which have begun."""
         try:
             self._engine.catch_up(self)
         except StateLost as error:
             log.warning("%s", error)
-            os._exit(NOT_FIT)
+            os._exit(RESTART_EXIT_CODE)
 
-    def route(self) -> object:
-        return self._records.route()
+    def call_path(self) -> object:
+        return self._records.read_call_path()
 
-    def start_again(self, route: object) -> NoReturn:
+    def restart_worker(self, call_path: object) -> NoReturn:
         log.warning("the other replicas moved on to another training loop; restarting this worker to join them there")
-        self._records.write_route(route)
-        os._exit(NOT_FIT)
+        self._records.write_call_path(call_path)
+        os._exit(RESTART_EXIT_CODE)
 
-    def first(self) -> DonorState | None:
-        if not self._records.has_begun():  # the others wait for this replica to begin together
+    def fetch_first_state(self) -> DonorState | None:
+        if not self._records.has_started():  # the others wait for this replica to begin together
             raise StateLost("the training state was lost while this replica was starting; all replicas must restart")
-        received = self._enter(Entering(is_in_loop=True, is_far=True))
+        received = self._join(JoiningQuorum(is_in_loop=True, variables_only=True))
         if received is None:
-            self._records.note_begun(True)  # a replica that waits to begin together must come back instead
+            self._records.set_started(True)  # a replica that waits to begin together must come back instead
         return received
 
-    def end_set_up(self) -> None:
-        self._first_results.end()
+    def end_setup(self) -> None:
+        self._setup_results.disable()
 
-    def next(self, took_s: float | None) -> DonorState:
-        last_state = self._last
+    def fetch_next_state(self, restore_s: float | None) -> DonorState:
+        last_state = self._last_state
         assert last_state is not None
-        if took_s is not None and not self._is_ready:
-            self._rounds += 1
-            has_plateaued = took_s > self._took_s * SHRINKS
-            is_caught_up = took_s < FAST_S or has_plateaued or self._rounds >= MAX_ROUNDS
-            (is_any_behind,) = self._replicas.ranks.max_of(not is_caught_up, meets=False)
-            self._is_ready = not is_any_behind
-            self._took_s = took_s
+        if restore_s is not None and not self._is_caught_up:
+            self._num_catch_ups += 1
+            has_plateaued = restore_s > self._last_duration_s * PLATEAU_RATIO
+            is_caught_up = restore_s < CAUGHT_UP_S or has_plateaued or self._num_catch_ups >= MAX_CATCH_UPS
+            (is_any_behind,) = self._replicas.ranks.allreduce_max(not is_caught_up, allow_reconfigure=False)
+            self._is_caught_up = not is_any_behind
+            self._last_duration_s = restore_s
 
-        if self._is_ready and self._memory is None:
-            headroom = last_state.state_bytes // 8 + ROOM_BYTES
-            self._memory = allocate(last_state.state_bytes + headroom)
+        if self._is_caught_up and self._recv_buffer is None:
+            headroom = last_state.state_bytes // 8 + HEADROOM_BYTES
+            self._recv_buffer = allocate_prefaulted(last_state.state_bytes + headroom)
 
-        request = Entering(is_in_loop=True, is_far=not self._is_ready, memory=self._memory)
-        received = self._asked(lambda: self._replicas.catch_up(request, last_state.step))
+        request = JoiningQuorum(is_in_loop=True, variables_only=not self._is_caught_up, recv_buffer=self._recv_buffer)
+        received = self._request_state(lambda: self._replicas.catch_up(request, last_state.step))
         assert received is not None
         return received
 
@@ -123,19 +125,19 @@ class HealReceiver:
         """Groups are numbered in the order in which the program creates them. A new replica leaves out the earlier
         rounds of its loops, such as the folds of a cross-validation, and so the groups of those rounds. Its own groups
         then stand for the newest ones that the others have created at the same places of the program."""
-        if self._last is None or self._last.orders is None:
+        if self._last_state is None or self._last_state.orders is None:
             return
-        donor_groups = self._last.groups
-        if len(self._replicas.units) < len(donor_groups):
+        donor_groups = self._last_state.groups
+        if len(self._replicas.trackers) < len(donor_groups):
             # Otherwise no round was left out, and the script may have been edited.
             self._renumber_groups(donor_groups)
-        buckets.put_orders(ddp_modules(), self._last.orders)
+        buckets.apply_bucket_orders(ddp_modules(), self._last_state.orders)
 
     def _renumber_groups(self, donor_groups: Sequence[tuple[str, bool]]) -> None:
         """Match the local process groups to the donor's by call site, newest first. Raises ResumeError."""
         replicas = self._replicas
-        unmatched: dict[str, list[Units]] = {}
-        for tracker in replicas.units:
+        unmatched: dict[str, list[UnitTracker]] = {}
+        for tracker in replicas.trackers:
             unmatched.setdefault(tracker.call_site, []).append(tracker)
 
         for call_site, is_required in donor_groups:
@@ -149,24 +151,24 @@ class HealReceiver:
             if unmatched.get(call_site):
                 trackers.append(unmatched[call_site].pop())
             else:
-                trackers.append(Units(replicas, 0, call_site))  # a placeholder that only reserves the number
+                trackers.append(UnitTracker(replicas, 0, call_site))  # a placeholder that only reserves the number
         if any(unmatched.values()):
             raise ResumeError("this replica created a process group or DDP module that the others do not have")
         trackers.reverse()
-        replicas.renumber(trackers)
+        replicas.renumber_groups(trackers)
 
-    def take_part(self) -> None:
-        self._last = None
-        self._stored = None
-        self._memory = None
-        self._replicas.stop_giving()
-        self._replicas.take_part()
+    def start_participating(self) -> None:
+        self._last_state = None
+        self._snapshot = None
+        self._recv_buffer = None
+        self._replicas.disallow_donation()
+        self._replicas.start_participating()
 
-    def _enter(self, request: Entering) -> DonorState | None:
+    def _join(self, request: JoiningQuorum) -> DonorState | None:
         """Join the others with the stored snapshot. ``request``: for the case that there is none."""
-        snapshot = self._stored
+        snapshot = self._snapshot
         if snapshot is None:
-            return self._asked(lambda: self._replicas.enter(request))
+            return self._request_state(lambda: self._replicas.join(request))
 
         def load_snapshot() -> DonorState:
             parts = []
@@ -177,16 +179,16 @@ class HealReceiver:
                     parts.append(torch.empty(0, device="cpu"))
             return DonorState(snapshot.step, tuple(parts))
 
-        request = replace(request, holds=HeldState.STORED, stored=load_snapshot)
-        return self._asked(lambda: self._replicas.enter(request, snapshot.step))
+        request = replace(request, held_state=HeldState.STORED, load_snapshot=load_snapshot)
+        return self._request_state(lambda: self._replicas.join(request, snapshot.step))
 
-    def _asked(self, ask: Callable[[], object]) -> DonorState | None:
+    def _request_state(self, send_request: Callable[[], object]) -> DonorState | None:
         try:
-            received = ask()
+            received = send_request()
         except StateLost:
-            self._records.note_begun(False)
+            self._records.set_started(False)
             raise
         if not isinstance(received, DonorState):
             return None
-        self._last = received
+        self._last_state = received
         return received

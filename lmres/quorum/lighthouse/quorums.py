@@ -11,14 +11,14 @@ import msgspec
 
 from lmres.store.api import ROOT
 
-FOLDER = f"{ROOT}/lighthouse/"
-SETTINGS = f"{FOLDER}settings"
-INBOX = f"{FOLDER}in/"
-BEATS = f"{INBOX}beat/"
-REQUESTS = f"{INBOX}request/"
-ANSWERS = f"{FOLDER}answers/"
+KEY_PREFIX = f"{ROOT}/lighthouse/"
+SETTINGS_KEY = f"{KEY_PREFIX}settings"
+INBOX_PREFIX = f"{KEY_PREFIX}in/"
+HEARTBEAT_PREFIX = f"{INBOX_PREFIX}beat/"
+REQUEST_PREFIX = f"{INBOX_PREFIX}request/"
+RESPONSE_PREFIX = f"{KEY_PREFIX}answers/"
 DEFAULT_PORT = 29510
-MOST_MS = 86_400_000
+MAX_SETTING_VALUE = 86_400_000
 
 
 class LighthouseSettings(msgspec.Struct, frozen=True, kw_only=True):
@@ -73,7 +73,7 @@ class Quorum(msgspec.Struct, frozen=True):
     created: Timestamp
 
 
-class QuorumAnswer(msgspec.Struct, frozen=True):
+class QuorumResponse(msgspec.Struct, frozen=True):
     """The answer to the ``requests`` with these revisions. ``quorum``: None if it is too large for the store."""
 
     requests: list[int]
@@ -82,20 +82,20 @@ class QuorumAnswer(msgspec.Struct, frozen=True):
 
 def next_members(
     settings: LighthouseSettings,
-    asking: Mapping[str, QuorumMember],
+    waiting: Mapping[str, QuorumMember],
     alive: Collection[str],
-    last: Collection[str],
+    previous_members: Collection[str],
     waited_ms: float,
 ) -> list[str]:
     """Return the members of the next quorum, or none if it is too early. ``asking``: the living replicas that wait for
     one. ``last``: the members of the last one. ``waited_ms``: how long the first request has waited."""
-    shrink_only = bool(last) and any(member.shrink_only for member in asking.values())
-    members = sorted(replica_id for replica_id in asking if replica_id in last or not shrink_only)
-    if last and all(replica_id in asking for replica_id in last):
+    shrink_only = bool(previous_members) and any(member.shrink_only for member in waiting.values())
+    members = sorted(replica_id for replica_id in waiting if replica_id in previous_members or not shrink_only)
+    if previous_members and all(replica_id in waiting for replica_id in previous_members):
         return members
 
-    is_majority = len(asking) > len(alive) // 2  # else two quorums could go on side by side
-    is_wait_over = len(asking) == len(alive) or waited_ms >= settings.join_timeout_ms
+    is_majority = len(waiting) > len(alive) // 2  # else two quorums could go on side by side
+    is_wait_over = len(waiting) == len(alive) or waited_ms >= settings.join_timeout_ms
     if len(members) >= settings.min_replicas and is_majority and is_wait_over:
         return members
     return []

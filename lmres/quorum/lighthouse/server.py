@@ -12,9 +12,9 @@ import msgspec
 
 from lmres.errors import ConfigError, StoreError
 from lmres.quorum.lighthouse import quorums
-from lmres.quorum.lighthouse.client import await_change, host_and_port
-from lmres.quorum.lighthouse.quorums import LighthouseSettings, Quorum, QuorumAnswer, QuorumMember, Timestamp
-from lmres.store.address import joined
+from lmres.quorum.lighthouse.client import parse_host_port, wait_for_change
+from lmres.quorum.lighthouse.quorums import LighthouseSettings, Quorum, QuorumMember, QuorumResponse, Timestamp
+from lmres.store.address import join_host_port
 from lmres.store.api import MAX_VALUE_BYTES, Compare, Delete, Put, Range, Store, StoreEntry, Txn
 from lmres.store.tcp.client import TcpStore
 from lmres.store.tcp.server import ServerOptions, StoreServer
@@ -23,9 +23,9 @@ from lmres.system.sockets import LISTEN_BACKLOG
 
 log = logging.getLogger("lmres")
 
-_OWNER = "lighthouse"
-_REQUEST_MS = 10_000
-_KEPT_ANSWERS = 16
+_CLIENT_ID = "lighthouse"
+_REQUEST_TIMEOUT_MS = 10_000
+_MAX_RESPONSES = 16
 
 
 class LighthouseServer:
@@ -57,14 +57,14 @@ class LighthouseServer:
         secret_file: str | None = None,
     ) -> None:
         self.settings = LighthouseSettings(
-            min_replicas=_checked("min_replicas", min_replicas, 1, least=1),
-            join_timeout_ms=_checked("join_timeout_ms", join_timeout_ms, 100, least=0),
-            quorum_tick_ms=_checked("quorum_tick_ms", quorum_tick_ms, 100, least=1),
-            heartbeat_timeout_ms=_checked("heartbeat_timeout_ms", heartbeat_timeout_ms, 5000, least=1),
+            min_replicas=_validate_setting("min_replicas", min_replicas, 1, minimum=1),
+            join_timeout_ms=_validate_setting("join_timeout_ms", join_timeout_ms, 100, minimum=0),
+            quorum_tick_ms=_validate_setting("quorum_tick_ms", quorum_tick_ms, 100, minimum=1),
+            heartbeat_timeout_ms=_validate_setting("heartbeat_timeout_ms", heartbeat_timeout_ms, 5000, minimum=1),
         )
         self._server = StoreServer(ServerOptions(secret_file=secret_file), log=log.debug)
-        self._server.engine.apply(Txn(success=(Put(key=quorums.SETTINGS, value=_text(self.settings)),)))
-        self._server.lifetime.joined(_OWNER)
+        self._server.engine.apply(Txn(success=(Put(key=quorums.SETTINGS_KEY, value=_to_json(self.settings)),)))
+        self._server.lifetime.on_connect(_CLIENT_ID)
 
         listener = _listen(bind)
         host, self._port = listener.getsockname()[:2]
@@ -77,41 +77,41 @@ class LighthouseServer:
             local_endpoint = (host, self._port)
 
         self._loop = asyncio.new_event_loop()
-        self._is_over = threading.Event()
-        self._serving = self._loop.create_task(self._server.serve(listener))
-        self._store = TcpStore(local_endpoint, client_id=_OWNER, secret=self._server.secret)
+        self._stopped = threading.Event()
+        self._serve_task = self._loop.create_task(self._server.serve(listener))
+        self._store = TcpStore(local_endpoint, client_id=_CLIENT_ID, secret=self._server.secret)
         self._threads = [
             threading.Thread(target=target, name="lmres-lighthouse", daemon=True)
-            for target in (self._serve, self._decide)
+            for target in (self._serve, self._run_quorum_loop)
         ]
         for thread in self._threads:
             thread.start()
 
     def address(self) -> str:
         """Return what replicas need in ``TORCHFT_LIGHTHOUSE`` or ``lighthouse_addr``."""
-        return f"http://{joined(self._host, self._port)}"
+        return f"http://{join_host_port(self._host, self._port)}"
 
     def shutdown(self) -> None:
         """Close the port and all connections."""
-        if not self._is_over.is_set():
-            self._is_over.set()
+        if not self._stopped.is_set():
+            self._stopped.set()
             self._store.close()
-            self._loop.call_soon_threadsafe(self._server.end)
+            self._loop.call_soon_threadsafe(self._server.stop)
             for thread in self._threads:
-                thread.join(_REQUEST_MS / 1000)
+                thread.join(_REQUEST_TIMEOUT_MS / 1000)
 
     def _serve(self) -> None:
-        self._loop.run_until_complete(self._serving)
+        self._loop.run_until_complete(self._serve_task)
         self._loop.run_until_complete(asyncio.sleep(0))  # the connections close in callbacks
         self._loop.close()
 
-    def _decide(self) -> None:
-        decider = _Decider(self._store, self.settings)
-        while not self._is_over.is_set():
+    def _run_quorum_loop(self) -> None:
+        decider = _QuorumBuilder(self._store, self.settings)
+        while not self._stopped.is_set():
             try:
-                decider.round()
+                decider.tick()
             except StoreError as error:
-                if not self._is_over.wait(1.0):
+                if not self._stopped.wait(1.0):
                     log.warning("the lighthouse failed to form a quorum: %s; retrying", error)
 
 
@@ -121,56 +121,61 @@ class _QuorumRequest(NamedTuple):
     member: QuorumMember
 
 
-class _Decider:
+class _QuorumBuilder:
     """Follows the heartbeats and requests. A request counts as a heartbeat for as long as its client repeats those."""
 
     def __init__(self, store: Store, settings: LighthouseSettings) -> None:
         self._store = store
         self._settings = settings
         self._revision = 0
-        self._number = 0
-        self._id = 0
-        self._beats: dict[str, tuple[float, int]] = {}
+        self._response_count = 0
+        self._quorum_id = 0
+        self._heartbeats: dict[str, tuple[float, int]] = {}
         """When each replica was last heard of, and the revision of that heartbeat."""
         self._requests: dict[str, _QuorumRequest] = {}
-        self._last: list[str] = []
+        self._previous_members: list[str] = []
 
-    def round(self) -> None:
-        read = Range(prefix=quorums.INBOX, min_mod_revision=self._revision + 1)
-        result = self._store.transact(Txn(success=(read,)), timeout_ms=_REQUEST_MS)
+    def tick(self) -> None:
+        read = Range(prefix=quorums.INBOX_PREFIX, min_mod_revision=self._revision + 1)
+        result = self._store.transact(Txn(success=(read,)), timeout_ms=_REQUEST_TIMEOUT_MS)
         now_ms = time.monotonic() * 1000
         self._revision = result.revision
         for entry in result.reads[0]:
-            self._note(entry, now_ms)
+            self._record_entry(entry, now_ms)
         self._expire_replicas(now_ms)
 
         waiting = {replica_id: request.member for replica_id, request in self._requests.items()}
         oldest_request_ms = min((request.received_ms for request in self._requests.values()), default=now_ms)
-        members = quorums.next_members(self._settings, waiting, self._beats, self._last, now_ms - oldest_request_ms)
+        members = quorums.next_members(
+            self._settings, waiting, self._heartbeats, self._previous_members, now_ms - oldest_request_ms
+        )
         if members:
-            self._answer(members)
+            self._publish_quorum(members)
 
-        wait_ms = self._settings.quorum_tick_ms if self._requests else _REQUEST_MS
-        await_change(self._store, quorums.INBOX, self._revision, wait_ms)
+        wait_ms = self._settings.quorum_tick_ms if self._requests else _REQUEST_TIMEOUT_MS
+        wait_for_change(self._store, quorums.INBOX_PREFIX, self._revision, wait_ms)
 
     def _expire_replicas(self, now_ms: float) -> None:
         """Forget the replicas whose heartbeat has timed out."""
-        for replica_id, (received_ms, revision) in list(self._beats.items()):
+        for replica_id, (received_ms, revision) in list(self._heartbeats.items()):
             if now_ms - received_ms < self._settings.heartbeat_timeout_ms:
                 continue
-            unchanged = Compare(key=quorums.BEATS + replica_id, mod_revision=revision)
-            deletes = (Delete(key=quorums.BEATS + replica_id), Delete(key=quorums.REQUESTS + replica_id))
-            result = self._store.transact(Txn(compares=(unchanged,), success=deletes), timeout_ms=_REQUEST_MS)
+            unchanged = Compare(key=quorums.HEARTBEAT_PREFIX + replica_id, mod_revision=revision)
+            deletes = (
+                Delete(key=quorums.HEARTBEAT_PREFIX + replica_id),
+                Delete(key=quorums.REQUEST_PREFIX + replica_id),
+            )
+            result = self._store.transact(Txn(compares=(unchanged,), success=deletes), timeout_ms=_REQUEST_TIMEOUT_MS)
             if result.succeeded:
-                del self._beats[replica_id]
+                del self._heartbeats[replica_id]
                 self._requests.pop(replica_id, None)
 
-    def _note(self, entry: StoreEntry, now_ms: float) -> None:
-        if entry.key.startswith(quorums.BEATS):
-            self._beats[entry.key.removeprefix(quorums.BEATS)] = now_ms, entry.mod_revision
+    def _record_entry(self, entry: StoreEntry, now_ms: float) -> None:
+        if entry.key.startswith(quorums.HEARTBEAT_PREFIX):
+            self._heartbeats[entry.key.removeprefix(quorums.HEARTBEAT_PREFIX)] = now_ms, entry.mod_revision
             return
 
-        replica_id = entry.key.removeprefix(quorums.REQUESTS)
+        replica_id = entry.key.removeprefix(quorums.REQUEST_PREFIX)
         self._requests.pop(replica_id, None)
         if not entry.value:  # its client has given up
             return
@@ -181,38 +186,38 @@ class _Decider:
             return
         self._requests[replica_id] = _QuorumRequest(now_ms, entry.mod_revision, member)
 
-    def _answer(self, members: list[str]) -> None:
-        if members != self._last:
-            self._id += 1
-            self._last = members
+    def _publish_quorum(self, members: list[str]) -> None:
+        if members != self._previous_members:
+            self._quorum_id += 1
+            self._previous_members = members
 
         requests = [self._requests.pop(replica_id) for replica_id in members]
         revisions = [request.revision for request in requests]
         created = Timestamp(*divmod(time.time_ns(), 10**9))
-        quorum = Quorum(self._id, [request.member for request in requests], created)
-        text = _text(QuorumAnswer(revisions, quorum))
+        quorum = Quorum(self._quorum_id, [request.member for request in requests], created)
+        text = _to_json(QuorumResponse(revisions, quorum))
         if len(text.encode()) > MAX_VALUE_BYTES:
-            text = _text(QuorumAnswer(revisions, None))
+            text = _to_json(QuorumResponse(revisions, None))
 
-        self._number += 1
-        put = Put(key=f"{quorums.ANSWERS}{self._number % _KEPT_ANSWERS}", value=text)
-        self._store.transact(Txn(success=(put,)), timeout_ms=_REQUEST_MS)
+        self._response_count += 1
+        put = Put(key=f"{quorums.RESPONSE_PREFIX}{self._response_count % _MAX_RESPONSES}", value=text)
+        self._store.transact(Txn(success=(put,)), timeout_ms=_REQUEST_TIMEOUT_MS)
 
 
-def _text(record: object) -> str:
+def _to_json(record: object) -> str:
     return msgspec.json.encode(record).decode()
 
 
-def _checked(name: str, value: int | None, default: int, *, least: int) -> int:
+def _validate_setting(name: str, value: int | None, default: int, *, minimum: int) -> int:
     if value is None:
         return default
-    if not least <= value <= quorums.MOST_MS:
-        raise ConfigError(f"{name}: found {value}; allowed: a number from {least} to {quorums.MOST_MS}")
+    if not minimum <= value <= quorums.MAX_SETTING_VALUE:
+        raise ConfigError(f"{name}: found {value}; allowed: a number from {minimum} to {quorums.MAX_SETTING_VALUE}")
     return int(value)
 
 
 def _listen(bind: str) -> socket.socket:
-    host, port = host_and_port(bind, "bind")
+    host, port = parse_host_port(bind, "bind")
     try:
         is_dual_stack = host == "::" and socket.has_dualstack_ipv6()
         bind_host = "" if host == "::" and not is_dual_stack else host
@@ -222,5 +227,5 @@ def _listen(bind: str) -> socket.socket:
         )
     except OSError as error:
         raise ConfigError(
-            f"bind: cannot listen on {joined(host, port)}: {error.strerror or error}; choose another address or port"
+            f"bind: cannot listen on {join_host_port(host, port)}: {error.strerror or error}; choose another address or port"
         ) from error

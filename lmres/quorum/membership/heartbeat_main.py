@@ -21,8 +21,8 @@ if __name__ == "__main__":
 from lmres.system import linux
 
 INTERVAL_S = 0.25
-SIGN = b"."
-_POLL_S = 0.02
+HEARTBEAT_BYTE = b"."
+_PARENT_POLL_S = 0.02
 
 
 def main(listener: socket.socket, pid: int) -> None:
@@ -38,7 +38,7 @@ def main(listener: socket.socket, pid: int) -> None:
         poller.register(pidfd, select.POLLIN)
     except OSError:  # the kernel has no pidfds: only a new parent shows the end
         pidfd = None
-        poll_interval_s = _POLL_S
+        poll_interval_s = _PARENT_POLL_S
 
     watchers: list[socket.socket] = []
     next_beat_s = 0.0
@@ -60,13 +60,13 @@ def main(listener: socket.socket, pid: int) -> None:
         if time.monotonic() >= next_beat_s:
             next_beat_s = time.monotonic() + INTERVAL_S
             if not _is_stopped(pid):
-                watchers = [watcher for watcher in watchers if _send_sign(watcher)]
+                watchers = [watcher for watcher in watchers if _send_heartbeat(watcher)]
 
 
-def _send_sign(watcher: socket.socket) -> bool:
+def _send_heartbeat(watcher: socket.socket) -> bool:
     """Return False if the watcher has left. Its connection is then closed."""
     try:
-        watcher.send(SIGN)
+        watcher.send(HEARTBEAT_BYTE)
     except BlockingIOError:  # it does not read, but may be alive
         pass
     except OSError:

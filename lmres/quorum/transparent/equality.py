@@ -12,38 +12,38 @@ import torch
 
 from lmres.adapters.replica.engine import ReplicaEngine
 from lmres.errors import ConfigError
-from lmres.quorum.collectives.reductions import local_part
-from lmres.quorum.collectives.replicas import Replicas
+from lmres.quorum.collectives.reductions import local_shard
+from lmres.quorum.collectives.replicas import QuorumSession
 from lmres.quorum.collectives.torch_store import RunStore
 
 MAX_SAMPLES = 100
-MAX_DIFFERENCE = 0.01
+RELATIVE_TOLERANCE = 0.01
 """Relative. Different processors round differently."""
-WAIT_S = 5.0
+EXCHANGE_TIMEOUT_S = 5.0
 
 
 class EqualityCheck:
     """Compares samples of the replicas' states through ``program``, the store for what concerns all of them."""
 
-    def __init__(self, engine: ReplicaEngine, replicas: Replicas, program: RunStore) -> None:
+    def __init__(self, engine: ReplicaEngine, replicas: QuorumSession, program_store: RunStore) -> None:
         self._engine = engine
         self._replicas = replicas
-        self._program = program
+        self._store = program_store
         self._is_checked = False
 
-    def at_boundary(self, step: int) -> None:
+    def on_step_boundary(self, step: int) -> None:
         """Compare the optimizers and their parameters once. Raises ConfigError if they differ."""
         if self._is_checked or not self._engine.has_stepped:
             return
         self._is_checked = True
 
         replicas = self._replicas
-        store = self._program
+        store = self._store
         keys = [f"{replicas.epoch}/{replicas.rank}/{slot}" for slot in replicas.slots]
-        local_samples = self._samples()
+        local_samples = self._sample_state()
         try:
             store.set(f"{replicas.epoch}/{replicas.rank}/{replicas.slot}", msgspec.msgpack.encode(local_samples))
-            store.wait(keys, timedelta(seconds=WAIT_S))
+            store.wait(keys, timedelta(seconds=EXCHANGE_TIMEOUT_S))
             all_samples = [msgspec.msgpack.decode(data, type=list[float]) for data in store.multi_get(keys)]
         except RuntimeError:  # a replica was lost
             return
@@ -54,14 +54,14 @@ class EqualityCheck:
                 " ZeRO and FSDP over all ranks do that. Use mode: restart, or shard the state only within a replica"
             )
 
-    def _samples(self) -> list[float]:
+    def _sample_state(self) -> list[float]:
         """Return the size and the middle element of some of the optimizers' tensors."""
         tensors = []
         for optimizer in self._engine.optimizers:
             for group in optimizer.param_groups:
                 for parameter in group["params"]:
                     values = parameter, *optimizer.state.get(parameter, {}).values()
-                    tensors += [local_part(value) for value in values if isinstance(value, torch.Tensor)]
+                    tensors += [local_shard(value) for value in values if isinstance(value, torch.Tensor)]
         tensors = [tensor for tensor in tensors if tensor.numel()]
 
         stride = max(1, math.ceil(len(tensors) / MAX_SAMPLES))
@@ -79,4 +79,4 @@ def _are_close(local_samples: list[float], peer_samples: list[float]) -> bool:
         return False
     local = torch.tensor(local_samples, device="cpu")  # the program may have set another default device
     peer = torch.tensor(peer_samples, device="cpu")
-    return bool(torch.allclose(local, peer, rtol=MAX_DIFFERENCE, equal_nan=True))
+    return bool(torch.allclose(local, peer, rtol=RELATIVE_TOLERANCE, equal_nan=True))

@@ -19,29 +19,29 @@ from torch.nn.parallel.distributed import DistributedDataParallel, _DDPJoinHook
 
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.imports import when_imported
-from lmres.adapters.interpose.patches import untraced
+from lmres.adapters.interpose.patches import skip_compilation
 from lmres.adapters.replica.engine import ReplicaEngine
 from lmres.errors import ProgramError
 from lmres.quorum.collectives.gradients import GradientGroup, make_refillable
 from lmres.quorum.collectives.program_group import ProgramGroup
-from lmres.quorum.collectives.reductions import Reductions
-from lmres.quorum.collectives.replicas import Replicas
+from lmres.quorum.collectives.reductions import ReductionBatch
+from lmres.quorum.collectives.replicas import QuorumSession
 from lmres.quorum.collectives.works import FutureWork, LaterWork
 
 rendezvous = importlib.import_module("torch.distributed.rendezvous")  # torch.distributed hides it behind a function
-_ARCHIVE_END = b"PK\x05\x06\0\0\0\0"
-_ARCHIVE_END_BYTES = 22
+_ZIP_END_SIGNATURE = b"PK\x05\x06\0\0\0\0"
+_ZIP_END_RECORD_BYTES = 22
 _BACKENDS = ("ProcessGroupGloo", "ProcessGroupNCCL", "ProcessGroupNCCL2", "ProcessGroupNCCLLazy")
-UNEVEN = (
+UNEVEN_STEPS_REASON = (
     "the ranks ran different numbers of steps within join(), so a lost replica cannot rejoin; the others continue"
     " without it. Give all ranks the same number of batches, for example with DistributedSampler"
 )
 
 _DCP = "torch.distributed.checkpoint"
-_SAVES = "the program saves a distributed checkpoint"
+_DCP_SAVE_REASON = "the program saves a distributed checkpoint"
 
 
-def _adapt_ddp() -> None:
+def _patch_ddp() -> None:
     original_check = DistributedDataParallel._check_default_group
 
     def check_default_group(self: DistributedDataParallel) -> None:
@@ -59,47 +59,51 @@ def _adapt_ddp() -> None:
             hook = default_hooks.allreduce_hook
         self.register_comm_hook(self.process_group, hook)
 
-    patches.put(table.ELASTIC_DDP, DistributedDataParallel, "_check_default_group", check_default_group)
-    patches.put(table.ELASTIC_DDP, DistributedDataParallel, "_register_builtin_comm_hook", register_builtin_hook)
+    patches.set_attribute(table.ELASTIC_DDP, DistributedDataParallel, "_check_default_group", check_default_group)
+    patches.set_attribute(
+        table.ELASTIC_DDP, DistributedDataParallel, "_register_builtin_comm_hook", register_builtin_hook
+    )
 
 
-def _use_store(store: dist.Store, rank: int, size: int) -> None:
+def _patch_rendezvous(store: dist.Store, rank: int, world_size: int) -> None:
     """Lead each ``init_method`` for all ranks to this store. In another one a new replica would wait for the others."""
     handlers = rendezvous._rendezvous_handlers
 
     def connect(original: Callable[..., object], url: str, **kwargs: object) -> object:
         parsed_url = urlparse(url)
-        spans_all_ranks = parsed_url.scheme == "env" or parse_qs(parsed_url.query).get("world_size") == [str(size)]
+        spans_all_ranks = parsed_url.scheme == "env" or parse_qs(parsed_url.query).get("world_size") == [
+            str(world_size)
+        ]
         if spans_all_ranks:
-            return iter([(store, rank, size)])
+            return iter([(store, rank, world_size)])
         return original(url, **kwargs)
 
     redirected = {scheme: functools.partial(connect, handlers[scheme]) for scheme in ("env", "tcp", "file")}
-    patches.put(table.ELASTIC_GROUPS, rendezvous, "_rendezvous_handlers", handlers | redirected)
+    patches.set_attribute(table.ELASTIC_GROUPS, rendezvous, "_rendezvous_handlers", handlers | redirected)
 
 
-def _unpickle_unsized(
-    unpickle: Callable[..., object], data: torch.Tensor, size: torch.Tensor, *args: object, **settings: object
+def _unpickle_ignoring_size(
+    unpickle: Callable[..., object], data: torch.Tensor, size: torch.Tensor, *args: object, **kwargs: object
 ) -> object:
     """Ignore the size of a gathered object. torch gathers the sizes first. If a replica dies then, its size comes with
     the bytes of its player, which may be more. A pickle marks its own end. With ``weights_only`` the object is an
     archive, which is read from its end."""
-    weights_only = any(arg is True for arg in (*args, *settings.values()))
+    weights_only = any(arg is True for arg in (*args, *kwargs.values()))
     if weights_only:
         payload = data.numpy().tobytes()
         if payload.startswith(b"PK"):
-            end_record = payload[: int(size)][-_ARCHIVE_END_BYTES:]
-            if not end_record.startswith(_ARCHIVE_END):
-                size = payload.find(_ARCHIVE_END) + _ARCHIVE_END_BYTES
-            return unpickle(data, size, *args, **settings)
-    return unpickle(data, data.numel(), *args, **settings)
+            end_record = payload[: int(size)][-_ZIP_END_RECORD_BYTES:]
+            if not end_record.startswith(_ZIP_END_SIGNATURE):
+                size = payload.find(_ZIP_END_SIGNATURE) + _ZIP_END_RECORD_BYTES
+            return unpickle(data, size, *args, **kwargs)
+    return unpickle(data, data.numel(), *args, **kwargs)
 
 
 def install(engine: ReplicaEngine, store: dist.Store, rank: int, size: int) -> None:
     """From now on the program gets groups that outlive their replicas. ``store``: what ``init_method`` leads to.
 
     Their backend is that of the policy. Groups within a replica are what the program wants."""
-    _use_store(store, rank, size)
+    _patch_rendezvous(store, rank, size)
     original_new_group = distributed_c10d._new_process_group_helper
     original_ddp_init = DistributedDataParallel.__init__
     group_class: type[ProgramGroup] = ProgramGroup
@@ -110,12 +114,12 @@ def install(engine: ReplicaEngine, store: dist.Store, rank: int, size: int) -> N
         size: int, rank: int, ranks: list[int], backend: str, store: dist.Store, *args: object, **kwargs: object
     ) -> object:
         if backend == "fake" or is_within_replica(ranks, replicas):  # a fake group sends nothing
-            replica_store = dist.PrefixStore(replicas.membership.me.life, store)
+            replica_store = dist.PrefixStore(replicas.membership.local_member.life, store)
             return original_new_group(size, rank, ranks, backend, replica_store, *args, **kwargs)
 
         wants_nccl = "nccl" in str(backend) or (backend == "undefined" and torch.cuda.is_available())
-        ProgramGroup.expect(is_of_nccl=wants_nccl)
-        with patches.Within(table.BACKENDS, distributed_c10d, dict.fromkeys(_BACKENDS, group_class)):
+        ProgramGroup.prepare_next_group(wants_nccl=wants_nccl)
+        with patches.TemporaryPatch(table.BACKENDS, distributed_c10d, dict.fromkeys(_BACKENDS, group_class)):
             return original_new_group(size, rank, ranks, backend, store, *args, **kwargs)
 
     @functools.wraps(original_ddp_init)
@@ -147,30 +151,30 @@ def install(engine: ReplicaEngine, store: dist.Store, rank: int, size: int) -> N
         finally:
             if mesh is not None:
                 del mesh.get_group
-        group.serve(self)
+        group.bind_module(self)
 
-    patches.put(table.ELASTIC_GROUPS, distributed_c10d, "_new_process_group_helper", new_process_group)
-    patches.put(table.ELASTIC_DDP, DistributedDataParallel, "__init__", init_ddp)
-    unpickle = functools.partial(_unpickle_unsized, distributed_c10d._tensor_to_object)
-    patches.put(table.ELASTIC_GROUPS, distributed_c10d, "_tensor_to_object", unpickle)
-    _adapt_ddp()
+    patches.set_attribute(table.ELASTIC_GROUPS, distributed_c10d, "_new_process_group_helper", new_process_group)
+    patches.set_attribute(table.ELASTIC_DDP, DistributedDataParallel, "__init__", init_ddp)
+    unpickle = functools.partial(_unpickle_ignoring_size, distributed_c10d._tensor_to_object)
+    patches.set_attribute(table.ELASTIC_GROUPS, distributed_c10d, "_tensor_to_object", unpickle)
+    _patch_ddp()
 
-    for cls in (ProgramGroup, GradientGroup, Reductions, FutureWork, LaterWork):  # a compiled DDP module calls them
+    for cls in (ProgramGroup, GradientGroup, ReductionBatch, FutureWork, LaterWork):  # a compiled DDP module calls them
         for method in filter(inspect.isfunction, vars(cls).values()):
-            untraced(inspect.unwrap(method).__code__, all_below=True)
+            skip_compilation(inspect.unwrap(method).__code__, recursive=True)
 
-    when_imported(f"{_DCP}.state_dict_saver", _save_together, "checkpoints are incomplete while a slot is missing")
-    when_imported(f"{_DCP}.state_dict_loader", _load_alone, "a new replica cannot load a checkpoint")
-    _adapt_join(engine, replicas)
+    when_imported(f"{_DCP}.state_dict_saver", _patch_dcp_save, "checkpoints are incomplete while a slot is missing")
+    when_imported(f"{_DCP}.state_dict_loader", _patch_dcp_load, "a new replica cannot load a checkpoint")
+    _patch_join(engine, replicas)
 
 
-def is_within_replica(ranks: list[int], replicas: Replicas) -> bool:
+def is_within_replica(ranks: list[int], replicas: QuorumSession) -> bool:
     """Return whether a process group joins only ranks of one replica, given the program's ranks; none means all.
 
     Raises ProgramError if it joins several replicas, but not the same places of each.
     """
     size = replicas.ranks.size
-    num_slots = replicas.rules.size
+    num_slots = replicas.config.num_slots
     if not ranks or list(ranks) == list(range(size * num_slots)):
         return False
     if len({rank // size for rank in ranks}) == 1:
@@ -186,7 +190,7 @@ def is_within_replica(ranks: list[int], replicas: Replicas) -> bool:
     )
 
 
-def _adapt_join(engine: ReplicaEngine, replicas: Replicas) -> None:
+def _patch_join(engine: ReplicaEngine, replicas: QuorumSession) -> None:
     """Adapt ``join()``, in which ranks that have used their data answer the collectives of those that still train.
 
     The living replicas always continue. A new replica can join them only while all ranks have made the same steps,
@@ -202,20 +206,20 @@ def _adapt_join(engine: ReplicaEngine, replicas: Replicas) -> None:
         nonlocal idle_steps
         if self._enable and isinstance(self._process_group, GradientGroup):
             # Idle ranks do not answer the collectives between two steps.
-            if replicas.rules.trains_alone or (replicas.ranks.size > 1 and replicas.rules.least > 1):
+            if replicas.config.uses_local_steps or (replicas.ranks.size > 1 and replicas.config.min_replicas > 1):
                 raise ProgramError(
                     "join() needs quorum.algorithm: ddp, and quorum.min_replicas: 1 if a replica has several ranks. Or"
                     " give all ranks the same number of batches, for example with DistributedSampler"
                 )
             idle_steps = 0
-            engine.require_even(UNEVEN)
+            engine.require_equal_batch_counts(UNEVEN_STEPS_REASON)
         return original_enter(self)
 
     def main_hook(self: _DDPJoinHook) -> None:
         nonlocal idle_steps
         if isinstance(self.ddp.process_group, GradientGroup):
             idle_steps += 1
-            engine.end_protection(UNEVEN)
+            engine.disable_protection(UNEVEN_STEPS_REASON)
         original_main_hook(self)
 
     def find_common_rank(self: DistributedDataParallel, rank: int, is_candidate: bool) -> object:
@@ -225,28 +229,28 @@ def _adapt_join(engine: ReplicaEngine, replicas: Replicas) -> None:
             return original_find_rank(self, rank, is_candidate)
         priority = torch.tensor([group.rank() - idle_steps * group.size()], device="cpu")
         dist.all_reduce(priority, dist.ReduceOp.MAX, group)
-        with engine.ours:
+        with engine.internal_code:
             return int(priority) % int(group.size())
 
     def notify_join_context(joinable: Joinable) -> dist.Work:
         work = original_notify(joinable)
         if work is None or not isinstance(joinable.join_process_group, GradientGroup):
             return work
-        joinable.join_process_group.keep_weight()
-        with engine.ours:
+        joinable.join_process_group.pin_weight()
+        with engine.internal_code:
             num_active_ranks = int(work.result()[0])
             if num_active_ranks < joinable.join_process_group.size():
-                engine.end_protection(UNEVEN)
+                engine.disable_protection(UNEVEN_STEPS_REASON)
         # The reducer can not read the result of a work that is written in Python.
         return torch._C._distributed_c10d._create_work_from_future(work.get_future())
 
-    patches.put(table.ELASTIC_DDP, Join, "__enter__", enter_join)
-    patches.put(table.ELASTIC_DDP, Join, "notify_join_context", staticmethod(notify_join_context))
-    patches.put(table.ELASTIC_DDP, _DDPJoinHook, "main_hook", main_hook)
-    patches.put(table.ELASTIC_DDP, DistributedDataParallel, "_find_common_rank", find_common_rank)
+    patches.set_attribute(table.ELASTIC_DDP, Join, "__enter__", enter_join)
+    patches.set_attribute(table.ELASTIC_DDP, Join, "notify_join_context", staticmethod(notify_join_context))
+    patches.set_attribute(table.ELASTIC_DDP, _DDPJoinHook, "main_hook", main_hook)
+    patches.set_attribute(table.ELASTIC_DDP, DistributedDataParallel, "_find_common_rank", find_common_rank)
 
 
-def _save_together(saver: ModuleType) -> None:
+def _patch_dcp_save(saver: ModuleType) -> None:
     """Let ``torch.distributed.checkpoint`` save only with all slots. It divides the tensors among all ranks, and no
     replica can play a missing one there: the checkpoint would look complete, but lack that rank's files."""
     original = saver._save_state_dict
@@ -257,7 +261,7 @@ def _save_together(saver: ModuleType) -> None:
         group = arguments.get("process_group") or dist.group.WORLD
         if arguments.get("no_dist") or not isinstance(group, ProgramGroup):
             return original(*args, **kwargs)
-        with group.needing_all(_SAVES):
+        with group.require_all_slots(_DCP_SAVE_REASON):
             group.barrier()  # before the folder is created, which a program may take for its newest checkpoint
             return original(*args, **kwargs)
 
@@ -277,20 +281,22 @@ def _save_together(saver: ModuleType) -> None:
         @functools.wraps(collective)
         def call(self: dist.checkpoint.utils._DistWrapper, *args: object, **kwargs: object) -> object:
             group = self.group or dist.group.WORLD
-            guard = group.needing_all(_SAVES) if isinstance(group, ProgramGroup) else nullcontext()
+            guard = group.require_all_slots(_DCP_SAVE_REASON) if isinstance(group, ProgramGroup) else nullcontext()
             with guard:
                 return collective(self, *args, **kwargs)
 
         return call
 
     for name in ("gather_object", "scatter_object"):  # Megatron calls these without ``save``
-        patches.put(table.ELASTIC_FILES, saver._DistWrapper, name, with_all_slots(getattr(saver._DistWrapper, name)))
-    patches.put(table.ELASTIC_FILES, saver, "_save_state_dict", save)
+        patches.set_attribute(
+            table.ELASTIC_CHECKPOINTS, saver._DistWrapper, name, with_all_slots(getattr(saver._DistWrapper, name))
+        )
+    patches.set_attribute(table.ELASTIC_CHECKPOINTS, saver, "_save_state_dict", save)
     for name in ("_ThreadBasedAsyncCheckpointExecutor", "_ProcessBasedAsyncCheckpointExecutor"):
-        patches.put(table.ELASTIC_FILES, saver, name, BlockingExecutor)
+        patches.set_attribute(table.ELASTIC_CHECKPOINTS, saver, name, BlockingExecutor)
 
 
-def _load_alone(loader: ModuleType) -> None:
+def _patch_dcp_load(loader: ModuleType) -> None:
     """Let each rank read a distributed checkpoint by itself, because a new replica does that while the others train."""
     original = loader._DistWrapper
 
@@ -302,4 +308,4 @@ def _load_alone(loader: ModuleType) -> None:
             dist_wrapper.is_coordinator = True
         return dist_wrapper
 
-    patches.put(table.ELASTIC_FILES, loader, "_DistWrapper", without_collectives)
+    patches.set_attribute(table.ELASTIC_CHECKPOINTS, loader, "_DistWrapper", without_collectives)

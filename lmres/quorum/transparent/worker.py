@@ -9,94 +9,94 @@ from collections.abc import Callable
 
 import msgspec
 
-from lmres.adapters.bootstrap.crash import end_worker
+from lmres.adapters.bootstrap.crash import fail_worker
 from lmres.adapters.replica.engine import ReplicaEngine
 from lmres.adapters.runtime.agent_link import WorkerSession
 from lmres.adapters.runtime.steps import StepCounter
 from lmres.policy.schema import Policy
 from lmres.quorum.collectives import gloo
-from lmres.quorum.collectives.connector import NOT_FIT
-from lmres.quorum.collectives.desync import DesyncWatch
-from lmres.quorum.collectives.nccl import NcclUse
-from lmres.quorum.collectives.program_group import FirstResults, ProgramGroup
-from lmres.quorum.collectives.replicas import Replicas
-from lmres.quorum.collectives.states import ReplicaRules
+from lmres.quorum.collectives.connector import RESTART_EXIT_CODE
+from lmres.quorum.collectives.desync import DesyncDetector
+from lmres.quorum.collectives.nccl import NcclAvailability
+from lmres.quorum.collectives.program_group import ProgramGroup, SetupResultCache
+from lmres.quorum.collectives.replicas import QuorumSession
+from lmres.quorum.collectives.states import QuorumConfig
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.corruption.search import CorruptionSearch
-from lmres.quorum.endpoint import RankPlace, ReplicaSettings, join_replicas, leave
+from lmres.quorum.corruption.detector import LaneCorruptionDetector
+from lmres.quorum.endpoint import RankPlacement, ReplicaSettings, join_replicas, leave_quorum
 from lmres.quorum.healing.receiver import HealReceiver
 from lmres.quorum.healing.sender import HealSender, TrainingRecords
 from lmres.quorum.transparent import interpose
 from lmres.quorum.transparent.equality import EqualityCheck
-from lmres.quorum.transparent.local_steps import STATE, LocalSteps
-from lmres.rendezvous.protocol.records import Keys
+from lmres.quorum.transparent.local_steps import OUTER_STATE_KEY, ModelAverager
+from lmres.rendezvous.protocol.records import RunKeys
 from lmres.scout.evidence import DESYNC_TYPE
 from lmres.store.api import Store
 from lmres.store.open import open_store
-from lmres.system.log_output import say, tell_agent
+from lmres.system.log_output import log_via_agent, write_log_line
 
 _StepHook = Callable[[int], None]
 
 
-def attach(text: str, state: str | None, session: WorkerSession, counter: StepCounter) -> None:
+def attach(settings_json: str, resume_settings: str | None, session: WorkerSession, counter: StepCounter) -> None:
     """Take part in the training with the rank that torchrun has given. ``text``: the ``ReplicaSettings`` as JSON.
     ``state``: the encoded ``ResumeSettings``, None if no snapshots are kept."""
-    settings = msgspec.json.decode(text, type=ReplicaSettings)
+    settings = msgspec.json.decode(settings_json, type=ReplicaSettings)
     policy = settings.policy
-    set_up_log(policy.observe.log_level)
+    configure_logging(policy.observe.log_level)
 
     rank = int(os.environ["RANK"])
     world_size = int(os.environ["WORLD_SIZE"])
     ranks_per_replica = int(os.environ["LOCAL_WORLD_SIZE"]) * policy.quorum.replica_nodes
-    keys = Keys(run=settings.run)
+    keys = RunKeys(run=settings.run)
     store = open_store(settings.store, client_id=uuid.uuid4().hex, role="observer")
-    replicas = _join(settings, store, keys, rank, ranks_per_replica, world_size // ranks_per_replica)
+    replicas = _connect_replicas(settings, store, keys, rank, ranks_per_replica, world_size // ranks_per_replica)
 
     program_store = RunStore(store.clone(), f"{keys.quorum}program/")
     records = TrainingRecords(store, keys, replicas.rank)
-    if records.has_begun() and records.route() is None and replicas.membership.is_deserted():
-        records.note_begun(False)  # all have failed before their first step
-    is_joining = records.has_begun()
+    if records.has_started() and records.read_call_path() is None and replicas.membership.has_no_live_peers():
+        records.set_started(False)  # all have failed before their first step
+    is_joining = records.has_started()
 
     group_store = RunStore(store.clone(), f"{keys.quorum}groups/")
-    desync = DesyncWatch(replicas, group_store, functools.partial(end_worker, session, DESYNC_TYPE))
+    desync = DesyncDetector(replicas, group_store, functools.partial(fail_worker, session, DESYNC_TYPE))
 
     def on_wait() -> None:
         session.mark_progress()
-        desync.look()
+        desync.poll()
 
     gloo.set_wait_callback(on_wait)
     engine = ReplicaEngine(
-        state,
+        resume_settings,
         replicas.rank,
         policy.adapter,
         session,
         counter,
-        before_bad_end=functools.partial(_begin_again, replicas, records),
+        before_fault_exit=functools.partial(_on_numerical_fault, replicas, records),
     )
     boundary_hooks, donation_hooks = _create_hooks(
         engine, replicas, program_store, policy, session, is_joining=is_joining
     )
-    if replicas.rules.size > 1:
+    if replicas.config.num_slots > 1:
         variable_store = RunStore(store.clone(), f"{keys.quorum}program/")
-        engine.keep_variables(variable_store, replicas.threads.start, rank, ranks_per_replica)
+        engine.track_local_variables(variable_store, replicas.threads.start, rank, ranks_per_replica)
 
-    setup_results = FirstResults(program_store, rank, ranks_per_replica, is_new=is_joining)
-    HealSender(engine, replicas, records, setup_results, at_boundary=boundary_hooks, before_giving=donation_hooks)
+    setup_results = SetupResultCache(program_store, rank, ranks_per_replica, is_joining=is_joining)
+    HealSender(engine, replicas, records, setup_results, boundary_hooks=boundary_hooks, donation_hooks=donation_hooks)
     receiver = HealReceiver(engine, replicas, records, setup_results)
     if is_joining:
-        receiver.come_later()
+        receiver.join_running_quorum()
     else:
-        receiver.begin_together()
+        receiver.join_initial_quorum()
 
-    ProgramGroup.serve_all(replicas, setup_results, desync.before_unit)
+    ProgramGroup.set_defaults(replicas, setup_results, desync.before_unit)
     interpose.install(engine, program_store, rank, world_size)
-    atexit.register(leave, replicas)
+    atexit.register(leave_quorum, replicas)
 
 
 def _create_hooks(
     engine: ReplicaEngine,
-    replicas: Replicas,
+    replicas: QuorumSession,
     program_store: RunStore,
     policy: Policy,
     session: WorkerSession,
@@ -105,48 +105,50 @@ def _create_hooks(
 ) -> tuple[list[_StepHook], list[_StepHook]]:
     """Return the hooks that run at each step boundary, and those that run before this replica donates its state."""
     boundary_hooks: list[_StepHook] = []
-    donation_hooks: list[_StepHook] = [lambda _: engine.check_numbers()]
+    donation_hooks: list[_StepHook] = [lambda _: engine.check_numerics()]
 
     averaged_models = None
-    if replicas.rules.trains_alone:
+    if replicas.config.uses_local_steps:
         is_diloco = policy.quorum.algorithm == "diloco"
-        averager = LocalSteps(engine, replicas, is_diloco=is_diloco)
-        boundary_hooks.append(averager.at_boundary)
-        averaged_models = averager.averaged
+        averager = ModelAverager(engine, replicas, is_diloco=is_diloco)
+        boundary_hooks.append(averager.on_step_boundary)
+        averaged_models = averager.averaged_models
         if is_diloco:
-            engine.add_state(STATE, averager)
+            engine.add_state(OUTER_STATE_KEY, averager)
     elif not is_joining:
-        boundary_hooks.append(EqualityCheck(engine, replicas, program_store).at_boundary)
+        boundary_hooks.append(EqualityCheck(engine, replicas, program_store).on_step_boundary)
 
-    if policy.detection.enabled and replicas.rules.size > 1:
-        exit_worker = functools.partial(_end_as_wrong, session, replicas)
-        detector = CorruptionSearch(
-            engine, replicas, program_store, policy, leave=exit_worker, averaged=averaged_models
+    if policy.detection.enabled and replicas.config.num_slots > 1:
+        exit_worker = functools.partial(_exit_corrupted, session, replicas)
+        detector = LaneCorruptionDetector(
+            engine, replicas, program_store, policy, leave=exit_worker, averaged_models=averaged_models
         )
-        boundary_hooks.append(detector.at_boundary)
-        donation_hooks.append(detector.before_giving)
+        boundary_hooks.append(detector.on_step_boundary)
+        donation_hooks.append(detector.before_donation)
     return boundary_hooks, donation_hooks
 
 
-def _join(settings: ReplicaSettings, store: Store, keys: Keys, rank: int, ranks: int, slots: int) -> Replicas:
+def _connect_replicas(
+    settings: ReplicaSettings, store: Store, keys: RunKeys, rank: int, ranks_per_replica: int, num_slots: int
+) -> QuorumSession:
     """Return the place of the program's ``rank`` among ``slots`` replicas, each of which has so many ``ranks``."""
-    slot, rank_in_replica = divmod(rank, ranks)
+    slot, rank_in_replica = divmod(rank, ranks_per_replica)
     generation = int(os.environ["LMRES_GENERATION"])
     local_store = None
-    if ranks > 1:
-        local_store = RunStore(store.clone(), f"{keys.starts(generation)}{slot}/")
+    if ranks_per_replica > 1:
+        local_store = RunStore(store.clone(), f"{keys.replica_start_prefix(generation)}{slot}/")
 
     quorum = settings.policy.quorum
     uses_local_steps = quorum.algorithm != "ddp"
-    rules = ReplicaRules(
-        size=slots,
-        least=quorum.min_replicas,
-        enters_every=quorum.sync_every if uses_local_steps else 1,
-        trains_alone=uses_local_steps,
-        nccl=NcclUse() if quorum.backend == "nccl" else None,
+    rules = QuorumConfig(
+        num_slots=num_slots,
+        min_replicas=quorum.min_replicas,
+        sync_every=quorum.sync_every if uses_local_steps else 1,
+        uses_local_steps=uses_local_steps,
+        nccl=NcclAvailability() if quorum.backend == "nccl" else None,
     )
     return join_replicas(
-        RankPlace(slot=slot, rank=rank_in_replica, ranks=ranks, local_store=local_store),
+        RankPlacement(slot=slot, rank=rank_in_replica, num_ranks=ranks_per_replica, local_store=local_store),
         store,
         keys,
         settings.address,
@@ -158,35 +160,35 @@ def _join(settings: ReplicaSettings, store: Store, keys: Keys, rank: int, ranks:
     )
 
 
-def _begin_again(replicas: Replicas, records: TrainingRecords) -> None:
+def _on_numerical_fault(replicas: QuorumSession, records: TrainingRecords) -> None:
     """NaN has reached all replicas. If none is missing, none may go on from its stored state without the others."""
-    if len(replicas.slots) == replicas.rules.size and not replicas.rules.trains_alone:
-        records.note_begun(False)
+    if len(replicas.slots) == replicas.config.num_slots and not replicas.config.uses_local_steps:
+        records.set_started(False)
 
 
-def _end_as_wrong(session: WorkerSession, replicas: Replicas) -> None:
+def _exit_corrupted(session: WorkerSession, replicas: QuorumSession) -> None:
     """Let the others go on at once, and wait for the plan like a crashed worker. The agent knows the cause."""
-    session.note_crash()
+    session.mark_crashing()
     replicas.membership.leave(has_finished=False)
-    session.hold()
-    os._exit(NOT_FIT)
+    session.wait_for_release()
+    os._exit(RESTART_EXIT_CODE)
 
 
-class _SayingHandler(logging.Handler):
+class _WorkerLogHandler(logging.Handler):
     """Writes with ``say``, because the program may replace the standard error."""
 
     def emit(self, record: logging.LogRecord) -> None:
         was_forwarded = False
         if not record.exc_info:
-            was_forwarded = tell_agent(record.getMessage(), record.levelname.lower())
+            was_forwarded = log_via_agent(record.getMessage(), record.levelname.lower())
         if not was_forwarded:
-            say(self.format(record))
+            write_log_line(self.format(record))
 
 
-def set_up_log(level: str) -> None:
+def configure_logging(level: str) -> None:
     """Let ``lmres`` log by itself. A handler of the root logger would make the program's ``basicConfig`` do nothing."""
     log = logging.getLogger("lmres")
-    handler = _SayingHandler()
+    handler = _WorkerLogHandler()
     handler.setFormatter(logging.Formatter("[lmres %(asctime)s] %(message)s", "%H:%M:%S"))
     log.addHandler(handler)
     log.setLevel(level.upper())

@@ -1,4 +1,4 @@
-"""Carry the bundles of ``adapters.runtime.compiled`` through the store, from the hosts that train to the standbys.
+"""Carry the bundles of ``adapters.runtime.compile_cache`` through the store, from the hosts that train to the standbys.
 
 A bundle is named by its contents, and most hosts make the same ones. The agent that adds a name to the *index* writes
 that bundle, in pieces; all other agents only read the index. A bundle is code that a worker will run. So a run shares
@@ -17,23 +17,25 @@ from pathlib import Path
 import msgspec
 
 from lmres.errors import StoreError, StoreUnavailable
-from lmres.link.files import BUNDLE_SUFFIX, MADE, RECEIVED
+from lmres.link.files import BUNDLE_SUFFIX, LOCAL_BUNDLES_DIR, RECEIVED_BUNDLES_DIR
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.protocol.records import RunConfig
 from lmres.store.api import Compare, Get, Put, StoreClient, StoreEntry, Txn
 
 log = logging.getLogger("lmres")
 
-PIECE_CHARS = 512 << 10
+CHUNK_CHARS = 512 << 10
 MAX_CHARS = 96 << 20
 """Of all bundles of a run, in base64. The store process holds 256 MiB."""
 MAX_BUNDLES = 512
-REQUEST_MS = 10_000
-PAUSE_S = 1.0
-NOT_SHARED = "failed to share compiler caches: %s; training continues, but a standby must recompile when it takes over"
+REQUEST_TIMEOUT_MS = 10_000
+SYNC_INTERVAL_S = 1.0
+SHARING_FAILED_WARNING = (
+    "failed to share compiler caches: %s; training continues, but a standby must recompile when it takes over"
+)
 
 
-class _Entry(msgspec.Struct, frozen=True, array_like=True):
+class _IndexEntry(msgspec.Struct, frozen=True, array_like=True):
     writer: str
     chars: int
 
@@ -45,83 +47,83 @@ class CompilerCaches:
         """``store``: a connection of its own."""
         self._context = context
         self._store = store
-        self._made = context.state_dir / MADE
-        self._received = context.state_dir / RECEIVED
+        self._outgoing_dir = context.state_dir / LOCAL_BUNDLES_DIR
+        self._incoming_dir = context.state_dir / RECEIVED_BUNDLES_DIR
         self._prefix = f"{context.agent.keys.base}compiled/"
         self._wake = threading.Event()
         self._closing = threading.Event()
-        self._starts = threading.Lock()
-        self._wanted_in = 0  # the generation of an open request
-        self._shared: set[str] = set()
-        shutil.rmtree(self._made.parent, ignore_errors=True)
+        self._start_once = threading.Lock()
+        self._fetch_generation = 0  # the generation of an open request
+        self._synced_bundles: set[str] = set()
+        shutil.rmtree(self._outgoing_dir.parent, ignore_errors=True)
         try:
-            for directory in (self._received, self._made):
+            for directory in (self._incoming_dir, self._outgoing_dir):
                 directory.mkdir(parents=True, exist_ok=True)
         except OSError as error:
-            log.warning(NOT_SHARED, error)
+            log.warning(SHARING_FAILED_WARNING, error)
 
     def fetch(self, generation: int) -> None:
         """Get the bundles that this host lacks, soon."""
-        self._wanted_in = generation
+        self._fetch_generation = generation
         self.publish()
 
     def publish(self) -> None:
         """Offer the bundles that the workers have made, soon."""
         self._wake.set()
-        if self._starts.acquire(blocking=False):
+        if self._start_once.acquire(blocking=False):
             threading.Thread(target=self._run, name="lmres-compiled", daemon=True).start()
 
     def close(self) -> None:
         self._closing.set()
         self._wake.set()
         self._store.close()
-        shutil.rmtree(self._made.parent, ignore_errors=True)
+        shutil.rmtree(self._outgoing_dir.parent, ignore_errors=True)
 
     def _run(self) -> None:
         while self._wake.wait() and not self._closing.is_set():
             self._wake.clear()
             try:
-                for path in sorted(self._made.glob(f"*{BUNDLE_SUFFIX}")):
+                for path in sorted(self._outgoing_dir.glob(f"*{BUNDLE_SUFFIX}")):
                     self._publish(path)
-                if self._wanted_in:
+                if self._fetch_generation:
                     self._fetch()
-                    self._wanted_in = 0
+                    self._fetch_generation = 0
             except StoreUnavailable:
                 self._wake.set()
             except (StoreError, OSError, ValueError, zlib.error, msgspec.MsgspecError) as error:
                 if not self._closing.is_set():
-                    log.warning(NOT_SHARED, error)
+                    log.warning(SHARING_FAILED_WARNING, error)
                 return
-            self._closing.wait(PAUSE_S)
+            self._closing.wait(SYNC_INTERVAL_S)
 
     def _get(self, key: str) -> StoreEntry | None:
-        (entries,) = self._store.transact(Txn(success=(Get(key=key),)), timeout_ms=REQUEST_MS).reads
+        (entries,) = self._store.transact(Txn(success=(Get(key=key),)), timeout_ms=REQUEST_TIMEOUT_MS).reads
         return entries[0] if entries else None
 
-    def _index(self) -> tuple[dict[str, _Entry], int]:
+    def _read_index(self) -> tuple[dict[str, _IndexEntry], int]:
         """Return the bundles by name, and the revision of that list."""
         entry = self._get(f"{self._prefix}index")
         if entry is None:
             return {}, 0
-        return msgspec.json.decode(entry.value, type=dict[str, _Entry]), entry.mod_revision
+        return msgspec.json.decode(entry.value, type=dict[str, _IndexEntry]), entry.mod_revision
 
     def _put(self, name: str, value: str, *compares: Compare) -> bool:
         """Write a key, unless the run has ended and its keys are gone."""
-        config = self._get(self._context.agent.keys.of(RunConfig))
+        config = self._get(self._context.agent.keys.key(RunConfig))
         if config is None:
             return False
         compares = (*compares, Compare(key=config.key, mod_revision=config.mod_revision))
         txn = Txn(compares=compares, success=(Put(key=self._prefix + name, value=value),))
-        return self._store.transact(txn, timeout_ms=REQUEST_MS).succeeded
+        return self._store.transact(txn, timeout_ms=REQUEST_TIMEOUT_MS).succeeded
 
     def _publish(self, path: Path) -> None:
         name = path.stem
         node_id = self._context.me.node_id
-        index, revision = self._index()
+        index, revision = self._read_index()
         may_write = name not in index or index[name].writer == node_id  # an answer may have been lost
-        if name not in self._shared and may_write:
+        if name not in self._synced_bundles and may_write:
             encoded = base64.b64encode(zlib.compress(path.read_bytes(), level=1)).decode()
-            index[name] = _Entry(node_id, len(encoded))
+            index[name] = _IndexEntry(node_id, len(encoded))
             if len(index) > MAX_BUNDLES or sum(entry.chars for entry in index.values()) > MAX_CHARS:
                 log.warning(
                     "the store has no room for another %d KiB of compiler cache; training continues, but a standby "
@@ -132,31 +134,31 @@ class CompilerCaches:
                 self._wake.set()
                 return
 
-        self._shared.add(name)
+        self._synced_bundles.add(name)
         path.unlink()
 
-    def _upload(self, name: str, encoded: str, index: dict[str, _Entry], revision: int) -> bool:
+    def _upload(self, name: str, encoded: str, index: dict[str, _IndexEntry], revision: int) -> bool:
         """Write the index if it is still at ``revision``, then the bundle's chunks. Return whether all succeeded."""
         unchanged = Compare(key=f"{self._prefix}index", mod_revision=revision)
         if not self._put("index", msgspec.json.encode(index).decode(), unchanged):
             return False
-        for offset in range(0, len(encoded), PIECE_CHARS):
-            if not self._put(f"{name}/{offset}", encoded[offset : offset + PIECE_CHARS]):
+        for offset in range(0, len(encoded), CHUNK_CHARS):
+            if not self._put(f"{name}/{offset}", encoded[offset : offset + CHUNK_CHARS]):
                 return False
         return True
 
     def _fetch(self) -> None:
-        index, _ = self._index()
+        index, _ = self._read_index()
         for name, entry in index.items():
-            if name in self._shared or not name.isalnum():
+            if name in self._synced_bundles or not name.isalnum():
                 continue
-            keys = [f"{self._prefix}{name}/{offset}" for offset in range(0, entry.chars, PIECE_CHARS)]
+            keys = [f"{self._prefix}{name}/{offset}" for offset in range(0, entry.chars, CHUNK_CHARS)]
             if not keys or self._get(keys[-1]) is None:  # not yet written
                 continue
 
             encoded = "".join(chunk.value for chunk in map(self._get, keys) if chunk is not None)
-            temp_path = self._received / name
+            temp_path = self._incoming_dir / name
             size = temp_path.write_bytes(zlib.decompress(base64.b64decode(encoded, validate=True)))
             temp_path.replace(temp_path.with_suffix(BUNDLE_SUFFIX))
-            self._shared.add(name)
-            self._context.events.emit("compiled_received", self._wanted_in, from_node=entry.writer, bytes=size)
+            self._synced_bundles.add(name)
+            self._context.events.emit("compiled_received", self._fetch_generation, from_node=entry.writer, bytes=size)

@@ -21,7 +21,7 @@ from pathlib import Path
 
 from lmres.errors import ConfigError, StoreDenied, StoreLost, StoreProtocolError, StoreUnavailable
 from lmres.rendezvous.options import AgentOptions
-from lmres.rendezvous.protocol.records import Keys, RunConfig
+from lmres.rendezvous.protocol.records import RunConfig, RunKeys
 from lmres.store.api import Get, StoreClient, Txn
 from lmres.store.etcd.client import EtcdStore
 from lmres.store.etcd.embedded.supervisor import MemberSupervisor
@@ -32,8 +32,8 @@ from lmres.system.addresses import (
     advertised_address,
     current_addresses,
     is_local_endpoint,
+    is_loopback_host,
     local_addresses,
-    means_loopback,
     resolve,
 )
 from lmres.system.auth import Secret, read_secret
@@ -41,14 +41,14 @@ from lmres.system.container import store_ends_with_agent
 
 log = logging.getLogger("lmres")
 
-FIRST_TRY_MS = 5_000
+PROBE_TIMEOUT_MS = 5_000
 FIRST_RETRY_S = 0.05
-RETRY_MAX_S = 0.5
-SAY_AFTER_S = 10.0
+MAX_RETRY_S = 0.5
+LOG_AFTER_S = 10.0
 """So long a wait for the store is not logged, because its host may start a moment later."""
-OCCUPIED_S = 20.0
+PORT_IN_USE_TIMEOUT_S = 20.0
 """Under ``lmres run``, a local port on which no store answers for this long belongs to another program."""
-NO_MEMBER = (
+ETCD_QUORUM_HINT = (
     ". A majority of these etcd members must be running: start an agent on each of their hosts (the agent starts the "
     "member), or point --rdzv-endpoint at a running etcd cluster"
 )
@@ -59,7 +59,7 @@ class StoreConnection:
     """An agent's connection to the store.
 
     ``server``: the store process, if this agent started it. ``supervisor``: replaces lost members of etcd.
-    ``address``: this host's address for its peers. ``secret``: that of the run. ``ends_store``: that store process is
+    ``address``: this host's address for its peers. ``secret``: that of the run. ``store_exits_with_agent``: that store process is
     killed when this agent ends.
     """
 
@@ -70,7 +70,7 @@ class StoreConnection:
     secret: Secret | None = None
     server: subprocess.Popen[bytes] | None = None
     supervisor: MemberSupervisor | None = None
-    ends_store: bool = False
+    store_exits_with_agent: bool = False
 
 
 def new_incarnation() -> str:
@@ -98,15 +98,15 @@ def connect(
             read_timeout_s=options.read_timeout_s,
             secret=secret,
             state_dir=state_dir,
-            silent_s=10 + 2 * (heartbeat_timeout_s or 5.0),
+            idle_timeout_s=10 + 2 * (heartbeat_timeout_s or 5.0),
             has_heartbeats=heartbeat_timeout_s is not None,
         )
-        prepare = supervisor.look
+        prepare = supervisor.poll
 
-    _first_answer(store, options, options.timeout_s, prepare=prepare, hint=lambda: NO_MEMBER)
+    _wait_for_store(store, options, options.timeout_s, prepare=prepare, hint=lambda: ETCD_QUORUM_HINT)
     if secret is None:
         _check_unsigned(store, options.run_key)
-    address = _own_address(options, store.local_address() or "")
+    address = _address_for_peers(options, store.local_address() or "")
     if supervisor is not None:
         supervisor.start(address)
     return StoreConnection(store, address, client_id, secret, supervisor=supervisor)
@@ -126,10 +126,10 @@ def _connect_tcp(options: AgentOptions, client_id: str, state_dir: Path, secret:
         nonlocal server
         store.addresses = current_addresses(options.host) or store.addresses
         if server is None and is_local_endpoint(store.addresses, override=options.is_host):
-            listener = bind_endpoint(store.addresses, options.port, is_public=not means_loopback(options.host))
+            listener = bind_endpoint(store.addresses, options.port, is_public=not is_loopback_host(options.host))
             if listener is not None:  # else another process has the port
                 server = start_server(listener, log_path=state_dir / "store.log", secret_file=options.store.secret_file)
-            elif options.launch_group is not None and time.monotonic() - resolved_s > OCCUPIED_S:
+            elif options.launch_group is not None and time.monotonic() - resolved_s > PORT_IN_USE_TIMEOUT_S:
                 raise ConfigError(
                     f"the address {options.endpoint} is already in use by another program. Stop that program, or "
                     "choose another port with --master-port or --rdzv-endpoint"
@@ -146,31 +146,33 @@ def _connect_tcp(options: AgentOptions, client_id: str, state_dir: Path, secret:
         )
 
     remaining_s = options.timeout_s - (time.monotonic() - start_s)
-    _first_answer(store, options, max(1.0, remaining_s), prepare=prepare, hint=hint)
+    _wait_for_store(store, options, max(1.0, remaining_s), prepare=prepare, hint=hint)
 
-    address = _own_address(options, store.local_address() or store.addresses[0])
+    address = _address_for_peers(options, store.local_address() or store.addresses[0])
     ends_store = server is not None and store_ends_with_agent()
     if ends_store:
         log.debug("the store exits with this agent: if this agent is preempted, the run saves its state and stops")
-    return StoreConnection(store, address, client_id, secret, server=server, ends_store=ends_store)
+    return StoreConnection(store, address, client_id, secret, server=server, store_exits_with_agent=ends_store)
 
 
-def _own_address(options: AgentOptions, connected: str) -> str:
-    return advertised_address(local_addr=options.local_addr, endpoint_host=options.host, connected_address=connected)
+def _address_for_peers(options: AgentOptions, connected_address: str) -> str:
+    return advertised_address(
+        local_addr=options.local_addr, endpoint_host=options.host, connected_address=connected_address
+    )
 
 
 def _check_unsigned(store: StoreClient, run: str) -> None:
     """Raise ConfigError if the other agents of the run have a secret. They would ignore this one, and it them."""
-    txn = Txn(success=(Get(key=Keys(run=run).of(RunConfig)),))
+    txn = Txn(success=(Get(key=RunKeys(run=run).key(RunConfig)),))
     try:
-        (entries,) = store.transact(txn, timeout_ms=FIRST_TRY_MS).reads
+        (entries,) = store.transact(txn, timeout_ms=PROBE_TIMEOUT_MS).reads
     except StoreUnavailable:
         return  # the next request deals with that
     if entries and is_signed(entries[0].value):
         raise ConfigError("secret_file: missing; the other agents of this run have one. Give every agent the same file")
 
 
-def _first_answer(
+def _wait_for_store(
     store: StoreClient,
     options: AgentOptions,
     timeout_s: float,
@@ -181,14 +183,14 @@ def _first_answer(
     """Wait until the store answers, at most ``timeout_s``. ``prepare`` is called before each attempt. ``hint``: what
     may be wrong if it does not answer."""
     deadline_s = time.monotonic() + timeout_s
-    log_at_s = time.monotonic() + min(SAY_AFTER_S, timeout_s / 3)
+    log_at_s = time.monotonic() + min(LOG_AFTER_S, timeout_s / 3)
     backoff_s = FIRST_RETRY_S
     while True:
         try:
             if prepare is not None:
                 prepare()
             remaining_ms = round((deadline_s - time.monotonic()) * 1000)
-            store.connect_probe(timeout_ms=min(FIRST_TRY_MS, max(100, remaining_ms)))
+            store.connect_probe(timeout_ms=min(PROBE_TIMEOUT_MS, max(100, remaining_ms)))
             return
         except (StoreProtocolError, StoreDenied) as error:
             raise ConfigError(f"--rdzv-endpoint={options.endpoint}: {error}") from error
@@ -201,4 +203,4 @@ def _first_answer(
                 log_at_s = math.inf
                 log.info("waiting for the store at %s, for up to %.0f s (%s)", options.endpoint, timeout_s, error)
         time.sleep(random.uniform(0, backoff_s))
-        backoff_s = min(2 * backoff_s, RETRY_MAX_S)
+        backoff_s = min(2 * backoff_s, MAX_RETRY_S)

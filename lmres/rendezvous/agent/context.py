@@ -10,12 +10,12 @@ from typing import Protocol
 from lmres.policy.schema import Policy
 from lmres.rendezvous.agent.event_log import EventLog
 from lmres.rendezvous.protocol.agent import Agent
+from lmres.rendezvous.protocol.control_cycle import CycleInputs, CycleOutcome
 from lmres.rendezvous.protocol.plan import Cause, Plan
 from lmres.rendezvous.protocol.records import Member
-from lmres.rendezvous.protocol.rounds import Inputs, Outcome
 from lmres.rendezvous.workers.guardian import Guardian
-from lmres.scout.failures import Recorded
-from lmres.system.listen import ANY, Ports
+from lmres.scout.failures import RecordedFailureClass
+from lmres.system.listen import ANY_PORT, PortRange
 
 
 class MetricsSink(Protocol):
@@ -23,7 +23,7 @@ class MetricsSink(Protocol):
 
     def add_event(self, event: Mapping[str, object]) -> None: ...
 
-    def add_round(self, outcome: Outcome, inputs: Inputs, slot: int | None) -> None: ...
+    def add_cycle(self, outcome: CycleOutcome, inputs: CycleInputs, slot: int | None) -> None: ...
 
     def close(self) -> None: ...
 
@@ -37,13 +37,13 @@ class Notifier(Protocol):
     def add_wait(self, reason: str, generation: int, token: str) -> None:
         """After each round: why training has stopped until a node joins, or ""."""
 
-    def add_agents(self, usable: Collection[str], places: int, token: str) -> None:
+    def add_agents(self, usable: Collection[str], num_slots: int, token: str) -> None:
         """The incarnations of the agents that may train, and how many are needed. Empty while the run may be ending."""
 
     def set_peers(self, agents: Mapping[str, tuple[str, int]]) -> None:
         """Name the living agents, each with an address at which it accepts connections."""
 
-    def settle(self) -> None:
+    def wait_for_claims(self) -> None:
         """Wait until it is known which agent posts the messages so far, for a limited time. Call it before leaving
         the run, whose last agent deletes the records."""
 
@@ -74,23 +74,23 @@ class AgentContext:
 
     run_id: str
     policy: Policy
-    attach: bool
+    attaches_to_workers: bool
     agent: Agent
     events: EventLog
     guardian: Guardian
     state_dir: Path
     local_world_size: int
-    poke: Callable[[], None]
+    wake: Callable[[], None]
     secret_file: str | None = None
-    ports: Ports = ANY
-    is_of_prefix: bool = False
+    ports: PortRange = ANY_PORT
+    is_from_lmres_run: bool = False
     """As in ``RunConfig``."""
     check_identity: bool = False
-    began_s: float = field(default_factory=time.time)
+    start_time_s: float = field(default_factory=time.time)
     """When this agent began, in Unix seconds."""
 
     @property
-    def is_replica(self) -> bool:
+    def is_quorum_mode(self) -> bool:
         return self.policy.mode == "quorum"
 
     def first_rank(self, plan: Plan) -> int:
@@ -101,7 +101,7 @@ class AgentContext:
 
     def world_nodes(self, plan: Plan) -> int:
         """Return the number of nodes that the program of this plan sees."""
-        sees_all_replicas = self.is_replica and self.policy.quorum.world == "fixed"
+        sees_all_replicas = self.is_quorum_mode and self.policy.quorum.world == "fixed"
         if sees_all_replicas:
             return self.agent.settings.config.min_nodes
         return len(plan.active)
@@ -117,7 +117,7 @@ class AgentContext:
         """This agent's registration. Its incarnation changes when it registers again."""
         return self.agent.me
 
-    def cause(self, failure_class: Recorded, detail: str) -> Cause:
+    def make_cause(self, failure_class: RecordedFailureClass, detail: str) -> Cause:
         """Return the cause of a fault of this node."""
         me = self.me
         return Cause(
@@ -130,8 +130,8 @@ def now_ms() -> int:
     return time.monotonic_ns() // 1_000_000
 
 
-def of_rank(generation: int, rank: int) -> dict[str, tuple[int, int]]:
-    """Return the ``extra`` of a log line that each rank may cause, for ``log_output.OneRankForAll``."""
+def rank_log_extra(generation: int, rank: int) -> dict[str, tuple[int, int]]:
+    """Return the ``extra`` of a log line that each rank may cause, for ``log_output.RankDedupFilter``."""
     return {"worker": (generation, rank)}
 
 

@@ -24,7 +24,7 @@ from pathlib import Path
 
 from lmres.errors import LmresError, StoreError, StoreLost
 from lmres.gemini import vault_events
-from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.inventory import SnapshotKey
 from lmres.link.environment import CHECKPOINT_VARIABLE, WATCH_VARIABLE
 from lmres.link.messages import LinkMessage, Losses
 from lmres.policy.schema import Policy
@@ -32,7 +32,7 @@ from lmres.rendezvous import torch_agent
 from lmres.rendezvous.agent.connect import StoreConnection, new_incarnation
 from lmres.rendezvous.agent.context import AgentContext, now_ms, start_thread
 from lmres.rendezvous.agent.detectors.detectors import Detectors
-from lmres.rendezvous.agent.driver import LEAVE_S, Driver, LeaseFence, StoreWatch
+from lmres.rendezvous.agent.driver import LEAVE_TIMEOUT_S, CycleDriver, LeaseFence, StoreWatch
 from lmres.rendezvous.agent.event_log import EventLog
 from lmres.rendezvous.agent.lifecycle import AgentState, Lifecycle
 from lmres.rendezvous.agent.master_port import MasterPort
@@ -43,26 +43,26 @@ from lmres.rendezvous.agent.reporting.reporter import AgentReporter
 from lmres.rendezvous.agent.vault_controller import VaultController, worker_settings
 from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.options import AgentOptions
-from lmres.rendezvous.protocol import rounds
+from lmres.rendezvous.protocol import control_cycle
 from lmres.rendezvous.protocol.agent import Agent
-from lmres.rendezvous.protocol.leases import extended, with_losses
+from lmres.rendezvous.protocol.control_cycle import AgentExit, CycleInputs, CycleOutcome, FreezeVault
+from lmres.rendezvous.protocol.leases import with_losses, with_progress_point
 from lmres.rendezvous.protocol.plan import ExceptionInfo, Plan
 from lmres.rendezvous.protocol.planner import signals
-from lmres.rendezvous.protocol.planner.preemption import LAST_TO_END_MS, WRITE_SHARE
-from lmres.rendezvous.protocol.planner.resume import Checkpointing, doubts_of
-from lmres.rendezvous.protocol.records import Delivery, Evidence, Lease, LossCurve, Point
-from lmres.rendezvous.protocol.rounds import End, Freeze, Inputs, Outcome
-from lmres.rendezvous.protocol.vault_orders import VaultPlan, vault_plan_of
+from lmres.rendezvous.protocol.planner.preemption import STORE_HOST_LINGER_MS, WRITE_SHARE
+from lmres.rendezvous.protocol.planner.resume import Checkpointing, next_suspect_ranges
+from lmres.rendezvous.protocol.records import Evidence, Lease, LossCurve, ProgressPoint, SignalDelivery
+from lmres.rendezvous.protocol.vault_commands import VaultPlan, build_vault_plan
 from lmres.rendezvous.torch_agent import WorkerSpec
 from lmres.rendezvous.workers.guardian import Guardian
 from lmres.rendezvous.workers.process import WorkerProcess
-from lmres.system.addresses import means_loopback
+from lmres.system.addresses import is_loopback_host
 
 log = logging.getLogger("lmres")
 
-ETCD_REQUEST_MS = 500
-CLOSE_S = 8.0
-POLL_S = 2.0
+ETCD_REQUEST_TIMEOUT_MS = 500
+CLOSE_TIMEOUT_S = 8.0
+POLL_TIMEOUT_S = 2.0
 """How long torch's poll waits while it has nothing to act on."""
 AT_EXIT = "exit"
 """In place of torch's state, if the interpreter exits before torch has ended the agent."""
@@ -75,27 +75,29 @@ class ControlLoop:
         self,
         options: AgentOptions,
         policy: Policy | None,
-        life: Lifecycle,
+        lifecycle: Lifecycle,
         connection: StoreConnection,
         *,
         node_id: str,
         state_dir: Path,
         events: EventLog,
-        torchs: WorkerSpec,
+        worker_spec: WorkerSpec,
     ) -> None:
         """Create the parts; ``start`` starts them. ``policy``: None if the user gave none, so that nothing is attached
         inside the workers. ``torchs``: what torch will start."""
         self._options = options
-        self._life = life
+        self._lifecycle = lifecycle
         self._connection = connection
-        effective_policy = options.applied_to(policy)
+        effective_policy = options.effective_policy(policy)
         token = uuid.uuid4().hex
         address = connection.address
         self._peers = PeerMonitor(
-            run=options.run_key, address=address, poke=life.poke, secret=connection.secret, ports=options.ports
+            run=options.run_key, address=address, wake=lifecycle.wake, secret=connection.secret, ports=options.ports
         )
-        me = make_member(options, connection, node_id=node_id, state_dir=state_dir, pulse_port=self._peers.port)
-        settings = make_settings(options, policy, torchs, me=me, ends_store=connection.ends_store)
+        me = make_member(options, connection, node_id=node_id, state_dir=state_dir, peer_port=self._peers.port)
+        settings = make_settings(
+            options, policy, worker_spec, me=me, store_exits_with_agent=connection.store_exits_with_agent
+        )
         agent = Agent(settings=settings, new_incarnation=new_incarnation, process_is_dead=process_is_dead)
 
         # No other agent replaces the only node of a run, so its workers may train on while its agent is starved.
@@ -104,118 +106,118 @@ class ControlLoop:
         context = AgentContext(
             run_id=options.run_id,
             policy=effective_policy,
-            attach=policy is not None,
+            attaches_to_workers=policy is not None,
             agent=agent,
             events=events,
             guardian=Guardian(token=token, timeout_s=guardian_timeout_s),
             state_dir=state_dir,
-            local_world_size=torchs.local_world_size,
-            poke=life.poke,
+            local_world_size=worker_spec.local_world_size,
+            wake=lifecycle.wake,
             secret_file=options.store.secret_file,
             ports=options.ports,
-            is_of_prefix=options.restarts_without_state is not None,
+            is_from_lmres_run=options.restarts_without_state is not None,
             check_identity=options.check_identity,
         )
         self.context = context
 
-        self._watch = StoreWatch(
-            connection.store.clone(), agent, wake=life.poke, retry_s=effective_policy.heartbeat.interval_s
+        self._store_watch = StoreWatch(
+            connection.store.clone(), agent, wake=lifecycle.wake, retry_s=effective_policy.heartbeat.interval_s
         )
         self._reporter = AgentReporter(context)
-        is_trusted = connection.secret is not None or all(means_loopback(host) for host, _ in options.store.endpoints)
+        is_trusted = connection.secret is not None or all(is_loopback_host(host) for host, _ in options.store.endpoints)
         trusted_store = connection.store if is_trusted else None
-        self._readiness = Readiness(context, token=token, launch=torchs.launch, store=trusted_store)
+        self._readiness = Readiness(context, token=token, launch=worker_spec.launch, store=trusted_store)
         self.workers = WorkerGroup(
             context,
             token=token,
-            forks=self._readiness.forks,
-            on_note=self._on_worker_note,
+            fork_server=self._readiness.fork_server,
+            on_message=self._on_worker_message,
             on_error=self.fail,
             on_out_of_memory=self._on_out_of_memory,
-            own_processes=self._own_processes,
+            lmres_pids=self._lmres_pids,
         )
         self._vault: VaultController | None = None
-        if Checkpointing.of(policy).enabled:
+        if Checkpointing.from_policy(policy).enabled:
             self._vault = VaultController(
                 context,
                 on_event=self._on_vault_event,
-                why_killed=self.workers.faults.why_killed,
-                step=lambda: self.workers.step,
+                check_oom_kill=self.workers.faults.check_oom_kill,
+                get_step=lambda: self.workers.step,
             )
         self._detectors = Detectors(context, self.workers)
-        self._port = MasterPort(options.ports)
+        self._master_port = MasterPort(options.ports)
 
         self._restarts_left: int | None = None
-        self._trail: tuple[Point, ...] = ()
+        self._progress_history: tuple[ProgressPoint, ...] = ()
         self._losses: LossCurve | None = None  # the thread of the monitor replaces it
-        self._changed = threading.Condition()
-        self.outcome: Outcome | None = None
+        self._outcome_changed = threading.Condition()
+        self.outcome: CycleOutcome | None = None
         """That of the last round. The control thread writes it."""
         self._vault_plan: VaultPlan | None = None  # of the outcome's plan
-        self._control = threading.Thread()
-        self._is_unguarded = threading.Event()
-        self._has_verdict = threading.Event()
+        self._control_thread = threading.Thread()
+        self._guardian_closed = threading.Event()
+        self._action_needed = threading.Event()
 
-    def _own_processes(self) -> dict[str, int | None]:
-        fork_server = self._readiness.forks
+    def _lmres_pids(self) -> dict[str, int | None]:
+        fork_server = self._readiness.fork_server
         return {
             "vault": self._vault.pid if self._vault is not None else None,
             "agent": os.getpid(),
             "warm workers": fork_server.pid if fork_server is not None else None,
         }
 
-    def start(self, on_round: Callable[[Outcome, Inputs], None]) -> None:
+    def start(self, on_cycle: Callable[[CycleOutcome, CycleInputs], None]) -> None:
         """Start the parts and the threads. ``on_round`` is called in the control thread, after each round."""
         for component in (self._vault, self.context.guardian, self._readiness, self.workers, self._peers):
             if component is not None:
                 component.start()
-        self._life.enter(AgentState.RUNNING)
-        start_thread("lmres-pulse", self._pulse, self.fail)
+        self._lifecycle.enter(AgentState.RUNNING)
+        start_thread("lmres-pulse", self._send_guardian_heartbeats, self.fail)
         self._detectors.start()  # after the pulse: it takes time, in which the guardian must not see a frozen process
-        self._control = start_thread("lmres-control", lambda: self._run(on_round), self.fail)
-        start_thread("lmres-watch", self._watch.run, self.fail)
+        self._control_thread = start_thread("lmres-control", lambda: self._run(on_cycle), self.fail)
+        start_thread("lmres-watch", self._store_watch.run, self.fail)
 
     def _on_out_of_memory(self) -> None:
         if self._vault is not None:
-            self._vault.squeeze()
+            self._vault.reduce_memory_limit()
 
-    def _on_worker_note(self, worker: WorkerProcess, message: LinkMessage) -> None:
-        self._readiness.worker_note(message, is_wrapped=self.workers.is_wrapped)
-        self._reporter.worker_note(worker, message)
+    def _on_worker_message(self, worker: WorkerProcess, message: LinkMessage) -> None:
+        self._readiness.on_worker_message(message, is_wrapped=self.workers.is_wrapped)
+        self._reporter.on_worker_message(worker, message)
         if isinstance(message, Losses):
-            self._losses = with_losses(self._losses, worker.place.generation, message)
+            self._losses = with_losses(self._losses, worker.identity.generation, message)
 
     def _on_vault_event(self, event: vault_events.VaultEvent) -> None:
         """Handle an event of the vault, in the vault's thread."""
-        self._reporter.vault_event(event)
+        self._reporter.on_vault_event(event)
         match event:
             case vault_events.CorruptionFound():
                 self._detectors.report_corruption(event)
             case vault_events.ForcedSnapshotSafe():
-                self.workers.faults.note_safe(event.step)
+                self.workers.faults.record_safe_step(event.step)
 
     # -- torch's main thread ------------------------------------------------------------------------------------------
 
     @contextlib.contextmanager
-    def ready(self, restarts_left: int | None) -> Iterator[Callable[[float], object]]:
+    def waiting_for_group(self, restarts_left: int | None) -> Iterator[Callable[[float], object]]:
         """Report that this node is ready for a new group. Yields a function that waits for the next round, at most for
         the given seconds. Inside the block, ``outcome`` changes only during that wait."""
-        with self._changed:
+        with self._outcome_changed:
             self._restarts_left = restarts_left
-            self._port.reserve(self.context.agent.me.address)
-            self._life.enter(AgentState.WAITING)
-            self._life.poke()
-            yield self._changed.wait
+            self._master_port.reserve(self.context.agent.me.address)
+            self._lifecycle.enter(AgentState.WAITING)
+            self._lifecycle.wake()
+            yield self._outcome_changed.wait
 
-    def begin(self, plan: Plan, slot: int, env: dict[str, str]) -> None:
+    def begin_generation(self, plan: Plan, slot: int, env: dict[str, str]) -> None:
         """Prepare all parts for the workers of this plan. They get ``env``, and the parts' variables."""
         hands_off = plan.fallback.hands_off
         if self._vault is not None:
             assert self._vault_plan is not None
-            self._vault.begin(self._vault_plan)
+            self._vault.begin_generation(self._vault_plan)
             if plan.recovery_step or not hands_off:
                 env[CHECKPOINT_VARIABLE] = worker_settings(self.context, plan).encode()
-        if self._detectors.is_on and not hands_off:
+        if self._detectors.is_enabled and not hands_off:
             env[WATCH_VARIABLE] = "1"
         if hands_off and not plan.recovery_step:  # otherwise the workers report it when they have restored their state
             reason = plan.fallback.reason or "protection may have caused the recent failures"
@@ -223,33 +225,35 @@ class ControlLoop:
                 "protection_off", plan.generation, adapter="all", parts=["checkpoint"], reason=reason
             )
 
-        self._reporter.recoveries.formed(plan.generation)
+        self._reporter.recoveries.on_group_formed(plan.generation)
         restored = None
         if plan.recovery_step:
-            restored = Key(plan.recovery_step, plan.recovery_origin)
-        self.workers.faults.expect_step_after(self._error_of_added_restart(plan))
-        self.workers.begin(plan.generation, self.context.local_world_size, env, restored=restored, origin=plan.origin)
-        self._detectors.begin(plan, slot)
-        self._life.enter(AgentState.RUNNING)
+            restored = SnapshotKey(plan.recovery_step, plan.recovery_origin)
+        self.workers.faults.expect_step_after(self._unresolved_error(plan))
+        self.workers.begin_generation(
+            plan.generation, self.context.local_world_size, env, restored=restored, origin=plan.origin
+        )
+        self._detectors.begin_generation(plan, slot)
+        self._lifecycle.enter(AgentState.RUNNING)
 
-    def _error_of_added_restart(self, plan: Plan) -> ExceptionInfo | None:
+    def _unresolved_error(self, plan: Plan) -> ExceptionInfo | None:
         """Return the program's exception if this plan restarts after one, although the command allows no restart."""
         config = self.context.agent.view.config
-        if config is None or config.restarts_without_state != 0 or self.context.is_replica:
+        if config is None or config.restarts_without_state != 0 or self.context.is_quorum_mode:
             return None
         cause = plan.cause
         if cause is None or cause.failure_class != "user_exception" or cause.in_set_up:
             return None
         return cause.exception
 
-    def await_verdict(self) -> None:
+    def wait_for_action(self) -> None:
         """Wait until the workers or this agent end. Until then torch sees no exit code, so its polls are of no use."""
         if self.workers.current:  # else torch runs functions, and watches them itself
-            self._has_verdict.wait(POLL_S)
+            self._action_needed.wait(POLL_TIMEOUT_S)
 
-    def ending(self) -> End | None:
+    def pending_exit(self) -> AgentExit | None:
         """Return how this agent must end, because of an error or by the plan; None while it continues."""
-        error_exit = self._life.end_by_error()
+        error_exit = self._lifecycle.exit_for_error()
         if error_exit is not None:
             return error_exit
         if self.outcome is None:
@@ -258,13 +262,13 @@ class ControlLoop:
 
     def close(self, torch_state: str) -> None:
         """Leave the run and end all parts. Takes a limited time, never raises."""
-        run_each(
+        run_cleanup_steps(
             self._stop_etcd_supervisor,
-            lambda: self._finish_unwatched(torch_state),
-            lambda: self._life.close(torch_state, is_run_over=self._is_run_over()),
+            lambda: self._finish_unmanaged_workers(torch_state),
+            lambda: self._lifecycle.close(torch_state, is_run_over=self._is_run_over()),
             self.workers.stop,
             self._join_control_thread,
-            lambda: self.workers.join_stop(self.context.policy.workers.stop_grace_s + CLOSE_S),
+            lambda: self.workers.join_stop(self.context.policy.workers.stop_grace_s + CLOSE_TIMEOUT_S),
             lambda: self._report_left(torch_state),
             self.workers.close,
             self._readiness.close,
@@ -272,11 +276,11 @@ class ControlLoop:
             self._peers.close,
             self._close_vault,
             self.context.guardian.close,
-            self._is_unguarded.set,  # not earlier, or the guardian would kill workers that still have time to save
-            self._watch.stop,
+            self._guardian_closed.set,  # not earlier, or the guardian would kill workers that still have time to save
+            self._store_watch.stop,
             lambda: self._connection.store.bye(timeout_ms=1_000),  # its process ends when the last agent has done so
             self._connection.store.close,
-            self._port.free,
+            self._master_port.release,
             self._reap_server,
         )
 
@@ -285,31 +289,33 @@ class ControlLoop:
             self._connection.supervisor.stop()
 
     def _join_control_thread(self) -> None:
-        if self._control.is_alive():
-            self._control.join(LEAVE_S + 2.0)
+        if self._control_thread.is_alive():
+            self._control_thread.join(LEAVE_TIMEOUT_S + 2.0)
 
     def _is_run_over(self) -> bool:
         return self.outcome is not None and self.outcome.end is not None and self.outcome.end.run_over
 
     def _close_vault(self) -> None:
         if self._vault is not None:
-            grace_expired = self._life.notice is not None and self._life.notice.is_over(now_ms())
-            self._vault.close(hurry=grace_expired)
+            grace_expired = (
+                self._lifecycle.preemption_notice is not None and self._lifecycle.preemption_notice.is_expired(now_ms())
+            )
+            self._vault.close(urgent=grace_expired)
 
     def _report_left(self, torch_state: str) -> None:
         agent = self.context.agent
-        leave = self._life.leave
+        leave = self._lifecycle.leave_request
         reason = leave.reason if leave is not None else ""
         self.context.events.emit("agent_left", agent.view.generation, address=agent.me.address, reason=reason)
         if torch_state == AT_EXIT:
             torch_agent.ignore_signals()  # a second signal would interrupt the interpreter while it exits
 
-    def _finish_unwatched(self, torch_state: str) -> None:
+    def _finish_unmanaged_workers(self, torch_state: str) -> None:
         """Report the success of workers that lmres did not start, and wait for the success of the other nodes."""
-        if torch_state == "succeeded" and not self.workers.current and self.ending() is None:
-            self.workers.note_success()
-            with self._changed:
-                self._changed.wait_for(self.ending, self._options.join_timeout_s)
+        if torch_state == "succeeded" and not self.workers.current and self.pending_exit() is None:
+            self.workers.record_success()
+            with self._outcome_changed:
+                self._outcome_changed.wait_for(self.pending_exit, self._options.join_timeout_s)
 
     def _reap_server(self) -> None:
         """Wait a moment for the store process, which ends by itself when the last agent has left.
@@ -317,49 +323,49 @@ class ControlLoop:
         If it ends with this agent, wait longer: an agent that has not read how the run ended would ask for a new job.
         """
         wait_ms = 1_000
-        notice = self._life.notice
-        if self._connection.ends_store and self._is_run_over():
+        notice = self._lifecycle.preemption_notice
+        if self._connection.store_exits_with_agent and self._is_run_over():
             if notice is None:
-                wait_ms = LAST_TO_END_MS
+                wait_ms = STORE_HOST_LINGER_MS
             else:
-                wait_ms = min(LAST_TO_END_MS, notice.end_ms - now_ms())
+                wait_ms = min(STORE_HOST_LINGER_MS, notice.deadline_ms - now_ms())
         if self._connection.server is not None:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 self._connection.server.wait(max(0, wait_ms) / 1000)
 
     # -- control thread -----------------------------------------------------------------------------------------------
 
-    def _run(self, on_round: Callable[[Outcome, Inputs], None]) -> None:
+    def _run(self, on_cycle: Callable[[CycleOutcome, CycleInputs], None]) -> None:
         store = self._connection.store
         heartbeat = self.context.policy.heartbeat
         fence = LeaseFence(
             timeout_s=heartbeat.timeout_s,
             is_cut_off=lambda timeout_ms: store.is_cut_off(timeout_ms=timeout_ms),
-            on_end=self._stand_down,
+            on_fence=self._fence_workers,
         )
-        driver = Driver(
+        driver = CycleDriver(
             agent=self.context.agent,
             store=store,
-            inputs=self._inputs,
-            sleep=self._life.sleep,
+            get_inputs=self._collect_inputs,
+            sleep=self._lifecycle.sleep,
             endpoint=self._options.endpoint,
             read_timeout_s=self._options.read_timeout_s,
             heartbeat_interval_s=heartbeat.interval_s,
             heartbeat_timeout_s=heartbeat.timeout_s,
-            on_no_time=self._rescue,
-            first_request_ms=ETCD_REQUEST_MS if self._options.store.type == "etcd" else None,
-            lease=None if self.context.is_replica else fence,  # a replica that is cut off can not change the epoch
+            on_preempted_outage=self._rescue_snapshots,
+            first_request_ms=ETCD_REQUEST_TIMEOUT_MS if self._options.store.type == "etcd" else None,
+            fence=None if self.context.is_quorum_mode else fence,  # a replica that is cut off can not change the epoch
         )
 
-        while self._life.error is None:
-            outcome, inputs = driver.round()
-            self._apply(outcome)
-            on_round(outcome, inputs)
+        while self._lifecycle.error is None:
+            outcome, inputs = driver.run_cycle()
+            self._apply_outcome(outcome)
+            on_cycle(outcome, inputs)
             if inputs.leave is not None:
                 return
-            self._life.sleep(outcome.next_ms / 1000)
+            self._lifecycle.sleep(outcome.next_cycle_ms / 1000)
 
-    def _inputs(self) -> Inputs:
+    def _collect_inputs(self) -> CycleInputs:
         workers = self.workers
         vault = self._vault
         detectors = self._detectors
@@ -367,54 +373,54 @@ class ControlLoop:
         step = workers.step
         clock_s = round(time.time(), 3)
         if outcome is not None and outcome.slot == 0 and not outcome.group:
-            self._trail = extended(self._trail, clock_s, step)
+            self._progress_history = with_progress_point(self._progress_history, clock_s, step)
 
-        return Inputs(
+        return CycleInputs(
             now_ms=now_ms(),
-            waiting=self._life.state is AgentState.WAITING,
+            waiting=self._lifecycle.state is AgentState.WAITING,
             workers_generation=workers.generation,
             workers_alive=workers.alive,
-            succeeded=workers.succeeded,
-            has_stopped_itself=bool(workers.succeeded) and workers.have_stopped_themselves,
+            succeeded=workers.succeeded_generation,
+            has_stopped_itself=bool(workers.succeeded_generation) and workers.has_stopped_early,
             restarts_left=self._restarts_left,
-            master_port=self._port.number,
+            master_port=self._master_port.number,
             lease=Lease(
                 incarnation="",
                 counter=0,
                 step=step,
                 warm=None if workers.is_wrapped else self._readiness.warm_workers,
-                keeping=vault.keeping if vault is not None else None,
+                keeping=vault.summary if vault is not None else None,
                 paces=detectors.paces,
                 round_trips_us=detectors.round_trips.measured_us or None,
                 clock_s=clock_s,
-                trail=self._trail,
+                trail=self._progress_history,
                 losses=self._losses,
                 participation=self._reporter.recoveries.participation,
-                facts=workers.shown_facts or None,
+                facts=workers.status_facts or None,
                 worker_pids=tuple(worker.pid for worker in workers.current) or None,
             ),
-            facts=(
-                *workers.facts,
-                *self._reporter.facts,
-                *detectors.facts,
-                *self._readiness.facts,
-                *self._peers.parted,
+            reports=(
+                *workers.reports,
+                *self._reporter.reports,
+                *detectors.reports,
+                *self._readiness.reports,
+                *self._peers.loss_reports,
             ),
-            holdings=vault.holdings if vault is not None else None,
-            saved=vault.saved if vault is not None else None,
-            checked=detectors.checked,
-            notice=self._life.notice,
-            leave=self._life.leave,
+            inventory=vault.inventory if vault is not None else None,
+            saved=vault.save_result if vault is not None else None,
+            host_check=detectors.host_check,
+            notice=self._lifecycle.preemption_notice,
+            leave=self._lifecycle.leave_request,
         )
 
-    def _apply(self, outcome: Outcome) -> None:
+    def _apply_outcome(self, outcome: CycleOutcome) -> None:
         """Pass the outcome of a round to all parts, then carry out its orders."""
         agent = self.context.agent
         workers = self.workers
-        notice = self._life.notice
-        if notice is not None and self._reporter.is_new(notice):
+        notice = self._lifecycle.preemption_notice
+        if notice is not None and self._reporter.is_first_time(notice):
             write_deadline_ms = notice.at_ms + WRITE_SHARE * notice.within_ms
-            workers.end_within((write_deadline_ms - now_ms()) / 1000)
+            workers.limit_stop_time((write_deadline_ms - now_ms()) / 1000)
             log.warning(
                 "%s: this agent exits within %d s, after saving the training state if the policy asks for it; send "
                 "another signal to exit immediately",
@@ -423,99 +429,99 @@ class ControlLoop:
             )
 
         if self._vault is not None:
-            self._follow_with_vault(self._vault, outcome)
-        self._detectors.follow(outcome)
-        self._peers.follow(agent.me, agent.cache.peers())
-        vault_summary = self._vault.keeping if self._vault is not None else None
-        self._reporter.report(outcome, workers, vault_summary, warm=self._readiness.warm_workers or 0)
-        self._readiness.follow(outcome, has_had_workers=workers.generation > 0)
+            self._update_vault(self._vault, outcome)
+        self._detectors.on_cycle(outcome)
+        self._peers.set_members(agent.me, agent.cache.peers())
+        vault_summary = self._vault.summary if self._vault is not None else None
+        self._reporter.on_cycle(outcome, workers, vault_summary, warm_workers=self._readiness.warm_workers or 0)
+        self._readiness.on_cycle(outcome, has_had_workers=workers.generation > 0)
 
-        delivery = agent.view.get(Delivery)
-        held_signal = workers.signalled
+        delivery = agent.view.get(SignalDelivery)
+        held_signal = workers.held_signal
         if delivery is not None and (held_signal is None or signals.is_delivered(agent.view, held_signal)):
             # before they leave their pause, so that all get them at one step
             workers.deliver_signals(delivery.revision)
-        for command in outcome.orders:
-            self._carry_out(command)
+        for command in outcome.commands:
+            self._execute(command)
 
-        self._watch.follow(agent)
-        with self._changed:
+        self._store_watch.on_cycle(agent)
+        with self._outcome_changed:
             self.outcome = outcome
-            self._changed.notify_all()
+            self._outcome_changed.notify_all()
 
-        workers_stopped = outcome.order(rounds.StopWorkers) is not None and not workers.alive
-        if workers_stopped or self.ending() is not None:
-            self._has_verdict.set()
+        workers_stopped = outcome.find_command(control_cycle.StopWorkers) is not None and not workers.alive
+        if workers_stopped or self.pending_exit() is not None:
+            self._action_needed.set()
         else:
-            self._has_verdict.clear()
+            self._action_needed.clear()
 
-    def _carry_out(self, order: rounds.Order) -> None:
-        match order:
-            case rounds.StopWorkers():
-                self.workers.stop(generation=order.generation, at_once=order.at_once)
-            case rounds.ShowSuccess():
-                self.workers.show_success()
-            case rounds.Pause():
-                self.workers.pause.request(order)
-            case rounds.InspectWorkers():
-                self._detectors.look(order.generation)
-            case Freeze() if self._vault is not None:
-                self._vault.freeze(order.generation, lists_all=order.lists_all)
-            case rounds.Thaw() if self._vault is not None:
-                self._vault.thaw()
-            case rounds.SaveStep() if self._vault is not None:
-                self._vault.save(order)
+    def _execute(self, command: control_cycle.NodeCommand) -> None:
+        match command:
+            case control_cycle.StopWorkers():
+                self.workers.stop(generation=command.generation, skip_grace=command.skip_grace)
+            case control_cycle.ReportSuccess():
+                self.workers.expose_success()
+            case control_cycle.PauseWorkers():
+                self.workers.pause.request(command)
+            case control_cycle.InspectWorkers():
+                self._detectors.request_hang_report(command.generation)
+            case FreezeVault() if self._vault is not None:
+                self._vault.freeze(command.generation, list_all_ranks=command.list_all_ranks)
+            case control_cycle.UnfreezeVault() if self._vault is not None:
+                self._vault.unfreeze()
+            case control_cycle.SaveStep() if self._vault is not None:
+                self._vault.save(command)
 
-    def _follow_with_vault(self, vault: VaultController, outcome: Outcome) -> None:
+    def _update_vault(self, vault: VaultController, outcome: CycleOutcome) -> None:
         agent = self.context.agent
         config = agent.view.config
         group = outcome.group
-        freeze = outcome.order(Freeze)
+        freeze = outcome.find_command(FreezeVault)
         if group is None or freeze is None:  # else it reports at once for the group that takes this node
-            freeze = Freeze(generation=0, lists_all=not agent.settings.config.is_large)
-        group_matches_mode = (group is not None) == self.context.is_replica
+            freeze = FreezeVault(generation=0, list_all_ranks=not agent.settings.config.is_large)
+        group_matches_mode = (group is not None) == self.context.is_quorum_mode
         if config is not None and agent.cache.registered and group_matches_mode:
-            vault.confirm(config.token, group, freeze.generation, lists_all=freeze.lists_all)
+            vault.bind_to_run(config.token, group, freeze.generation, list_all_ranks=freeze.list_all_ranks)
 
         if outcome.plan is not None:
-            view = agent.own
-            build_plan = functools.partial(vault_plan_of, outcome.plan, outcome.slot, view)
-            self._vault_plan = view.derived(("vault", outcome.slot), build_plan)
-            vault.follow(self._vault_plan)
+            view = agent.group_records
+            build_plan = functools.partial(build_vault_plan, outcome.plan, outcome.slot, view)
+            self._vault_plan = view.memoize(("vault", outcome.slot), build_plan)
+            vault.update_plan(self._vault_plan)
 
-    def _stand_down(self, silent_s: float) -> None:
+    def _fence_workers(self, silent_s: float) -> None:
         """Stop the workers at once, because others may be about to start in their place."""
         workers = self.workers
-        self._rescue()
+        self._rescue_snapshots()
         if workers.stopping:
-            workers.stop(at_once=True)  # a worker may still be writing a checkpoint
+            workers.stop(skip_grace=True)  # a worker may still be writing a checkpoint
         if workers.stopping or not workers.alive:
             return
 
         detail = f"this host could not reach the store for {silent_s:.1f} s, so it stopped its workers"
         log.warning("%s: other nodes may replace it now", detail)
-        workers.faults.add(self.context.cause("store_lost", detail))  # if none has, the group starts again
-        workers.stop(at_once=True)
+        workers.faults.add(self.context.make_cause("store_lost", detail))  # if none has, the group starts again
+        workers.stop(skip_grace=True)
 
-    def _rescue(self, *, is_last: bool = False) -> None:
+    def _rescue_snapshots(self, *, is_exiting: bool = False) -> None:
         """Have the vault write its newest steps, since the store may be gone. ``is_last``: that ends this agent."""
         if self._vault is None or self.outcome is None:
             return
         plan = self.outcome.plan
-        if plan is None or plan.action == "stop" or self.ending() or self._life.leave:
+        if plan is None or plan.action == "stop" or self.pending_exit() or self._lifecycle.leave_request:
             return
 
-        self._detectors.judge_corruption()
+        self._detectors.process_corruption_events()
         agent = self.context.agent
         local_evidence = [
-            report for report in self.workers.facts if isinstance(report, Evidence) and report.reaction == "recover"
+            report for report in self.workers.reports if isinstance(report, Evidence) and report.reaction == "recover"
         ]
-        all_evidence = (*agent.own.failures(plan.generation), *local_evidence)
+        all_evidence = (*agent.group_records.failures(plan.generation), *local_evidence)
         trusted_keys = [evidence.trusted for evidence in all_evidence if evidence.trusted]
         oldest_trusted = min(((step, origin) for step, origin in trusted_keys if step), default=None)
-        suspect_ranges = doubts_of(plan, oldest_trusted)
+        suspect_ranges = next_suspect_ranges(plan, oldest_trusted)
         self._vault.rescue(
-            plan.generation, suspect_ranges, lists_all=not agent.settings.config.is_large, is_last=is_last
+            plan.generation, suspect_ranges, list_all_ranks=not agent.settings.config.is_large, is_exiting=is_exiting
         )
 
     def fail(self, error: BaseException) -> None:
@@ -533,25 +539,25 @@ class ControlLoop:
                 evidence=[{"reporter": self.context.me.node_id}],
                 detail=str(error),
             )
-            self._rescue(is_last=self._life.notice is None)
+            self._rescue_snapshots(is_exiting=self._lifecycle.preemption_notice is None)
         elif not isinstance(error, LmresError):
             log.error("a thread of lmres failed; stopping the workers and this agent", exc_info=error)
 
         self.workers.stop()
-        with self._changed:
-            self._life.fail(error)
-            self._changed.notify_all()
-        self._has_verdict.set()
+        with self._outcome_changed:
+            self._lifecycle.fail(error)
+            self._outcome_changed.notify_all()
+        self._action_needed.set()
 
-    def _pulse(self) -> None:
+    def _send_guardian_heartbeats(self) -> None:
         heartbeat = self.context.policy.heartbeat
         guardian = self.context.guardian
-        while not self._is_unguarded.wait(min(heartbeat.interval_s, heartbeat.timeout_s / 4)):
-            if (frozen_s := guardian.pulse()) is not None:
+        while not self._guardian_closed.wait(min(heartbeat.interval_s, heartbeat.timeout_s / 4)):
+            if (frozen_s := guardian.heartbeat()) is not None:
                 log.warning("this agent was frozen for %.1f s, so its guardian process killed the workers", frozen_s)
 
 
-def run_each(*steps: Callable[[], object]) -> None:
+def run_cleanup_steps(*steps: Callable[[], object]) -> None:
     """Run the steps that end an agent. A step that fails does not keep the others from running."""
     for step in steps:
         try:

@@ -21,25 +21,25 @@ log = logging.getLogger("lmres")
 
 MAX_QUEUED = 10_000
 MAX_BYTES = 64 << 20
-CLOSE_S = 2.0
+CLOSE_TIMEOUT_S = 2.0
 
 
 class EventLog:
     """Writes the events of one agent. ``emit`` may be called from any thread, takes microseconds and never raises."""
 
     def __init__(
-        self, path: Path, *, run_id: str, node_id: str, renew_folder: Callable[[], None] = lambda: None
+        self, path: Path, *, run_id: str, node_id: str, ensure_directory: Callable[[], None] = lambda: None
     ) -> None:
         """``renew_folder`` is called before each write. It must not raise."""
-        self._renew_folder = renew_folder
+        self._ensure_directory = ensure_directory
         self._path = path
-        self._own = {"run_id": run_id, "node_id": node_id}
+        self._identity_fields = {"run_id": run_id, "node_id": node_id}
         self._queue: queue.Queue[dict[str, object] | None] = queue.Queue(MAX_QUEUED)
-        self._failed = False
-        self._full = False
+        self._last_write_failed = False
+        self._has_warned_full = False
         self._destination = "null"
         self._listeners: list[Callable[[Mapping[str, object]], None]] = []
-        self._common: Mapping[str, object] = {}
+        self._common_fields: Mapping[str, object] = {}
         self._thread = threading.Thread(target=self._run, name="lmres-events", daemon=True)
         self._thread.start()
 
@@ -47,31 +47,38 @@ class EventLog:
         """Also pass each later event to ``listener``, which must not block or raise."""
         self._listeners.append(listener)
 
-    def send_to(self, destination: str) -> None:
+    def set_torch_handler(self, destination: str) -> None:
         """Name torch's event handler, from ``--event-log-handler``."""
         self._destination = destination
 
-    def add_to_each(self, **fields: object) -> None:
+    def set_common_fields(self, **fields: object) -> None:
         """Set the further fields that each event has from now on."""
-        self._common = fields
+        self._common_fields = fields
 
     def emit(self, event: str, generation: int, **fields: object) -> None:
         """Queue one event. ``fields`` are JSON values."""
-        record = {"time": time.time(), "event": event, **self._own, "generation": generation, **self._common, **fields}
+        record = {
+            "time": time.time(),
+            "event": event,
+            **self._identity_fields,
+            "generation": generation,
+            **self._common_fields,
+            **fields,
+        }
         for listener in self._listeners:
             listener(record)
         try:
             self._queue.put_nowait(record)
         except queue.Full:
-            if not self._full:
-                self._full = True
+            if not self._has_warned_full:
+                self._has_warned_full = True
                 log.warning("dropping events because the event log cannot be written fast enough; training continues")
 
     def close(self) -> None:
         """Write the queued events, within a limited time."""
         with contextlib.suppress(queue.Full):
-            self._queue.put(None, timeout=CLOSE_S)
-            self._thread.join(CLOSE_S)
+            self._queue.put(None, timeout=CLOSE_TIMEOUT_S)
+            self._thread.join(CLOSE_TIMEOUT_S)
 
     def _run(self) -> None:
         while (record := self._queue.get()) is not None:
@@ -84,7 +91,7 @@ class EventLog:
             self._send_to_torch(record)
 
     def _append(self, line: str) -> None:
-        self._renew_folder()
+        self._ensure_directory()
         try:
             fd = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
             try:
@@ -93,11 +100,11 @@ class EventLog:
                     self._path.replace(f"{self._path}.1")
             finally:
                 os.close(fd)
-            self._failed = False
+            self._last_write_failed = False
         except OSError as error:
-            if not self._failed:
+            if not self._last_write_failed:
                 log.warning("failed to write an event to %s: %s; training continues", self._path, error)
-            self._failed = True
+            self._last_write_failed = True
 
     def _send_to_torch(self, record: dict[str, object]) -> None:
         name = f"lmres.{record['event']}"

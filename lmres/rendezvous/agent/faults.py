@@ -15,40 +15,40 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Literal
 
-from lmres.gemini.protocol.inventory import Key
-from lmres.link.messages import BadNumbers, Crashed, Difference
+from lmres.gemini.protocol.inventory import SnapshotKey
+from lmres.link.messages import Crashed, NumericalFaultDetected, ReplicasDiverged
 from lmres.rendezvous.agent.context import AgentContext, now_ms
 from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo, Plan
-from lmres.rendezvous.protocol.planner.corruption import Charge, charge_of_replica
+from lmres.rendezvous.protocol.planner.corruption import CorruptionEvidence, evidence_from_worker
 from lmres.rendezvous.protocol.records import Banned, Evidence, LastOutput
-from lmres.rendezvous.workers.output import MAX_CHARS, MAX_LINES, last_lines, last_progress, last_text
+from lmres.rendezvous.workers.output import MAX_CHARS, MAX_LINES, last_lines, last_progress, log_tail
 from lmres.rendezvous.workers.process import WorkerProcess
-from lmres.rendezvous.workers.proctree import Process, scan, with_descendants
+from lmres.rendezvous.workers.proctree import ProcessInfo, scan_processes, with_descendants
 from lmres.scout.evidence import (
     ABORT_TYPE,
-    OWN_MEMORY,
+    LMRES_MEMORY_MARKER,
     STATE_TYPES,
     FaultFinding,
     abort_message,
     classify_exception,
     classify_exit,
-    killed_loader,
+    killed_loader_pid,
     may_be_out_of_memory,
 )
-from lmres.scout.health.probes.oom import OomWatch
+from lmres.scout.health.probes.oom import OomKillDetector
 from lmres.scout.leaks import MemoryHistory
 from lmres.system.process_memory import anonymous_bytes, segment_bytes
 
 log = logging.getLogger("lmres")
 
-MAX_ALIKE = 16
+MAX_SIMILAR_EVIDENCE = 16
 """Limit of evidence of one kind about one worker in a generation; more is dropped."""
-HIDDEN_SIGNAL = "killed by a signal (the wrapper process does not report which one)"
-LAST_STEP_MS = 10_000
+UNKNOWN_SIGNAL_DETAIL = "killed by a signal (the wrapper process does not report which one)"
+FINAL_SNAPSHOT_TIMEOUT_MS = 10_000
 SUSPECT_STEPS = 10
 """If parameters become NaN or infinite within this many steps after a restore, the restored state is blamed."""
-_SHORTEST_S = 0.25
-_LONGEST_S = 5.0
+_MIN_SAMPLE_INTERVAL_S = 0.25
+_MAX_SAMPLE_INTERVAL_S = 5.0
 _SAMPLES_PER_AGE = 20
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
@@ -59,11 +59,11 @@ class NodeFaults:
     def __init__(
         self,
         context: AgentContext,
-        memory: MemoryWatch,
+        memory: WorkerMemoryMonitor,
         *,
         should_run: Callable[[WorkerProcess], bool],
         on_out_of_memory: Callable[[], None],
-        own_processes: Callable[[], Mapping[str, int | None]],
+        lmres_pids: Callable[[], Mapping[str, int | None]],
     ) -> None:
         """``should_run``: False for a worker that was asked to end, so that its end is no fault.
 
@@ -75,26 +75,26 @@ class NodeFaults:
         self._memory = memory
         self._should_run = should_run
         self._on_out_of_memory = on_out_of_memory
-        self._own_processes = own_processes
-        self._oom = OomWatch()
+        self._lmres_pids = lmres_pids
+        self._oom = OomKillDetector()
         self._lock = threading.Lock()
         self._generation = 0
         self._origin = 0
         self._safe_step = 0
-        self._restored: Key | None = None
+        self._restored: SnapshotKey | None = None
         self._muted: set[object] = set()
-        """Kinds of evidence that have reached ``MAX_ALIKE``."""
-        self._first_began_ms = 0
+        """Kinds of evidence that have reached ``MAX_SIMILAR_EVIDENCE``."""
+        self._first_start_ms = 0
         self._cold_start_ms = 0
         self._output: LastOutput | None = None
         self._output_generation = 0
         self._unresolved_error: ExceptionInfo | None = None
 
-    def begin(self, generation: int, restored: Key | None, origin: int) -> None:
-        """Note that new workers start, as in ``WorkerGroup.begin``."""
-        if not self._first_began_ms:
-            self._first_began_ms = now_ms()
-        self._oom.renew()
+    def begin_generation(self, generation: int, restored: SnapshotKey | None, origin: int) -> None:
+        """Note that new workers start, as in ``WorkerGroup.begin_generation``."""
+        if not self._first_start_ms:
+            self._first_start_ms = now_ms()
+        self._oom.reset()
         with self._lock:
             self._generation = generation
             self._restored = restored
@@ -106,20 +106,20 @@ class NodeFaults:
         self._oom.close()
 
     @property
-    def facts(self) -> tuple[object, ...]:
+    def reports(self) -> tuple[object, ...]:
         """Records for the other agents. Banned states come first, so that no plan restores a state that caused a
         failure."""
-        records: list[object] = [*self.banned, *filter(self._is_due, self.evidence)]
+        records: list[object] = [*self.banned, *filter(self._is_ready_to_publish, self.evidence)]
         if self._output is not None:
             records.append(self._output)
         return tuple(records)
 
-    def note_safe(self, step: int) -> None:
+    def record_safe_step(self, step: int) -> None:
         """Note that all ranks have captured this step, at which their loop has ended."""
         self._safe_step = step
-        self._context.poke()
+        self._context.wake()
 
-    def _is_due(self, evidence: Evidence) -> bool:
+    def _is_ready_to_publish(self, evidence: Evidence) -> bool:
         """A failure after the loop waits until the last step is safe. Its report would freeze the vaults of ranks that
         are still capturing that step."""
         cause = evidence.cause
@@ -129,20 +129,20 @@ class NodeFaults:
         if self._restored is not None:
             safe_step = max(safe_step, self._restored.step)
         is_step_safe = (cause.step or 0) <= safe_step
-        return is_step_safe or now_ms() - evidence.at_ms > LAST_STEP_MS
+        return is_step_safe or now_ms() - evidence.at_ms > FINAL_SNAPSHOT_TIMEOUT_MS
 
-    def why_killed(self, pid: int) -> str:
+    def check_oom_kill(self, pid: int) -> str:
         """Return the evidence that the kernel killed a process of this agent to free memory, or an empty string."""
-        reason = self._oom.cause(pid)
+        reason = self._oom.explain_kill(pid)
         if not reason:
             return ""
-        memory_usage = self.own_memory()  # before the vault is told to give some back
+        memory_usage = self.describe_lmres_memory()  # before the vault is told to give some back
         self._on_out_of_memory()
-        return f"{reason}{OWN_MEMORY}{memory_usage})"
+        return f"{reason}{LMRES_MEMORY_MARKER}{memory_usage})"
 
-    def own_memory(self) -> str:
+    def describe_lmres_memory(self) -> str:
         """Return how much memory the processes of lmres hold on this host, in words."""
-        pids = self._own_processes()
+        pids = self._lmres_pids()
         sizes = dict.fromkeys(pids, 0)
         for name, pid in pids.items():
             if pid is not None:
@@ -152,10 +152,10 @@ class NodeFaults:
         breakdown = ", ".join(f"{name} {size / 1e6:.0f} MB" for name, size in sizes.items())
         return f"{sum(sizes.values()) / 1e6:.0f} MB: {breakdown}"
 
-    def note_cold_start(self) -> int:
+    def record_cold_start(self) -> int:
         """Return how long the first workers have taken until their first step or fault, which is now at the latest."""
         if not self._cold_start_ms:
-            self._cold_start_ms = now_ms() - self._first_began_ms
+            self._cold_start_ms = now_ms() - self._first_start_ms
         return self._cold_start_ms
 
     def add(
@@ -165,8 +165,8 @@ class NodeFaults:
         *,
         generation: int | None = None,
         weight: Literal["primary", "ambiguous", "secondary"] = "primary",
-        fit: bool = True,
-        charge: Charge | None = None,
+        is_healthy: bool = True,
+        charge: CorruptionEvidence | None = None,
     ) -> None:
         """Store evidence that needs a new plan. The next round sends it.
 
@@ -188,7 +188,7 @@ class NodeFaults:
             reporter=me.node_id,
             incarnation=me.incarnation,
             weight=weight,
-            fit=fit,
+            fit=is_healthy,
             cause=cause,
             boot_id=me.boot_id,
             at_ms=at_ms,
@@ -202,21 +202,21 @@ class NodeFaults:
                 attributed=charge.attributed,
             )
 
-        kind = _kind(evidence)
+        kind = _similarity_key(evidence)
         with self._lock:
-            similar = [earlier for earlier in self.evidence if _kind(earlier) == kind]
-            if len(similar) < MAX_ALIKE:
+            similar = [earlier for earlier in self.evidence if _similarity_key(earlier) == kind]
+            if len(similar) < MAX_SIMILAR_EVIDENCE:
                 self.evidence = (*self.evidence, replace(evidence, number=len(self.evidence)))
             elif kind not in self._muted:
                 self._muted.add(kind)
                 log.warning(
                     "this fault was reported %d times in this generation, further reports are dropped: %s",
-                    MAX_ALIKE,
+                    MAX_SIMILAR_EVIDENCE,
                     cause.headline(),
                 )
-        self._context.poke()
+        self._context.wake()
 
-    def crashed(self, worker: WorkerProcess, crash: Crashed) -> None:
+    def on_crash(self, worker: WorkerProcess, crash: Crashed) -> None:
         """Report the exception that ends a worker."""
         if self._restored is not None and self._should_run(worker) and crash.type == "lmres.errors.StateError":
             reason = f"it could not be restored completely: {crash.message[:500]}"
@@ -225,10 +225,10 @@ class NodeFaults:
         type_name = crash.type.removeprefix("builtins.")[:300]
         message = crash.message[:4000]
         lines = tuple(line[:MAX_CHARS] for line in crash.last_lines[-MAX_LINES:])
-        loader_pid = killed_loader(message)
+        loader_pid = killed_loader_pid(message)
         oom_reason = ""
         if loader_pid is not None:
-            oom_reason = self.why_killed(loader_pid)
+            oom_reason = self.check_oom_kill(loader_pid)
         finding = classify_exception(type_name=type_name, message=message, out_of_memory=oom_reason)
         exception = ExceptionInfo(type_name=type_name, message=message, last_lines=lines)
         self._add_fault(worker, finding, status=1, at_ms=crash.monotonic_ms, exception=exception)
@@ -245,8 +245,10 @@ class NodeFaults:
         return self._has_skipped_loop(worker) or self._has_skipped_error(worker)
 
     def _has_skipped_loop(self, worker: WorkerProcess) -> bool:
-        should_resume = self._restored is not None and worker.place.generation > 1 and not self._context.is_replica
-        return should_resume and not (worker.reported.seeks or worker.reported.stepped)
+        should_resume = (
+            self._restored is not None and worker.identity.generation > 1 and not self._context.is_quorum_mode
+        )
+        return should_resume and not (worker.reported.is_seeking or worker.reported.stepped)
 
     def _has_skipped_error(self, worker: WorkerProcess) -> bool:
         return self._unresolved_error is not None and not (worker.reported.stepped or worker.has_left_loop)
@@ -261,12 +263,12 @@ class NodeFaults:
         else:
             log.warning(
                 "rank %d exited after the restart without training a step; its earlier error still counts as a failure",
-                worker.place.rank,
+                worker.identity.rank,
             )
         finding = classify_exception(type_name=error.type_name, message=error.message)
         self._add_fault(worker, finding, status=1, at_ms=at_ms, exception=error, is_after_loop=is_after_loop)
 
-    def exited(self, worker: WorkerProcess, status: int, at_ms: int) -> None:
+    def on_exit(self, worker: WorkerProcess, status: int, at_ms: int) -> None:
         """Report the exit of a worker, unless it is a success or its fault is known already."""
         if worker.reported.failed:
             return
@@ -278,7 +280,7 @@ class NodeFaults:
         exception = None
         message = ""
         failed_process = worker.failed_process()
-        is_signal_hidden = failed_process is not None and failed_process.is_signal_hidden
+        is_signal_hidden = failed_process is not None and failed_process.is_signal_unknown
         if status in (-signal.SIGABRT, 128 + signal.SIGABRT) or is_signal_hidden:  # a GPU or NCCL may have aborted it
             message = _read_abort_message(worker)[:4000]
 
@@ -291,10 +293,12 @@ class NodeFaults:
         else:
             oom_reason = ""
             if may_be_out_of_memory(status):
-                oom_reason = self.why_killed(worker.training_pid)
+                oom_reason = self.check_oom_kill(worker.training_pid)
             finding = classify_exit(status, out_of_memory=oom_reason)
             if not oom_reason and is_signal_hidden:
-                finding = replace(finding, weight="ambiguous", detail=HIDDEN_SIGNAL)  # it may be the abort of a victim
+                finding = replace(
+                    finding, weight="ambiguous", detail=UNKNOWN_SIGNAL_DETAIL
+                )  # it may be the abort of a victim
         self._add_fault(worker, finding, status, at_ms, exception)
 
     def _add_fault(
@@ -312,7 +316,7 @@ class NodeFaults:
 
         is_in_setup = self._failed_in_setup(worker, exception)
         cause = replace(
-            self._context.cause(finding.failure_class, finding.detail),
+            self._context.make_cause(finding.failure_class, finding.detail),
             pid=worker.training_pid,
             exit_status=status,
             exception=exception,
@@ -322,81 +326,83 @@ class NodeFaults:
             on_way_back=self._restored is not None and not worker.reported.stepped,
             in_set_up=status > 0 and is_in_setup and not is_after_loop,
             after_loop=worker.has_left_loop or is_after_loop,
-            cold_start_ms=self.note_cold_start(),
+            cold_start_ms=self.record_cold_start(),
         )
-        if finding.blames:
-            cause = replace(cause, rank=worker.place.rank, local_rank=worker.place.local_rank)
-        self.add(self._memory.explained(worker, cause), at_ms, weight=finding.weight)
+        if finding.blames_reporter:
+            cause = replace(cause, rank=worker.identity.rank, local_rank=worker.identity.local_rank)
+        self.add(self._memory.with_leak_detail(worker, cause), at_ms, weight=finding.weight)
 
     def _failed_in_setup(self, worker: WorkerProcess, exception: ExceptionInfo | None) -> bool:
         # Only a watched worker marks its first forward.
         if not self._context.policy.detection.enabled:
             return False
-        page = worker.progress.look(worker.training_pid)
-        if page is None or worker.reported.seeks or worker.reported.stepped:
+        page = worker.progress.read(worker.training_pid)
+        if page is None or worker.reported.is_seeking or worker.reported.stepped:
             return False
         lacks_state = exception is not None and exception.type_name in STATE_TYPES  # also after a forward of the set-up
         return lacks_state or not page.in_loop
 
-    def differs(self, worker: WorkerProcess, found: Difference, group: tuple[WorkerProcess, ...]) -> None:
+    def on_replica_mismatch(
+        self, worker: WorkerProcess, mismatch: ReplicasDiverged, local_workers: tuple[WorkerProcess, ...]
+    ) -> None:
         """Report that a worker has found a difference between replicas. ``group``: all workers of this node."""
-        identity = worker.place
+        identity = worker.identity
         me = self._context.me
         try:
-            charge = charge_of_replica(
-                found, me, rank=identity.rank, local_rank=identity.local_rank, pid=worker.training_pid
+            charge = evidence_from_worker(
+                mismatch, me, rank=identity.rank, local_rank=identity.local_rank, pid=worker.training_pid
             )
         except ValueError as error:
             log.warning(
                 "ignoring a malformed report from rank %d about a mismatch between replicas: %s", identity.rank, error
             )
             return
-        if found.leaves:
-            worker.reported.note_fault()
-            for local_worker in group:
-                local_worker.reported.note_left_out()
+        if mismatch.leaves:
+            worker.reported.record_fault()
+            for local_worker in local_workers:
+                local_worker.reported.record_replica_removed()
         self.add(charge.cause, generation=identity.generation, charge=charge)
 
-    def bad_numbers(self, worker: WorkerProcess, found: BadNumbers) -> None:
+    def on_numerical_fault(self, worker: WorkerProcess, message: NumericalFaultDetected) -> None:
         """Report a trouble, once for all workers here. It names a node if it began only on that node's ranks."""
-        fault = found.trouble
-        generation = worker.place.generation
+        fault = message.trouble
+        generation = worker.identity.generation
         local_world_size = self._context.local_world_size
-        if found.waits:
-            worker.reported.note_fault()
+        if message.waits:
+            worker.reported.record_fault()
             for evidence in self.evidence:
                 if evidence.cause.trouble and evidence.generation == generation and evidence.reaction == "recover":
                     return
 
         view = self._context.agent.view
         plan = view.get(Plan, generation)
-        slots = {rank // local_world_size for rank in found.ranks}
-        cause = replace(self._context.cause("bad_numbers", found.detail), node_id="", incarnation="")
+        slots = {rank // local_world_size for rank in message.ranks}
+        cause = replace(self._context.make_cause("bad_numbers", message.detail), node_id="", incarnation="")
         if plan is not None and len(slots) == 1 and min(slots) < len(plan.active):
-            rank = min(found.ranks)
-            cause = view.cause(
-                plan.active[min(slots)], "bad_numbers", found.detail, rank=rank, local_rank=rank % local_world_size
+            rank = min(message.ranks)
+            cause = view.make_cause(
+                plan.active[min(slots)], "bad_numbers", message.detail, rank=rank, local_rank=rank % local_world_size
             )
         cause = replace(cause, step=fault.step, trouble=fault)
 
         reaction: Literal["recover", "report"] = "report"
         trusted = None
-        if found.waits:
+        if message.waits:
             reaction = "recover"
             if fault.kind == "spike":
                 trusted = (fault.since, self._origin)
-        charge = Charge(cause=cause, reaction=reaction, attributed=cause.rank is not None, trusted=trusted)
+        charge = CorruptionEvidence(cause=cause, reaction=reaction, attributed=cause.rank is not None, trusted=trusted)
         self.add(cause, generation=generation, charge=charge)
 
-    def not_finite(self, worker: WorkerProcess, step: int) -> None:
+    def on_nonfinite(self, worker: WorkerProcess, step: int) -> None:
         """Ban the restored state, which is the likely cause, and the snapshots since, which derive from it."""
         restored = self._restored
         if restored is not None and 0 < step - restored.step <= SUSPECT_STEPS:
-            derived_keys = [Key(later_step, self._origin) for later_step in range(restored.step + 1, step + 1)]
-            reason = f"parameters of rank {worker.place.rank} were not finite at step {step}, soon after a restore"
+            derived_keys = [SnapshotKey(later_step, self._origin) for later_step in range(restored.step + 1, step + 1)]
+            reason = f"parameters of rank {worker.identity.rank} were not finite at step {step}, soon after a restore"
             self._ban([restored, *derived_keys], reason, logging.WARNING)
 
-    def _ban(self, keys: list[Key], reason: str, level: int) -> None:
+    def _ban(self, keys: list[SnapshotKey], reason: str, level: int) -> None:
         banned_keys = {(ban.step, ban.origin) for ban in self.banned}
         new_bans = [
             Banned(step=step, origin=origin, reason=reason)
@@ -411,17 +417,17 @@ class NodeFaults:
                 keys[0].step,
                 reason,
             )
-            self._context.poke()
+            self._context.wake()
 
-    def keep_output(self, worker: WorkerProcess) -> None:
+    def record_last_output(self, worker: WorkerProcess) -> None:
         """Keep what rank 0 printed last, once in a generation that fails.
 
         This is done when rank 0 ends, because the next plan may come much later, or when it is stopped.
         """
-        generation = worker.place.generation
+        generation = worker.identity.generation
         me = self._context.me
         with self._lock:
-            if worker.place.rank != 0 or generation <= self._output_generation:
+            if worker.identity.rank != 0 or generation <= self._output_generation:
                 return
             self._output_generation = generation
         if lines := last_progress(worker.logs, has_traceback=worker.reported.failed):
@@ -429,25 +435,25 @@ class NodeFaults:
                 generation=generation, node_id=me.node_id, incarnation=me.incarnation, lines=lines
             )
             self._context.events.emit("last_output", generation, rank=0, lines=lines)
-            self._context.poke()
+            self._context.wake()
 
 
 def _read_abort_message(worker: WorkerProcess) -> str:
     """Return the message with which a worker aborted, from its abort buffer or else from its log."""
-    if worker.last_words is not None:
-        message = abort_message(worker.last_words.read())
+    if worker.abort_message is not None:
+        message = abort_message(worker.abort_message.read())
         if message:
             return message
-    return abort_message(last_text(worker.logs))
+    return abort_message(log_tail(worker.logs))
 
 
-def _kind(evidence: Evidence) -> object:
-    """Return the key under which evidence is counted for ``MAX_ALIKE``, separate for each worker and failure."""
+def _similarity_key(evidence: Evidence) -> object:
+    """Return the key under which evidence is counted for ``MAX_SIMILAR_EVIDENCE``, separate for each worker and failure."""
     cause = evidence.cause
     return evidence.generation, evidence.reaction, cause.failure_class, cause.node_id, cause.rank, cause.pid
 
 
-class MemoryWatch:
+class WorkerMemoryMonitor:
     """Samples the memory of the ``workers`` and of their child processes, so that a kill can be explained by a leak.
 
     Only private resident memory counts: the buffers of the vault are mapped into a worker, but are not its own. Samples
@@ -457,25 +463,25 @@ class MemoryWatch:
     def __init__(self, workers: Callable[[], Sequence[WorkerProcess]]) -> None:
         self._workers = workers
         self._histories: dict[WorkerProcess, MemoryHistory] = {}
-        self._table: dict[int, Process] = {}
+        self._process_table: dict[int, ProcessInfo] = {}
         self._lock = threading.Lock()
         self._wake = threading.Event()
         self._is_closed = False
 
-    def note_first_step(self) -> None:
+    def on_first_step(self) -> None:
         self._wake.set()
 
     def close(self) -> None:
         self._is_closed = True
         self._wake.set()
 
-    def explained(self, worker: WorkerProcess, cause: Cause) -> Cause:
+    def with_leak_detail(self, worker: WorkerProcess, cause: Cause) -> Cause:
         """Return the cause with the growth of the worker's memory, if there was one and it can explain the failure."""
         with self._lock:
             history = self._histories.get(worker)
-            if history is None or not _may_lack_memory(cause):
+            if history is None or not _may_be_memory_failure(cause):
                 return cause
-            growth = history.growth()
+            growth = history.describe_growth()
         if growth:
             return replace(cause, detail=f"its memory {growth}; {cause.detail}", has_leaked=True)
         return cause
@@ -485,32 +491,34 @@ class MemoryWatch:
         while not self._is_closed:
             self._sample([worker for worker in self._workers() if worker.reported.stepped])
             age_s = time.monotonic() - start_s
-            interval_s = min(max(_SHORTEST_S, age_s / _SAMPLES_PER_AGE), _LONGEST_S)
+            interval_s = min(max(_MIN_SAMPLE_INTERVAL_S, age_s / _SAMPLES_PER_AGE), _MAX_SAMPLE_INTERVAL_S)
             if self._wake.wait(interval_s):
                 self._wake.clear()
                 start_s = time.monotonic()
 
     def _sample(self, workers: Sequence[WorkerProcess]) -> None:
-        table = scan(self._table) if workers else {}
-        self._table = table
-        samples = {worker: (worker.progress.step, _sizes(table, worker.training_pid)) for worker in workers}
+        table = scan_processes(self._process_table) if workers else {}
+        self._process_table = table
+        samples = {
+            worker: (worker.progress.step, _process_tree_sizes(table, worker.training_pid)) for worker in workers
+        }
         with self._lock:
             self._histories = {worker: self._histories.get(worker) or MemoryHistory() for worker in workers}
             for worker, (step, sizes) in samples.items():
                 self._histories[worker].add(step, sizes)
 
 
-def _may_lack_memory(cause: Cause) -> bool:
+def _may_be_memory_failure(cause: Cause) -> bool:
     """Return whether the worker or one of its loader's was killed, or the host has refused it memory."""
     if cause.exception is not None:
-        return cause.exception.type_name == "MemoryError" or killed_loader(cause.exception.message) is not None
+        return cause.exception.type_name == "MemoryError" or killed_loader_pid(cause.exception.message) is not None
     return may_be_out_of_memory(cause.exit_status or 0)
 
 
-def _sizes(table: dict[int, Process], root: int) -> dict[Hashable, int]:
+def _process_tree_sizes(table: dict[int, ProcessInfo], root_pid: int) -> dict[Hashable, int]:
     """Return the bytes of this process and of each one below it. A process that is ending has none, and is left out."""
     sizes: dict[Hashable, int] = {}
-    for pid in with_descendants({root}, table):
+    for pid in with_descendants({root_pid}, table):
         if size := _private_bytes(pid):
             sizes[pid, table[pid].started] = size
     return sizes

@@ -16,14 +16,14 @@ from dataclasses import dataclass, replace
 from lmres.errors import ConfigError, RecordError, StoreError
 from lmres.rendezvous.options import AgentOptions, encode_run_id
 from lmres.rendezvous.protocol.codec import decode, encode
-from lmres.rendezvous.protocol.plan import Plan, plain_text
-from lmres.rendezvous.protocol.records import Finished, Keys
+from lmres.rendezvous.protocol.plan import Plan, sanitize_text
+from lmres.rendezvous.protocol.records import Finished, RunKeys
 from lmres.store.api import ROOT, Get, Op, Put, Range, Store, Txn, TxnResult
 
 log = logging.getLogger("lmres")
 
-REQUEST_MS = 5_000
-POLL_S = 1.0
+REQUEST_TIMEOUT_MS = 5_000
+POLL_INTERVAL_S = 1.0
 LINGER_POLLS = 5
 """A refused agent keeps its choice current for this many polls, so that slower hosts learn of the conflict too."""
 
@@ -69,9 +69,9 @@ class LaunchCheck:
             workers=workers,
             arguments=digests if options.same_command else (),
         )
-        self._mine = replace(common_choice, node_id=node_id, arguments=digests)
-        self._folder = f"{ROOT}/~launch-{_digest(options.launch_group or '', 16)}/posted/"
-        self._key = self._folder + _digest(encode(common_choice), 16)
+        self._local_choice = replace(common_choice, node_id=node_id, arguments=digests)
+        self._prefix = f"{ROOT}/~launch-{_digest(options.launch_group or '', 16)}/posted/"
+        self._key = self._prefix + _digest(encode(common_choice), 16)
         self._revision = 0
         self._polled_s = 0.0
 
@@ -80,37 +80,39 @@ class LaunchCheck:
         try:
             result = self._publish()
             self._revision = result.revision
-            earlier_choices = [choice for choice in self._others(result) if self._is_running(choice, since_revision=0)]
+            earlier_choices = [
+                choice for choice in self._other_choices(result) if self._is_running(choice, since_revision=0)
+            ]
             if earlier_choices:
                 time.sleep(4 * heartbeat_interval_s)
             for choice in earlier_choices:
                 if self._is_running(choice, since_revision=self._revision):
-                    self._refuse(choice)
+                    self._raise_conflict(choice)
         except StoreError as error:
             log.warning("failed to compare this host's launch with the other hosts: %s; continuing anyway", error)
 
     def poll(self) -> None:
         """Raise ConfigError if another host has published a different choice since ``begin``."""
-        if not self._revision or time.monotonic() - self._polled_s < POLL_S:
+        if not self._revision or time.monotonic() - self._polled_s < POLL_INTERVAL_S:
             return
         self._polled_s = time.monotonic()
         try:
-            result = self._transact(Range(prefix=self._folder, min_mod_revision=self._revision))
+            result = self._transact(Range(prefix=self._prefix, min_mod_revision=self._revision))
         except StoreError:
             return  # the control loop reports a store that stays unreachable
-        for choice in self._others(result):
-            self._refuse(choice)
+        for choice in self._other_choices(result):
+            self._raise_conflict(choice)
 
     def close(self) -> None:
         self._store.close()
 
     def _transact(self, *ops: Op) -> TxnResult:
-        return self._store.transact(Txn(success=ops), timeout_ms=REQUEST_MS)
+        return self._store.transact(Txn(success=ops), timeout_ms=REQUEST_TIMEOUT_MS)
 
     def _publish(self) -> TxnResult:
-        return self._transact(Put(key=self._key, value=encode(self._mine)), Range(prefix=self._folder))
+        return self._transact(Put(key=self._key, value=encode(self._local_choice)), Range(prefix=self._prefix))
 
-    def _others(self, result: TxnResult) -> list[LaunchChoice]:
+    def _other_choices(self, result: TxnResult) -> list[LaunchChoice]:
         choices = []
         for entry in result.reads[0]:
             try:
@@ -122,11 +124,11 @@ class LaunchCheck:
 
     def _is_running(self, choice: LaunchChoice, *, since_revision: int) -> bool:
         """Return whether the run of this choice has not ended, and has had a heartbeat since the revision."""
-        keys = Keys(run=encode_run_id(choice.run_id))
+        keys = RunKeys(run=encode_run_id(choice.run_id))
         result = self._transact(
             Range(prefix=keys.leases, min_mod_revision=since_revision, limit=1),
-            Get(key=keys.of(Finished)),
-            Range(prefix=keys.of(Plan)),
+            Get(key=keys.key(Finished)),
+            Range(prefix=keys.key(Plan)),
         )
         heartbeats, finished, plans = result.reads
         try:
@@ -135,33 +137,33 @@ class LaunchCheck:
             return False  # an unreadable record is no evidence of a conflict
         return bool(heartbeats) and not finished and not is_stopped
 
-    def _refuse(self, theirs: LaunchChoice) -> None:
+    def _raise_conflict(self, remote: LaunchChoice) -> None:
         for _ in range(LINGER_POLLS):
             try:
                 self._publish()
             except StoreError:
                 break
-            time.sleep(POLL_S)
-        raise ConfigError(plain_text(self._difference(theirs)))
+            time.sleep(POLL_INTERVAL_S)
+        raise ConfigError(sanitize_text(self._describe_conflict(remote)))
 
-    def _difference(self, theirs: LaunchChoice) -> str:
-        local = self._mine
-        if (local.nodes, local.workers) != (theirs.nodes, theirs.workers):
+    def _describe_conflict(self, remote: LaunchChoice) -> str:
+        local = self._local_choice
+        if (local.nodes, local.workers) != (remote.nodes, remote.workers):
             return (
-                f"this host has --nnodes={local.nodes} --nproc-per-node={local.workers}, but {theirs.node_id} has "
-                f"--nnodes={theirs.nodes} --nproc-per-node={theirs.workers}. Give all hosts the same values, and the "
+                f"this host has --nnodes={local.nodes} --nproc-per-node={local.workers}, but {remote.node_id} has "
+                f"--nnodes={remote.nodes} --nproc-per-node={remote.workers}. Give all hosts the same values, and the "
                 "same --standbys"
             )
 
         differences = []
-        if local.run_id != theirs.run_id:
-            differences.append(f"this host has the run id {local.run_id!r}, but {theirs.node_id} has {theirs.run_id!r}")
+        if local.run_id != remote.run_id:
+            differences.append(f"this host has the run id {local.run_id!r}, but {remote.node_id} has {remote.run_id!r}")
         with_digests = zip(self._arguments, local.arguments, strict=True)
-        local_only = [argument for argument, digest in with_digests if digest not in theirs.arguments]
+        local_only = [argument for argument, digest in with_digests if digest not in remote.arguments]
         if local_only:
-            differences.append(f"the argument {local_only[0]!r:.100} is not in the command of {theirs.node_id}")
-        elif local.arguments != theirs.arguments:
-            differences.append(f"the command of {theirs.node_id} has different arguments")
+            differences.append(f"the argument {local_only[0]!r:.100} is not in the command of {remote.node_id}")
+        elif local.arguments != remote.arguments:
+            differences.append(f"the command of {remote.node_id} has different arguments")
         return (
             f"the hosts launched different runs on the same endpoint: {'; '.join(differences)}. If they should train "
             "together, give lmres run the same --id on all hosts. Otherwise give each run its own port, or --nnodes=1 "

@@ -7,10 +7,10 @@ from enum import Enum, auto
 
 from lmres.errors import ExitCode, LmresError
 from lmres.rendezvous.agent.context import now_ms
-from lmres.rendezvous.protocol.planner.preemption import Notice, heard
-from lmres.rendezvous.protocol.rounds import End, Leave
+from lmres.rendezvous.protocol.control_cycle import AgentExit, LeaveRun
+from lmres.rendezvous.protocol.planner.preemption import Notice, notice_after_signal
 
-MIN_ROUND_S = 0.005
+MIN_CYCLE_INTERVAL_S = 0.005
 
 
 class AgentState(Enum):
@@ -34,14 +34,14 @@ class Lifecycle:
 
     def __init__(self, leave_within_s: float) -> None:
         self.state = AgentState.CONNECTING
-        self.notice: Notice | None = None
+        self.preemption_notice: Notice | None = None
         """The signal that has told this agent to end."""
-        self.leave: Leave | None = None
+        self.leave_request: LeaveRun | None = None
         """With it, the next round is the last."""
         self.error: BaseException | None = None
         """The first one that has ended a thread."""
         self._leave_within_ms = round(leave_within_s * 1000)
-        self._wake: queue.SimpleQueue[None] = queue.SimpleQueue()
+        self._wakeups: queue.SimpleQueue[None] = queue.SimpleQueue()
 
     @property
     def has_loop(self) -> bool:
@@ -51,53 +51,55 @@ class Lifecycle:
     def enter(self, state: AgentState) -> None:
         self.state = state
 
-    def poke(self) -> None:
+    def wake(self) -> None:
         """Wake the control thread."""
-        self._wake.put(None)
+        self._wakeups.put(None)
 
     def sleep(self, seconds: float) -> None:
         """Sleep for this time, or until woken. Several wake-ups in a short time count as one."""
         with contextlib.suppress(queue.Empty):
-            self._wake.get(timeout=max(MIN_ROUND_S, seconds))
-            time.sleep(MIN_ROUND_S)
+            self._wakeups.get(timeout=max(MIN_CYCLE_INTERVAL_S, seconds))
+            time.sleep(MIN_CYCLE_INTERVAL_S)
             while True:
-                self._wake.get_nowait()
+                self._wakeups.get_nowait()
 
-    def hear_signal(self, name: str) -> bool:
+    def on_signal(self, name: str) -> bool:
         """Return True if this agent saves its state first and then ends by itself, False if it must end now."""
         if self.state is AgentState.CONNECTING:
             return False
-        notice = heard(self.notice, name, now_ms(), self._leave_within_ms)
+        notice = notice_after_signal(self.preemption_notice, name, now_ms(), self._leave_within_ms)
         if notice is not None:
-            self.notice = notice
-        elif self.leave is None:
-            self.leave = Leave(reason=f"{name} received again", planned=True)
-        self.poke()
+            self.preemption_notice = notice
+        elif self.leave_request is None:
+            self.leave_request = LeaveRun(reason=f"{name} received again", planned=True)
+        self.wake()
         return notice is not None
 
     def close(self, torch_state: str, *, is_run_over: bool) -> None:
         """Let the next round leave the run."""
-        if self.leave is None:
-            if self.notice is not None and self.notice.reason:
-                self.leave = Leave(reason=self.notice.reason, planned=True)
+        if self.leave_request is None:
+            if self.preemption_notice is not None and self.preemption_notice.reason:
+                self.leave_request = LeaveRun(reason=self.preemption_notice.reason, planned=True)
             elif is_run_over:
-                self.leave = Leave(reason="the run is over", planned=True)
+                self.leave_request = LeaveRun(reason="the run is over", planned=True)
             else:
-                self.leave = Leave(reason=f"the agent exited ({torch_state})", planned=False)
+                self.leave_request = LeaveRun(reason=f"the agent exited ({torch_state})", planned=False)
         self.state = AgentState.CLOSING
-        self.poke()
+        self.wake()
 
     def fail(self, error: BaseException) -> None:
         if self.error is None:
             self.error = error
 
-    def end_by_error(self) -> End | None:
+    def exit_for_error(self) -> AgentExit | None:
         """Return how an error ends this agent; None if there is none."""
         if self.error is None:
             return None
-        if self.notice is not None:
-            return End(exit_code=int(ExitCode.TRAINING_FAILED), reason=f"{self.notice.reason}; {self.error}")
+        if self.preemption_notice is not None:
+            return AgentExit(
+                exit_code=int(ExitCode.TRAINING_FAILED), reason=f"{self.preemption_notice.reason}; {self.error}"
+            )
         if isinstance(self.error, LmresError):
-            return End(exit_code=int(self.error.exit_code), reason=str(self.error))
+            return AgentExit(exit_code=int(self.error.exit_code), reason=str(self.error))
         reason = f"a thread of lmres failed and this agent cannot continue: {self.error!r}; submit the job again"
-        return End(exit_code=int(ExitCode.INFRASTRUCTURE_LOST), reason=reason)
+        return AgentExit(exit_code=int(ExitCode.INFRASTRUCTURE_LOST), reason=reason)

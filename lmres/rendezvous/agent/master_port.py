@@ -8,13 +8,13 @@ import errno
 import socket
 
 from lmres.errors import ConfigError
-from lmres.system.listen import ANY, Ports, bind_free
+from lmres.system.listen import ANY_PORT, PortRange, bind_free_port
 
 
 class MasterPort:
     """The reserved port. Any thread may read ``number``, which is 0 before the first ``reserve``."""
 
-    def __init__(self, ports: Ports = ANY) -> None:
+    def __init__(self, ports: PortRange = ANY_PORT) -> None:
         self._ports = ports
         self.number = 0
         self._socket: socket.socket | None = None
@@ -22,14 +22,14 @@ class MasterPort:
     def reserve(self, address: str) -> None:
         """Bind a new port of the address's family and release the old one. Raises ConfigError if the user's range has
         no free port."""
-        self.free()
+        self.release()
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
         sock = socket.socket(family, socket.SOCK_STREAM)
         try:
-            bind_free(sock, "", self._ports)
+            bind_free_port(sock, "", self._ports)
         except OSError as error:
             sock.close()
-            if self._ports == ANY or error.errno != errno.EADDRINUSE:
+            if self._ports == ANY_PORT or error.errno != errno.EADDRINUSE:
                 raise
             raise ConfigError(
                 f"{error.strerror}; use a larger range, with four ports for each agent on this host"
@@ -38,7 +38,7 @@ class MasterPort:
         self._socket = sock
         self.number = port
 
-    def free(self) -> None:
+    def release(self) -> None:
         sock, self._socket = self._socket, None
         if sock is not None:
             sock.close()

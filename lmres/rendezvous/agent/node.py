@@ -17,28 +17,28 @@ from lmres.link.environment import COMMAND_PORT_VARIABLE
 from lmres.policy.schema import Policy
 from lmres.rendezvous.agent.connect import StoreConnection, connect, new_incarnation
 from lmres.rendezvous.agent.context import Extensions, MetricsSink
-from lmres.rendezvous.agent.control_loop import AT_EXIT, ControlLoop, run_each
+from lmres.rendezvous.agent.control_loop import AT_EXIT, ControlLoop, run_cleanup_steps
 from lmres.rendezvous.agent.event_log import EventLog
 from lmres.rendezvous.agent.launch_check import LaunchCheck
 from lmres.rendezvous.agent.lifecycle import AgentState, Lifecycle
 from lmres.rendezvous.agent.state_dir import StateDir, default_state_dir, write_private_json
 from lmres.rendezvous.options import AgentOptions
 from lmres.rendezvous.protocol.codec import to_plain
+from lmres.rendezvous.protocol.control_cycle import AgentExit, CycleInputs, CycleOutcome, StopWorkers
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.planner.preemption import told_to_leave
+from lmres.rendezvous.protocol.planner.preemption import preempted_nodes
 from lmres.rendezvous.protocol.records import Formed
-from lmres.rendezvous.protocol.rounds import End, Inputs, Outcome, StopWorkers
-from lmres.rendezvous.protocol.view import View
-from lmres.rendezvous.torch_agent import WorkerSpec, passed_barrier_store
+from lmres.rendezvous.protocol.view import StoreView
+from lmres.rendezvous.torch_agent import WorkerSpec, completed_barrier_store
 from lmres.rendezvous.workers.standard_input import StandardInput
 from lmres.rendezvous.workers.task_variables import HOSTS_VARIABLE, ROLE_VARIABLE
-from lmres.system.addresses import default_node_id, gloo_interface, is_loopback, means_loopback
-from lmres.system.auth import MAKE_SECRET, NO_SECRET
+from lmres.system.addresses import default_node_id, gloo_interface, is_loopback, is_loopback_host
+from lmres.system.auth import MAKE_SECRET_ADVICE, NO_SECRET_WARNING
 
 log = logging.getLogger("lmres")
 
-_GLOO = "GLOO_SOCKET_IFNAME"
-SINGLE_HOST = ", so the run ends if this host is lost (with store_type=etcd, three hosts share the store)"
+_GLOO_VARIABLE = "GLOO_SOCKET_IFNAME"
+SINGLE_HOST_WARNING = ", so the run ends if this host is lost (with store_type=etcd, three hosts share the store)"
 
 
 class AgentNode:
@@ -49,41 +49,44 @@ class AgentNode:
 
     def __init__(self, options: AgentOptions, policy: Policy | None, extensions: Extensions) -> None:
         self.options = options
-        self.policy = options.applied_to(policy)
+        self.policy = options.effective_policy(policy)
         self.node_id = options.node_id or default_node_id()
         state_dir = options.state_dir or default_state_dir(run_id=options.run_id, node_id=self.node_id)
-        self._folder = StateDir(Path(state_dir))
-        self.state_dir = self._folder.path
+        self._locked_state_dir = StateDir(Path(state_dir))
+        self.state_dir = self._locked_state_dir.path
         if options.restart_context_path is not None:
             self.context_path = Path(options.restart_context_path)
         else:
             self.context_path = self.state_dir / "restart_context.json"
         events_path = self.state_dir / "events.jsonl"
         self.events = EventLog(
-            events_path, run_id=options.run_id, node_id=self.node_id, renew_folder=self._folder.renew
+            events_path,
+            run_id=options.run_id,
+            node_id=self.node_id,
+            ensure_directory=self._locked_state_dir.ensure_exists,
         )
 
-        self._given_policy = policy
+        self._user_policy = policy
         self._extensions = extensions
         self._metrics: MetricsSink | None = None
         self._launch_check: LaunchCheck | None = None
         self._standard_input = StandardInput()
-        self._usable: tuple[str, ...] = ()
-        self._life = Lifecycle(self.policy.recovery.leave_within_s)
+        self._usable_agents: tuple[str, ...] = ()
+        self._lifecycle = Lifecycle(self.policy.recovery.leave_within_s)
         if (notifier := extensions.notifier) is not None:
             self.events.add_listener(lambda event: notifier.add_event(event, self._run_token))
 
     @property
     def generation(self) -> int:
         """The generation of the newest workers, 0 before the first."""
-        if not self._life.has_loop:
+        if not self._lifecycle.has_loop:
             return 0
         return self._loop.workers.generation
 
     @property
-    def has_stopped_itself(self) -> bool:
+    def has_stopped_early(self) -> bool:
         """Whether the program has ended well before its last step, so that the next job must continue it."""
-        if not self._life.has_loop:
+        if not self._lifecycle.has_loop:
             return False
         finished = self._loop.context.agent.view.finished
         if finished is None or finished.files is None:
@@ -93,17 +96,17 @@ class AgentNode:
     @property
     def _run_token(self) -> str:
         """The token of the run's records, "" until they are read."""
-        if not self._life.has_loop:
+        if not self._lifecycle.has_loop:
             return ""
         config = self._loop.context.agent.view.config
         return config.token if config is not None else ""
 
-    def start(self, torchs: WorkerSpec) -> None:
+    def start(self, worker_spec: WorkerSpec) -> None:
         """Connect to the store and start the threads. Raises ConfigError or StoreLost."""
         options = self.options
         state_dir = self.state_dir
         timeout_s = self.policy.heartbeat.timeout_s
-        self.events.send_to(torchs.event_handler)
+        self.events.set_torch_handler(worker_spec.event_handler)
         os.environ["LMRES_RUN_ID"] = options.run_id  # also marks the store process and the guardian
         connection = connect(options, client_id=new_incarnation(), state_dir=state_dir, heartbeat_timeout_s=timeout_s)
         if options.launch_group is not None and options.max_nodes > 1:
@@ -111,48 +114,48 @@ class AgentNode:
                 connection.store.clone(),
                 options,
                 node_id=self.node_id,
-                workers=torchs.local_world_size,
-                arguments=() if torchs.launch is None else tuple(torchs.launch.args[1:]),
+                workers=worker_spec.local_world_size,
+                arguments=() if worker_spec.launch is None else tuple(worker_spec.launch.args[1:]),
             )
             self._launch_check.begin(self.policy.heartbeat.interval_s)
 
-        self._life.enter(AgentState.STARTING)
+        self._lifecycle.enter(AgentState.STARTING)
         self._log_startup(connection)
         self._metrics = self._extensions.start_metrics(self.node_id, connection.address)
         if self._metrics is not None:
             self.events.add_listener(self._metrics.add_event)
-        if options.max_nodes > 1 and not os.environ.get(_GLOO):
-            torchs = _set_gloo_interface(torchs, connection.address)
+        if options.max_nodes > 1 and not os.environ.get(_GLOO_VARIABLE):
+            worker_spec = _set_gloo_interface(worker_spec, connection.address)
 
         self._loop = ControlLoop(
             options,
-            self._given_policy,
-            self._life,
+            self._user_policy,
+            self._lifecycle,
             connection,
             node_id=self.node_id,
             state_dir=state_dir,
             events=self.events,
-            torchs=torchs,
+            worker_spec=worker_spec,
         )
         atexit.register(self.close, AT_EXIT)
-        self._loop.start(self._report_round)
+        self._loop.start(self._on_cycle)
 
     def _log_startup(self, connection: StoreConnection) -> None:
         options = self.options
         store_role = ""
         if connection.server is not None:
             store_role = f"; it hosts the store at {options.endpoint} (pid {connection.server.pid})"
-            if options.max_nodes > 1 and not means_loopback(options.host):
-                store_role += SINGLE_HOST
+            if options.max_nodes > 1 and not is_loopback_host(options.host):
+                store_role += SINGLE_HOST_WARNING
         log.info("this agent is %s; its events are in %s%s", self.node_id, self.state_dir / "events.jsonl", store_role)
 
-    def _report_round(self, outcome: Outcome, inputs: Inputs) -> None:
+    def _on_cycle(self, outcome: CycleOutcome, inputs: CycleInputs) -> None:
         if self._metrics is not None:
             if outcome.slot is None or outcome.group is None:
                 slot = outcome.slot
             else:
                 slot = outcome.group
-            self._metrics.add_round(outcome, inputs, slot)
+            self._metrics.add_cycle(outcome, inputs, slot)
 
         notifier = self._extensions.notifier
         if notifier is None:
@@ -163,24 +166,24 @@ class AgentNode:
         def peer_addresses() -> dict[str, tuple[str, int]]:
             return {peer.node_id: (peer.address, peer.pulse_port) for peer in agent.cache.peers()}
 
-        notifier.set_peers(view.derived("ports", peer_addresses))
+        notifier.set_peers(view.memoize("ports", peer_addresses))
         wait_reason = outcome.waiting_for if outcome.alert else ""
         notifier.add_wait(wait_reason, view.generation, self._run_token)
-        usable = view.derived("usable", lambda: usable_agents(view))
-        if usable != self._usable:
-            self._usable = usable
+        usable = view.memoize("usable", lambda: usable_agents(view))
+        if usable != self._usable_agents:
+            self._usable_agents = usable
             notifier.add_agents(usable, self.options.min_nodes, self._run_token)
 
-    def next_group(self, restarts_left: int | None) -> RendezvousInfo | End:
+    def next_group(self, restarts_left: int | None) -> RendezvousInfo | AgentExit:
         """Block until this node is in a formed group that has no workers here yet, or must end."""
-        self._blame_unseen_restart()
-        with self._loop.ready(restarts_left) as wait:
-            while (agent_exit := self._loop.ending()) is None:
+        self._report_torch_restart()
+        with self._loop.waiting_for_group(restarts_left) as wait:
+            while (agent_exit := self._loop.pending_exit()) is None:
                 self._compare_launches()
                 match self._loop.outcome:
-                    case Outcome(plan=Plan() as plan, formed=Formed() as formed, slot=int(slot)):
+                    case CycleOutcome(plan=Plan() as plan, formed=Formed() as formed, slot=int(slot)):
                         if plan.generation == formed.generation > self.generation:
-                            return self._enter(plan, formed, slot)
+                            return self._join_group(plan, formed, slot)
                 wait(1.0)
             return agent_exit
 
@@ -194,14 +197,14 @@ class AgentNode:
         else:
             self._launch_check.poll()
 
-    def verdict(self) -> bool | End:
+    def next_action(self) -> bool | AgentExit:
         """Return what torch must do now. torch asks at each of its polls, which waits here for a while.
 
-        False: continue. True: call ``next_group`` again, since the old workers are gone. ``End``: end the agent.
+        False: continue. True: call ``next_group`` again, since the old workers are gone. ``AgentExit``: end the agent.
         """
-        self._loop.await_verdict()
+        self._loop.wait_for_action()
         workers = self._loop.workers
-        agent_exit = self._loop.ending()
+        agent_exit = self._loop.pending_exit()
         outcome = self._loop.outcome
         if workers.unkillable:
             pids = ", ".join(map(str, workers.unkillable))
@@ -209,56 +212,58 @@ class AgentNode:
             generation = None
             if outcome is not None and outcome.plan is not None:
                 generation = outcome.plan.generation  # may be newer than the workers
-            cause = self._loop.context.cause("node_unhealthy", reason)
-            workers.faults.add(cause, generation=generation, fit=False)
-            return End(exit_code=int(ExitCode.QUARANTINED), reason=reason)
+            cause = self._loop.context.make_cause("node_unhealthy", reason)
+            workers.faults.add(cause, generation=generation, is_healthy=False)
+            return AgentExit(exit_code=int(ExitCode.QUARANTINED), reason=reason)
 
-        stop_command = outcome.order(StopWorkers) if outcome is not None else None
+        stop_command = outcome.find_command(StopWorkers) if outcome is not None else None
         must_stop = stop_command is not None and stop_command.generation == workers.generation
         if agent_exit is not None and (agent_exit.exit_code != 0 or must_stop):
             workers.stop()
             if workers.alive:
                 return False
-            workers.hand_back()  # the workers are gone, so torch has nothing to stop
+            workers.expose_exit_codes()  # the workers are gone, so torch has nothing to stop
             return agent_exit
 
         if outcome is None or not must_stop or workers.alive:
             return False
-        if outcome.standing == "ended":  # the run is over, but this agent still writes its state
+        if outcome.status == "ended":  # the run is over, but this agent still writes its state
             return False
-        workers.hand_back()
+        workers.expose_exit_codes()
         # The charged node returns False: torch then sees the failure itself and uses up a restart.
-        return not (outcome.charged and workers.has_failure)
+        return not (outcome.uses_restart and workers.has_failure)
 
     def leave_on_signal(self, name: str) -> bool:
         """Return True if this agent saves its state first and then ends by itself. Safe in a signal handler."""
-        if self._life.state is not AgentState.CONNECTING:
-            self._loop.workers.pass_on_signal(name)
-        return self._life.hear_signal(name)
+        if self._lifecycle.state is not AgentState.CONNECTING:
+            self._loop.workers.set_stop_signal(name)
+        return self._lifecycle.on_signal(name)
 
     def close(self, torch_state: str) -> None:
         """Leave the run and end everything that this agent started. Idempotent, takes a limited time, never raises."""
-        if self._life.state not in (AgentState.RUNNING, AgentState.WAITING):
+        if self._lifecycle.state not in (AgentState.RUNNING, AgentState.WAITING):
             return
         if self._extensions.notifier is not None:
-            self._extensions.notifier.settle()
+            self._extensions.notifier.wait_for_claims()
         self._loop.close(torch_state)
-        run_each(self._close_metrics, self.events.close)
+        run_cleanup_steps(self._close_metrics, self.events.close)
 
     def _close_metrics(self) -> None:
         if self._metrics is not None:
             self._metrics.close()
 
-    def _enter(self, plan: Plan, formed: Formed, slot: int) -> RendezvousInfo:
+    def _join_group(self, plan: Plan, formed: Formed, slot: int) -> RendezvousInfo:
         """Prepare everything for the workers of this plan, which torch starts next. ``slot``: within its group."""
         context = self._loop.context
         is_first_node_at_start = plan.action == "start" and plan.first_slot + slot == 0
         has_other_hosts = self.options.max_nodes > 1 and not is_loopback(formed.master_address)
         if is_first_node_at_start and has_other_hosts and self.options.store.secret_file is None:
-            log.warning("this run has no secret, so %s. To secure the next run, %s", NO_SECRET, MAKE_SECRET)
+            log.warning(
+                "this run has no secret, so %s. To secure the next run, %s", NO_SECRET_WARNING, MAKE_SECRET_ADVICE
+            )
 
-        self._folder.renew()
-        self._write_context(plan, slot)
+        self._locked_state_dir.ensure_exists()
+        self._write_restart_context(plan, slot)
         if self.generation:
             self._standard_input.rewind()
 
@@ -276,18 +281,18 @@ class AgentNode:
             env |= self._role_env(plan)
             if self.options.master_port is not None:
                 env[COMMAND_PORT_VARIABLE] = str(self.options.master_port)
-        self._loop.begin(plan, slot, env)
+        self._loop.begin_generation(plan, slot, env)
 
         node_rank = context.first_rank(plan) // context.local_world_size + slot
         num_nodes = context.world_nodes(plan)
         master = RendezvousStoreInfo(formed.master_address, formed.master_port)
-        return RendezvousInfo(passed_barrier_store(num_nodes), node_rank, num_nodes, master)
+        return RendezvousInfo(completed_barrier_store(num_nodes), node_rank, num_nodes, master)
 
     def _worker_env(self, plan: Plan, slot: int) -> dict[str, str]:
         step = str(plan.recovery_step)
         recoveries = str(plan.generation - 1)
         env = {}
-        if self._loop.context.attach:
+        if self._loop.context.attaches_to_workers:
             env["LM_RESILIENCY_TORCHRUN_ADAPTER_ATTACHED"] = "1"
         return env | {
             "LMRES_RUN_ID": self.options.run_id,
@@ -315,7 +320,7 @@ class AgentNode:
         peers = [node_id for node_id, role in roles.items() if role == roles[self.node_id]]
         return {ROLE_VARIABLE: f"{peers.index(self.node_id)}/{len(peers)}"}
 
-    def _write_context(self, plan: Plan, slot: int) -> None:
+    def _write_restart_context(self, plan: Plan, slot: int) -> None:
         body = {"run_id": self.options.run_id, "node_id": self.node_id, "slot": slot, **to_plain(plan)}
         for entry in (body, *body["active"]):  # a replica's plan counts its slots from 0
             entry["slot"] += plan.first_slot
@@ -331,7 +336,7 @@ class AgentNode:
             with contextlib.suppress(OSError):
                 self.context_path.unlink()  # workers would take an old file for the current one
 
-    def _blame_unseen_restart(self) -> None:
+    def _report_torch_restart(self) -> None:
         """Report a restart by torch itself as a failure.
 
         torch does so when the workers are functions instead of a command, because lmres does not start those.
@@ -339,11 +344,11 @@ class AgentNode:
         outcome = self._loop.outcome
         if outcome is None or outcome.plan is None or outcome.plan.generation != self.generation:
             return
-        if outcome.order(StopWorkers) is not None or outcome.end is not None:
+        if outcome.find_command(StopWorkers) is not None or outcome.end is not None:
             return
 
         context = self._loop.context
-        cause = context.cause("process_crash", "torch found a failed worker and is restarting the worker group")
+        cause = context.make_cause("process_crash", "torch found a failed worker and is restarting the worker group")
         rank = context.first_rank(outcome.plan) + (outcome.slot or 0) * context.local_world_size
         self._loop.workers.faults.add(replace(cause, rank=rank, local_rank=0))
 
@@ -353,22 +358,24 @@ def _set_gloo_interface(spec: WorkerSpec, address: str) -> WorkerSpec:
     interface = gloo_interface(address)
     if not interface:
         return spec
-    log.debug("the hostname does not resolve to this host's network; setting %s=%s for the workers", _GLOO, interface)
-    os.environ[_GLOO] = interface
+    log.debug(
+        "the hostname does not resolve to this host's network; setting %s=%s for the workers", _GLOO_VARIABLE, interface
+    )
+    os.environ[_GLOO_VARIABLE] = interface
     if spec.launch is None:
         return spec
-    launch = replace(spec.launch, env={**spec.launch.env, _GLOO: interface})
+    launch = replace(spec.launch, env={**spec.launch.env, _GLOO_VARIABLE: interface})
     return replace(spec, launch=launch)
 
 
-def usable_agents(view: View) -> tuple[str, ...]:
+def usable_agents(view: StoreView) -> tuple[str, ...]:
     """Return the incarnations of the active nodes and the standbys, from which the webhook tells that none is left.
 
     Before the start and while the run may be ending there are none, since standbys come and go then. An active node
     counts until a plan replaces it: it may just have completed the training."""
     plan = view.newest_plan()
     is_over = view.finished is not None or view.stop_request() is not None
-    if plan is None or plan.action == "stop" or is_over or told_to_leave(view, plan):
+    if plan is None or plan.action == "stop" or is_over or preempted_nodes(view, plan):
         return ()
     active = [node.incarnation for node in plan.active if node.incarnation]
     standbys = [member.incarnation for member in view.standbys() if member.incarnation]

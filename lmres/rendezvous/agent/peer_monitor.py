@@ -24,26 +24,26 @@ from dataclasses import dataclass, field, replace
 
 from lmres.errors import NotTrusted, RecordError
 from lmres.rendezvous.protocol.codec import decode, encode
-from lmres.rendezvous.protocol.peer_loss import Break, PeerAnswer, neighbours, speaks_of_death
+from lmres.rendezvous.protocol.peer_loss import DisconnectKind, ReconnectResult, indicates_peer_death, ring_neighbours
 from lmres.rendezvous.protocol.records import Member, PeerLoss
 from lmres.system.auth import Secret
 from lmres.system.framing import FrameReader, frame
 from lmres.system.handshake import PEERS, ForeignService, Handshake
-from lmres.system.listen import ANY, Ports, listen_on
+from lmres.system.listen import ANY_PORT, PortRange, listen_on
 
 log = logging.getLogger("lmres")
 
 MAX_FRAME_BYTES = 4096
 BYE = b"bye"
-CALL_S = 0.5
+CONNECT_TIMEOUT_S = 0.5
 """How long the peer's kernel may take to answer a call."""
-GREET_S = 5.0
-AGAIN_FIRST_S = 0.25
-AGAIN_MAX_S = 15.0
-CUT_SHORT_TRIES = 3
+HELLO_TIMEOUT_S = 5.0
+FIRST_RETRY_S = 0.25
+MAX_RETRY_S = 15.0
+MAX_EARLY_CLOSES = 3
 """Number of calls that may be accepted and closed without a word. The listener may be closing, or about to return."""
 MAX_ACCEPTED = 64
-CLOSE_S = 2.0
+CLOSE_TIMEOUT_S = 2.0
 KEEPALIVE = (
     (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
     (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 3),
@@ -51,7 +51,7 @@ KEEPALIVE = (
     (socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 5),
 )
 """A host that has rebooted answers a keepalive with a reset, which shows the death early. Nothing depends on it."""
-_CLOSED = frozenset({errno.ECONNRESET, errno.EPIPE, errno.ECONNABORTED, errno.ENOTCONN})
+_CLOSED_ERRNOS = frozenset({errno.ECONNRESET, errno.EPIPE, errno.ECONNABORTED, errno.ENOTCONN})
 
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
@@ -88,15 +88,15 @@ class _Peer:
 
     node_id: str
     incarnation: str
-    wanted: bool = False
-    how: Break | None = None
-    parted: PeerLoss | None = None
-    caller: asyncio.Task[None] | None = None
-    hurry: asyncio.Event = field(default_factory=asyncio.Event)
+    is_neighbour: bool = False
+    disconnect: DisconnectKind | None = None
+    loss_report: PeerLoss | None = None
+    connect_task: asyncio.Task[None] | None = None
+    retry_now: asyncio.Event = field(default_factory=asyncio.Event)
 
-    def note(self, how: Break) -> None:
-        if self.how is not Break.CLOSED:
-            self.how = how
+    def record_disconnect(self, disconnect: DisconnectKind) -> None:
+        if self.disconnect is not DisconnectKind.CLOSED:
+            self.disconnect = disconnect
 
 
 class PeerMonitor:
@@ -108,13 +108,19 @@ class PeerMonitor:
     """
 
     def __init__(
-        self, *, run: str, address: str, poke: Callable[[], None], secret: Secret | None = None, ports: Ports = ANY
+        self,
+        *,
+        run: str,
+        address: str,
+        wake: Callable[[], None],
+        secret: Secret | None = None,
+        ports: PortRange = ANY_PORT,
     ) -> None:
         """``secret``: that of the run. Peers that do not know it are not heard."""
-        self._run = run
-        self._poke = poke
+        self._run_key = run
+        self._wake = wake
         self._secret = secret
-        self.parted: tuple[PeerLoss, ...] = ()
+        self.loss_reports: tuple[PeerLoss, ...] = ()
         self.connected: frozenset[str] = frozenset()
         self._listener: socket.socket | None = None
         self.port = 0
@@ -131,13 +137,13 @@ class PeerMonitor:
         else:
             _, self.port, *_ = self._listener.getsockname()
 
-        self._given: tuple[Member, tuple[Member, ...]] | None = None
+        self._last_membership: tuple[Member, tuple[Member, ...]] | None = None
         self._me: Member | None = None
-        self._directory: dict[str, Member] = {}
+        self._members: dict[str, Member] = {}
         self._peers: dict[str, _Peer] = {}
-        self._open: Counter[str] = Counter()
+        self._connection_counts: Counter[str] = Counter()
         self._accepted: dict[asyncio.Task[None], _Peer | None] = {}  # the connections that others have opened
-        self._breaks = 0
+        self._loss_count = 0
         self._loop = asyncio.new_event_loop()
         self._closing = asyncio.Event()
         self._thread = threading.Thread(target=self._run_guarded, name="lmres-peers", daemon=True)
@@ -147,15 +153,15 @@ class PeerMonitor:
     def start(self) -> None:
         self._thread.start()
 
-    def follow(self, me: Member, members: tuple[Member, ...]) -> None:
+    def set_members(self, me: Member, members: tuple[Member, ...]) -> None:
         """Pass on the live members. ``me`` is not among them while this agent is not registered."""
-        if self._given is not None:
-            previous_me, previous_members = self._given
+        if self._last_membership is not None:
+            previous_me, previous_members = self._last_membership
             if previous_me is me and previous_members is members:
                 return
-        self._given = (me, members)
+        self._last_membership = (me, members)
         with contextlib.suppress(RuntimeError):  # the thread has ended
-            self._loop.call_soon_threadsafe(self._learn, me, members)
+            self._loop.call_soon_threadsafe(self._apply_members, me, members)
 
     def close(self) -> None:
         """Say goodbye and close all connections, within a limited time."""
@@ -164,9 +170,11 @@ class PeerMonitor:
             return
         with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(self._closing.set)
-        self._thread.join(CLOSE_S)
+        self._thread.join(CLOSE_TIMEOUT_S)
         if self._thread.is_alive():
-            log.warning("the connections to other agents did not close within %.0f s; continuing the shutdown", CLOSE_S)
+            log.warning(
+                "the connections to other agents did not close within %.0f s; continuing the shutdown", CLOSE_TIMEOUT_S
+            )
 
     # -- the thread ---------------------------------------------------------------------------------------------------
 
@@ -182,7 +190,7 @@ class PeerMonitor:
             self._release()
 
     def _release(self) -> None:
-        self.parted = ()
+        self.loss_reports = ()
         self.connected = frozenset()
         self._loop.close()
         if self._listener is not None:
@@ -203,135 +211,135 @@ class PeerMonitor:
         await asyncio.sleep(0)  # the loop closes the sockets in its next turn
 
     def _publish(self) -> None:
-        self.connected = frozenset(self._open)
-        reports = [peer.parted for peer in self._peers.values() if peer.parted is not None]
+        self.connected = frozenset(self._connection_counts)
+        reports = [peer.loss_report for peer in self._peers.values() if peer.loss_report is not None]
         loss_reports = tuple(sorted(reports, key=lambda report: report.number))
-        if loss_reports != self.parted:
-            self.parted = loss_reports
-            self._poke()
+        if loss_reports != self.loss_reports:
+            self.loss_reports = loss_reports
+            self._wake()
 
     # -- members ------------------------------------------------------------------------------------------------------
 
-    def _learn(self, me: Member, members: tuple[Member, ...]) -> None:
+    def _apply_members(self, me: Member, members: tuple[Member, ...]) -> None:
         """Close the connections to members that have left, and call new neighbours."""
         is_new_incarnation = self._me is None or self._me.incarnation != me.incarnation
         self._me = me
-        self._directory = {member.incarnation: member for member in members}
+        self._members = {member.incarnation: member for member in members}
         for peer in list(self._peers.values()):
-            if is_new_incarnation or peer.incarnation not in self._directory:
+            if is_new_incarnation or peer.incarnation not in self._members:
                 self._remove_peer(peer)
 
-        current_neighbours = {member.incarnation: member for member in neighbours(members, me)}
+        current_neighbours = {member.incarnation: member for member in ring_neighbours(members, me)}
         for peer in self._peers.values():
-            if peer.wanted and peer.incarnation not in current_neighbours:
-                peer.wanted = False
-                if peer.caller is not None and peer.how is None:
-                    peer.caller.cancel()
-                    peer.caller = None
+            if peer.is_neighbour and peer.incarnation not in current_neighbours:
+                peer.is_neighbour = False
+                if peer.connect_task is not None and peer.disconnect is None:
+                    peer.connect_task.cancel()
+                    peer.connect_task = None
 
         for incarnation, member in current_neighbours.items():
-            peer = self._peer(member.node_id, incarnation)
-            if not peer.wanted:
-                peer.wanted = True
-                self._call_now(peer)
+            peer = self._get_or_add_peer(member.node_id, incarnation)
+            if not peer.is_neighbour:
+                peer.is_neighbour = True
+                self._connect_now(peer)
         self._publish()
 
     def _remove_peer(self, peer: _Peer) -> None:
         del self._peers[peer.incarnation]
-        if peer.caller is not None:
-            peer.caller.cancel()
+        if peer.connect_task is not None:
+            peer.connect_task.cancel()
         for task, inbound_peer in self._accepted.items():
             if inbound_peer is peer:
                 task.cancel()
 
-    def _peer(self, node_id: str, incarnation: str) -> _Peer:
+    def _get_or_add_peer(self, node_id: str, incarnation: str) -> _Peer:
         return self._peers.setdefault(incarnation, _Peer(node_id=node_id, incarnation=incarnation))
 
     def _mark_alive(self, peer: _Peer) -> None:
-        peer.how = None
-        if peer.parted is not None:
-            peer.parted = replace(peer.parted, back=True)
+        peer.disconnect = None
+        if peer.loss_report is not None:
+            peer.loss_report = replace(peer.loss_report, back=True)
         self._publish()
 
     # -- connections that this agent opens ----------------------------------------------------------------------------
 
-    def _call_now(self, peer: _Peer) -> None:
-        peer.hurry.set()
-        if peer.caller is None or peer.caller.done():
-            peer.caller = self._loop.create_task(self._reach(peer))
+    def _connect_now(self, peer: _Peer) -> None:
+        peer.retry_now.set()
+        if peer.connect_task is None or peer.connect_task.done():
+            peer.connect_task = self._loop.create_task(self._maintain_connection(peer))
 
-    async def _reach(self, peer: _Peer) -> None:
+    async def _maintain_connection(self, peer: _Peer) -> None:
         """Keep a connection to a neighbour. If the peer is not wanted, only find out whether it is alive."""
-        backoff_s = AGAIN_FIRST_S
+        backoff_s = FIRST_RETRY_S
         while True:
-            peer.hurry.clear()
-            result = await self._call(peer)
-            if isinstance(result, PeerAnswer):
-                self._judge(peer, result)
+            peer.retry_now.clear()
+            result = await self._connect(peer)
+            if isinstance(result, ReconnectResult):
+                self._report_if_dead(peer, result)
             else:
-                backoff_s = AGAIN_FIRST_S
+                backoff_s = FIRST_RETRY_S
                 self._mark_alive(peer)
-                if not peer.wanted:
-                    _say_goodbye(result)
+                if not peer.is_neighbour:
+                    _close_gracefully(result)
                     return
-                disconnect = await self._hear(peer, result)
+                disconnect = await self._wait_for_disconnect(peer, result)
                 if disconnect is not None:
-                    peer.note(disconnect)
+                    peer.record_disconnect(disconnect)
                     continue
 
-            if not peer.wanted:
+            if not peer.is_neighbour:
                 return
             with contextlib.suppress(asyncio.TimeoutError):
-                await asyncio.wait_for(peer.hurry.wait(), backoff_s)
-            backoff_s = min(2 * backoff_s, AGAIN_MAX_S)
+                await asyncio.wait_for(peer.retry_now.wait(), backoff_s)
+            backoff_s = min(2 * backoff_s, MAX_RETRY_S)
 
-    async def _call(self, peer: _Peer) -> Streams | PeerAnswer:
+    async def _connect(self, peer: _Peer) -> Streams | ReconnectResult:
         """Call a peer and greet it. Return the open connection, or the answer that says why there is none."""
-        member = self._directory.get(peer.incarnation)
+        member = self._members.get(peer.incarnation)
         me = self._me
         if member is None or me is None or not member.pulse_port:
-            return PeerAnswer.NONE
-        hello = PeerHello(run=self._run, node_id=me.node_id, incarnation=me.incarnation, to=peer.incarnation)
-        for _ in range(CUT_SHORT_TRIES):
+            return ReconnectResult.NO_RESPONSE
+        hello = PeerHello(run=self._run_key, node_id=me.node_id, incarnation=me.incarnation, to=peer.incarnation)
+        for _ in range(MAX_EARLY_CLOSES):
             try:
                 family, host = _resolve(member.address, member.pulse_port)
                 connecting = asyncio.open_connection(host, member.pulse_port, family=family, limit=MAX_FRAME_BYTES)
-                streams = await asyncio.wait_for(connecting, CALL_S)
+                streams = await asyncio.wait_for(connecting, CONNECT_TIMEOUT_S)
             except asyncio.TimeoutError:
-                return PeerAnswer.NONE
+                return ReconnectResult.NO_RESPONSE
             except OSError as error:
-                is_refusal = error.errno == errno.ECONNREFUSED or error.errno in _CLOSED
+                is_refusal = error.errno == errno.ECONNREFUSED or error.errno in _CLOSED_ERRNOS
                 if is_refusal:
-                    return PeerAnswer.REFUSED
-                return PeerAnswer.NONE
+                    return ReconnectResult.REFUSED
+                return ReconnectResult.NO_RESPONSE
 
-            body = await _greeting(streams, Handshake(PEERS, self._secret, listens=False), hello.encode())
+            body = await _exchange_hello(streams, Handshake(PEERS, self._secret, is_server=False), hello.encode())
             reply = read_hello(body) if body else None
-            if reply is not None and reply.run == self._run and reply.incarnation == peer.incarnation:
+            if reply is not None and reply.run == self._run_key and reply.incarnation == peer.incarnation:
                 return streams
 
             _, writer = streams
             writer.close()
             if body is None:  # it accepts calls but stays silent: a stopped process, which is not dead
-                return PeerAnswer.THERE
+                return ReconnectResult.LISTENING
             if body:  # another process has the port now
-                return PeerAnswer.REFUSED
-        return PeerAnswer.REFUSED
+                return ReconnectResult.REFUSED
+        return ReconnectResult.REFUSED
 
-    def _judge(self, peer: _Peer, answer: PeerAnswer) -> None:
+    def _report_if_dead(self, peer: _Peer, result: ReconnectResult) -> None:
         """Judge the result of a call, together with the break that caused the call."""
-        disconnect = peer.how
-        peer.how = None
-        is_reported = peer.parted is not None and not peer.parted.back
-        if disconnect is not None and not is_reported and speaks_of_death(disconnect, answer):
-            self._breaks += 1
-            peer.parted = PeerLoss(
+        disconnect = peer.disconnect
+        peer.disconnect = None
+        is_reported = peer.loss_report is not None and not peer.loss_report.back
+        if disconnect is not None and not is_reported and indicates_peer_death(disconnect, result):
+            self._loss_count += 1
+            peer.loss_report = PeerLoss(
                 node_id=peer.node_id,
                 incarnation=peer.incarnation,
                 by="",
                 by_incarnation="",
-                number=self._breaks,
-                refused=answer is PeerAnswer.REFUSED,
+                number=self._loss_count,
+                refused=result is ReconnectResult.REFUSED,
             )
             self._publish()
 
@@ -345,71 +353,71 @@ class PeerMonitor:
         try:
             if len(self._accepted) > MAX_ACCEPTED:
                 return
-            peer = await self._answer((reader, writer))
+            peer = await self._answer_hello((reader, writer))
             if peer is None:
                 return
 
             self._accepted[task] = peer
             self._mark_alive(peer)
-            disconnect = await self._hear(peer, (reader, writer))
+            disconnect = await self._wait_for_disconnect(peer, (reader, writer))
             if (
-                disconnect is not None and not self._open[peer.incarnation]
+                disconnect is not None and not self._connection_counts[peer.incarnation]
             ):  # a dead peer breaks the other connection too
-                peer.note(disconnect)
-                self._call_now(peer)
+                peer.record_disconnect(disconnect)
+                self._connect_now(peer)
         except asyncio.CancelledError:  # by this class; asyncio would report the end of such a task as an error
             return
         finally:
             del self._accepted[task]
             writer.close()
 
-    async def _answer(self, streams: Streams) -> _Peer | None:
+    async def _answer_hello(self, streams: Streams) -> _Peer | None:
         """Answer a greeting. Return the caller, or None if it does not look for this agent."""
-        body = await _greeting(streams, Handshake(PEERS, self._secret, listens=True))
+        body = await _exchange_hello(streams, Handshake(PEERS, self._secret, is_server=True))
         hello = read_hello(body or b"")
         me = self._me
-        if hello is None or me is None or hello.run != self._run:
+        if hello is None or me is None or hello.run != self._run_key:
             return None
         _, writer = streams
-        writer.write(PeerHello(run=self._run, node_id=me.node_id, incarnation=me.incarnation).encode())
+        writer.write(PeerHello(run=self._run_key, node_id=me.node_id, incarnation=me.incarnation).encode())
         if hello.to == me.incarnation:
-            return self._peer(hello.node_id, hello.incarnation)
+            return self._get_or_add_peer(hello.node_id, hello.incarnation)
         return None
 
     # -- any connection -----------------------------------------------------------------------------------------------
 
-    async def _hear(self, peer: _Peer, streams: Streams) -> Break | None:
+    async def _wait_for_disconnect(self, peer: _Peer, streams: Streams) -> DisconnectKind | None:
         """Wait until an open connection ends. Return how it broke, or None after a goodbye."""
         reader, writer = streams
         with contextlib.suppress(OSError):
             for option in KEEPALIVE:
                 writer.get_extra_info("socket").setsockopt(*option)
-        self._open[peer.incarnation] += 1
+        self._connection_counts[peer.incarnation] += 1
         self._publish()
 
         try:
             while (body := await _read_frame(reader)) != BYE:
                 if not body:
-                    return Break.CLOSED
+                    return DisconnectKind.CLOSED
             return None
         except RecordError:  # a frame that is too long
-            return Break.CLOSED
+            return DisconnectKind.CLOSED
         except OSError as error:
-            if error.errno in _CLOSED:
-                return Break.CLOSED
-            return Break.SILENT
+            if error.errno in _CLOSED_ERRNOS:
+                return DisconnectKind.CLOSED
+            return DisconnectKind.SILENT
         except asyncio.CancelledError:
-            _say_goodbye(streams)
+            _close_gracefully(streams)
             raise
         finally:
             writer.close()
-            self._open[peer.incarnation] -= 1
-            if self._open[peer.incarnation] == 0:
-                del self._open[peer.incarnation]
+            self._connection_counts[peer.incarnation] -= 1
+            if self._connection_counts[peer.incarnation] == 0:
+                del self._connection_counts[peer.incarnation]
             self._publish()
 
 
-def _say_goodbye(streams: Streams) -> None:
+def _close_gracefully(streams: Streams) -> None:
     _, writer = streams
     writer.write(frame(BYE))
     writer.close()
@@ -419,14 +427,14 @@ async def _read_frame(reader: asyncio.StreamReader) -> bytes:
     """Return the body of the next frame, empty at the end of the stream. Raises RecordError and OSError."""
     frames = FrameReader(MAX_FRAME_BYTES)
     while (body := frames.next()) is None:
-        data = await reader.read(frames.missing)
+        data = await reader.read(frames.missing_bytes)
         if not data:
             return b""
         frames.feed(data)
     return bytes(body)
 
 
-async def _greeting(streams: Streams, handshake: Handshake, hello: bytes = b"") -> bytes | None:
+async def _exchange_hello(streams: Streams, handshake: Handshake, hello: bytes = b"") -> bytes | None:
     """Do the handshake, send ``hello``, and return the other side's first frame. Empty: the connection was closed.
     None: the other side stays silent. No valid greeting: it is not trusted."""
     reader, writer = streams
@@ -435,14 +443,14 @@ async def _greeting(streams: Streams, handshake: Handshake, hello: bytes = b"") 
         writer.write(handshake.take_output())
         while not handshake.is_done:
             try:
-                handshake.feed(await reader.read(handshake.missing))
+                handshake.feed(await reader.read(handshake.missing_bytes))
             finally:
                 writer.write(handshake.take_output())
         writer.write(hello)
         return await _read_frame(reader)
 
     try:
-        return await asyncio.wait_for(exchange(), GREET_S)
+        return await asyncio.wait_for(exchange(), HELLO_TIMEOUT_S)
     except asyncio.TimeoutError:
         return None
     except NotTrusted as error:
@@ -452,14 +460,14 @@ async def _greeting(streams: Streams, handshake: Handshake, hello: bytes = b"") 
     except (OSError, RecordError):  # it broke, or the frame is too long
         return b""
     except asyncio.CancelledError:
-        _say_goodbye(streams)  # the other side may have the connection open already
+        _close_gracefully(streams)  # the other side may have the connection open already
         raise
 
 
 @functools.cache
-def _warn_once(why: str) -> None:
+def _warn_once(reason: str) -> None:
     """Strangers may connect at any rate, and must not fill the log."""
-    log.warning("a connection between agents was refused during the handshake (logged only once): %s", why)
+    log.warning("a connection between agents was refused during the handshake (logged only once): %s", reason)
 
 
 def _resolve(address: str, port: int) -> tuple[socket.AddressFamily, str]:

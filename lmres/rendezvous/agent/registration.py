@@ -11,14 +11,14 @@ from lmres import __version__
 from lmres.policy.schema import Policy, policy_to_dict
 from lmres.rendezvous.agent.connect import StoreConnection
 from lmres.rendezvous.options import AgentOptions
-from lmres.rendezvous.protocol.planner.ordering import ORDER_MS
-from lmres.rendezvous.protocol.planner.resume import FILES_MS, Checkpointing
-from lmres.rendezvous.protocol.records import ElasticRange, Keys, Member, RunConfig
-from lmres.rendezvous.protocol.rounds import AgentSettings
-from lmres.rendezvous.torch_agent import WorkerSpec, given_node_rank, given_shutdown_timeout_s, host_index
+from lmres.rendezvous.protocol.control_cycle import AgentSettings
+from lmres.rendezvous.protocol.planner.ordering import ORDER_WAIT_MS
+from lmres.rendezvous.protocol.planner.resume import CHECKPOINT_SCAN_TIMEOUT_MS, Checkpointing
+from lmres.rendezvous.protocol.records import ElasticRange, Member, RunConfig, RunKeys
+from lmres.rendezvous.torch_agent import WorkerSpec, explicit_node_rank, explicit_shutdown_timeout_s, host_index
 from lmres.rendezvous.versions import versions
 from lmres.rendezvous.workers.proctree import read_process
-from lmres.system.addresses import boot_name
+from lmres.system.addresses import pid_namespace_id
 
 FORM_TIMEOUT_S = 60.0
 DEFAULT_ROLES = ("default", "default_role")
@@ -26,12 +26,12 @@ DEFAULT_ROLES = ("default", "default_role")
 
 
 def make_settings(
-    options: AgentOptions, policy: Policy | None, torchs: WorkerSpec, *, me: Member, ends_store: bool
+    options: AgentOptions, policy: Policy | None, worker_spec: WorkerSpec, *, me: Member, store_exits_with_agent: bool
 ) -> AgentSettings:
     """Return the agent's settings. All agents must have the same ``config``."""
-    effective_policy = options.applied_to(policy)
+    effective_policy = options.effective_policy(policy)
     elastic = None
-    order_wait_ms = ORDER_MS
+    order_wait_ms = ORDER_WAIT_MS
     if options.elastic_min_nodes is not None:
         elastic = ElasticRange(min_nodes=options.elastic_min_nodes, standbys=options.elastic_standbys)
         order_wait_ms = round(options.last_call_timeout_s * 1000)
@@ -42,8 +42,8 @@ def make_settings(
     config = RunConfig(
         min_nodes=options.min_nodes,
         max_nodes=options.max_nodes,
-        local_world_size=torchs.local_world_size,
-        role=torchs.role,
+        local_world_size=worker_spec.local_world_size,
+        role=worker_spec.role,
         heartbeat_interval_ms=round(effective_policy.heartbeat.interval_s * 1000),
         heartbeat_timeout_ms=round(effective_policy.heartbeat.timeout_s * 1000),
         policy=policy_json,
@@ -54,28 +54,28 @@ def make_settings(
         restarts_without_state=options.restarts_without_state,
     )
 
-    if torchs.role not in DEFAULT_ROLES:
-        me = replace(me, worker_role=torchs.role)
-    stop_grace_s = max(effective_policy.workers.stop_grace_s, given_shutdown_timeout_s() or 0.0)
+    if worker_spec.role not in DEFAULT_ROLES:
+        me = replace(me, worker_role=worker_spec.role)
+    stop_grace_s = max(effective_policy.workers.stop_grace_s, explicit_shutdown_timeout_s() or 0.0)
     return AgentSettings(
-        keys=Keys(run=options.run_key),
+        keys=RunKeys(run=options.run_key),
         me=me,
         config=config,
         recovery=effective_policy.recovery,
-        checkpointing=Checkpointing.of(policy),
-        watched=policy is not None and policy.detection.enabled,
-        ends_store=ends_store,
+        checkpointing=Checkpointing.from_policy(policy),
+        can_inspect_workers=policy is not None and policy.detection.enabled,
+        store_exits_with_agent=store_exits_with_agent,
         order_wait_ms=order_wait_ms,
-        may_follow_run=options.launch_group is not None,
+        may_overlap_previous_run=options.launch_group is not None,
         quorum=effective_policy.quorum if effective_policy.mode == "quorum" else None,
         join_timeout_ms=round(options.join_timeout_s * 1000),
-        files_timeout_ms=max(FILES_MS, round(options.read_timeout_s * 1000)),
+        files_timeout_ms=max(CHECKPOINT_SCAN_TIMEOUT_MS, round(options.read_timeout_s * 1000)),
         form_timeout_ms=round((FORM_TIMEOUT_S + effective_policy.workers.save_grace_s + stop_grace_s) * 1000),
     )
 
 
 def make_member(
-    options: AgentOptions, connection: StoreConnection, *, node_id: str, state_dir: Path, pulse_port: int
+    options: AgentOptions, connection: StoreConnection, *, node_id: str, state_dir: Path, peer_port: int
 ) -> Member:
     """Return the registration of this process."""
     process = read_process(os.getpid())
@@ -84,14 +84,14 @@ def make_member(
         incarnation=connection.client_id,
         address=connection.address,
         host=socket.gethostname(),
-        boot_id=boot_name(),
+        boot_id=pid_namespace_id(),
         pid=os.getpid(),
         pid_start=process.started if process is not None else 0,
         failure_domain=options.failure_domain or node_id,
         state_dir=str(state_dir),
-        pulse_port=pulse_port,
+        pulse_port=peer_port,
         join_timeout_s=round(options.join_timeout_s),
-        node_rank=given_node_rank(),
+        node_rank=explicit_node_rank(),
         host_index=host_index(),
         **versions(),
     )
@@ -99,7 +99,7 @@ def make_member(
 
 def process_is_dead(member: Member) -> bool:
     """Return True only if it is certain: same boot, same process namespace, and no such process."""
-    if member.boot_id != boot_name() or not member.boot_id:
+    if member.boot_id != pid_namespace_id() or not member.boot_id:
         return False
     process = read_process(member.pid)
     return process is None or process.started != member.pid_start or process.state == "Z"

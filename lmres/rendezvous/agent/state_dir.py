@@ -34,7 +34,7 @@ from lmres.errors import ConfigError
 
 log = logging.getLogger("lmres")
 
-_SHOWN_CHARS: Final = 16
+_MAX_ID_CHARS: Final = 16
 _LOCK_NAME: Final = "agent.lock"
 
 
@@ -44,34 +44,34 @@ class StateDir:
     def __init__(self, path: Path) -> None:
         """Raises ConfigError if the folder is refused or in use."""
         self.path = prepare_state_dir(path)
-        self._guard = threading.Lock()
-        self._problem = ""
-        self._locks = self._lock()
+        self._mutex = threading.Lock()
+        self._last_error = ""
+        self._lock_fds = self._acquire_locks()
 
-    def renew(self) -> None:
+    def ensure_exists(self) -> None:
         """Make the folder again if it was removed. Never raises."""
-        with self._guard:
-            lock_file_fd, *_ = self._locks
+        with self._mutex:
+            lock_file_fd, *_ = self._lock_fds
             with contextlib.suppress(OSError):
                 if os.path.samestat(os.fstat(lock_file_fd), (self.path / _LOCK_NAME).stat()):
                     return
 
-            old_locks = self._locks
+            old_locks = self._lock_fds
             try:
                 prepare_state_dir(self.path)
-                self._locks = self._lock()
+                self._lock_fds = self._acquire_locks()
             except (ConfigError, OSError) as error:
-                if str(error) != self._problem:
+                if str(error) != self._last_error:
                     log.warning("this agent's state_dir was removed and cannot be recreated: %s", error)
-                self._problem = str(error)
+                self._last_error = str(error)
                 return
 
             for descriptor in old_locks:
                 os.close(descriptor)
-            self._problem = ""
+            self._last_error = ""
             log.warning("files in %s were removed, and earlier events may be lost; training continues", self.path)
 
-    def _lock(self) -> list[int]:
+    def _acquire_locks(self) -> list[int]:
         """Return the descriptors that lock the folder until the agent ends, however it ends. Raises ConfigError."""
         fd = os.open(self.path / _LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
         try:
@@ -109,7 +109,7 @@ def default_state_dir(*, run_id: str, node_id: str, environ: Mapping[str, str] =
 
 
 def _short_name(text: str) -> str:
-    return re.sub(r"[^A-Za-z0-9_]+", "_", text)[:_SHOWN_CHARS]
+    return re.sub(r"[^A-Za-z0-9_]+", "_", text)[:_MAX_ID_CHARS]
 
 
 def prepare_state_dir(path: Path) -> Path:
@@ -122,25 +122,29 @@ def prepare_state_dir(path: Path) -> Path:
         dir_fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
     except OSError as error:
         if path.is_symlink():
-            raise _refused(path, "it is a symbolic link", "use the directory it points to") from error
+            raise _state_dir_error(path, "it is a symbolic link", "use the directory it points to") from error
         if path.exists() and not path.is_dir():
-            raise _refused(path, "it is not a directory", "remove it or use another directory") from error
+            raise _state_dir_error(path, "it is not a directory", "remove it or use another directory") from error
         if path.is_dir() and path.stat().st_uid != os.geteuid():
-            raise _refused(path, _owner(path.stat().st_uid), "use a directory that you own") from error
+            raise _state_dir_error(
+                path, _wrong_owner_reason(path.stat().st_uid), "use a directory that you own"
+            ) from error
         reason = error.strerror or str(error)
-        raise _refused(path, f"it cannot be created or opened ({reason})", "use a writable directory") from error
+        raise _state_dir_error(
+            path, f"it cannot be created or opened ({reason})", "use a writable directory"
+        ) from error
 
     try:
         dir_stat = os.fstat(dir_fd)
         if dir_stat.st_uid != os.geteuid():
-            raise _refused(path, _owner(dir_stat.st_uid), "use a directory that you own")
+            raise _state_dir_error(path, _wrong_owner_reason(dir_stat.st_uid), "use a directory that you own")
         if stat.S_IMODE(dir_stat.st_mode) & 0o077:
             if dir_stat.st_mode & stat.S_ISVTX or path.is_mount():
-                raise _refused(path, "it is a shared system directory", "use a subdirectory of it")
+                raise _state_dir_error(path, "it is a shared system directory", "use a subdirectory of it")
             # The user created this folder before. From now on it belongs to the agent, so close it to others.
             os.fchmod(dir_fd, 0o700)
         elif not os.access(path, os.W_OK | os.X_OK):
-            raise _refused(path, "it is not writable", f"run: chmod 700 {path}")
+            raise _state_dir_error(path, "it is not writable", f"run: chmod 700 {path}")
     finally:
         os.close(dir_fd)
     return path
@@ -173,9 +177,9 @@ def write_private_json(path: Path, obj: Mapping[str, object]) -> None:
                 Path(temp_path).unlink()
 
 
-def _owner(uid: int) -> str:
+def _wrong_owner_reason(uid: int) -> str:
     return f"user {uid} owns it and this process runs as user {os.geteuid()}"
 
 
-def _refused(path: Path, found: str, remedy: str) -> ConfigError:
-    return ConfigError(f"state_dir {path} is refused: {found}; {remedy}")
+def _state_dir_error(path: Path, reason: str, remedy: str) -> ConfigError:
+    return ConfigError(f"state_dir {path} is refused: {reason}; {remedy}")

@@ -21,45 +21,51 @@ from msgspec.structs import asdict
 
 from lmres.errors import LmresError, VaultError
 from lmres.gemini import vault_events
-from lmres.gemini.client.agent import END_S, SOCKET_NAME, EventHandler, Vault
+from lmres.gemini.client.agent import SHUTDOWN_TIMEOUT_S, SOCKET_NAME, EventHandler, Vault
 from lmres.gemini.files.layout import run_folder, step_folder
-from lmres.gemini.protocol.inventory import Copy, Doubt, Holdings, Key, topology_text
-from lmres.gemini.protocol.limits import write_limit_s
-from lmres.gemini.protocol.messages import Prepare, Rescue, SaveSnapshots
-from lmres.gemini.protocol.pace import IntervalChoice, waiting_share
-from lmres.link.settings import OWN_CHECKPOINT_MOVED_DATA, ResumeSettings
+from lmres.gemini.protocol.interval import IntervalChoice, blocking_fraction
+from lmres.gemini.protocol.inventory import (
+    SnapshotInfo,
+    SnapshotInventory,
+    SnapshotKey,
+    SuspectStepRange,
+    encode_topology,
+)
+from lmres.gemini.protocol.limits import write_timeout_s
+from lmres.gemini.protocol.messages import Rescue, RestoreRequest, SaveSnapshots
+from lmres.link.settings import USER_CHECKPOINT_MOVED_DATA, ResumeSettings
 from lmres.rendezvous.agent.context import AgentContext
 from lmres.rendezvous.agent.vault_supervisor import (
     VaultSupervisor,
-    aside_directories,
     durable_directory,
     keep_every,
-    replays,
+    replay_interval_steps,
+    set_aside_directories,
 )
+from lmres.rendezvous.protocol.control_cycle import SaveStep
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.records import Saved, VaultSummary
-from lmres.rendezvous.protocol.rounds import SaveStep
-from lmres.rendezvous.protocol.vault_orders import VaultPlan, assignment, preparation, setting_aside
-from lmres.scout.consensus import ranks
-from lmres.scout.failures import traits_of
+from lmres.rendezvous.protocol.records import SaveResult, VaultSummary
+from lmres.rendezvous.protocol.vault_commands import VaultPlan, build_assignment, build_prepare, build_set_aside
+from lmres.scout.consensus import format_ranks
+from lmres.scout.failures import failure_traits
 
 log = logging.getLogger("lmres")
 
 TOKEN_NAME = "vault.token"
-STATUS_EVERY_S = 5.0
-THAW_S = 2.0
-CLOSE_S = 8.0
-HURRY_S = 0.5
+STATUS_INTERVAL_S = 5.0
+UNFREEZE_DELAY_S = 2.0
+CLOSE_TIMEOUT_S = 8.0
+URGENT_CLOSE_TIMEOUT_S = 0.5
 RESCUE_POLL_S = 0.05
 
 
 @dataclass(slots=True)
-class _Frozen:
+class _FreezeState:
     """The vault must not change its snapshots, because a plan may follow this generation."""
 
     generation: int
-    lists_all: bool
-    thaw_since_s: float | None = None
+    list_all_ranks: bool
+    unfreeze_requested_s: float | None = None
     """Since when no round has asked for that."""
 
 
@@ -76,41 +82,43 @@ class VaultController:
         context: AgentContext,
         *,
         on_event: EventHandler,
-        why_killed: Callable[[int], str] = lambda _: "",
-        step: Callable[[], int | None] = lambda: None,
+        check_oom_kill: Callable[[int], str] = lambda _: "",
+        get_step: Callable[[], int | None] = lambda: None,
     ) -> None:
-        self._step = step
+        self._get_step = get_step
         self._context = context
         self._on_event = on_event
-        self._supervisor = VaultSupervisor(context, self._on_vault_event, why_killed)
-        self._reported: Holdings | None = None
-        self._reported_vault: Vault | None = None
+        self._supervisor = VaultSupervisor(context, self._on_vault_event, check_oom_kill)
+        self._inventory: SnapshotInventory | None = None
+        self._inventory_vault: Vault | None = None
         self._had_state = False  # whether any vault of this agent has held a state
-        self._problem = ""
-        self.keeping: VaultSummary | None = None
+        self._last_problem = ""
+        self.summary: VaultSummary | None = None
         """Status for ``lmres status``, a few seconds old at most."""
         self._token = ""
         self._group: int | None = None
-        self._frozen: _Frozen | None = None
-        self._newest = 0
+        self._frozen: _FreezeState | None = None
+        self._newest_generation = 0
         """The generation of the newest plan."""
         self._vault_plan: VaultPlan | None = None
         """The newest view of the plan for which the vault keeps states."""
-        self._plans = _PlanOrders(context, self._supervisor)
-        self._save_order: SaveStep | None = None
+        self._plan_commands = _PlanCommands(context, self._supervisor)
+        self._save_command: SaveStep | None = None
         self._is_rescued = False  # since the last round
-        self.saved: Saved | None = None
+        self.save_result: SaveResult | None = None
         """Result of the last order to save; None while it is not finished."""
-        self._orders: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+        self._commands: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="lmres-vault-orders", daemon=True)
 
     # -- for the node -------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
         self._thread.start()
-        self._orders.put(self._start)
+        self._commands.put(self._start_vault)
 
-    def confirm(self, token: str, group: int | None = None, generation: int = 0, *, lists_all: bool = True) -> None:
+    def bind_to_run(
+        self, token: str, group: int | None = None, generation: int = 0, *, list_all_ranks: bool = True
+    ) -> None:
         """Report the token of the run's records, and the group whose states are kept. The vault then reports as after
         ``freeze``.
 
@@ -121,33 +129,33 @@ class VaultController:
             return
         if self._group != group:
             self._frozen = None
-            self._newest = 0
+            self._newest_generation = 0
             self._vault_plan = None
-            self._reported = None
+            self._inventory = None
         self._token = token
         self._group = group
-        self._orders.put(lambda: self._confirm(token, group))
-        self.freeze(generation, lists_all=lists_all)
+        self._commands.put(lambda: self._bind_to_run(token, group))
+        self.freeze(generation, list_all_ranks=list_all_ranks)
 
     @property
-    def holdings(self) -> Holdings | None:
+    def inventory(self) -> SnapshotInventory | None:
         """What the vault held when it was last asked; None if that is not known yet."""
-        inventory = self._reported
+        inventory = self._inventory
         if inventory is None:
             return None
         return replace(inventory, incarnation=self._context.me.incarnation)
 
-    def freeze(self, generation: int, *, lists_all: bool = True) -> None:
+    def freeze(self, generation: int, *, list_all_ranks: bool = True) -> None:
         """Stop the vault from changing its snapshots, and report them. Does nothing if this generation is frozen
-        already, unless the files of all ranks (``lists_all``) are wanted only now."""
+        already, unless the files of all ranks (``list_all_ranks``) are wanted only now."""
         frozen = self._frozen
-        if frozen is None or generation != frozen.generation or (lists_all and not frozen.lists_all):
-            frozen = _Frozen(generation, lists_all)
+        if frozen is None or generation != frozen.generation or (list_all_ranks and not frozen.list_all_ranks):
+            frozen = _FreezeState(generation, list_all_ranks)
             self._frozen = frozen
-            self._orders.put(functools.partial(self._freeze, frozen))
-        frozen.thaw_since_s = None
+            self._commands.put(functools.partial(self._freeze, frozen))
+        frozen.unfreeze_requested_s = None
 
-    def follow(self, vault_plan: VaultPlan) -> None:
+    def update_plan(self, vault_plan: VaultPlan) -> None:
         """Prepare the vault for a new plan, or update it after a change of nodes. Called after each round.
 
         For a new plan the vault fetches the state while the old workers are being stopped, and a standby starts to keep
@@ -157,15 +165,15 @@ class VaultController:
         """
         generation = vault_plan.plan.generation
         self._is_rescued = False
-        if generation > self._newest:
-            was_member = self._newest > 0 or generation == 1
-            self._newest = generation
+        if generation > self._newest_generation:
+            was_member = self._newest_generation > 0 or generation == 1
+            self._newest_generation = generation
             if was_member and vault_plan.plan.set_aside is not None:
-                self._orders.put(lambda: self._set_aside(vault_plan))
+                self._commands.put(lambda: self._set_aside(vault_plan))
             if vault_plan.plan.action != "stop":
-                self._orders.put(lambda: self._plans.prepare(vault_plan))
+                self._commands.put(lambda: self._plan_commands.prepare(vault_plan))
                 if vault_plan.slot is None:
-                    self._keep(vault_plan)
+                    self._activate_plan(vault_plan)
 
         previous_plan = self._vault_plan
         if previous_plan is None or previous_plan.plan.generation != generation:
@@ -174,39 +182,39 @@ class VaultController:
         if (
             not self._is_frozen(generation)
             and vault_plan is not previous_plan
-            and vault_plan.places != previous_plan.places
+            and vault_plan.peer_addresses != previous_plan.peer_addresses
         ):
-            self._orders.put(lambda: self._assign_if_running(vault_plan))
+            self._commands.put(lambda: self._assign_if_running(vault_plan))
 
-    def begin(self, vault_plan: VaultPlan) -> None:
+    def begin_generation(self, vault_plan: VaultPlan) -> None:
         """Keep what the workers of this plan capture. Called just before they start."""
-        self.follow(vault_plan)
+        self.update_plan(vault_plan)
         self._frozen = None
-        self._reported = None
-        self._keep(vault_plan)
+        self._inventory = None
+        self._activate_plan(vault_plan)
 
-    def _keep(self, vault_plan: VaultPlan) -> None:
+    def _activate_plan(self, vault_plan: VaultPlan) -> None:
         self._vault_plan = vault_plan
-        self._orders.put(lambda: self._assign(vault_plan))
+        self._commands.put(lambda: self._assign(vault_plan))
 
-    def thaw(self) -> None:
+    def unfreeze(self) -> None:
         """Let a frozen vault keep new states again, because no plan followed.
 
-        Called after each round. It acts only after ``THAW_S`` seconds without a new request to freeze.
+        Called after each round. It acts only after ``UNFREEZE_DELAY_S`` seconds without a new request to freeze.
         """
         vault_plan = self._vault_plan
         frozen = self._frozen
         if frozen is None:
             return
-        if vault_plan is None or not frozen.generation == self._newest == vault_plan.plan.generation:
-            frozen.thaw_since_s = None
-        elif frozen.thaw_since_s is None:
-            frozen.thaw_since_s = time.monotonic()
-        elif time.monotonic() - frozen.thaw_since_s >= THAW_S:
+        if vault_plan is None or not frozen.generation == self._newest_generation == vault_plan.plan.generation:
+            frozen.unfreeze_requested_s = None
+        elif frozen.unfreeze_requested_s is None:
+            frozen.unfreeze_requested_s = time.monotonic()
+        elif time.monotonic() - frozen.unfreeze_requested_s >= UNFREEZE_DELAY_S:
             log.debug("no new plan was needed; the vault accepts snapshots again in generation %d", frozen.generation)
             self._frozen = None
-            self._reported = None
-            self._keep(vault_plan)
+            self._inventory = None
+            self._activate_plan(vault_plan)
 
     def _is_frozen(self, generation: int) -> bool:
         frozen = self._frozen
@@ -218,51 +226,53 @@ class VaultController:
         vault = self._supervisor.vault
         return vault.pid if vault is not None else None
 
-    def squeeze(self) -> None:
+    def reduce_memory_limit(self) -> None:
         """Lower the memory limit of the vault, because the kernel killed a process of this node to free memory."""
-        self._orders.put(self._supervisor.squeeze)
+        self._commands.put(self._supervisor.reduce_memory_limit)
 
-    def save(self, order: SaveStep) -> None:
+    def save(self, command: SaveStep) -> None:
         """Save these snapshots outside this host, in files or in other vaults. ``saved`` holds the result."""
-        if order != self._save_order:
-            self._save_order = order
-            self.saved = None
-            self._orders.put(lambda: self._save(order))
+        if command != self._save_command:
+            self._save_command = command
+            self.save_result = None
+            self._commands.put(lambda: self._save(command))
 
-    def rescue(self, generation: int, doubts: tuple[Doubt, ...], *, lists_all: bool, is_last: bool) -> None:
+    def rescue(
+        self, generation: int, suspect_ranges: tuple[SuspectStepRange, ...], *, list_all_ranks: bool, is_exiting: bool
+    ) -> None:
         """Write the newest steps, once for each outage of the store. Without a directory only if the agent ends."""
         policy = self._context.policy
         vault = self._supervisor.vault
-        if self._is_rescued or vault is None or not (is_last or durable_directory(policy)):
+        if self._is_rescued or vault is None or not (is_exiting or durable_directory(policy)):
             return
 
         self._is_rescued = True
-        directory, *_ = aside_directories(policy, f"{self._token[:8]}-last")
+        directory, *_ = set_aside_directories(policy, f"{self._token[:8]}-last")
         log.warning("the store is not responding; saving the newest snapshot to %s as a precaution", directory)
-        self.freeze(generation, lists_all=lists_all)
-        self._orders.put(lambda: vault.set_aside(Rescue(directory, doubts)))
+        self.freeze(generation, list_all_ranks=list_all_ranks)
+        self._commands.put(lambda: vault.set_aside(Rescue(directory, suspect_ranges)))
 
-    def close(self, *, hurry: bool = False) -> None:
+    def close(self, *, urgent: bool = False) -> None:
         """End the vault, once it has written a state that is set aside. ``hurry``: this agent is killed in a moment."""
-        self._orders.put(None)
+        self._commands.put(None)
         if self._thread.is_alive():
-            self._thread.join(HURRY_S if hurry else CLOSE_S)
-        if hurry:
-            self._supervisor.end(HURRY_S)
+            self._thread.join(URGENT_CLOSE_TIMEOUT_S if urgent else CLOSE_TIMEOUT_S)
+        if urgent:
+            self._supervisor.stop(URGENT_CLOSE_TIMEOUT_S)
         else:
             self._wait_for_rescue()
-            self._supervisor.end(END_S)
+            self._supervisor.stop(SHUTDOWN_TIMEOUT_S)
         with contextlib.suppress(OSError):  # a vault that was killed has not removed it
             (self._context.state_dir / SOCKET_NAME).unlink()
 
     def _wait_for_rescue(self) -> None:
         start_s = time.monotonic()
-        num_directories = len(aside_directories(self._context.policy, ""))
+        num_directories = len(set_aside_directories(self._context.policy, ""))
         while True:
-            status = self._supervisor.ask()
+            status = self._supervisor.query_status()
             if status is None or not status["is_rescuing"]:
                 return
-            if time.monotonic() - start_s > num_directories * write_limit_s(status["memory_bytes"]):
+            if time.monotonic() - start_s > num_directories * write_timeout_s(status["memory_bytes"]):
                 log.warning("timed out saving the newest snapshot to files before exit; that snapshot is lost")
                 return
             time.sleep(RESCUE_POLL_S)
@@ -271,15 +281,15 @@ class VaultController:
 
     def _run(self) -> None:
         while True:
-            timeout_s = STATUS_EVERY_S
+            timeout_s = STATUS_INTERVAL_S
             if self._supervisor.vault is None:
-                restart_delay_s = self._supervisor.due_in_s
+                restart_delay_s = self._supervisor.restart_delay_s
                 if restart_delay_s > 0:
                     timeout_s = min(timeout_s, restart_delay_s)
             try:
-                command = self._orders.get(timeout=timeout_s)
+                command = self._commands.get(timeout=timeout_s)
             except queue.Empty:
-                command = self._check
+                command = self._poll_vault
             if command is None:
                 return
 
@@ -296,26 +306,26 @@ class VaultController:
         match event:
             case vault_events.FirstSnapshotSafe():
                 self._had_state = True
-                self._orders.put(self._check)  # the log waits for a status with a safe step
+                self._commands.put(self._poll_vault)  # the log waits for a status with a safe step
             case vault_events.SnapshotRestored():
                 self._had_state = True
             case vault_events.SaveFinished():
-                command = self._save_order
+                command = self._save_command
                 # An earlier order may finish late.
                 if command is not None and (command.step, command.origin) == (event.step, event.origin):
                     self._report_saved(event.problem)
             case vault_events.VaultDied():
                 self._report_saved("the vault died and its snapshots are lost")
-                self._orders.put(self._check)
+                self._commands.put(self._poll_vault)
             case vault_events.SetAsideFinished():
                 self._report_set_aside(event)
             case vault_events.CheckpointsListed():
-                self._orders.put(self._report_listed)
+                self._commands.put(self._complete_inventory)
         self._on_event(event)
 
-    def _start(self) -> None:
+    def _start_vault(self) -> None:
         """Start a vault if it is time to, and give it the orders of the last one."""
-        if self._supervisor.due_in_s > 0 or (self._context.is_replica and self._supervisor.group is None):
+        if self._supervisor.restart_delay_s > 0 or (self._context.is_quorum_mode and self._supervisor.group is None):
             return
         vault_plan = self._vault_plan
         frozen = self._frozen
@@ -324,25 +334,25 @@ class VaultController:
             return
 
         try:
-            self._supervisor.living()
+            self._supervisor.ensure_running()
         except VaultError as error:
-            self._supervisor.has_none(error)
+            self._supervisor.report_start_failure(error)
             return
         if vault_plan is not None:
             self._assign(vault_plan)
 
-    def _confirm(self, token: str, group: int | None) -> None:
+    def _bind_to_run(self, token: str, group: int | None) -> None:
         if self._supervisor.group != group:
-            self._supervisor.turn_to(group)
+            self._supervisor.switch_group(group)
             self._had_state = False
-            self.keeping = None
-            self._plans = _PlanOrders(self._context, self._supervisor)
+            self.summary = None
+            self._plan_commands = _PlanCommands(self._context, self._supervisor)
 
         token_path = self._context.state_dir / TOKEN_NAME
         stored_token = token_path.read_text() if token_path.exists() else ""
-        if self._supervisor.living().adopted and stored_token != token:
-            self._supervisor.end()
-            self._supervisor.living()
+        if self._supervisor.ensure_running().adopted and stored_token != token:
+            self._supervisor.stop()
+            self._supervisor.ensure_running()
         if stored_token == token:
             return
 
@@ -357,12 +367,12 @@ class VaultController:
                 error,
             )
 
-    def _freeze(self, frozen: _Frozen) -> None:
+    def _freeze(self, frozen: _FreezeState) -> None:
         has_files = durable_directory(self._context.policy) is not None
-        lists_all = frozen.lists_all
-        inventory = replace(self._no_holdings(frozen.generation), is_partial=has_files and not lists_all)
+        lists_all = frozen.list_all_ranks
+        inventory = replace(self._empty_inventory(frozen.generation), is_partial=has_files and not lists_all)
         try:
-            vault = self._supervisor.living()
+            vault = self._supervisor.ensure_running()
             snapshots = vault.freeze(frozen.generation, lists_all=lists_all)
             inventory = self._with_copies(inventory, vault, snapshots)
         except LmresError as error:
@@ -372,50 +382,52 @@ class VaultController:
                 listing_error = f"no vault can read the checkpoint files: {error}"
             inventory = replace(inventory, problem=str(error), unlisted=listing_error)
 
-        self._reported = inventory
-        self._reported_vault = self._supervisor.vault
-        self._context.poke()
+        self._inventory = inventory
+        self._inventory_vault = self._supervisor.vault
+        self._context.wake()
 
-    def _report_listed(self) -> None:
+    def _complete_inventory(self) -> None:
         """Complete a report that was made before the files were listed, unless a plan was made without them."""
-        previous = self._reported
+        previous = self._inventory
         vault = self._supervisor.vault
         if previous is None or vault is None or not previous.unlisted:
             return
-        if previous.generation < self._newest or not self._is_frozen(previous.generation):
+        if previous.generation < self._newest_generation or not self._is_frozen(previous.generation):
             return
         inventory = self._with_copies(previous, vault, vault.snapshots())
-        if self._reported is previous:
-            self._reported = inventory
-            self._context.poke()
+        if self._inventory is previous:
+            self._inventory = inventory
+            self._context.wake()
 
-    def _with_copies(self, holdings: Holdings, vault: Vault, copies: tuple[Copy, ...]) -> Holdings:
-        self._had_state = self._had_state or vault.listed.ever
+    def _with_copies(
+        self, inventory: SnapshotInventory, vault: Vault, copies: tuple[SnapshotInfo, ...]
+    ) -> SnapshotInventory:
+        self._had_state = self._had_state or vault.last_inventory.ever
         return replace(
-            holdings,
+            inventory,
             address=vault.address,
             port=vault.port,
             copies=copies,
-            problem=vault.listed.problem,
+            problem=vault.last_inventory.problem,
             ever=self._had_state,
-            unlisted=vault.listed.unlisted,
-            unreadable=vault.listed.unreadable,
-            skipped=vault.listed.skipped,
+            unlisted=vault.last_inventory.unlisted,
+            unreadable=vault.last_inventory.unreadable,
+            skipped=vault.last_inventory.skipped,
         )
 
     def _set_aside(self, vault_plan: VaultPlan) -> None:
         context = self._context
         run_prefix = self._token[:8] or "run"
-        directories = aside_directories(context.policy, f"{run_prefix}-g{vault_plan.plan.generation}")
+        directories = set_aside_directories(context.policy, f"{run_prefix}-g{vault_plan.plan.generation}")
         local_world_size = context.local_world_size
-        command = setting_aside(
+        command = build_set_aside(
             vault_plan, context.me.node_id, local_world_size=local_world_size, directories=directories
         )
         if command is None:
             return
 
         try:
-            self._supervisor.living().set_aside(command)
+            self._supervisor.ensure_running().set_aside(command)
         except LmresError as error:
             failure = vault_events.SetAsideFinished(
                 step=command.key.step,
@@ -428,12 +440,12 @@ class VaultController:
 
     def _report_set_aside(self, event: vault_events.SetAsideFinished) -> None:
         context = self._context
-        key = Key(event.step, event.origin)
+        key = SnapshotKey(event.step, event.origin)
         directory = event.directory
         step_dir = step_folder(run_folder(directory, context.vault_name(self._supervisor.group)), key)
-        context.events.emit("checkpoint_set_aside", self._newest, folder=str(step_dir), **asdict(event))
+        context.events.emit("checkpoint_set_aside", self._newest_generation, folder=str(step_dir), **asdict(event))
 
-        subject = f"the state of step {key.step} ({ranks(event.ranks)})"
+        subject = f"the state of step {key.step} ({format_ranks(event.ranks)})"
         if event.problem:
             log.error("%s could not be set aside in files: %s", subject, event.problem)
         elif directory == durable_directory(context.policy):
@@ -447,21 +459,21 @@ class VaultController:
                 context.run_id,
             )
 
-    def _save(self, order: SaveStep) -> None:
+    def _save(self, command: SaveStep) -> None:
         try:
             vault = self._supervisor.vault
             if vault is None:
                 raise VaultError("the vault is gone and its snapshots are lost")
-            key = Key(order.step, order.origin)
-            vault.save(SaveSnapshots(key, order.ranks, order.sharing, order.shared_by, order.is_finished))
+            key = SnapshotKey(command.step, command.origin)
+            vault.save(SaveSnapshots(key, command.ranks, command.sharing, command.shared_by, command.is_finished))
         except LmresError as error:
             self._report_saved(str(error))
 
     def _report_saved(self, problem: str) -> None:
-        command = self._save_order
+        command = self._save_command
         me = self._context.me
-        if command is not None and self.saved is None:
-            self.saved = Saved(
+        if command is not None and self.save_result is None:
+            self.save_result = SaveResult(
                 generation=0,
                 node_id=me.node_id,
                 incarnation=me.incarnation,
@@ -469,7 +481,7 @@ class VaultController:
                 origin=command.origin,
                 problem=problem,
             )
-            self._context.poke()
+            self._context.wake()
 
     def _assign_if_running(self, vault_plan: VaultPlan) -> None:
         if self._supervisor.vault is not None:
@@ -478,21 +490,21 @@ class VaultController:
     def _assign(self, vault_plan: VaultPlan, *, may_retry: bool = True) -> None:
         """Order the vault to keep the states of this plan, with copies on the nodes that the plan allows."""
         try:
-            vault = self._supervisor.living()
-            if self._reported_vault is not vault and (self._reported is None or self._reported.generation == 0):
+            vault = self._supervisor.ensure_running()
+            if self._inventory_vault is not vault and (self._inventory is None or self._inventory.generation == 0):
                 # A report without snapshots only informs other nodes where this vault accepts copies.
-                self._reported = replace(self._no_holdings(0), address=vault.address, port=vault.port)
-                self._reported_vault = vault
-                self._context.poke()
-            self._plans.assign(vault, vault_plan)
+                self._inventory = replace(self._empty_inventory(0), address=vault.address, port=vault.port)
+                self._inventory_vault = vault
+                self._context.wake()
+            self._plan_commands.assign(vault, vault_plan)
         except VaultError:
             if self._supervisor.vault is not None or not may_retry:
                 raise
             self._assign(vault_plan, may_retry=False)  # it was killed a moment ago
 
-    def _no_holdings(self, generation: int) -> Holdings:
+    def _empty_inventory(self, generation: int) -> SnapshotInventory:
         me = self._context.me
-        return Holdings(
+        return SnapshotInventory(
             node_id=me.node_id,
             incarnation=me.incarnation,
             generation=generation,
@@ -500,17 +512,17 @@ class VaultController:
             group=self._supervisor.group,
         )
 
-    def _check(self) -> None:
+    def _poll_vault(self) -> None:
         """Start a vault if there is none, otherwise update ``keeping``."""
         if self._supervisor.vault is None:
-            self.keeping = None
-            self._start()
+            self.summary = None
+            self._start_vault()
             return
-        step = self._step()
-        status = self._supervisor.ask()
+        step = self._get_step()
+        status = self._supervisor.query_status()
         if status is None:
             return  # ``ask`` has killed it, which leads to the event ``VaultDied``
-        self.keeping = self._summarize(status, step)
+        self.summary = self._summarize(status, step)
 
     def _summarize(self, status: dict[str, Any], worker_step: int | None) -> VaultSummary:
         copies = status["copies"]
@@ -534,14 +546,14 @@ class VaultController:
             copies_wanted=copies["wanted"],
             durable_step=_step_of_key(durable.get("newest")),
             verified_step=_step_of_key(status.get("verified")),
-            replayed_share=status.get("replayed_share") if replays(self._context.policy) else None,
+            replayed_share=status.get("replayed_share") if replay_interval_steps(self._context.policy) else None,
             certified_step=_step_of_key(status["anchor"]),
             interval_steps=max((rank["interval"] for rank in local_ranks), default=0),
             interval_choice=max(choices, key=lambda choice: choice.steps, default=None),
-            overhead=max((rank["overhead"] for rank in local_ranks), key=waiting_share, default={}),
+            overhead=max((rank["overhead"] for rank in local_ranks), key=blocking_fraction, default={}),
             bytes_per_s=status["bytes_per_s"],
             least_copy_s=status["least_copy_s"],
-            detour=self._supervisor.detour,
+            detour=self._supervisor.copy_network_warning,
             write_s=durable.get("write_s"),
             state_bytes=budget.get("state_bytes", 0),
             copies_bytes=budget.get("copies_bytes", 0),
@@ -555,8 +567,8 @@ class VaultController:
         )
 
     def _report_problem(self, reason: str) -> None:
-        if reason != self._problem:
-            self._problem = reason
+        if reason != self._last_problem:
+            self._last_problem = reason
             self._on_event(vault_events.OperationFailed(reason=reason))
 
 
@@ -567,13 +579,13 @@ def _step_of_key(key: Sequence[int] | None) -> int | None:
     return step
 
 
-class _PlanOrders:
+class _PlanCommands:
     """Gives the vault the orders of each plan, and gives them again to a vault that replaces it."""
 
     def __init__(self, context: AgentContext, supervisor: VaultSupervisor) -> None:
         self._context = context
         self._supervisor = supervisor
-        self._order: Prepare | None = None
+        self._prepare_command: RestoreRequest | None = None
         self._prepared: tuple[int, Vault | None] = (0, None)
         self._assigned_generation = 0
         self._first_vault: Vault | None = None  # of that generation
@@ -582,16 +594,19 @@ class _PlanOrders:
         """Order the vault to prepare the state that the plan restores."""
         local_world_size = self._context.local_world_size
         replicas = self._context.policy.checkpoint.replicas
-        command = preparation(vault_plan, local_world_size=local_world_size, replicas=replicas)
+        command = build_prepare(vault_plan, local_world_size=local_world_size, replicas=replicas)
         if command is None:
             return
-        if self._order is not None and self._order.generation == command.generation:
+        if self._prepare_command is not None and self._prepare_command.generation == command.generation:
             # Use what the first order knew of the snapshots: agents withdraw their reports when workers start.
             command = replace(
-                command, manifests=self._order.manifests, old=self._order.old, backups=self._order.backups
+                command,
+                manifests=self._prepare_command.manifests,
+                old=self._prepare_command.old,
+                backups=self._prepare_command.backups,
             )
-        self._order = command
-        vault = self._supervisor.living()
+        self._prepare_command = command
+        vault = self._supervisor.ensure_running()
         vault.prepare(replace(command, on_demand=on_demand))
         self._prepared = (vault_plan.plan.generation, vault)
 
@@ -605,7 +620,7 @@ class _PlanOrders:
             self._first_vault = vault
 
         other_groups = self._context.world_nodes(vault_plan.plan) // len(vault_plan.plan.active) - 1  # each has a copy
-        command = assignment(
+        command = build_assignment(
             vault_plan,
             self._context.me.node_id,
             local_world_size=self._context.local_world_size,
@@ -628,7 +643,7 @@ def worker_settings(context: AgentContext, plan: Plan) -> ResumeSettings:
     durable = context.policy.checkpoint.durable
     interval = checkpoint.interval_steps
     resume = context.policy.workers.resume
-    is_state_invalid = traits_of(plan.failure_class).voids_state and not plan.rehearsal
+    is_state_invalid = failure_traits(plan.failure_class).invalidates_state and not plan.rehearsal
 
     exception = None
     setup_failed = False
@@ -636,7 +651,7 @@ def worker_settings(context: AgentContext, plan: Plan) -> ResumeSettings:
     if plan.cause is not None:
         exception = plan.cause.exception
         setup_failed = plan.cause.in_set_up and exception is not None
-        if plan.failure_class == "silent_corruption" and not context.is_replica:
+        if plan.failure_class == "silent_corruption" and not context.is_quorum_mode:
             mismatch_step = plan.cause.step
 
     finite_checks_since = 0
@@ -659,9 +674,9 @@ def worker_settings(context: AgentContext, plan: Plan) -> ResumeSettings:
         files_steps=durable.interval_steps if durable.directory else None,
         run_s=plan.run_ms / 1000,
         run_failures=plan.run_failures or 0,
-        is_of_replica=context.is_replica,
-        topology=topology_text(nodes=len(plan.active), local_world_size=context.local_world_size),
-        replay_every=replays(context.policy),
+        is_of_replica=context.is_quorum_mode,
+        topology=encode_topology(nodes=len(plan.active), local_world_size=context.local_world_size),
+        replay_every=replay_interval_steps(context.policy),
         keep_every=keep_every(context.policy),
         steps_made=plan.fallback.steps_made,
         hands_off=plan.fallback.hands_off,
@@ -669,15 +684,15 @@ def worker_settings(context: AgentContext, plan: Plan) -> ResumeSettings:
         exact_only=resume == "exact",
         direct=plan.fallback.direct,
         distrusts_log=is_state_invalid or plan.repeats_abandoned_steps,
-        hides_own_checkpoints=exception is not None and OWN_CHECKPOINT_MOVED_DATA in exception.message,
+        hides_own_checkpoints=exception is not None and USER_CHECKPOINT_MOVED_DATA in exception.message,
         has_set_up_failed=setup_failed,
         is_rehearsal=bool(plan.rehearsal),
         is_new_job=plan.is_new_job,
         is_finished=bool(plan.is_finished),
         check_identity=context.check_identity,
-        job_began_s=context.began_s,
+        job_began_s=context.start_time_s,
         failures=plan.fallback.failures,
-        is_managed=context.is_replica and context.policy.quorum.world == "dynamic",
+        is_managed=context.is_quorum_mode and context.policy.quorum.world == "dynamic",
         on_nonfinite=context.policy.recovery.on_nonfinite,
         on_spike=context.policy.recovery.on_spike,
         nonfinite_timeout_s=context.policy.recovery.nonfinite_timeout_s,

@@ -15,25 +15,27 @@ from typing import Any, Literal
 
 from lmres.errors import VaultError
 from lmres.gemini import vault_events
-from lmres.gemini.client.agent import END_S, EventHandler, Vault
+from lmres.gemini.client.agent import SHUTDOWN_TIMEOUT_S, EventHandler, Vault
 from lmres.gemini.protocol.messages import VaultOptions
 from lmres.gemini.protocol.retention import Retention
 from lmres.policy import paths
 from lmres.policy.schema import Policy
 from lmres.rendezvous.agent.context import AgentContext, now_ms
 from lmres.system import networks
-from lmres.system.backoff import Retry
+from lmres.system.backoff import RestartBackoff
 
 LINGER_S = 30.0
-LEAST_SHARE = 1 / 8
-ASIDE_NAME = "lmres-set-aside"
-ASIDE_VARIABLE = "LMRES_SET_ASIDE_IN"
-"""Names the folder in which ``ASIDE_NAME`` is made, in place of the working directory."""
-DETOUR = (
+MIN_MEMORY_SCALE = 1 / 8
+SET_ASIDE_DIR_NAME = "lmres-set-aside"
+SET_ASIDE_VARIABLE = "LMRES_SET_ASIDE_IN"
+"""Names the folder in which ``SET_ASIDE_DIR_NAME`` is made, in place of the working directory."""
+COPY_NETWORK_WARNING = (
     "snapshots are replicated over the store's network instead of checkpoint.copy_network: {}. Check that setting and"
     " this host's network links"
 )
-STAYS_OFF = "Training continues without protection; starting a vault is retried periodically and at the next restart"
+UNPROTECTED_NOTICE = (
+    "Training continues without protection; starting a vault is retried periodically and at the next restart"
+)
 
 
 class _Outage(IntEnum):
@@ -51,7 +53,7 @@ class VaultSupervisor:
     context: AgentContext
     on_event: EventHandler
     """Is called in the vault's thread. It also gets ``VaultDied`` for each vault that dies."""
-    why_killed: Callable[[int], str]
+    check_oom_kill: Callable[[int], str]
     """Returns the evidence that the kernel killed a process to free memory, or an empty string."""
 
     def __post_init__(self) -> None:
@@ -59,10 +61,10 @@ class VaultSupervisor:
         self._vault: Vault | None = None
         self.group: int | None = None
         """In ``mode: quorum``, the replica whose states the next vault keeps."""
-        self._retry = Retry()
-        self._reported_loss = _Outage.NONE
-        self._share = 1.0  # share of the memory that the policy allows
-        self.detour = ""
+        self._backoff = RestartBackoff()
+        self._reported_outage = _Outage.NONE
+        self._memory_scale = 1.0  # share of the memory that the policy allows
+        self.copy_network_warning = ""
         """Why the vault does not use ``checkpoint.copy_network``; empty if it does, or if there is none."""
 
     @property
@@ -73,20 +75,20 @@ class VaultSupervisor:
         return None
 
     @property
-    def due_in_s(self) -> float:
+    def restart_delay_s(self) -> float:
         """Seconds until another vault may be started, 0 if it may be now. A new plan need not wait."""
-        return max(self._retry.due_ms - now_ms(), 0) / 1000
+        return max(self._backoff.due_ms - now_ms(), 0) / 1000
 
-    def living(self) -> Vault:
+    def ensure_running(self) -> Vault:
         """Return a vault that works, starting one if needed. Raises VaultError if that fails."""
         vault = self._vault
         if vault is not None:
-            if self.ask() is not None:
+            if self.query_status() is not None:
                 return vault
-            vault.release()
+            vault.disconnect()
 
         directory = durable_directory(self._policy)
-        self._retry.started(now_ms())
+        self._backoff.record_start(now_ms())
         options = self._build_options(directory)
         vault = Vault.start(options, state_dir=self.context.state_dir, on_event=self._on_vault_event)
         self._vault = vault
@@ -101,7 +103,7 @@ class VaultSupervisor:
             run_id=self.context.vault_name(self.group),
             node_id=self.context.me.node_id,
             address=self.context.me.address,
-            memory_limit_fraction=self._share * checkpoint.memory_limit_fraction,
+            memory_limit_fraction=self._memory_scale * checkpoint.memory_limit_fraction,
             linger_s=LINGER_S,
             durable_directory=directory,
             durable_every=checkpoint.durable.interval_steps if directory is not None else None,
@@ -119,7 +121,7 @@ class VaultSupervisor:
 
     def _compare_mode(self) -> Literal["off", "hold", "report"]:
         detection = self._policy.detection
-        if not detection.enabled or self.context.is_replica:  # replicas compare
+        if not detection.enabled or self.context.is_quorum_mode:  # replicas compare
             return "off"
         # A state that differs between replicas is held back if the policy acts on it.
         if detection.corruption.action == "replace":
@@ -127,16 +129,16 @@ class VaultSupervisor:
         return "report"
 
     def _copy_address(self) -> str | None:
-        self.detour = ""
+        self.copy_network_warning = ""
         network = self._policy.checkpoint.copy_network
         if network is None:
             return None
-        address = networks.address_in(network)
+        address = networks.address_in_network(network)
         if address is None:
-            self.detour = DETOUR.format(networks.absence(network))
+            self.copy_network_warning = COPY_NETWORK_WARNING.format(networks.describe_missing_network(network))
         return address
 
-    def ask(self) -> dict[str, Any] | None:
+    def query_status(self) -> dict[str, Any] | None:
         """Return the status of the vault. A vault that gives no valid answer is killed."""
         vault = self.vault
         if vault is None:
@@ -147,47 +149,49 @@ class VaultSupervisor:
             vault.kill(str(error))
             return None
 
-    def squeeze(self) -> None:
+    def reduce_memory_limit(self) -> None:
         """Halve the memory limit of this vault and of later ones."""
-        self._share = max(self._share / 2, LEAST_SHARE)
+        self._memory_scale = max(self._memory_scale / 2, MIN_MEMORY_SCALE)
         if (vault := self.vault) is not None:
-            vault.limit(self._share * self._policy.checkpoint.memory_limit_fraction)
+            vault.set_memory_limit(self._memory_scale * self._policy.checkpoint.memory_limit_fraction)
 
-    def turn_to(self, group: int | None) -> None:
+    def switch_group(self, group: int | None) -> None:
         """End the vault. The next one keeps the states of this replica."""
-        self.end()
+        self.stop()
         self.group = group
 
-    def has_none(self, why: VaultError) -> None:
+    def report_start_failure(self, error: VaultError) -> None:
         """Report that no vault could be started."""
-        self._report_loss(_Outage.INDEFINITE, f"{why}. {STAYS_OFF}")
+        self._report_outage(_Outage.INDEFINITE, f"{error}. {UNPROTECTED_NOTICE}")
 
-    def end(self, timeout_s: float = END_S) -> None:
+    def stop(self, timeout_s: float = SHUTDOWN_TIMEOUT_S) -> None:
         """End the vault process; its snapshots are lost."""
         vault, self._vault = self._vault, None
         if vault is not None:
-            vault.end(timeout_s)
+            vault.shutdown(timeout_s)
 
     def _on_vault_event(self, event: vault_events.VaultEvent) -> None:
         match event:
             case vault_events.VaultDied():
                 reason = event.reason
                 if event.killed:
-                    reason = self.why_killed(event.pid) or reason
-                self._report_loss(_Outage.TEMPORARY, f"{reason}. Starting a new vault; training continues")
-                if self._retry.is_hopeless(now_ms()):
-                    self._report_loss(_Outage.INDEFINITE, f"{self._retry.starts} vaults died in a row. {STAYS_OFF}")
+                    reason = self.check_oom_kill(event.pid) or reason
+                self._report_outage(_Outage.TEMPORARY, f"{reason}. Starting a new vault; training continues")
+                if self._backoff.is_crash_looping(now_ms()):
+                    self._report_outage(
+                        _Outage.INDEFINITE, f"{self._backoff.starts} vaults died in a row. {UNPROTECTED_NOTICE}"
+                    )
             case vault_events.CopyNetworkFailed():
-                self.detour = DETOUR.format(event.reason)
-            case vault_events.FirstSnapshotSafe() if self._reported_loss is not _Outage.NONE:
-                self._reported_loss = _Outage.NONE
+                self.copy_network_warning = COPY_NETWORK_WARNING.format(event.reason)
+            case vault_events.FirstSnapshotSafe() if self._reported_outage is not _Outage.NONE:
+                self._reported_outage = _Outage.NONE
                 reason = f"a new vault protects the state, from step {event.step} on"
                 self.on_event(vault_events.ProtectionResumed(reason=reason))
         self.on_event(event)
 
-    def _report_loss(self, level: _Outage, reason: str) -> None:
-        if level > self._reported_loss:
-            self._reported_loss = level
+    def _report_outage(self, level: _Outage, reason: str) -> None:
+        if level > self._reported_outage:
+            self._reported_outage = level
             self.on_event(vault_events.VaultUnavailable(reason=reason))
 
 
@@ -196,7 +200,7 @@ def durable_directory(policy: Policy) -> str | None:
     directory = policy.checkpoint.durable.directory
     if directory is None:
         return None
-    return paths.directory(directory, what="checkpoint.durable.directory")
+    return paths.resolve_directory(directory, what="checkpoint.durable.directory")
 
 
 def keep_every(policy: Policy) -> int:
@@ -207,7 +211,7 @@ def keep_every(policy: Policy) -> int:
     return durable.keep_every or 0
 
 
-def aside_directories(policy: Policy, name: str) -> tuple[str, ...]:
+def set_aside_directories(policy: Policy, name: str) -> tuple[str, ...]:
     """Return where a state may be set aside, the best place first. All outlive the run, unlike the agent's own folder.
 
     ``name``: the same on all nodes, and different for each state, since unrelated runs may have the same id.
@@ -217,12 +221,12 @@ def aside_directories(policy: Policy, name: str) -> tuple[str, ...]:
     if directory is not None:
         candidates.append(directory)
     with contextlib.suppress(OSError):  # the working directory may have been removed
-        candidates.append(str(Path(os.environ.get(ASIDE_VARIABLE, ""), ASIDE_NAME, name).absolute()))
+        candidates.append(str(Path(os.environ.get(SET_ASIDE_VARIABLE, ""), SET_ASIDE_DIR_NAME, name).absolute()))
     home = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")  # noqa: PTH111  (never raises)
-    return (*candidates, str(Path(home, ASIDE_NAME, name)))
+    return (*candidates, str(Path(home, SET_ASIDE_DIR_NAME, name)))
 
 
-def replays(policy: Policy) -> int:
+def replay_interval_steps(policy: Policy) -> int:
     """Return the number of steps between two replays that the vaults compare; 0 without those."""
     if not policy.vaults_compare_replays:
         return 0

@@ -22,31 +22,36 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum, auto
 
-from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.inventory import SnapshotKey
 from lmres.link import messages
 from lmres.link.environment import bootstrap_env
-from lmres.rendezvous.agent.context import AgentContext, now_ms, of_rank, start_thread
-from lmres.rendezvous.agent.faults import MemoryWatch, NodeFaults
-from lmres.rendezvous.agent.own_checkpoints import OwnCheckpointWatch
+from lmres.rendezvous.agent.context import AgentContext, now_ms, rank_log_extra, start_thread
+from lmres.rendezvous.agent.faults import NodeFaults, WorkerMemoryMonitor
 from lmres.rendezvous.agent.pause import PauseCoordinator
-from lmres.rendezvous.protocol.plan import plain_text
+from lmres.rendezvous.agent.user_checkpoints import UserCheckpointMonitor
+from lmres.rendezvous.protocol.plan import sanitize_text
 from lmres.rendezvous.protocol.records import Signalled
-from lmres.rendezvous.torch_agent import given_shutdown_timeout_s
-from lmres.rendezvous.workers.admission import WHO_ATTACHES, AttachedBelow, Settled, not_attached
+from lmres.rendezvous.torch_agent import explicit_shutdown_timeout_s
+from lmres.rendezvous.workers.admission import (
+    ATTACH_REQUIREMENTS,
+    AttachResolved,
+    DescendantAttached,
+    not_attached_message,
+)
 from lmres.rendezvous.workers.device_memory import DeviceMemory
+from lmres.rendezvous.workers.fork_safety import is_from_torchrun
 from lmres.rendezvous.workers.monitor import WorkerMonitor, install, uninstall
 from lmres.rendezvous.workers.process import WorkerProcess
-from lmres.rendezvous.workers.proctree import read_process, wait_gone
-from lmres.rendezvous.workers.stop import KILL_S, StopReport, await_saves, stop_workers
-from lmres.rendezvous.workers.warm_fit import is_from_torchrun
+from lmres.rendezvous.workers.proctree import read_process, wait_for_exits
+from lmres.rendezvous.workers.stop import KILL_TIMEOUT_S, StopReport, await_saves, stop_workers
 from lmres.rendezvous.workers.warm_start import ForkServer
 
 log = logging.getLogger("lmres")
 
-TRACEBACK_S = 1.0
+TRACEBACK_TIMEOUT_S = 1.0
 """How long a failed worker may take to print its traceback before it is stopped."""
-UNKILLABLE_S = 30.0
-RELEASE_S = 30.0
+UNKILLABLE_AFTER_S = 30.0
+GPU_RELEASE_TIMEOUT_S = 30.0
 """How long new workers wait for killed processes to end and for their GPU memory."""
 
 
@@ -63,13 +68,13 @@ class GroupState(IntEnum):
 
 
 @dataclass(slots=True)
-class _Stop:
+class _StopState:
     """The stop of one generation."""
 
-    saves_end_s: float = math.inf
+    save_deadline_s: float = math.inf
     """When the wait for checkpoints of the program ends."""
     thread: threading.Thread | None = None
-    cleaned: set[int] = field(default_factory=set)
+    stopped_pids: set[int] = field(default_factory=set)
     """The pids of the workers that are done with."""
     killed_s: float | None = None
     """When workers have first outlasted SIGKILL."""
@@ -77,20 +82,20 @@ class _Stop:
 
 
 @dataclass(slots=True)
-class _Generation:
+class _GenerationState:
     """All that is forgotten when the next workers start. It is replaced as a whole, so no thread sees a mixture."""
 
     number: int
-    expected: int
+    num_workers: int
     pause: PauseCoordinator
     state: GroupState = GroupState.STARTING
-    launched: int = 0
-    unsettled: set[WorkerProcess] = field(default_factory=set)
+    num_launched: int = 0
+    awaiting_attach: set[WorkerProcess] = field(default_factory=set)
     """Workers of which it is not known yet which process trains."""
     started_ms: int | None = None
-    signalled: Signalled | None = None
+    held_signal: Signalled | None = None
     has_run_succeeded: bool = False
-    stop: _Stop = field(default_factory=_Stop)
+    stop: _StopState = field(default_factory=_StopState)
 
 
 class WorkerGroup:
@@ -101,52 +106,52 @@ class WorkerGroup:
         context: AgentContext,
         *,
         token: str,
-        forks: ForkServer | None,
-        on_note: Callable[[WorkerProcess, messages.LinkMessage], None],
+        fork_server: ForkServer | None,
+        on_message: Callable[[WorkerProcess, messages.LinkMessage], None],
         on_error: Callable[[BaseException], None],
         on_out_of_memory: Callable[[], None] = lambda: None,
-        own_processes: Callable[[], Mapping[str, int | None]] = lambda: {"agent": os.getpid()},
+        lmres_pids: Callable[[], Mapping[str, int | None]] = lambda: {"agent": os.getpid()},
     ) -> None:
         """``token`` marks the workers' environment. ``on_note`` gets each message of a worker, after this class, and
         ``on_error`` the error that has ended one of the threads. ``on_out_of_memory`` is called when the kernel has
         killed a process of this agent to free memory. ``own_processes``: see ``NodeFaults``."""
         self._context = context
-        self._on_note = on_note
+        self._on_message = on_message
         self._on_error = on_error
-        grace_s = given_shutdown_timeout_s()
+        grace_s = explicit_shutdown_timeout_s()
         if grace_s is None:
             grace_s = context.policy.workers.stop_grace_s
         self._grace_s = grace_s
         self._lock = threading.Lock()
         self.is_wrapped = False
         """Whether a process below a worker has ever made a step."""
-        self.succeeded = 0
+        self.succeeded_generation = 0
         """The last generation in which all workers here have ended well."""
         self.monitor = WorkerMonitor(
             token=token,
-            on_exit=self._exited,
-            on_report=self._reported,
+            on_exit=self._on_worker_exit,
+            on_report=self._on_worker_message,
             on_error=on_error,
-            may_show=self._may_show,
-            on_start=self._started,
-            prepare_env=bootstrap_env if context.attach else dict,
-            forks=forks,
+            is_exit_visible=self._is_exit_visible,
+            on_start=self._on_worker_start,
+            prepare_env=bootstrap_env if context.attaches_to_workers else dict,
+            fork_server=fork_server,
         )
-        self._memory = MemoryWatch(self.monitor.workers)
+        self._memory = WorkerMemoryMonitor(self.monitor.workers)
         self.faults = NodeFaults(
             context,
             self._memory,
             should_run=self._should_run,
             on_out_of_memory=on_out_of_memory,
-            own_processes=own_processes,
+            lmres_pids=lmres_pids,
         )
-        pause = PauseCoordinator(context, self.monitor, generation=0, expected=0, restored_step=0)
-        self._now = _Generation(number=0, expected=0, pause=pause)
-        self._own_checkpoints = OwnCheckpointWatch(context)
+        pause = PauseCoordinator(context, self.monitor, generation=0, num_workers=0, restored_step=0)
+        self._generation = _GenerationState(number=0, num_workers=0, pause=pause)
+        self._user_checkpoints = UserCheckpointMonitor(context)
         self._device_memory = DeviceMemory()
-        self._delivered = 0
+        self._delivered_revision = 0
         self._stop_signal = signal.SIGTERM
-        self._last_saves_end_s = math.inf
+        self._final_save_deadline_s = math.inf
         """When the wait for checkpoints of the program ends in any generation, if this agent must end soon."""
 
     def start(self) -> None:
@@ -161,19 +166,25 @@ class WorkerGroup:
         self._memory.close()
         self._device_memory.close()
 
-    def begin(
-        self, generation: int, expected: int, env: Mapping[str, str], *, restored: Key | None = None, origin: int = 0
+    def begin_generation(
+        self,
+        generation: int,
+        num_workers: int,
+        env: Mapping[str, str],
+        *,
+        restored: SnapshotKey | None = None,
+        origin: int = 0,
     ) -> None:
         """Count the next ``expected`` workers that torch starts as those of a new generation. They get the further
         variables ``env``, restore the state ``restored`` if there is one, and take snapshots of this ``origin``."""
-        self.faults.begin(generation, restored, origin)
-        self._own_checkpoints.begin()
+        self.faults.begin_generation(generation, restored, origin)
+        self._user_checkpoints.begin_generation()
         step = restored.step if restored is not None else 0
-        pause = PauseCoordinator(self._context, self.monitor, generation, expected=expected, restored_step=step)
+        pause = PauseCoordinator(self._context, self.monitor, generation, num_workers=num_workers, restored_step=step)
         with self._lock:
             for worker in self.monitor.workers():
                 self._context.guardian.unregister(worker.pid)
-            self._now = _Generation(generation, expected, pause)
+            self._generation = _GenerationState(generation, num_workers, pause)
         self.monitor.set_generation(generation, env)
 
     # -- what is known of the newest generation -----------------------------------------------------------------------
@@ -181,7 +192,7 @@ class WorkerGroup:
     @property
     def generation(self) -> int:
         """The generation of the newest workers, 0 before the first."""
-        return self._now.number
+        return self._generation.number
 
     @property
     def current(self) -> tuple[WorkerProcess, ...]:
@@ -191,21 +202,21 @@ class WorkerGroup:
     @property
     def started_ms(self) -> int | None:
         """When all workers ran and the processes that train were known."""
-        return self._now.started_ms
+        return self._generation.started_ms
 
     @property
     def stopped_ms(self) -> int | None:
-        return self._now.stop.ended_ms
+        return self._generation.stop.ended_ms
 
     @property
     def stopping(self) -> bool:
         """Whether the workers have been asked to end."""
-        return self._now.state >= GroupState.STOPPING
+        return self._generation.state >= GroupState.STOPPING
 
     @property
     def alive(self) -> bool:
         """Whether a worker still runs or is being stopped."""
-        stop_thread = self._now.stop.thread
+        stop_thread = self._generation.stop.thread
         if stop_thread is not None and stop_thread.is_alive():
             return True
         return any(worker.exit_status() is None for worker in self.monitor.workers())
@@ -218,10 +229,10 @@ class WorkerGroup:
     @property
     def has_failure(self) -> bool:
         """Whether a worker has failed, even if torch can not see it yet."""
-        return any(worker.failure or worker.exit_status() for worker in self.current)
+        return any(worker.failure_status or worker.exit_status() for worker in self.current)
 
     @property
-    def have_stopped_themselves(self) -> bool:
+    def has_stopped_early(self) -> bool:
         """Whether a program has left its loop by a clock, before the end of its training."""
         return any(
             worker.has_left_loop and worker.reported.loop_end and worker.reported.loop_end.is_stopped
@@ -229,63 +240,63 @@ class WorkerGroup:
         )
 
     @property
-    def signalled(self) -> Signalled | None:
+    def held_signal(self) -> Signalled | None:
         """The last signal that a worker has held back."""
-        return self._now.signalled
+        return self._generation.held_signal
 
     @property
     def pause(self) -> PauseCoordinator:
-        return self._now.pause
+        return self._generation.pause
 
     @property
-    def facts(self) -> tuple[object, ...]:
+    def reports(self) -> tuple[object, ...]:
         """Records for the other agents."""
-        records = (*self._own_checkpoints.facts, *self.faults.facts, self.signalled, self.pause.paused)
+        records = (*self._user_checkpoints.reports, *self.faults.reports, self.held_signal, self.pause.paused)
         return tuple(record for record in records if record is not None)
 
     @property
-    def shown_facts(self) -> dict[str, str]:
-        """What the workers have sent as ``WorkerFact``, by name. Values that differ between ranks are joined."""
+    def status_facts(self) -> dict[str, str]:
+        """What the workers have sent as ``WorkerStatusEntry``, by name. Values that differ between ranks are joined."""
         values_by_name: dict[str, list[str]] = {}
         for worker in self.current:
             for name, value in worker.reported.facts.items():
-                values_by_name.setdefault(plain_text(name), []).append(plain_text(value))
+                values_by_name.setdefault(sanitize_text(name), []).append(sanitize_text(value))
         return {name: "; ".join(dict.fromkeys(values)) for name, values in values_by_name.items()}
 
     def _should_run(self, worker: WorkerProcess) -> bool:
-        current = self._now
-        return worker.place.generation == current.number and current.state < GroupState.STOPPING
+        current = self._generation
+        return worker.identity.generation == current.number and current.state < GroupState.STOPPING
 
     # -- what torch sees ----------------------------------------------------------------------------------------------
 
-    def _may_show(self, worker: WorkerProcess, status: int) -> bool:
-        current = self._now
-        if current.state is GroupState.HANDED_BACK or worker.place.generation != current.number:
+    def _is_exit_visible(self, worker: WorkerProcess, status: int) -> bool:
+        current = self._generation
+        if current.state is GroupState.HANDED_BACK or worker.identity.generation != current.number:
             return True
         return status == 0 and current.has_run_succeeded
 
-    def show_success(self) -> None:
+    def expose_success(self) -> None:
         """Let torch see that the workers have succeeded, because the whole run has."""
-        self._now.has_run_succeeded = True
+        self._generation.has_run_succeeded = True
 
-    def hand_back(self) -> None:
+    def expose_exit_codes(self) -> None:
         """Let torch see all exit codes."""
         with self._lock:
-            self._now.state = GroupState.HANDED_BACK
+            self._generation.state = GroupState.HANDED_BACK
 
-    def note_success(self) -> None:
+    def record_success(self) -> None:
         """Note that the workers have ended well. Only torch sees that if it runs a function instead of a command."""
-        self.succeeded = self.generation
-        self._context.poke()
+        self.succeeded_generation = self.generation
+        self._context.wake()
 
     # -- stopping -----------------------------------------------------------------------------------------------------
 
-    def pass_on_signal(self, name: str) -> None:
+    def set_stop_signal(self, name: str) -> None:
         """Stop the workers with this signal of the agent when their time comes, if torchrun would pass it on."""
         if name in ("SIGINT", "SIGHUP", "SIGQUIT"):
             self._stop_signal = signal.Signals[name]
 
-    def stop(self, *, generation: int | None = None, at_once: bool = False) -> None:
+    def stop(self, *, generation: int | None = None, skip_grace: bool = False) -> None:
         """Start to stop the workers, in a separate thread. ``alive`` is False when they are gone.
 
         May be called again at any time. Workers that torch starts later are stopped too. With ``generation``, do
@@ -293,18 +304,18 @@ class WorkerGroup:
         Otherwise a worker that is writing a checkpoint may finish it first.
         """
         with self._lock:
-            current = self._now
+            current = self._generation
             stop = current.stop
             if generation not in (None, current.number):
                 return
             current.state = max(current.state, GroupState.STOPPING)
-            save_grace_s = 0.0 if at_once else self._context.policy.workers.save_grace_s
-            stop.saves_end_s = min(stop.saves_end_s, time.monotonic() + save_grace_s)
+            save_grace_s = 0.0 if skip_grace else self._context.policy.workers.save_grace_s
+            stop.save_deadline_s = min(stop.save_deadline_s, time.monotonic() + save_grace_s)
 
-            workers = tuple(worker for worker in self.monitor.workers() if worker.pid not in stop.cleaned)
+            workers = tuple(worker for worker in self.monitor.workers() if worker.pid not in stop.stopped_pids)
             if not workers or (stop.thread is not None and stop.thread.is_alive()):
                 return
-            run_stop = functools.partial(self._stop, current, workers, at_once=at_once)
+            run_stop = functools.partial(self._stop, current, workers, skip_grace=skip_grace)
             stop.thread = threading.Thread(target=run_stop, name="lmres-stop", daemon=True)
             try:
                 stop.thread.start()
@@ -313,46 +324,54 @@ class WorkerGroup:
                 stop.thread = None
         run_stop()
 
-    def _stop(self, now: _Generation, workers: tuple[WorkerProcess, ...], *, at_once: bool) -> None:
+    def _stop(self, generation: _GenerationState, workers: tuple[WorkerProcess, ...], *, skip_grace: bool) -> None:
         try:
-            report = self._end_processes(now.stop, workers, at_once=at_once)
+            report = self._terminate_processes(generation.stop, workers, skip_grace=skip_grace)
             for worker in workers:
-                self._keep_output(worker)  # before torch renames the logs
-            self._own_checkpoints.move_torn(workers)
-            self._await_release(now, report)
+                self._record_last_output(worker)  # before torch renames the logs
+            self._user_checkpoints.move_torn(workers)
+            self._wait_for_gpu_release(generation, report)
         except BaseException as error:
             self._on_error(error)
 
-        now.stop.cleaned |= {worker.pid for worker in workers}
-        now.stop.ended_ms = now_ms()
-        now.stop.thread = None
-        self.stop(generation=now.number, at_once=at_once)  # torch may have started another worker meanwhile
-        self._context.poke()
+        generation.stop.stopped_pids |= {worker.pid for worker in workers}
+        generation.stop.ended_ms = now_ms()
+        generation.stop.thread = None
+        self.stop(
+            generation=generation.number, skip_grace=skip_grace
+        )  # torch may have started another worker meanwhile
+        self._context.wake()
 
-    def _end_processes(self, stop: _Stop, workers: tuple[WorkerProcess, ...], *, at_once: bool) -> StopReport:
+    def _terminate_processes(
+        self, stop: _StopState, workers: tuple[WorkerProcess, ...], *, skip_grace: bool
+    ) -> StopReport:
         def wait_for_saves() -> None:
-            await_saves(workers, lambda: min(stop.saves_end_s, self._last_saves_end_s))
+            await_saves(workers, lambda: min(stop.save_deadline_s, self._final_save_deadline_s))
 
         def is_printing_traceback(worker: WorkerProcess) -> bool:
-            return worker.reported.failed and not worker.reported.holding and worker.exit_status() is None
+            return worker.reported.failed and not worker.reported.awaits_release and worker.exit_status() is None
 
-        if self.succeeded == self.generation and self._context.is_of_prefix:
+        if self.succeeded_generation == self.generation and self._context.is_from_lmres_run:
             # As under the plain command, an upload or an evaluation may go on in the background.
             return StopReport(stopped=tuple(worker.pid for worker in workers), killed=(), unkillable=())
 
         wait_for_saves()
-        deadline_s = time.monotonic() + TRACEBACK_S
-        while not at_once and any(map(is_printing_traceback, workers)) and time.monotonic() < deadline_s:
+        deadline_s = time.monotonic() + TRACEBACK_TIMEOUT_S
+        while not skip_grace and any(map(is_printing_traceback, workers)) and time.monotonic() < deadline_s:
             time.sleep(0.01)
 
         for worker in workers:
             worker.release()
-        grace_s = 0.0 if at_once else self._grace_s
+        grace_s = 0.0 if skip_grace else self._grace_s
         report = stop_workers(
-            workers, grace_s, spare=self._context.guardian.pid or 0, on_late=wait_for_saves, number=self._stop_signal
+            workers,
+            grace_s,
+            exempt_pid=self._context.guardian.pid or 0,
+            on_grace_expired=wait_for_saves,
+            signum=self._stop_signal,
         )
 
-        if report.killed and not at_once:
+        if report.killed and not skip_grace:
             log.warning(
                 "workers did not exit within %.1f s after %s and were killed: pids %s",
                 grace_s,
@@ -363,83 +382,83 @@ class WorkerGroup:
             log.error(
                 "workers are still running after SIGKILL: pids %s; waiting for up to %.0f s",
                 report.unkillable,
-                UNKILLABLE_S,
+                UNKILLABLE_AFTER_S,
             )
             if stop.killed_s is None:
                 stop.killed_s = time.monotonic()
         return report
 
-    def _await_release(self, now: _Generation, report: StopReport) -> None:
+    def _wait_for_gpu_release(self, generation: _GenerationState, report: StopReport) -> None:
         """Wait until the next workers can have the GPUs. A killed process below a wrapper may outlast its wrapper."""
 
         def may_restart() -> bool:
-            return self._last_saves_end_s == math.inf and not now.has_run_succeeded
+            return self._final_save_deadline_s == math.inf and not generation.has_run_succeeded
 
-        deadline_s = time.monotonic() + RELEASE_S
+        deadline_s = time.monotonic() + GPU_RELEASE_TIMEOUT_S
         remaining = [process for process in map(read_process, report.unkillable) if process is not None]
         while remaining and may_restart() and time.monotonic() < deadline_s:
-            remaining = wait_gone(remaining, 0.1)
+            remaining = wait_for_exits(remaining, 0.1)
         self._device_memory.await_free(max(0.0, deadline_s - time.monotonic()), may_restart)
 
     @property
     def unkillable(self) -> tuple[int, ...]:
         """Workers that still run long after SIGKILL. A large process may need many seconds to free its memory."""
-        killed_s = self._now.stop.killed_s
-        if killed_s is None or time.monotonic() - killed_s < UNKILLABLE_S:
+        killed_s = self._generation.stop.killed_s
+        if killed_s is None or time.monotonic() - killed_s < UNKILLABLE_AFTER_S:
             return ()
         return tuple(worker.pid for worker in self.monitor.workers() if worker.exit_status() is None)
 
-    def end_within(self, time_s: float) -> None:
+    def limit_stop_time(self, time_s: float) -> None:
         """Shorten the wait for checkpoints, now or later, so that a stop can be over within this time from now."""
         deadline_s = time.monotonic() + time_s - self._grace_s
-        self._last_saves_end_s = min(self._last_saves_end_s, deadline_s)
+        self._final_save_deadline_s = min(self._final_save_deadline_s, deadline_s)
 
     def join_stop(self, timeout_s: float) -> None:
         """Wait for the stop, because this agent ends. ``timeout_s`` includes the policy's grace period."""
         timeout_s += self._grace_s - self._context.policy.workers.stop_grace_s
-        self.end_within(timeout_s - KILL_S)
-        if (stop_thread := self._now.stop.thread) is not None:
+        self.limit_stop_time(timeout_s - KILL_TIMEOUT_S)
+        if (stop_thread := self._generation.stop.thread) is not None:
             stop_thread.join(timeout_s)
 
     def deliver_signals(self, revision: int) -> None:
-        """Let the programs have the signals that the workers hold back. ``revision``: that of the ``Delivery``."""
-        if revision > self._delivered:
-            self._delivered = revision
+        """Let the programs have the signals that the workers hold back. ``revision``: that of the ``SignalDelivery``."""
+        if revision > self._delivered_revision:
+            self._delivered_revision = revision
             for worker in self.current:
-                worker.progress.deliver(revision)
+                worker.progress.deliver_signals(revision)
 
     # -- reports and exits of workers ----------------------------------------------------------------------------------
 
-    def _started(self, worker: WorkerProcess) -> None:
+    def _on_worker_start(self, worker: WorkerProcess) -> None:
         self._context.guardian.register(worker.pid)
-        self.pause.tell(worker)
+        self.pause.on_worker_start(worker)
         if self.stopping:
             self.stop()  # a newer plan arrived while torch was starting this generation
-        if worker.pipe.entrance is not None and (self.is_wrapped or not is_from_torchrun(worker.args)):
-            self._now.unsettled.add(worker)
-        self._now.launched += 1
-        self._note_started()
+        if worker.pipe.attach_listener is not None and (self.is_wrapped or not is_from_torchrun(worker.args)):
+            self._generation.awaiting_attach.add(worker)
+        self._generation.num_launched += 1
+        self._check_all_started()
 
-    def _note_started(self, settled: WorkerProcess | None = None) -> None:
+    def _check_all_started(self, resolved: WorkerProcess | None = None) -> None:
         """End the start once all workers run and the processes that train are known, because events name them."""
-        current = self._now
-        current.unsettled -= {settled}
-        if current.started_ms is None and not current.unsettled and current.launched == current.expected:
+        current = self._generation
+        current.awaiting_attach -= {resolved}
+        if current.started_ms is None and not current.awaiting_attach and current.num_launched == current.num_workers:
             current.started_ms = now_ms()
             with self._lock:
                 current.state = max(current.state, GroupState.RUNNING)
-            self._context.poke()
+            self._context.wake()
 
-    def _reported(self, worker: WorkerProcess, message: messages.LinkMessage) -> None:
+    def _on_worker_message(self, worker: WorkerProcess, message: messages.LinkMessage) -> None:
         """Act on a message of a worker, in the thread of the monitor."""
-        generation = worker.place.generation
-        rank = worker.place.rank
+        generation = worker.identity.generation
+        rank = worker.identity.rank
         last_signal = worker.reported.signal
-        worker.reported.note(message)
+        worker.reported.record(message)
         match message:
-            case Settled():
-                self._note_started(worker)
-            case AttachedBelow():
+            case AttachResolved():
+                self._check_all_started(worker)
+            case DescendantAttached():
                 self._context.events.emit(
                     "worker_attached",
                     generation,
@@ -449,75 +468,75 @@ class WorkerGroup:
                     command=message.command,
                 )
             case messages.FirstStep():
-                self.faults.note_cold_start()
-                self._memory.note_first_step()
+                self.faults.record_cold_start()
+                self._memory.on_first_step()
                 if worker.attached is not None:
                     self.is_wrapped = True
             case messages.AbortBuffer():
                 try:
-                    worker.open_last_words(message.fd)
+                    worker.open_abort_message(message.fd)
                 except OSError as error:
                     log.info(
                         "if rank %d aborts, its error message may be missing from the failure report: %s",
                         rank,
                         error,
-                        extra=of_rank(generation, rank),
+                        extra=rank_log_extra(generation, rank),
                     )
-            case messages.PauseAnswer() | messages.PauseLeft():
-                self.pause.worker_answered(worker, message)
+            case messages.PauseAnswer() | messages.PauseTimedOut():
+                self.pause.on_worker_reply(worker, message)
             case messages.ProtectionLost():
                 self.pause.update()
             case messages.NotFinite(may_recover=False):
-                self.faults.not_finite(worker, message.step)
-            case messages.BadNumbers() if self._should_run(worker):
-                self.faults.bad_numbers(worker, message)
-            case messages.Difference() if self._should_run(worker):
-                self.faults.differs(worker, message, self.current)
+                self.faults.on_nonfinite(worker, message.step)
+            case messages.NumericalFaultDetected() if self._should_run(worker):
+                self.faults.on_numerical_fault(worker, message)
+            case messages.ReplicasDiverged() if self._should_run(worker):
+                self.faults.on_replica_mismatch(worker, message, self.current)
             case messages.GotSignal() if self._should_run(worker):
                 if message.name != last_signal and message.name.startswith("SIG"):
-                    log.info("rank %d received %s", rank, message.name, extra=of_rank(generation, rank))
+                    log.info("rank %d received %s", rank, message.name, extra=rank_log_extra(generation, rank))
                 if message.is_held:
-                    self._note_held(message.name)
+                    self._record_held_signal(message.name)
             case messages.Crashed(is_early=False):
-                self.faults.crashed(worker, message)
-            case messages.Holding():
-                self._keep_output(worker)
-        self._own_checkpoints.reported(message)
-        self._on_note(worker, message)
+                self.faults.on_crash(worker, message)
+            case messages.AwaitingRelease():
+                self._record_last_output(worker)
+        self._user_checkpoints.on_worker_message(message)
+        self._on_message(worker, message)
 
-    def _note_held(self, name: str) -> None:
-        current = self._now
+    def _record_held_signal(self, name: str) -> None:
+        current = self._generation
         me = self._context.me
         number = 1
-        if current.signalled is not None:
-            number = current.signalled.number + 1
-        current.signalled = Signalled(
+        if current.held_signal is not None:
+            number = current.held_signal.number + 1
+        current.held_signal = Signalled(
             generation=current.number, node_id=me.node_id, incarnation=me.incarnation, number=number, name=name
         )
-        self._context.poke()
+        self._context.wake()
 
-    def _exited(self, worker: WorkerProcess, status: int, at_ms: int) -> None:
-        current = self._now
-        if worker.place.generation != current.number:
+    def _on_worker_exit(self, worker: WorkerProcess, status: int, at_ms: int) -> None:
+        current = self._generation
+        if worker.identity.generation != current.number:
             return
-        worker.reported.note_exit(status)
-        self.faults.exited(worker, status, at_ms)
-        if status == 0 and worker in current.unsettled and not (worker.reported.attached or self.stopping):
-            reason = f"the worker exited before a training process attached. {WHO_ATTACHES}"
-            self._reported(worker, not_attached(worker, reason))
-        self._note_started(worker)
+        worker.reported.record_exit(status)
+        self.faults.on_exit(worker, status, at_ms)
+        if status == 0 and worker in current.awaiting_attach and not (worker.reported.attached or self.stopping):
+            reason = f"the worker exited before a training process attached. {ATTACH_REQUIREMENTS}"
+            self._on_worker_message(worker, not_attached_message(worker, reason))
+        self._check_all_started(worker)
         if status != 0:
-            self._keep_output(worker)
+            self._record_last_output(worker)
 
         succeeded_workers = list(filter(self._has_succeeded, self.current))
-        if len(succeeded_workers) == current.expected and self._should_run(worker):
-            self.succeeded = current.number
-        self._context.poke()
+        if len(succeeded_workers) == current.num_workers and self._should_run(worker):
+            self.succeeded_generation = current.number
+        self._context.wake()
 
     def _has_succeeded(self, worker: WorkerProcess) -> bool:
         exited_cleanly = worker.reported.has_exited and worker.exit_status() == 0 and not worker.reported.signal
         return exited_cleanly and not self.faults.has_skipped_training(worker)
 
-    def _keep_output(self, worker: WorkerProcess) -> None:
-        if not self._now.has_run_succeeded:
-            self.faults.keep_output(worker)
+    def _record_last_output(self, worker: WorkerProcess) -> None:
+        if not self._generation.has_run_succeeded:
+            self.faults.record_last_output(worker)

@@ -14,37 +14,52 @@ from dataclasses import dataclass, field, replace
 from operator import attrgetter
 
 from lmres.errors import ExitCode
-from lmres.gemini.protocol.inventory import Holdings
-from lmres.rendezvous.protocol import records, rounds
+from lmres.gemini.protocol.inventory import SnapshotInventory
+from lmres.rendezvous.protocol import control_cycle, records
+from lmres.rendezvous.protocol.control_cycle import (
+    AgentExit,
+    AgentSettings,
+    CycleInputs,
+    CycleOutcome,
+    NodeCommand,
+    StoreAttempt,
+    StoreRequests,
+)
 from lmres.rendezvous.protocol.decider import Decider, must_inspect
 from lmres.rendezvous.protocol.events import EventDeriver
-from lmres.rendezvous.protocol.groups import all_start_again, cleared, group_of, group_view
-from lmres.rendezvous.protocol.joining import Joining
+from lmres.rendezvous.protocol.groups import all_groups_restarting, group_of, group_view, without_groups
+from lmres.rendezvous.protocol.joining import RunJoiner
 from lmres.rendezvous.protocol.leases import LeaseTable
 from lmres.rendezvous.protocol.peer_loss import PeerLossTracker
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner.decisions import Commit, Decision, Wait
 from lmres.rendezvous.protocol.planner.replicas import Decisions
 from lmres.rendezvous.protocol.preemption_state import PreemptionState
-from lmres.rendezvous.protocol.records import FEW_AGENTS, PLACES, Call, Formed, Keys, Member
-from lmres.rendezvous.protocol.removal import RecordRemoval
-from lmres.rendezvous.protocol.rounds import AgentSettings, Asked, End, Inputs, Order, Outcome, Requests
-from lmres.rendezvous.protocol.store_cache import Displaced, StoreCache, StoreReset
-from lmres.rendezvous.protocol.view import View
-from lmres.scout.failures import traits_of
+from lmres.rendezvous.protocol.records import (
+    KEY_PATTERNS,
+    MAX_SMALL_RUN_AGENTS,
+    DeciderRequest,
+    Formed,
+    Member,
+    RunKeys,
+)
+from lmres.rendezvous.protocol.removal import RecordPruner
+from lmres.rendezvous.protocol.store_cache import RegistrationLost, StoreCache, StoreReset
+from lmres.rendezvous.protocol.view import StoreView
+from lmres.scout.failures import failure_traits
 from lmres.scout.health.pairs import PairCheck
 from lmres.store.api import Txn, TxnResult
 
 READY_POLL_MS = 100
 """The reports of others do not wake an agent that is no decider."""
-_VAULT = attrgetter("incarnation", "address", "port", "group")
+_vault_identity = attrgetter("incarnation", "address", "port", "group")
 
 
 @dataclass(slots=True)
-class _Round:
+class _CycleState:
     """What one round has found, for its ``Outcome``. ``due_ms``: the next round must come within this time."""
 
-    orders: list[Order] = field(default_factory=list)
+    commands: list[NodeCommand] = field(default_factory=list)
     alert: bool = False
     due_ms: int | None = None
 
@@ -66,29 +81,29 @@ class Agent:
         leases = LeaseTable(interval_ms=config.heartbeat_interval_ms, timeout_ms=config.heartbeat_timeout_ms)
         self.settings = settings
         self.cache = StoreCache(keys=settings.keys, me=settings.me, leases=leases)
-        self.joining = Joining(self.cache, config, new_incarnation, process_is_dead, settings.may_follow_run)
+        self.joiner = RunJoiner(self.cache, config, new_incarnation, process_is_dead, settings.may_overlap_previous_run)
         self.decider = Decider(settings, self.cache)
         self.peer_losses = PeerLossTracker()
-        self.preemption = PreemptionState(cache=self.cache, ends_store=settings.ends_store)
-        self.removal = RecordRemoval(cache=self.cache)
-        self.event_deriver = EventDeriver(watched=settings.watched)
-        self.end: End | None = None
+        self.preemption = PreemptionState(cache=self.cache, store_exits_with_agent=settings.store_exits_with_agent)
+        self.removal = RecordPruner(cache=self.cache)
+        self.event_deriver = EventDeriver(can_inspect_workers=settings.can_inspect_workers)
+        self.pending_exit: AgentExit | None = None
         self.reason = "joining"
-        self._round = _Round()
-        self._left = False
-        self._asked_freeze: int | None = None
+        self._cycle = _CycleState()
+        self._has_left = False
+        self._freeze_generation: int | None = None
         """The generation in which the last round has ordered the vault to freeze."""
-        self._kept_group: int | None = None
+        self._vault_group: int | None = None
         """The group whose snapshots this node's vault keeps."""
-        self._charged_in = 0
+        self._charged_generation = 0
         """The newest generation whose plan has charged this node. That plan may be removed before it trains again."""
 
     @property
-    def keys(self) -> Keys:
+    def keys(self) -> RunKeys:
         return self.cache.keys
 
     @property
-    def view(self) -> View:
+    def view(self) -> StoreView:
         return self.cache.view
 
     @property
@@ -101,21 +116,21 @@ class Agent:
         first, until another group takes it."""
         plan = self.view.newest_plan()
         if plan is None or not plan.generations:
-            return self._kept_group
+            return self._vault_group
         assigned_group = group_of(self.view, self.me.node_id)
         if assigned_group is not None:
             return assigned_group
-        return (self._kept_group or 0) % len(plan.generations)
+        return (self._vault_group or 0) % len(plan.generations)
 
     @property
-    def own(self) -> View:
+    def group_records(self) -> StoreView:
         return group_view(self.view, self.group)
 
     @property
     def generation(self) -> int:
         """The newest generation of this node's group. Any thread may read it."""
         plan = self.view.newest_plan()
-        group = self._kept_group
+        group = self._vault_group
         if plan is None:
             return 0
         if group is None or group >= len(plan.generations):
@@ -124,84 +139,86 @@ class Agent:
 
     # -- the round ----------------------------------------------------------------------------------------------------
 
-    def round(self, inputs: Inputs) -> Generator[Txn, TxnResult, Outcome]:
+    def run_cycle(self, inputs: CycleInputs) -> Generator[Txn, TxnResult, CycleOutcome]:
         """Run one round. The driver may abandon it between any two requests."""
-        self._round = _Round()
+        self._cycle = _CycleState()
         self.decider.commit_in_ms = None
-        self.decider.timing(None).begin(inputs.now_ms)
+        self.decider.timing(None).record_start(inputs.now_ms)
 
         if inputs.leave is not None:
             yield from self._leave(inputs, inputs.leave)
-        elif self.end is None:
+        elif self.pending_exit is None:
             try:
-                yield from self._work(inputs)
+                yield from self._run_protocol(inputs)
             except StoreReset:
-                self._finish(
+                self._request_exit(
                     ExitCode.INFRASTRUCTURE_LOST,
                     "the store lost this run's records (was it restarted?); requeue the job",
                 )
-            except Displaced:
-                self._displaced()
-        return self._outcome(inputs)
+            except RegistrationLost:
+                self._on_registration_lost()
+        return self._build_outcome(inputs)
 
-    def _work(self, inputs: Inputs) -> Requests:
+    def _run_protocol(self, inputs: CycleInputs) -> StoreRequests:
         cache = self.cache
         yield from cache.refresh(inputs)
-        yield from self.removal.follow()
+        yield from self.removal.sync_view()
         for timing in self.decider.timings():
-            timing.mark_evidence(inputs.now_ms)
+            timing.record_evidence(inputs.now_ms)
 
         if cache.registered and self.view.gone(self.me.node_id) is not None:
             cache.registered = False
         if not cache.registered and inputs.notice is not None:
-            self._finish(ExitCode.TRAINING_FAILED, inputs.notice.reason)
+            self._request_exit(ExitCode.TRAINING_FAILED, inputs.notice.reason)
         elif not cache.registered:
             yield from self._join(inputs)
-        if self.end is not None or not cache.registered:
+        if self.pending_exit is not None or not cache.registered:
             return
 
-        yield from self.preemption.tell(inputs, self._slot(), self.own.newest_plan())
-        yield from self._report(inputs)
-        if inputs.checked is not None and not cache.reads_reports:
-            yield from cache.fetch([self.keys.of(PairCheck, *parts) for parts in inputs.checked.wanted])
-        yield from self._take_back_pause(inputs)
-        yield from cache.restore_lasting()
+        yield from self.preemption.publish(inputs, self._slot(), self.group_records.newest_plan())
+        yield from self._publish_reports(inputs)
+        if inputs.host_check is not None and not cache.reads_reports:
+            yield from cache.fetch([self.keys.key(PairCheck, *parts) for parts in inputs.host_check.needed_pairs])
+        yield from self._withdraw_pause_report(inputs)
+        yield from cache.repair_immutable_records()
 
-        yield from self._declare_lost(inputs)
-        yield from cache.name_deciders()
-        yield from self.joining.leave_if_too_many()
-        if self.end is None:
-            self.end = self.joining.end
+        yield from self._detect_lost_members(inputs)
+        yield from cache.publish_first_deciders()
+        yield from self.joiner.leave_if_too_many()
+        if self.pending_exit is None:
+            self.pending_exit = self.joiner.pending_exit
 
-        yield from self._advance(inputs)
-        yield from self._report_holdings(inputs)
-        yield from self.removal.follow()
+        yield from self._publish_progress(inputs)
+        yield from self._publish_inventory(inputs)
+        yield from self.removal.sync_view()
         yield from self._decide(inputs)
-        self._follow(inputs)
+        self._exit_if_required(inputs)
 
-        if self.joining.is_admitted:
-            self.event_deriver.read(self.view, has_reports=cache.has_all_reports)
-        yield from self.removal.remove()
+        if self.joiner.is_admitted:
+            self.event_deriver.collect(self.view, has_reports=cache.has_all_reports)
+        yield from self.removal.prune()
 
-    def _join(self, inputs: Inputs) -> Requests:
-        yield from self.joining.attempt(inputs)
-        self.reason = self.joining.reason
-        self.end = self.joining.end
+    def _join(self, inputs: CycleInputs) -> StoreRequests:
+        yield from self.joiner.try_join(inputs)
+        self.reason = self.joiner.reason
+        self.pending_exit = self.joiner.pending_exit
         if self.cache.registered:
             fields = {"address": self.me.address, "reason": "registered"}
-            self.event_deriver.add(rounds.EventNote(event="agent_joined", fields=fields))
+            self.event_deriver.add(control_cycle.PendingEvent(event="agent_joined", fields=fields))
             yield from self.cache.catch_up()
 
-    def _displaced(self) -> None:
+    def _on_registration_lost(self) -> None:
         self.cache.registered = False
         member = self.view.member(self.me.node_id)
         if member is None or member.incarnation == self.me.incarnation:
             # An agent that was declared lost long ago has no registration any more. It joins again.
-            if self.view.revision_of(records.Removed) <= self.view.revision_of(Member, self.me.node_id):
-                self._finish(ExitCode.INFRASTRUCTURE_LOST, "the store lost this agent's registration; requeue the job")
+            if self.view.revision_of(records.RemovedKeys) <= self.view.revision_of(Member, self.me.node_id):
+                self._request_exit(
+                    ExitCode.INFRASTRUCTURE_LOST, "the store lost this agent's registration; requeue the job"
+                )
             return
 
-        self._finish(
+        self._request_exit(
             ExitCode.BAD_CONFIGURATION,
             f"node_id {member.node_id!r} was taken over by the agent with pid {member.pid} on host {member.host}; "
             "each agent needs a unique node_id",
@@ -209,10 +226,10 @@ class Agent:
 
     # -- reporting ----------------------------------------------------------------------------------------------------
 
-    def _report(self, inputs: Inputs) -> Requests:
+    def _publish_reports(self, inputs: CycleInputs) -> StoreRequests:
         """Publish the facts of this host that the store does not have yet, in their order."""
-        newest_generation = self.own.generation
-        for report in inputs.facts:
+        newest_generation = self.group_records.generation
+        for report in inputs.reports:
             if self._is_obsolete(report, newest_generation):
                 continue
 
@@ -221,7 +238,7 @@ class Agent:
                 record = records.GroupBanned(
                     step=report.step, origin=report.origin, reason=report.reason, group=self.group
                 )
-            published = yield from self.cache.publish(self.cache.signed(record))
+            published = yield from self.cache.publish(self.cache.with_identity(record))
             if not published:
                 return
 
@@ -234,38 +251,38 @@ class Agent:
             return report.back and not was_published
 
         generation = getattr(report, "generation", newest_generation)
-        if not PLACES[type(report)].is_lasting:
+        if not KEY_PATTERNS[type(report)].outlives_generation:
             return generation != newest_generation
         if generation > self.view.removed_generation:
             return False
-        return not generation or generation not in self.view.in_force
+        return not generation or generation not in self.view.active_generations
 
-    def _take_back_pause(self, inputs: Inputs) -> Requests:
+    def _withdraw_pause_report(self, inputs: CycleInputs) -> StoreRequests:
         """Withdraw the report on paused workers when they run again, or the next plan would not wait for them.
 
         A report that they can not pause stays, because that holds for the whole generation.
         """
-        published = self.view.get(records.Paused, self.own.generation, self.me.node_id)
+        published = self.view.get(records.Paused, self.group_records.generation, self.me.node_id)
         if published is None or published.problem or published.incarnation != self.me.incarnation:
             return
-        if not any(isinstance(report, records.Paused) for report in inputs.facts):
+        if not any(isinstance(report, records.Paused) for report in inputs.reports):
             yield from self.cache.publish(replace(published, reach=0, step=None))
 
-    def _report_holdings(self, inputs: Inputs) -> Requests:
+    def _publish_inventory(self, inputs: CycleInputs) -> StoreRequests:
         """Publish what the vault held when it was frozen in this generation.
 
         A report from before the group formed is published again if it is still needed. Otherwise it could be mistaken
         for what the new workers have captured. While a generation runs, an agent that joins reports only the address of
         its vault, so that other nodes can store copies there. An agent whose vault was restarted does the same.
         """
-        generation = self.own.generation
-        inventory = inputs.holdings
+        generation = self.group_records.generation
+        inventory = inputs.inventory
         workers_generation = inputs.workers_generation
         if not self.settings.checkpointing.enabled:
             return
 
         if inventory is None or inventory.group != self.group:
-            published = self.view.get(Holdings, self.me.node_id)
+            published = self.view.get(SnapshotInventory, self.me.node_id)
             if not published or published.incarnation != self.me.incarnation:
                 return
             # Withdraw a report of this generation that was made before its workers started here.
@@ -273,60 +290,60 @@ class Agent:
                 yield from self.cache.publish(replace(published, generation=0, copies=()))
             return
 
-        record = self.cache.signed(inventory)
+        record = self.cache.with_identity(inventory)
         if inventory.port:
             vault_address = records.VaultAddress(
                 node_id="", incarnation="", address=inventory.address, port=inventory.port, group=inventory.group
             )
-            yield from self.cache.publish(self.cache.signed(vault_address))
+            yield from self.cache.publish(self.cache.with_identity(vault_address))
 
         if inventory.generation != generation:
-            published = self.view.get(Holdings, self.me.node_id)
-            if inventory.port and (published is None or _VAULT(published) != _VAULT(record)):
+            published = self.view.get(SnapshotInventory, self.me.node_id)
+            if inventory.port and (published is None or _vault_identity(published) != _vault_identity(record)):
                 yield from self.cache.publish(replace(record, generation=0, copies=()))
             return
 
-        formed_revision = self.own.revision_of(Formed, generation)
-        if self.view.holds(record) and self.view.revision_of(Holdings, self.me.node_id) > formed_revision:
+        formed_revision = self.group_records.revision_of(Formed, generation)
+        if self.view.has_record(record) and self.view.revision_of(SnapshotInventory, self.me.node_id) > formed_revision:
             return
-        if formed_revision and self._asked_freeze != generation:
+        if formed_revision and self._freeze_generation != generation:
             return
-        formed_key = self.keys.of_record(_formed(self.group, generation))
-        yield from self.cache.write(self.cache.put(record), compares=(self.view.unchanged(formed_key),))
+        formed_key = self.keys.record_key(_make_formed_record(self.group, generation))
+        yield from self.cache.write(self.cache.put_op(record), compares=(self.view.compare_unchanged(formed_key),))
 
-    def _declare_lost(self, inputs: Inputs) -> Requests:
+    def _detect_lost_members(self, inputs: CycleInputs) -> StoreRequests:
         leases = self.cache.leases
         now_ms = inputs.now_ms
         self.peer_losses.observe(self.view, leases, now_ms)
-        for member in self.cache.watched():
-            if leases.is_over(member.node_id, now_ms):
-                yield from self.cache.give_up_silent(member, now_ms)
-            elif witnesses := self.peer_losses.find(self.view, leases, member, now_ms):
-                yield from self.cache.give_up_silent(member, now_ms, witnesses)
+        for member in self.cache.watched_members():
+            if leases.is_expired(member.node_id, now_ms):
+                yield from self.cache.declare_silent_lost(member, now_ms)
+            elif witnesses := self.peer_losses.witnesses_if_lost(self.view, leases, member, now_ms):
+                yield from self.cache.declare_silent_lost(member, now_ms, witnesses)
 
     # -- moving on ----------------------------------------------------------------------------------------------------
 
     def _slot(self) -> int | None:
         """Return this node's slot within its group."""
-        subview = self.own
+        subview = self.group_records
         me = self.me
         plan = subview.newest_plan()
         if plan is None or plan.action == "stop" or not self.cache.registered:
             return None
-        return subview.derived(("slot", me.incarnation), lambda: plan.slot_of(me.node_id, me.incarnation))
+        return subview.memoize(("slot", me.incarnation), lambda: plan.slot_of(me.node_id, me.incarnation))
 
-    def _advance(self, inputs: Inputs) -> Requests:
+    def _publish_progress(self, inputs: CycleInputs) -> StoreRequests:
         """Publish that this node is ready, that the group has formed, or that the local workers succeeded."""
-        plan = self.own.newest_plan()
+        plan = self.group_records.newest_plan()
         slot = self._slot()
         me = self.me
         if plan is None or slot is None:
             return
 
         generation = plan.generation
-        is_delayed = self.decider.timing(plan.group).is_pausing(plan, inputs.now_ms)
-        if not is_delayed and inputs.checked is not None:
-            is_delayed = not inputs.checked.allows(plan)
+        is_delayed = self.decider.timing(plan.group).is_start_delayed(plan, inputs.now_ms)
+        if not is_delayed and inputs.host_check is not None:
+            is_delayed = not inputs.host_check.allows(plan)
         needs_new_workers = not inputs.workers_alive and inputs.workers_generation < generation
         if inputs.waiting and needs_new_workers and not is_delayed:
             if plan.group is not None:
@@ -344,7 +361,7 @@ class Agent:
             yield from self.cache.publish(ready)
 
         if slot == 0 and group_view(self.view, plan.group).formed(generation) is None:
-            yield from self._say_formed(plan)
+            yield from self._publish_formed(plan)
 
         if inputs.succeeded == generation:
             done = records.Done(
@@ -356,37 +373,39 @@ class Agent:
             )
             yield from self.cache.publish(done)
 
-    def _clear_epoch(self, newest: Plan) -> Asked:
+    def _clear_epoch(self, group_plan: Plan) -> StoreAttempt:
         """Remove what the last workers of the groups that this plan starts have left. Return whether that is done."""
         view = self.view
-        plan = view.get(Plan, newest.generation)
+        plan = view.get(Plan, group_plan.generation)
         parts = plan.parts if plan is not None else ()
         starting_groups = []
         for part in parts:
             subview = group_view(view, part.group)
-            if subview.generation == newest.generation and not subview.formed(subview.generation):
+            if subview.generation == group_plan.generation and not subview.formed(subview.generation):
                 starting_groups.append(subview.group)
 
         changes: list[object] = []
         epoch = view.get(records.Epoch)
         if epoch is not None:
-            next_epoch = cleared(epoch, starting_groups)
+            next_epoch = without_groups(epoch, starting_groups)
             if next_epoch is not None:
                 changes.append(next_epoch)
 
-        all_start_together = newest.group in starting_groups and (len(parts) > 1 or all_start_again(view))
-        if all_start_together and view.get(records.Begun) == records.Begun(has_begun=True):
-            changes.append(records.Begun(has_begun=False))  # all wait for each other, so the newest stored state counts
+        all_start_together = group_plan.group in starting_groups and (len(parts) > 1 or all_groups_restarting(view))
+        if all_start_together and view.get(records.TrainingStarted) == records.TrainingStarted(has_begun=True):
+            changes.append(
+                records.TrainingStarted(has_begun=False)
+            )  # all wait for each other, so the newest stored state counts
 
         if not changes:
             return True
         return (yield from self.cache.compare_and_set(*changes))
 
-    def _say_formed(self, plan: Plan) -> Requests:
+    def _publish_formed(self, plan: Plan) -> StoreRequests:
         if not self.cache.reads_reports:  # slot 0 of a replica need not be a decider
-            ready_keys = [self.keys.of(records.Ready, plan.generation, node.node_id) for node in plan.active[1:]]
+            ready_keys = [self.keys.key(records.Ready, plan.generation, node.node_id) for node in plan.active[1:]]
             yield from self.cache.fetch(ready_keys)
-            self._round.due_ms = READY_POLL_MS
+            self._cycle.due_ms = READY_POLL_MS
 
         ready = self.view.by_node(records.Ready, plan.generation)
         for node in plan.active:
@@ -394,17 +413,17 @@ class Agent:
                 return
 
         master = ready[plan.active[0].node_id]
-        formed = _formed(plan.group, plan.generation, master.address, master.master_port)
+        formed = _make_formed_record(plan.group, plan.generation, master.address, master.master_port)
         yield from self.cache.compare_and_set(formed)
 
     # -- deciding -----------------------------------------------------------------------------------------------------
 
-    def _decide(self, inputs: Inputs) -> Requests:
+    def _decide(self, inputs: CycleInputs) -> StoreRequests:
         """Compute the decisions and act on them. An agent that is no decider does what the deciders ask for."""
         now_ms = inputs.now_ms
         decider = self.decider
         for timing in decider.timings():
-            timing.mark_plan(now_ms)
+            timing.record_plan(now_ms)
         if self.cache.decider_index() is None:
             self._follow_deciders(now_ms)
             return
@@ -412,31 +431,31 @@ class Agent:
         decisions = decider.decide(now_ms)
         run_decision = decisions[None]
         needs_files = self.view.newest_plan() is None or (isinstance(run_decision, Wait) and run_decision.for_state)
-        should_inspect = any(self.me.node_id in decider.timing(group).awaited_reports for group in decisions)
-        self._answer_call(inspect=should_inspect, is_lister=needs_files and self.cache.decider_index() == 0)
-        self._show(decisions)
+        should_inspect = any(self.me.node_id in decider.timing(group).pending_inspections for group in decisions)
+        self._issue_commands(inspect=should_inspect, list_all_ranks=needs_files and self.cache.decider_index() == 0)
+        self._update_status(decisions)
 
-        yield from decider.carry_out(decisions, now_ms, inputs.lease.clock_s)
-        if decider.gave_up:
-            self._finish(ExitCode.INFRASTRUCTURE_LOST, decider.gave_up)
+        yield from decider.execute(decisions, now_ms, inputs.lease.clock_s)
+        if decider.join_failure:
+            self._request_exit(ExitCode.INFRASTRUCTURE_LOST, decider.join_failure)
 
     def _follow_deciders(self, now_ms: int) -> None:
         """Act on the deciders' requests, on an agent that is not a decider."""
-        self.decider.obey(now_ms)
-        request = self._own_call()
-        plan = self.own.newest_plan()
+        self.decider.follow_deciders(now_ms)
+        request = self._select_group_request()
+        plan = self.group_records.newest_plan()
         if plan and not request.freeze:
             status = f"generation {request.generation} is running"
         else:
             status = "waiting for a plan"
-        self.reason = self._quarantine() or status
+        self.reason = self._quarantine_reason() or status
 
         should_inspect = False
         if plan is not None and self._slot() is not None:
-            should_inspect = must_inspect(self.own, plan, self.me, request)
-        self._answer_call(inspect=should_inspect, is_lister=False)
+            should_inspect = must_inspect(self.group_records, plan, self.me, request)
+        self._issue_commands(inspect=should_inspect, list_all_ranks=False)
 
-    def _show(self, decisions: Decisions) -> None:
+    def _update_status(self, decisions: Decisions) -> None:
         """Note what a person must know first: that training has stopped, else that a group has trouble."""
         waits = [decision for decision in decisions.values() if isinstance(decision, Wait)]
         alerts = [wait for wait in waits if wait.for_standby or wait.for_state]
@@ -459,204 +478,212 @@ class Agent:
         match shown:
             case Wait(reason=reason):
                 self.reason = reason
-                self._round.alert = bool(alerts)
+                self._cycle.alert = bool(alerts)
             case Commit(plan=plan):
                 self.reason = f"deciding: {plan.reason}"
 
-    def _own_call(self) -> Call:
+    def _select_group_request(self) -> DeciderRequest:
         """Return what is asked of this node's group. A node without a slot turns to the group that takes it."""
         if self.settings.quorum is None:
-            return self.decider.call
+            return self.decider.request
 
-        requests = self.decider.call.parts
+        requests = self.decider.request.parts
         claiming_groups = [request.group for request in requests if self.me.node_id in request.takes]
-        if claiming_groups and self._kept_group not in claiming_groups:
-            self._kept_group = claiming_groups[0]
+        if claiming_groups and self._vault_group not in claiming_groups:
+            self._vault_group = claiming_groups[0]
         else:
-            self._kept_group = self.group
+            self._vault_group = self.group
 
         group = self.group
-        generation = self.own.generation
+        generation = self.group_records.generation
         for request in requests:
             if request.group == group and request.generation == generation:
                 return request
-        return Call(generation=generation)
+        return DeciderRequest(generation=generation)
 
-    def _answer_call(self, *, inspect: bool, is_lister: bool) -> None:
+    def _issue_commands(self, *, inspect: bool, list_all_ranks: bool) -> None:
         """Turn the call into orders for this host. ``inspect``: it owes a report on its workers. ``is_lister``: its
         vault must read the files of all ranks, even in a large run."""
-        run_request = self.decider.call
-        group_request = self._own_call()
+        run_request = self.decider.request
+        group_request = self._select_group_request()
         quorum = self.settings.quorum
-        commands = self._round.orders
+        commands = self._cycle.commands
         generation = group_request.generation
 
         if quorum is None:
-            lists_all = is_lister or not self.settings.config.is_large
+            lists_all = list_all_ranks or not self.settings.config.is_large
         else:  # each replica has files of its own
-            node_ids = (*group_request.takes, *self.own.deciding_order())
+            node_ids = (*group_request.takes, *self.group_records.decider_order())
             first_node_id = next(iter(node_ids), "")
-            lists_all = quorum.replica_nodes <= FEW_AGENTS or first_node_id == self.me.node_id
+            lists_all = quorum.replica_nodes <= MAX_SMALL_RUN_AGENTS or first_node_id == self.me.node_id
 
         if group_request.freeze:
-            self._asked_freeze = generation
-            commands.append(rounds.Freeze(generation=generation, lists_all=lists_all))
+            self._freeze_generation = generation
+            commands.append(control_cycle.FreezeVault(generation=generation, list_all_ranks=lists_all))
         else:
-            self._asked_freeze = None
-            commands.append(rounds.Thaw())
+            self._freeze_generation = None
+            commands.append(control_cycle.UnfreezeVault())
 
         if inspect:
-            commands.append(rounds.InspectWorkers(generation=generation))
+            commands.append(control_cycle.InspectWorkers(generation=generation))
 
         if generation:
             step = run_request.target if run_request.pause else run_request.pause_at
             is_ahead = not run_request.pause and step is not None
             commands.append(
-                rounds.Pause(generation=generation, step=step, ahead=is_ahead, beyond=run_request.beyond or 0)
+                control_cycle.PauseWorkers(
+                    generation=generation, step=step, is_scheduled=is_ahead, extra_steps=run_request.beyond or 0
+                )
             )
 
     # -- following ----------------------------------------------------------------------------------------------------
 
-    def _finish(self, code: ExitCode, reason: str) -> None:
-        if self.end is None:
-            self.end = End(exit_code=int(code), reason=reason)
+    def _request_exit(self, code: ExitCode, reason: str) -> None:
+        if self.pending_exit is None:
+            self.pending_exit = AgentExit(exit_code=int(code), reason=reason)
 
-    def _follow(self, inputs: Inputs) -> None:
+    def _exit_if_required(self, inputs: CycleInputs) -> None:
         """End this agent if the newest records require it."""
         node_id = self.me.node_id
-        quarantine_reason = self._quarantine()
+        quarantine_reason = self._quarantine_reason()
         slot = self._slot()
-        if self.end is None:
-            self.end = self.preemption.follow(inputs, slot, self.decider.call, self.own.newest_plan())
+        if self.pending_exit is None:
+            self.pending_exit = self.preemption.check_exit(
+                inputs, slot, self.decider.request, self.group_records.newest_plan()
+            )
         if self.preemption.reason:
             self.reason = self.preemption.reason
-        if self.end is not None or self.view.is_over or slot is not None:
+        if self.pending_exit is not None or self.view.is_over or slot is not None:
             return
 
-        dismissing_plans = (plan for plan in self._unseen_plans(inputs) if node_id in plan.dismissed)
+        dismissing_plans = (plan for plan in self._plans_since_worker_start(inputs) if node_id in plan.dismissed)
         plan = next(dismissing_plans, None)
         if plan is not None:
             exit_code = plan.exit_code or int(ExitCode.TRAINING_FAILED)
-            end = End(exit_code=exit_code, reason=plan.dismissed[node_id], cause=plan.cause)
+            end = AgentExit(exit_code=exit_code, reason=plan.dismissed[node_id], cause=plan.cause)
         elif quarantine_reason and self.settings.recovery.quarantined == "exit":
-            end = End(exit_code=int(ExitCode.QUARANTINED), reason=f"this node was quarantined: {quarantine_reason}")
+            end = AgentExit(
+                exit_code=int(ExitCode.QUARANTINED), reason=f"this node was quarantined: {quarantine_reason}"
+            )
         else:
             return
 
         # If the store would end too, the run must save its state first. Replicas train on instead, so the agent stays.
-        if not self.settings.ends_store:
-            self.end = end
-        elif self.settings.quorum is None and not self.preemption.dismissal:
-            self.preemption.dismissal = end.reason
+        if not self.settings.store_exits_with_agent:
+            self.pending_exit = end
+        elif self.settings.quorum is None and not self.preemption.dismissal_reason:
+            self.preemption.dismissal_reason = end.reason
 
-    def _unseen_plans(self, inputs: Inputs) -> tuple[Plan, ...]:
+    def _plans_since_worker_start(self, inputs: CycleInputs) -> tuple[Plan, ...]:
         """Return the plans since the local workers started, if any have. A round may have missed one."""
         if not inputs.workers_generation:
             return ()
         return self.view.plans_after(inputs.workers_generation)
 
-    def _quarantine(self) -> str | None:
+    def _quarantine_reason(self) -> str | None:
         if self._slot() is None:
             return self.view.quarantine_reason(self.me.node_id)
         return None
 
-    def _leave(self, inputs: Inputs, leave: rounds.Leave) -> Requests:
+    def _leave(self, inputs: CycleInputs, leave: control_cycle.LeaveRun) -> StoreRequests:
         """Leave the run. The last agent deletes the records of the run."""
-        if not self._left:
-            yield from self.joining.settle(inputs)
+        if not self._has_left:
+            yield from self.joiner.resolve_registration(inputs)
             if self.cache.registered:
-                yield from self.cache.resign("left", leave.reason, planned=leave.planned)
-            if self.joining.tried and not self.cache.deciders():
+                yield from self.cache.deregister("left", leave.reason, planned=leave.planned)
+            if self.joiner.registration_sent and not self.cache.deciders():
                 yield from self.cache.read_registrations()
                 if not self.view.live_members() and not self.view.unreadable_members():
-                    yield from self.cache.clear()
-            self._left = True
-        self._finish(ExitCode.SUCCEEDED, leave.reason)
+                    yield from self.cache.delete_run()
+            self._has_left = True
+        self._request_exit(ExitCode.SUCCEEDED, leave.reason)
 
     # -- the outcome --------------------------------------------------------------------------------------------------
 
-    def _outcome(self, inputs: Inputs) -> Outcome:
-        self._kept_group = self.group
-        plan = self.own.newest_plan()
+    def _build_outcome(self, inputs: CycleInputs) -> CycleOutcome:
+        self._vault_group = self.group
+        plan = self.group_records.newest_plan()
         slot = self._slot()
         charged_generations = [
-            newer.generation for newer in self._unseen_plans(inputs) if self.me.node_id in newer.charged
+            newer.generation for newer in self._plans_since_worker_start(inputs) if self.me.node_id in newer.charged
         ]
-        self._charged_in = max([self._charged_in, *charged_generations])
+        self._charged_generation = max([self._charged_generation, *charged_generations])
 
         formed = None
         if plan is not None and slot is not None:
-            formed = self.own.formed(plan.generation)
+            formed = self.group_records.formed(plan.generation)
 
-        commands = list(self._round.orders)
-        if self.preemption.save is not None:
-            commands.append(self.preemption.save)
-        if self.end is not None:  # an agent that ends only lets paused workers continue
-            commands = [replace(command, step=None) for command in commands if isinstance(command, rounds.Pause)]
+        commands = list(self._cycle.commands)
+        if self.preemption.save_command is not None:
+            commands.append(self.preemption.save_command)
+        if self.pending_exit is not None:  # an agent that ends only lets paused workers continue
+            commands = [
+                replace(command, step=None) for command in commands if isinstance(command, control_cycle.PauseWorkers)
+            ]
 
-        return Outcome(
-            standing=self._standing(),
-            waiting_for=self.end.reason if self.end is not None else self.reason,
-            next_ms=self._next_ms(inputs.now_ms),
+        return CycleOutcome(
+            status=self._status(),
+            waiting_for=self.pending_exit.reason if self.pending_exit is not None else self.reason,
+            next_cycle_ms=self._next_cycle_ms(inputs.now_ms),
             plan=plan if self.cache.registered else None,
             formed=formed,
             slot=slot,
             group=self.group,
-            charged=slot is not None and self._charged_in > inputs.workers_generation,
-            alert=self._round.alert,
-            end=self.end,
-            orders=(*commands, *self._orders_for_workers(inputs)),
-            notes=self.event_deriver.take(),
+            uses_restart=slot is not None and self._charged_generation > inputs.workers_generation,
+            alert=self._cycle.alert,
+            end=self.pending_exit,
+            commands=(*commands, *self._worker_commands(inputs)),
+            events=self.event_deriver.pop_events(),
         )
 
-    def _orders_for_workers(self, inputs: Inputs) -> tuple[Order, ...]:
-        if self.end is not None and self.end.run_over and self.end.exit_code == 0:
+    def _worker_commands(self, inputs: CycleInputs) -> tuple[NodeCommand, ...]:
+        if self.pending_exit is not None and self.pending_exit.run_over and self.pending_exit.exit_code == 0:
             if inputs.succeeded != inputs.workers_generation and not inputs.waiting:  # a broken replica
-                return (rounds.StopWorkers(generation=inputs.workers_generation),)
-            return (rounds.ShowSuccess(),)
+                return (control_cycle.StopWorkers(generation=inputs.workers_generation),)
+            return (control_cycle.ReportSuccess(),)
 
         if self._slot() is None:
             newest_generation = self.view.generation
         else:
-            newest_generation = self.own.generation
+            newest_generation = self.group_records.generation
         is_outdated = inputs.workers_generation < newest_generation
-        is_replaced = not self.cache.registered and not self._left
-        if not is_outdated and not is_replaced and self.end is None:
+        is_replaced = not self.cache.registered and not self._has_left
+        if not is_outdated and not is_replaced and self.pending_exit is None:
             return ()
 
-        plan = self.own.newest_plan()
+        plan = self.group_records.newest_plan()
         blocks_other_replicas = False
         if plan is not None and plan.group is not None:  # other replicas wait as long as a hung one lives
-            blocks_other_replicas = traits_of(plan.failure_class).workers == "stuck"
-        skip_grace = is_replaced or (blocks_other_replicas and self.end is None)
-        return (rounds.StopWorkers(generation=inputs.workers_generation, at_once=skip_grace),)
+            blocks_other_replicas = failure_traits(plan.failure_class).worker_state == "stuck"
+        skip_grace = is_replaced or (blocks_other_replicas and self.pending_exit is None)
+        return (control_cycle.StopWorkers(generation=inputs.workers_generation, skip_grace=skip_grace),)
 
-    def _standing(self) -> rounds.Standing:
-        if self.end is not None or self.view.is_over:
+    def _status(self) -> control_cycle.AgentStatus:
+        if self.pending_exit is not None or self.view.is_over:
             return "ended"
-        if not self.cache.registered or not self.joining.is_admitted:
+        if not self.cache.registered or not self.joiner.is_admitted:
             return "joining"
         if self._slot() is not None:
             return "active"
-        if self._quarantine():
+        if self._quarantine_reason():
             return "quarantined"
         return "standby"
 
-    def _next_ms(self, now_ms: int) -> int:
+    def _next_cycle_ms(self, now_ms: int) -> int:
         """Return the time until the next heartbeat, expiry of a lease or end of a wait, whichever is first."""
         leases = self.cache.leases
-        members = self.cache.watched()
+        members = self.cache.watched_members()
         delays_ms = (
             self.settings.config.heartbeat_interval_ms,
             leases.next_expiry_ms((member.node_id for member in members), now_ms),
-            self.peer_losses.next_ms(self.view, leases, members, now_ms),
+            self.peer_losses.next_check_ms(self.view, leases, members, now_ms),
             self.decider.commit_in_ms,
-            self._round.due_ms,
+            self._cycle.due_ms,
         )
         return max(1, min(delay_ms for delay_ms in delays_ms if delay_ms is not None))
 
 
-def _formed(group: int | None, generation: int, address: str = "", port: int = 0) -> Formed:
+def _make_formed_record(group: int | None, generation: int, address: str = "", port: int = 0) -> Formed:
     if group is None:
         return Formed(generation=generation, master_address=address, master_port=port)
     return records.GroupFormed(generation=generation, group=group, master_address=address, master_port=port)

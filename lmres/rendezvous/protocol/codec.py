@@ -21,9 +21,9 @@ from lmres.errors import RecordError
 
 T = TypeVar("T")
 TYPE_KEY = "record"
-_PACKED_KEY = "zlib"
-_PACKED_FROM = 2048
-_MAX_UNPACKED = 64 << 20
+_COMPRESSED_KEY = "zlib"
+_COMPRESSION_THRESHOLD = 2048
+_MAX_DECOMPRESSED_BYTES = 64 << 20
 
 
 def tag_of(cls: type) -> str:
@@ -49,13 +49,13 @@ def _optional_fields(cls: type) -> list[tuple[str, object]]:
     return [(field.name, field.default) for field in fields(cls) if field.default in (None, ())]
 
 
-def packed(record: object) -> str:
+def encode_compressed(record: object) -> str:
     """Return the text of a record, compressed if it is long."""
     text = encode(record)
-    if len(text) < _PACKED_FROM:
+    if len(text) < _COMPRESSION_THRESHOLD:
         return text
     compressed = base64.b64encode(zlib.compress(text.encode())).decode()
-    body = {TYPE_KEY: tag_of(type(record)), _PACKED_KEY: compressed}
+    body = {TYPE_KEY: tag_of(type(record)), _COMPRESSED_KEY: compressed}
     return json.dumps(body, separators=(",", ":"))
 
 
@@ -63,14 +63,14 @@ def decode(cls: type[T], text: str) -> T:
     """Return the record. Raises RecordError if the text is not a complete record of this class."""
     expected = f"expected a {tag_of(cls)} record"
     try:
-        body = _JSON.decode(text)
-        if isinstance(body, dict) and isinstance(body.get(_PACKED_KEY), str):
-            compressed = base64.b64decode(body[_PACKED_KEY], validate=True)
+        body = _JSON_DECODER.decode(text)
+        if isinstance(body, dict) and isinstance(body.get(_COMPRESSED_KEY), str):
+            compressed = base64.b64decode(body[_COMPRESSED_KEY], validate=True)
             decompressor = zlib.decompressobj()
-            data = decompressor.decompress(compressed, _MAX_UNPACKED)
+            data = decompressor.decompress(compressed, _MAX_DECOMPRESSED_BYTES)
             if not decompressor.eof:
                 raise ValueError("the compressed record is truncated or too large")
-            body = _JSON.decode(data.decode())
+            body = _JSON_DECODER.decode(data.decode())
     except (ValueError, RecursionError, zlib.error) as error:
         raise RecordError(f"{expected}, found text that is not JSON: {text[:80]!r}") from error
 
@@ -88,11 +88,11 @@ def to_plain(record: object) -> dict[str, Any]:
     return plain
 
 
-def _finite(text: str) -> float:
+def _parse_finite(text: str) -> float:
     number = float(text)
     if not math.isfinite(number):
         raise ValueError(f"{text[:20]} is not a finite number")
     return number
 
 
-_JSON = json.JSONDecoder(parse_float=_finite, parse_constant=_finite)
+_JSON_DECODER = json.JSONDecoder(parse_float=_parse_finite, parse_constant=_parse_finite)

@@ -1,7 +1,7 @@
 """Compute the decisions of one agent, commit them, and pass on what they ask of every host.
 
 Only the deciders read the reports of all agents (``store_cache.py``), so only they know that a plan is coming. Each
-publishes what its decision needs (``Call``). Any other agent does what at least one decider asks for, so a decider that
+publishes what its decision needs (``DeciderRequest``). Any other agent does what at least one decider asks for, so a decider that
 has just died delays nothing. A call counts only in its generation, and only while its writer is a decider.
 """
 
@@ -9,19 +9,19 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
-from lmres.rendezvous.protocol.groups import asked_to_leave
-from lmres.rendezvous.protocol.pausing import target
+from lmres.rendezvous.protocol.control_cycle import AgentSettings, StoreRequests
+from lmres.rendezvous.protocol.groups import with_leave_request
+from lmres.rendezvous.protocol.pausing import target_step
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.planner.decisions import ClockFacts, Commit, Decision, Wait
-from lmres.rendezvous.protocol.planner.hang_reports import wanted_since
-from lmres.rendezvous.protocol.planner.preemption import Notices, Phase, told_to_leave
+from lmres.rendezvous.protocol.planner.decisions import ClockObservations, Commit, Decision, Wait
+from lmres.rendezvous.protocol.planner.hang_reports import min_report_revision
+from lmres.rendezvous.protocol.planner.preemption import Phase, PreemptionTimer, preempted_nodes
 from lmres.rendezvous.protocol.planner.replicas import Decisions, decide_run
-from lmres.rendezvous.protocol.records import Call, Done, Epoch, Finished, Member
-from lmres.rendezvous.protocol.roster import roster_of
-from lmres.rendezvous.protocol.rounds import AgentSettings, Requests
+from lmres.rendezvous.protocol.records import DeciderRequest, Done, Epoch, Finished, Member
+from lmres.rendezvous.protocol.roster import build_roster
 from lmres.rendezvous.protocol.store_cache import StoreCache
-from lmres.rendezvous.protocol.timing import Timing
-from lmres.rendezvous.protocol.view import View
+from lmres.rendezvous.protocol.timing import DecisionTimers
+from lmres.rendezvous.protocol.view import StoreView
 from lmres.scout.hangs.report import HangReport
 
 
@@ -35,23 +35,23 @@ class Decider:
     """
 
     def __init__(self, settings: AgentSettings, cache: StoreCache) -> None:
-        self.call = Call(generation=0)
+        self.request = DeciderRequest(generation=0)
         self.commit_in_ms: int | None = None
-        self.gave_up = ""
+        self.join_failure = ""
         self._settings = settings
         self._cache = cache
-        self._notices = Notices()
-        self._timings: dict[int | None, Timing] = {}
-        self._steady: dict[object, Decisions] = {}
+        self._notices = PreemptionTimer()
+        self._timings: dict[int | None, DecisionTimers] = {}
+        self._cached_decisions: dict[object, Decisions] = {}
         """The last decisions by the version of the view, if only a change of the records can change them."""
 
-    def timing(self, group: int | None) -> Timing:
+    def timing(self, group: int | None) -> DecisionTimers:
         """Return the timing of a group, or of the whole run for None."""
         if group not in self._timings:
-            self._timings[group] = Timing(settings=self._settings, cache=self._cache, group=group)
+            self._timings[group] = DecisionTimers(settings=self._settings, cache=self._cache, group=group)
         return self._timings[group]
 
-    def timings(self) -> list[Timing]:
+    def timings(self) -> list[DecisionTimers]:
         """Return the timing of the run, and that of each group if this agent decides."""
         plan = self._cache.view.newest_plan()
         if plan is not None and self._cache.decider_index() is not None:
@@ -60,48 +60,48 @@ class Decider:
             group_count = 0
         return [self.timing(group) for group in (None, *range(group_count))]
 
-    def obey(self, now_ms: int) -> None:
+    def follow_deciders(self, now_ms: int) -> None:
         """Take over what the deciders ask for."""
         view = self._cache.view
         plan = view.newest_plan()
-        requests = (standing_call(view, node_id) for node_id in self._cache.deciders())
-        self.call = view.derived("call", lambda: _merged(list(requests), view.generation))
-        self.timing(None).note_pause(now_ms, wanted=self.call.pause)
+        requests = (current_request(view, node_id) for node_id in self._cache.deciders())
+        self.request = view.memoize("call", lambda: _merge_requests(list(requests), view.generation))
+        self.timing(None).record_pause(now_ms, requested=self.request.pause)
 
         if plan is None:
             return
-        if view.stop_request() or view.derived("leaving", lambda: told_to_leave(view, plan)):
+        if view.stop_request() or view.memoize("leaving", lambda: preempted_nodes(view, plan)):
             self._notices.phase(view, plan, now_ms)  # the grace runs already if the deciders go first
 
     def decide(self, now_ms: int) -> Decisions:
         """Return the decisions for the run and its groups, and set ``call``."""
         view = self._cache.view
         settings = self._settings
-        decisions = self._steady.get(view.version)
+        decisions = self._cached_decisions.get(view.version)
         if not decisions:
             preemption_phase = self._notices.phase(view, view.newest_plan(), now_ms)
             decisions = decide_run(
                 view,
                 settings.quorum,
                 settings.recovery,
-                partial(self._observed, now_ms, preemption_phase),
+                partial(self._clock_readings, now_ms, preemption_phase),
                 settings.checkpointing,
-                watched=settings.watched,
+                is_monitored=settings.can_inspect_workers,
             )
 
         run_decision = decisions[None]
         if isinstance(run_decision, Wait) and run_decision.is_steady:
-            self._steady = {view.version: decisions}
+            self._cached_decisions = {view.version: decisions}
         else:
-            self._steady = {}
+            self._cached_decisions = {}
 
-        self.call = self._call_for_run(decisions, now_ms)
+        self.request = self._build_run_request(decisions, now_ms)
         return decisions
 
-    def _observed(self, now_ms: int, leaving: Phase, group: int | None) -> ClockFacts:
-        return self.timing(group).observed(now_ms, leaving)
+    def _clock_readings(self, now_ms: int, preemption_phase: Phase, group: int | None) -> ClockObservations:
+        return self.timing(group).clock_readings(now_ms, preemption_phase)
 
-    def _call_for_run(self, decisions: Decisions, now_ms: int) -> Call:
+    def _build_run_request(self, decisions: Decisions, now_ms: int) -> DeciderRequest:
         """Return what the decisions need from the hosts, also if another agent commits the plan."""
         view = self._cache.view
         plan = view.newest_plan()
@@ -113,14 +113,14 @@ class Decider:
         if plan is not None:
             should_pause = not isinstance(run_decision, Finished) and run_decision.pause
             for timing in self.timings():
-                timing.note_pause(now_ms, wanted=should_pause, beyond=wait.beyond)
+                timing.record_pause(now_ms, requested=should_pause, extra_steps=wait.extra_steps)
 
-        requests = {group: self._call_for_group(group, decision, now_ms) for group, decision in decisions.items()}
+        requests = {group: self._build_group_request(group, decision, now_ms) for group, decision in decisions.items()}
         run_request = requests.pop(None)
 
         pause_step = 0
-        if plan is not None and (should_pause or wait.going):
-            pause_step = target(view, plan)
+        if plan is not None and (should_pause or wait.may_exit):
+            pause_step = target_step(view, plan)
 
         return replace(
             run_request,
@@ -129,32 +129,32 @@ class Decider:
             pause=should_pause,
             target=pause_step,
             pause_at=wait.pause_at,
-            beyond=wait.beyond or None,
-            going=wait.going,
+            beyond=wait.extra_steps or None,
+            going=wait.may_exit,
             parts=tuple(request for request in requests.values() if request.freeze or request.look_since),
         )
 
-    def _call_for_group(self, group: int | None, decision: Decision, now_ms: int) -> Call:
+    def _build_group_request(self, group: int | None, decision: Decision, now_ms: int) -> DeciderRequest:
         timing = self.timing(group)
         wait = decision if isinstance(decision, Wait) else Wait(reason="")
-        timing.note_asked(wait.uninspected, now_ms)
+        timing.record_inspection_requests(wait.uninspected, now_ms)
 
         view = timing.view
         plan = view.newest_plan()
         inspect_since = 0
-        if plan is not None and timing.awaited_reports:
-            inspect_since = wanted_since(view, plan)
+        if plan is not None and timing.pending_inspections:
+            inspect_since = min_report_revision(view, plan)
 
         needs_inventories = wait.freeze or (isinstance(decision, Commit) and decision.plan.action != "stop")
-        return Call(
+        return DeciderRequest(
             generation=view.generation,
             freeze=needs_inventories and self._settings.checkpointing.enabled,
             look_since=inspect_since,
             group=group,
-            takes=wait.takes,
+            takes=wait.claimed_nodes,
         )
 
-    def carry_out(self, decisions: Decisions, now_ms: int, clock_s: float | None) -> Requests:
+    def execute(self, decisions: Decisions, now_ms: int, clock_s: float | None) -> StoreRequests:
         """Write what this round's decisions say, and publish the call if any agent needs it. ``clock_s``: the host's
         Unix time, which a plan keeps for display."""
         cache = self._cache
@@ -162,14 +162,14 @@ class Decider:
         for group, decision in decisions.items():
             if cache.view.version is not version:
                 break  # a write has brought news, which the other decisions do not know
-            conflicting_keys = (cache.keys.of(Plan, cache.view.generation + 1),)
+            conflicting_keys = (cache.keys.key(Plan, cache.view.generation + 1),)
             match decision:
                 case Wait():
                     yield from self._write_wait_records(decision, unless_changed=conflicting_keys)
                     if decision.reason:
-                        join_timed_out = self.timing(group).note_wait(decision, now_ms)
+                        join_timed_out = self.timing(group).record_wait(decision, now_ms)
                         if join_timed_out and group is None:
-                            self.gave_up = f"no worker group formed within join_timeout: {decision.reason}"
+                            self.join_failure = f"no worker group formed within join_timeout: {decision.reason}"
                 case Commit() if self._schedule_commit(self.timing(group), decision, now_ms):
                     yield from self._commit(decision, clock_s)
                 case Finished():
@@ -177,80 +177,80 @@ class Decider:
 
         view = cache.view
         has_followers = len(view.live_members()) > len(cache.deciders())
-        is_current = self.call.generation == view.generation and not view.is_over
-        if has_followers and is_current and self.call != standing_call(view, cache.me.node_id):
-            yield from cache.publish(self.call)
+        is_current = self.request.generation == view.generation and not view.is_over
+        if has_followers and is_current and self.request != current_request(view, cache.me.node_id):
+            yield from cache.publish(self.request)
 
-    def _write_wait_records(self, wait: Wait, *, unless_changed: tuple[str, ...]) -> Requests:
+    def _write_wait_records(self, wait: Wait, *, unless_changed: tuple[str, ...]) -> StoreRequests:
         """Write the records that a decision to wait carries."""
         cache = self._cache
         if wait.record is not None:
             yield from cache.compare_and_set(wait.record, unless_changed=unless_changed)
 
-        if wait.leave is not None:
+        if wait.leave_request is not None:
             epoch = cache.view.get(Epoch)
             if epoch is not None:
-                next_epoch = asked_to_leave(epoch, wait.leave.group)
-                yield from cache.compare_and_set(next_epoch, wait.leave, unless_changed=unless_changed)
+                next_epoch = with_leave_request(epoch, wait.leave_request.group)
+                yield from cache.compare_and_set(next_epoch, wait.leave_request, unless_changed=unless_changed)
 
-    def _schedule_commit(self, timing: Timing, decision: Commit, now_ms: int) -> bool:
+    def _schedule_commit(self, timing: DecisionTimers, decision: Commit, now_ms: int) -> bool:
         """Schedule a round for the time at which the plan may be committed. Return whether that time has come."""
-        delay_ms = timing.left_ms(decision, now_ms)
+        delay_ms = timing.commit_delay_ms(decision, now_ms)
         self.commit_in_ms = max(1, min(delay_ms, self.commit_in_ms or delay_ms))
         return delay_ms <= 0
 
-    def _commit(self, decision: Commit, clock_s: float | None) -> Requests:
+    def _commit(self, decision: Commit, clock_s: float | None) -> StoreRequests:
         """Commit the plan, unless the run has finished or the request for it was declined."""
         cache = self._cache
         plan = replace(decision.plan, time=clock_s)
-        conflicting_keys = [cache.keys.of(Finished)]
+        conflicting_keys = [cache.keys.key(Finished)]
         if decision.request is not None:
-            conflicting_keys.append(cache.keys.of_record(decision.request.declined("")))
+            conflicting_keys.append(cache.keys.record_key(decision.request.declined("")))
 
         records: list[object] = [plan]
         if plan.generation == 1:
-            records.append(roster_of(cache.view, plan))
+            records.append(build_roster(cache.view, plan))
         yield from cache.compare_and_set(*records, unless_changed=tuple(conflicting_keys))
 
 
-def standing_call(view: View, node_id: str) -> Call:
+def current_request(view: StoreView, node_id: str) -> DeciderRequest:
     """Return what this decider asks for now. Without a valid record, that is nothing."""
-    request = view.get(Call, node_id)
+    request = view.get(DeciderRequest, node_id)
     member = view.member(node_id)
     incarnation = member.incarnation if member is not None else ""
     if request is not None and request.generation == view.generation and request.incarnation == incarnation:
         return request
-    return Call(node_id=node_id, incarnation=incarnation, generation=view.generation)
+    return DeciderRequest(node_id=node_id, incarnation=incarnation, generation=view.generation)
 
 
-def _merged(calls: Sequence[Call], generation: int, group: int | None = None) -> Call:
-    parts: dict[tuple[int, int | None], list[Call]] = {}
-    for request in calls:
+def _merge_requests(requests: Sequence[DeciderRequest], generation: int, group: int | None = None) -> DeciderRequest:
+    parts: dict[tuple[int, int | None], list[DeciderRequest]] = {}
+    for request in requests:
         for part in request.parts:
             parts.setdefault((part.generation, part.group), []).append(part)
     merged_parts = tuple(
-        _merged(group_requests, part_generation, part_group)
+        _merge_requests(group_requests, part_generation, part_group)
         for (part_generation, part_group), group_requests in parts.items()
     )
 
-    return Call(
+    return DeciderRequest(
         generation=generation,
         group=group,
         parts=merged_parts,
-        takes=tuple(sorted({node_id for request in calls for node_id in request.takes})),
-        freeze=any(request.freeze for request in calls),
-        look_since=max((request.look_since for request in calls), default=0),
-        pause=any(request.pause for request in calls),
-        target=max((request.target for request in calls), default=0),
-        pause_at=next((request.pause_at for request in calls if request.pause_at is not None), None),
-        beyond=max((request.beyond or 0 for request in calls), default=0) or None,
-        going=tuple(sorted({node_id for request in calls for node_id in request.going})),
+        takes=tuple(sorted({node_id for request in requests for node_id in request.takes})),
+        freeze=any(request.freeze for request in requests),
+        look_since=max((request.look_since for request in requests), default=0),
+        pause=any(request.pause for request in requests),
+        target=max((request.target for request in requests), default=0),
+        pause_at=next((request.pause_at for request in requests if request.pause_at is not None), None),
+        beyond=max((request.beyond or 0 for request in requests), default=0) or None,
+        going=tuple(sorted({node_id for request in requests for node_id in request.going})),
     )
 
 
-def must_inspect(view: View, plan: Plan, me: Member, call: Call) -> bool:
+def must_inspect(view: StoreView, plan: Plan, me: Member, request: DeciderRequest) -> bool:
     """Return whether this active node still owes the report on its workers."""
     report = view.get(HangReport, plan.generation, me.node_id)
     is_current = report is not None and report.incarnation == me.incarnation
-    has_reported = is_current and view.revision_of(HangReport, plan.generation, me.node_id) >= call.look_since
-    return call.look_since > 0 and not has_reported and view.get(Done, plan.generation, me.node_id) is None
+    has_reported = is_current and view.revision_of(HangReport, plan.generation, me.node_id) >= request.look_since
+    return request.look_since > 0 and not has_reported and view.get(Done, plan.generation, me.node_id) is None

@@ -4,28 +4,28 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
 from lmres.rendezvous.protocol.codec import to_plain
+from lmres.rendezvous.protocol.control_cycle import PendingEvent
 from lmres.rendezvous.protocol.groups import group_view, group_views
-from lmres.rendezvous.protocol.levels import MAX_REASON
-from lmres.rendezvous.protocol.plan import Cause, Plan, plain_text
+from lmres.rendezvous.protocol.levels import MAX_REASON_CHARS
+from lmres.rendezvous.protocol.plan import Cause, Plan, sanitize_text
 from lmres.rendezvous.protocol.planner import hang_reports
 from lmres.rendezvous.protocol.records import Done, Epoch, GrowthDeclined
-from lmres.rendezvous.protocol.rounds import EventNote
-from lmres.rendezvous.protocol.view import View
-from lmres.scout.failures import traits_of
-from lmres.scout.hangs.localize import Localized
+from lmres.rendezvous.protocol.view import StoreView
+from lmres.scout.failures import failure_traits
+from lmres.scout.hangs.localize import HangDiagnosis
 from lmres.scout.hangs.report import HangReport
 
 
-def fault_note(
+def make_fault_event(
     cause: Cause,
     weight: str,
     reporter: str,
     generation: int,
     *,
     attributed: bool = True,
-    seen: Iterable[HangReport] = (),
+    reports: Iterable[HangReport] = (),
     reaction: str = "recover",
-) -> EventNote:
+) -> PendingEvent:
     """Return a ``fault_detected`` event. A broken connection alone names no suspect.
 
     ``seen``: the reports on all workers, with their stacks, if the cause was found in them.
@@ -38,7 +38,7 @@ def fault_note(
     else:
         suspects = [{"node_id": cause.node_id, "rank": cause.rank}]
 
-    evidence = [{"reporter": report.node_id, **to_plain(worker)} for report in seen for worker in report.workers]
+    evidence = [{"reporter": report.node_id, **to_plain(worker)} for report in reports for worker in report.workers]
     if not evidence:
         evidence = [evidence_fields(cause, weight, reporter)]
 
@@ -53,7 +53,7 @@ def fault_note(
     if cause.trouble is not None:
         fields["trouble"] = cause.trouble.kind
         fields["reaction"] = reaction
-    return EventNote(event="fault_detected", fields=fields, is_report=reaction == "report")
+    return PendingEvent(event="fault_detected", fields=fields, is_report_only=reaction == "report")
 
 
 def evidence_fields(cause: Cause, weight: str, reporter: str) -> dict[str, object]:
@@ -75,7 +75,7 @@ def evidence_fields(cause: Cause, weight: str, reporter: str) -> dict[str, objec
     }
 
 
-def plan_note(plan: Plan) -> EventNote:
+def make_plan_event(plan: Plan) -> PendingEvent:
     """Return a ``plan_committed`` event. A plan for one replica follows the last plan for that replica."""
     numerical_fault_step = None
     if plan.cause and plan.cause.trouble:
@@ -121,7 +121,7 @@ def plan_note(plan: Plan) -> EventNote:
         fields["replicas"] = replicas
     if len(replicas) == 1:
         fields.update(replicas[0])
-    return EventNote(event="plan_committed", fields=fields)
+    return PendingEvent(event="plan_committed", fields=fields)
 
 
 @dataclass(slots=True)
@@ -132,56 +132,58 @@ class EventDeriver:
     time. ``watched``: agents can report what their workers are doing.
     """
 
-    watched: bool
-    _notes: list[EventNote] = field(default_factory=list)
-    _told_generation: int = 0
-    _joined: dict[int | None, int] = field(default_factory=dict)
+    can_inspect_workers: bool
+    _pending: list[PendingEvent] = field(default_factory=list)
+    _reported_generation: int = 0
+    _join_generations: dict[int | None, int] = field(default_factory=dict)
     """The generation of the run, and of each group, when this agent joined."""
     _epoch: Epoch = field(default_factory=lambda: Epoch(number=0, members=()))
-    _told: set[str] = field(default_factory=set)
+    _reported_keys: set[str] = field(default_factory=set)
     _version: object = None
     _group_versions: dict[int | None, object] = field(default_factory=dict)
 
-    def add(self, note: EventNote) -> None:
-        self._notes.append(note)
+    def add(self, event: PendingEvent) -> None:
+        self._pending.append(event)
 
-    def take(self) -> tuple[EventNote, ...]:
+    def pop_events(self) -> tuple[PendingEvent, ...]:
         """Return the new events and forget them."""
-        events = tuple(self._notes)
-        self._notes = []
+        events = tuple(self._pending)
+        self._pending = []
         return events
 
-    def read(self, view: View, *, has_reports: bool = True) -> None:
+    def collect(self, view: StoreView, *, has_reports: bool = True) -> None:
         """Collect events from records that are new. Without the reports of all, a fault is known only by its plan."""
         if self._version is view.version:
             return
         self._version = view.version
 
-        for refused in view.refused():
+        for refused in view.refusals():
             texts = {"refused": refused.node_id, "host": refused.host, "reason": refused.reason}
-            fields = {name: plain_text(text[:MAX_REASON]) for name, text in texts.items()}
-            event = EventNote(event="agent_refused", fields={"generation": view.generation, **fields})
-            self._once(view, f"refused {refused.node_id} {refused.reason}", event)
+            fields = {name: sanitize_text(text[:MAX_REASON_CHARS]) for name, text in texts.items()}
+            event = PendingEvent(event="agent_refused", fields={"generation": view.generation, **fields})
+            self._add_once(view, f"refused {refused.node_id} {refused.reason}", event)
 
         newest_plan = view.newest_plan()
         if newest_plan is None:
             return
-        if not self._joined:
-            self._joined = {None: newest_plan.generation}
-            self._joined.update(enumerate(newest_plan.generations))
+        if not self._join_generations:
+            self._join_generations = {None: newest_plan.generation}
+            self._join_generations.update(enumerate(newest_plan.generations))
 
-        for plan in view.plans_after(self._told_generation or view.removed_generation):
+        for plan in view.plans_after(self._reported_generation or view.removed_generation):
             for part in plan.parts or (plan,):
-                self._read_causes(group_view(view, part.group), part, has_reports=has_reports)
-            self._notes.append(plan_note(plan))
-            self._told_generation = plan.generation
+                self._collect_causes(group_view(view, part.group), part, has_reports=has_reports)
+            self._pending.append(make_plan_event(plan))
+            self._reported_generation = plan.generation
 
-        self._read_epoch(view)
+        self._collect_quorum_change(view)
 
-        for _, declined in view.under(GrowthDeclined, newest_plan.generation):
-            reason = plain_text(declined.reason[:MAX_REASON])
-            event = EventNote(event="growth_declined", fields={"generation": newest_plan.generation, "reason": reason})
-            self._once(view, f"no growth {newest_plan.generation} {declined.number}", event)
+        for _, declined in view.scan(GrowthDeclined, newest_plan.generation):
+            reason = sanitize_text(declined.reason[:MAX_REASON_CHARS])
+            event = PendingEvent(
+                event="growth_declined", fields={"generation": newest_plan.generation, "reason": reason}
+            )
+            self._add_once(view, f"no growth {newest_plan.generation} {declined.number}", event)
 
         if not has_reports:
             return
@@ -191,46 +193,46 @@ class EventDeriver:
             current_plan = subview.newest_plan()
             if current_plan is not None:
                 self._group_versions[subview.group] = subview.version
-                self._read_present(subview, current_plan)
+                self._collect_current_faults(subview, current_plan)
 
-    def _read_causes(self, view: View, plan: Plan, *, has_reports: bool) -> None:
+    def _collect_causes(self, view: StoreView, plan: Plan, *, has_reports: bool) -> None:
         cause = plan.cause
         failed_generation = plan.from_generation
         if has_reports:
-            self._read_faults(view, failed_generation)
+            self._collect_faults(view, failed_generation)
         if cause is None:
             return
 
         if not has_reports:
-            event = fault_note(cause, "primary", "", failed_generation, attributed=plan.verdict == "attributed")
-            self._once(view, f"cause {plan.generation}", event)
+            event = make_fault_event(cause, "primary", "", failed_generation, attributed=plan.verdict == "attributed")
+            self._add_once(view, f"cause {plan.generation}", event)
             return
 
-        is_gone = cause.rank is None and cause.incarnation and not traits_of(cause.failure_class).has_evidence
+        is_gone = cause.rank is None and cause.incarnation and not failure_traits(cause.failure_class).has_evidence
         # Evidence is reported by itself.
         if is_gone and all(evidence.cause != cause for evidence in view.evidence(failed_generation)):
-            self._once(view, f"gone {cause.incarnation}", fault_note(cause, "primary", "", failed_generation))
+            self._add_once(view, f"gone {cause.incarnation}", make_fault_event(cause, "primary", "", failed_generation))
 
-    def _read_present(self, view: View, plan: Plan) -> None:
-        self._read_faults(view, plan.generation)
+    def _collect_current_faults(self, view: StoreView, plan: Plan) -> None:
+        self._collect_faults(view, plan.generation)
         if plan.action == "stop":
             return
 
         for node in plan.active:
-            reason = view.unfit_reason(node.node_id)
+            reason = view.unhealthy_reason(node.node_id)
             if reason is not None:
-                cause = view.cause(node, "node_unhealthy", reason)
-                event = fault_note(cause, "primary", node.node_id, plan.generation)
-                self._once(view, f"unfit {node.incarnation} {reason}", event)
+                cause = view.make_cause(node, "node_unhealthy", reason)
+                event = make_fault_event(cause, "primary", node.node_id, plan.generation)
+                self._add_once(view, f"unfit {node.incarnation} {reason}", event)
 
         done = view.by_node(Done, plan.generation)
         for node in plan.active:
             gone = view.gone(node.node_id)
             if gone is not None and gone.incarnation == node.incarnation and node.node_id not in done:
-                event = fault_note(view.gone_cause(gone), "primary", gone.by, plan.generation)
-                self._once(view, f"gone {node.incarnation}", event)
+                event = make_fault_event(view.gone_cause(gone), "primary", gone.by, plan.generation)
+                self._add_once(view, f"gone {node.incarnation}", event)
 
-    def _read_epoch(self, view: View) -> None:
+    def _collect_quorum_change(self, view: StoreView) -> None:
         """Report which replicas take part."""
         previous_epoch = self._epoch
         epoch = view.get(Epoch)
@@ -248,28 +250,28 @@ class EventDeriver:
 
         reason = "; ".join(changes) or "the same replicas are reconnecting"
         fields = {"quorum_id": epoch.number, "members": sorted(new_slots), "reason": reason}
-        self._notes.append(EventNote(event="quorum_changed", fields=fields))
+        self._pending.append(PendingEvent(event="quorum_changed", fields=fields))
 
-    def _read_faults(self, view: View, generation: int) -> None:
+    def _collect_faults(self, view: StoreView, generation: int) -> None:
         """Report the evidence, and what the reports on the workers show.
 
         These count when all agents have sent theirs, or when a plan was made. An abort without a known reason waits for
         them, because NCCL's watchdog aborts healthy ranks.
         """
-        plan = view.get(Plan, generation) if self.watched else None
-        if plan is not None and (plan.action == "stop" or not hang_reports.wanted_since(view, plan)):
+        plan = view.get(Plan, generation) if self.can_inspect_workers else None
+        if plan is not None and (plan.action == "stop" or not hang_reports.min_report_revision(view, plan)):
             plan = None
 
         awaits_reports = False
         timeout = None
         if plan is not None:
-            awaits_reports = not view.plans_after(generation) and bool(hang_reports.uninspected(view, plan))
+            awaits_reports = not view.plans_after(generation) and bool(hang_reports.nodes_without_report(view, plan))
             if not awaits_reports:
-                timeout = hang_reports.timed_out(view, plan)
+                timeout = hang_reports.diagnose_timeout(view, plan)
 
         for evidence in view.evidence(generation):
             cause = evidence.cause
-            if awaits_reports and evidence.weight == "ambiguous" and cause.exit_status in hang_reports.ABORTED:
+            if awaits_reports and evidence.weight == "ambiguous" and cause.exit_status in hang_reports.ABORT_STATUSES:
                 continue
 
             if cause.trouble:  # every node may find the same
@@ -277,35 +279,37 @@ class EventDeriver:
             else:
                 key = f"evidence {generation} {evidence.reporter} {cause.pid} {cause.node_id} {evidence.at_ms}"
             attributed = evidence.attributed and (timeout is None or evidence.reaction != "recover")
-            event = fault_note(
+            event = make_fault_event(
                 cause, evidence.weight, evidence.reporter, generation, attributed=attributed, reaction=evidence.reaction
             )
-            self._once(view, key, event)
+            self._add_once(view, key, event)
 
         if plan is not None and not awaits_reports:
-            self._read_hang_reports(view, plan, timeout)
+            self._collect_hang_reports(view, plan, timeout)
 
-    def _read_hang_reports(self, view: View, plan: Plan, timeout: Localized | None) -> None:
+    def _collect_hang_reports(self, view: StoreView, plan: Plan, timeout: HangDiagnosis | None) -> None:
         """Report the result of an alarm, or why ranks failed: for a desync, or for the ``timeout`` of their backend."""
-        diagnosis = hang_reports.localized(view, plan)
-        is_desync = diagnosis.failure_class == "collective_desync" and not diagnosis.excused
+        diagnosis = hang_reports.diagnose(view, plan)
+        is_desync = diagnosis.failure_class == "collective_desync" and not diagnosis.tolerated
         if timeout is not None and not is_desync:
             diagnosis = timeout
-        elif diagnosis.excused or (hang_reports.alarmed(view, plan) is None and not is_desync):
+        elif diagnosis.tolerated or (hang_reports.first_alarm_revision(view, plan) is None and not is_desync):
             return
 
-        evidence = hang_reports.witness(view, plan, diagnosis)
-        reports = hang_reports.reported_workers(view, plan).values()
-        event = fault_note(evidence.cause, "primary", "", plan.generation, attributed=evidence.attributed, seen=reports)
-        self._once(view, f"seen {plan.generation}", event)
+        evidence = hang_reports.to_fault(view, plan, diagnosis)
+        reports = hang_reports.current_reports(view, plan).values()
+        event = make_fault_event(
+            evidence.cause, "primary", "", plan.generation, attributed=evidence.attributed, reports=reports
+        )
+        self._add_once(view, f"seen {plan.generation}", event)
 
-    def _once(self, view: View, key: str, note: EventNote) -> None:
+    def _add_once(self, view: StoreView, key: str, event: PendingEvent) -> None:
         if view.group is not None:
             key = f"{view.group} {key}"
-        if key in self._told or note.fields["generation"] < self._joined.get(view.group, 0):
+        if key in self._reported_keys or event.fields["generation"] < self._join_generations.get(view.group, 0):
             return
 
-        self._told.add(key)
+        self._reported_keys.add(key)
         if view.group is not None:
-            note = replace(note, fields={**note.fields, "replica": view.group})
-        self.add(note)
+            event = replace(event, fields={**event.fields, "replica": view.group})
+        self.add(event)

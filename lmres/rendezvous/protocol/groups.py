@@ -10,39 +10,45 @@ The workers commit their ``Epoch`` themselves. For the agents it is one more fac
 from collections.abc import Collection
 from dataclasses import replace
 
-from lmres.gemini.protocol.inventory import Holdings
+from lmres.gemini.protocol.inventory import SnapshotInventory
 from lmres.rendezvous.protocol import records
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.records import PLACES, Done, Epoch, Evidence, GroupBanned, GroupFormed, Stepped
-from lmres.rendezvous.protocol.view import Stored, View
+from lmres.rendezvous.protocol.records import KEY_PATTERNS, Done, Epoch, Evidence, GroupBanned, GroupFormed, Stepped
+from lmres.rendezvous.protocol.view import StoredRecord, StoreView
 
-_OF_ALL = (records.RunConfig, records.Finished, records.Removed, records.StopRequest, records.OwnCheckpoint)
-_OF_NODE = (records.Member, records.Gone, records.Hold, records.PreemptionNotice, records.HostHealth)
-_Entries = list[tuple[str, Stored]]
+_RUN_RECORD_TYPES = (
+    records.RunConfig,
+    records.Finished,
+    records.RemovedKeys,
+    records.StopRequest,
+    records.UserCheckpointUse,
+)
+_NODE_RECORD_TYPES = (records.Member, records.Gone, records.NodeOverride, records.PreemptionNotice, records.HostHealth)
+_Entries = list[tuple[str, StoredRecord]]
 
 
-def group_of(view: View, node_id: str) -> int | None:
+def group_of(view: StoreView, node_id: str) -> int | None:
     """Return the group in which the newest plan gives this node a slot, whether or not its agent still lives."""
     plan = view.newest_plan()
     if plan is None or not plan.generations:
         return None
     group_size = len(plan.active) // len(plan.generations)
-    group_by_node = view.derived(
+    group_by_node = view.memoize(
         "groups", lambda: {node.node_id: node.slot // group_size for node in plan.active if node.node_id}
     )
     return group_by_node.get(node_id)
 
 
-def group_view(view: View, group: int | None) -> View:
+def group_view(view: StoreView, group: int | None) -> StoreView:
     """Return the records of one group. None stands for the whole run. It is the same object until they change."""
     if group is None:
         return view
-    subview = view.derived(("group", group), lambda: _group_view(view, group))
+    subview = view.memoize(("group", group), lambda: _build_group_view(view, group))
     subview.revision = view.revision
     return subview
 
 
-def group_views(view: View) -> list[View]:
+def group_views(view: StoreView) -> list[StoreView]:
     """Return the view of each group. A run in ``mode: restart`` is its own only group."""
     plan = view.newest_plan()
     if plan and plan.generations:
@@ -50,30 +56,30 @@ def group_views(view: View) -> list[View]:
     return [view]
 
 
-def _group_view(view: View, group: int) -> View:
+def _build_group_view(view: StoreView, group: int) -> StoreView:
     plan = view.newest_plan()
-    entries_by_group = view.derived("by group", lambda: _sort_out(view))
+    entries_by_group = view.memoize("by group", lambda: _partition_by_group(view))
     entries = [*entries_by_group.get(None, ()), *entries_by_group.get(group, ())]
     current_quarantines = plan.quarantined if plan is not None else ()
 
     cache_key = (entries, current_quarantines)
-    if group in view.parts:
-        cached_key, cached_view = view.parts[group]
+    if group in view.cached_group_views:
+        cached_key, cached_view = view.cached_group_views[group]
         if cached_key == cache_key:
             return cached_view
 
-    subview = View(keys=view.keys, group=group)
+    subview = StoreView(keys=view.keys, group=group)
     newest_generation = 0
     if plan and plan.generations:
         newest_generation = plan.generations[group]
     for key, stored in entries:
         record = stored.record
         if isinstance(record, GroupFormed):
-            subview.keep(records.Formed, view.keys.of(records.Formed, record.generation), stored)
+            subview.insert(records.Formed, view.keys.key(records.Formed, record.generation), stored)
         elif isinstance(record, GroupBanned):
-            subview.keep(records.Banned, key, stored)
+            subview.insert(records.Banned, key, stored)
         elif not isinstance(record, Plan):
-            subview.keep(type(record), key, stored)
+            subview.insert(type(record), key, stored)
         elif view.get(Plan, newest_generation) is not None:  # else an older part would seem to be in force
             part = next(part for part in record.parts if part.group == group)
             if part.generation == newest_generation:
@@ -81,13 +87,13 @@ def _group_view(view: View, group: int) -> View:
             else:
                 quarantines = record.quarantined
             part = replace(part, plan_id=record.plan_id, standby=record.standby, quarantined=quarantines)
-            subview.keep(Plan, key, replace(stored, record=part))
+            subview.insert(Plan, key, replace(stored, record=part))
 
-    view.parts[group] = (cache_key, subview)
+    view.cached_group_views[group] = (cache_key, subview)
     return subview
 
 
-def _sort_out(view: View) -> dict[int | None, _Entries]:
+def _partition_by_group(view: StoreView) -> dict[int | None, _Entries]:
     """Return the records by their group. Those under None concern each group."""
     owners: dict[int, dict[str, int | None]] = {}
     for plan in view.plans_after(0):
@@ -100,25 +106,27 @@ def _sort_out(view: View) -> dict[int | None, _Entries]:
     entries_by_group: dict[int | None, _Entries] = {}
     for entry in view.stored.items():
         _, stored = entry
-        for group in _groups_of(view, stored.record, owners):
+        for group in _groups_for_record(view, stored.record, owners):
             entries_by_group.setdefault(group, []).append(entry)
     return entries_by_group
 
 
-def _groups_of(view: View, record: object, owners: dict[int, dict[str, int | None]]) -> Collection[int | None]:
-    if isinstance(record, _OF_ALL):
+def _groups_for_record(
+    view: StoreView, record: object, owners: dict[int, dict[str, int | None]]
+) -> Collection[int | None]:
+    if isinstance(record, _RUN_RECORD_TYPES):
         return (None,)
-    if isinstance(record, _OF_NODE) and view.newest_plan() is None:  # else each group would have all nodes
-        return _groups_of(view, view.get(Holdings, record.node_id), owners)
-    if isinstance(record, _OF_NODE):
+    if isinstance(record, _NODE_RECORD_TYPES) and view.newest_plan() is None:  # else each group would have all nodes
+        return _groups_for_record(view, view.get(SnapshotInventory, record.node_id), owners)
+    if isinstance(record, _NODE_RECORD_TYPES):
         return (group_of(view, record.node_id),)
-    if isinstance(record, Holdings | records.VaultAddress):
+    if isinstance(record, SnapshotInventory | records.VaultAddress):
         return (record.group,) if record.group is not None else ()
     if isinstance(record, GroupFormed | GroupBanned | records.LeaveRequest):
         return (record.group,)
     if isinstance(record, Plan):
         return [part.group for part in record.parts]
-    if record is None or not PLACES[type(record)].is_of_generation:
+    if record is None or not KEY_PATTERNS[type(record)].is_per_generation:
         return ()
 
     node_ids: tuple[str, ...] = (getattr(record, "node_id", ""),)
@@ -138,29 +146,29 @@ def _groups_of(view: View, record: object, owners: dict[int, dict[str, int | Non
 # -- what a group is doing --------------------------------------------------------------------------------------------
 
 
-def is_complete(own: View) -> bool:
+def all_slots_live(view: StoreView) -> bool:
     """Return whether a live node holds each slot of this group."""
-    plan = own.newest_plan()
+    plan = view.newest_plan()
     if plan is None:
         return False
-    return all(own.is_live(node.node_id, node.incarnation) for node in plan.active)
+    return all(view.is_live(node.node_id, node.incarnation) for node in plan.active)
 
 
-def have_all(own: View, kind: type[Done] | type[Stepped]) -> bool:
+def all_nodes_reported(view: StoreView, kind: type[Done] | type[Stepped]) -> bool:
     """Return whether each node of this group has written this record since its workers were started."""
-    plan = own.newest_plan()
+    plan = view.newest_plan()
     if plan is None:
         return False
-    return all(own.get(kind, plan.generation, node.node_id) is not None for node in plan.active)
+    return all(view.get(kind, plan.generation, node.node_id) is not None for node in plan.active)
 
 
-def training(view: View) -> tuple[int, ...]:
+def training_groups(view: StoreView) -> tuple[int, ...]:
     """Return the groups that have the training state now: they take part, have made a step, and nothing has failed."""
 
-    def is_training(subview: View) -> bool:
+    def is_training(subview: StoreView) -> bool:
         if subview.by_node(Done, subview.generation) or subview.has_failed():
             return False
-        return is_complete(subview) and have_all(subview, Stepped)
+        return all_slots_live(subview) and all_nodes_reported(subview, Stepped)
 
     epoch = view.get(Epoch)
     plan = view.newest_plan()
@@ -168,26 +176,26 @@ def training(view: View) -> tuple[int, ...]:
         groups = [group for group in epoch.slots if 0 <= group < len(plan.generations)]
     else:
         groups = []
-    return view.derived("training", lambda: tuple(group for group in groups if is_training(group_view(view, group))))
+    return view.memoize("training", lambda: tuple(group for group in groups if is_training(group_view(view, group))))
 
 
-def all_start_again(view: View) -> bool:
+def all_groups_restarting(view: StoreView) -> bool:
     """Return whether there are several groups, the workers of each are lost, and each has the nodes to start again."""
     views = group_views(view)
     all_workers_lost = all(subview.has_failed() or subview.formed(subview.generation) is None for subview in views)
-    return len(views) > 1 and all_workers_lost and all(map(is_complete, views))
+    return len(views) > 1 and all_workers_lost and all(map(all_slots_live, views))
 
 
 # -- what agents change in the epoch ----------------------------------------------------------------------------------
 
 
-def asked_to_leave(epoch: Epoch, group: int) -> Epoch:
+def with_leave_request(epoch: Epoch, group: int) -> Epoch:
     """Return the epoch in which all members meet once more, and then this one leaves."""
     members = tuple(replace(member, leaves=member.leaves or member.slot == group) for member in epoch.members)
     return replace(epoch, number=epoch.number + 1, members=members)
 
 
-def cleared(epoch: Epoch, groups: Collection[int | None]) -> Epoch | None:
+def without_groups(epoch: Epoch, groups: Collection[int | None]) -> Epoch | None:
     """Return the epoch without the last workers of these groups, which start again. None if nothing changes.
 
     They have not finished either, even if they thought so: a process can not see its own exit code.

@@ -17,111 +17,111 @@ from itertools import takewhile
 
 from lmres.errors import ExitCode
 from lmres.policy.schema import diff_policies
-from lmres.rendezvous.protocol.planner.preemption import files_result, was_told_to_end
+from lmres.rendezvous.protocol.control_cycle import AgentExit, CycleInputs, StoreAttempt, StoreRequests
+from lmres.rendezvous.protocol.planner.preemption import describe_checkpoint_result, was_preempted
 from lmres.rendezvous.protocol.records import Member, Refused, RegistrationFence, RunConfig
-from lmres.rendezvous.protocol.rounds import Asked, End, Inputs, Requests
 from lmres.rendezvous.protocol.store_cache import StoreCache
-from lmres.rendezvous.protocol.view import View
-from lmres.system.words import counted
+from lmres.rendezvous.protocol.view import StoreView
+from lmres.system.formatting import pluralize
 
 
 @dataclass(slots=True)
-class Joining:
+class RunJoiner:
     """The memory of an agent that joins. ``end`` is set if it is refused; ``reason`` says what it waits for.
 
     ``run``: the revision at which the run's configuration was created, set once this agent has been a member.
-    ``tried``: the agent has sent a registration. ``may_follow_run``: see ``AgentSettings``.
+    ``tried``: the agent has sent a registration. ``may_overlap_previous_run``: see ``AgentSettings``.
     """
 
     cache: StoreCache
     config: RunConfig
     new_incarnation: Callable[[], str]
     process_is_dead: Callable[[Member], bool]
-    may_follow_run: bool = False
+    may_overlap_previous_run: bool = False
     reason: str = "joining"
-    end: End | None = None
-    run: int = 0
-    tried: bool = False
-    _used: str = ""
+    pending_exit: AgentExit | None = None
+    run_revision: int = 0
+    registration_sent: bool = False
+    _registered_incarnation: str = ""
     _admitted: bool = False
     _first_counter: dict[str, int] = field(default_factory=dict)
 
     @property
     def is_admitted(self) -> bool:
         """Whether there is room in the run for this agent, as far as it knows."""
-        return self._admitted or not self.cache.knows_members
+        return self._admitted or not self.cache.knows_all_members
 
-    def attempt(self, inputs: Inputs) -> Requests:
+    def try_join(self, inputs: CycleInputs) -> StoreRequests:
         """Try once to register."""
         cache = self.cache
         was_empty = not cache.view.stored
-        yield from self._attempt(inputs)
+        yield from self._try_register(inputs)
 
         has_lost_race = was_empty and cache.view.config and not cache.view.revision_of(Member, cache.me.node_id)
-        if has_lost_race and self.end is None:
-            yield from self._attempt(inputs)  # another agent has begun the run, and no watch wakes this one
-        if cache.wants_all_leases and not cache.has_all_leases and self.end is None:
+        if has_lost_race and self.pending_exit is None:
+            yield from self._try_register(inputs)  # another agent has begun the run, and no watch wakes this one
+        if cache.needs_all_leases and not cache.has_all_leases and self.pending_exit is None:
             yield from cache.refresh(inputs)
-            yield from self._attempt(inputs)
+            yield from self._try_register(inputs)
 
-        end = self.end
+        end = self.pending_exit
         if end is not None and end.exit_code == ExitCode.BAD_CONFIGURATION and not end.run_over:
             refusal = Refused(node_id=cache.me.node_id, host=cache.me.host, reason=end.reason)
-            config_unchanged = cache.view.unchanged(cache.keys.of(RunConfig))
-            yield from cache.write(cache.put(refusal), compares=(config_unchanged,))
+            config_unchanged = cache.view.compare_unchanged(cache.keys.key(RunConfig))
+            yield from cache.write(cache.put_op(refusal), compares=(config_unchanged,))
 
-    def _attempt(self, inputs: Inputs) -> Requests:
+    def _try_register(self, inputs: CycleInputs) -> StoreRequests:
         cache = self.cache
         if inputs.workers_alive:
             self.reason = "this node was declared lost; stopping its workers before rejoining the run"
             return
 
-        config_mismatch = config_difference(self.config, cache.view.config)
-        if self.run and self._run_of_records() != self.run:
+        config_mismatch = describe_config_mismatch(self.config, cache.view.config)
+        if self.run_revision and self._stored_run_revision() != self.run_revision:
             self._refuse(ExitCode.INFRASTRUCTURE_LOST, "cannot rejoin the run: its records are gone from the store")
         elif cache.view.is_over:
-            run_exit = end_of_run(cache.view)
-            if self.run:
-                self.end = run_exit
+            run_exit = exit_for_ended_run(cache.view)
+            if self.run_revision:
+                self.pending_exit = run_exit
                 return
             if self._is_next_launch():
                 reason = "the previous run with this id is still shutting down"
-                yield from self._clear_unless_held(inputs, reason, refusal=None)
+                yield from self._delete_run_if_dead(inputs, reason, refusal=None)
                 return
             reason = f"this run already ended ({run_exit.reason}); start a new run with another --rdzv-id"
-            refusal = End(exit_code=run_exit.exit_code, reason=reason, run_over=True)
-            yield from self._clear_unless_held(inputs, reason, refusal)
+            refusal = AgentExit(exit_code=run_exit.exit_code, reason=reason, run_over=True)
+            yield from self._delete_run_if_dead(inputs, reason, refusal)
         elif config_mismatch:
-            refusal = End(exit_code=int(ExitCode.BAD_CONFIGURATION), reason=config_mismatch)
-            yield from self._clear_unless_held(inputs, config_mismatch, refusal)
+            refusal = AgentExit(exit_code=int(ExitCode.BAD_CONFIGURATION), reason=config_mismatch)
+            yield from self._delete_run_if_dead(inputs, config_mismatch, refusal)
         else:
-            node_id_is_free = yield from self._claim_name(inputs)
+            node_id_is_free = yield from self._claim_node_id(inputs)
             if node_id_is_free:
                 yield from self._register(inputs)
 
     def _is_next_launch(self) -> bool:
         """Return whether this agent belongs to the launch after the run that is over, and is no late standby of it."""
-        if not self.may_follow_run:
+        if not self.may_overlap_previous_run:
             return False
         allows_no_standbys = self.config.min_nodes == self.config.max_nodes and self.config.elastic is None
         return allows_no_standbys or self.cache.view.member(self.cache.me.node_id) is not None
 
-    def _run_of_records(self) -> int:
-        stored = self.cache.view.stored.get(self.cache.keys.of(RunConfig))
-        return stored.created if stored is not None else 0
+    def _stored_run_revision(self) -> int:
+        stored = self.cache.view.stored.get(self.cache.keys.key(RunConfig))
+        return stored.create_revision if stored is not None else 0
 
     def _refuse(self, code: int, reason: str) -> None:
-        self.end = End(exit_code=int(code), reason=reason)
+        self.pending_exit = AgentExit(exit_code=int(code), reason=reason)
 
-    def _clear_unless_held(self, inputs: Inputs, reason: str, refusal: End | None) -> Requests:
+    def _delete_run_if_dead(self, inputs: CycleInputs, reason: str, refusal: AgentExit | None) -> StoreRequests:
         """Delete the records of a run that this agent can not join. While an agent of that run is alive, this agent
         ends with ``refusal``, or waits if that is None."""
-        self.cache.wants_all_leases = True
+        self.cache.needs_all_leases = True
         if not self.cache.has_all_leases:
             self.reason = f"{reason}; waiting to see whether its nodes are alive"
             return
         for node_id in self.cache.view.unreadable_members():
-            if not self._await_silence(node_id, inputs):
+            if not self._check_unreadable_expired(node_id, inputs):
                 return
 
         possibly_alive = []
@@ -129,22 +129,22 @@ class Joining:
             expired = yield from self._expire_if_dead(member, inputs)
             if expired:
                 continue
-            if refusal is not None and self._watch_heartbeat(member) and not was_told_to_end(self.cache.view):
-                self.end = refusal
+            if refusal is not None and self._poll_heartbeat(member) and not was_preempted(self.cache.view):
+                self.pending_exit = refusal
                 return
             possibly_alive.append(member.node_id)
         if possibly_alive:
             self.reason = f"{reason}; waiting to see whether these nodes are alive: {', '.join(possibly_alive)}"
             return
 
-        yield from self.cache.clear()
+        yield from self.cache.delete_run()
         self.reason = "cleared the records of an earlier run with this id"
 
-    def _claim_name(self, inputs: Inputs) -> Asked:
+    def _claim_node_id(self, inputs: CycleInputs) -> StoreAttempt:
         cache = self.cache
         member = cache.view.member(cache.me.node_id)
         if cache.me.node_id in cache.view.unreadable_members():
-            return self._await_silence(cache.me.node_id, inputs)
+            return self._check_unreadable_expired(cache.me.node_id, inputs)
         if member is None or cache.view.gone(member.node_id) is not None:
             return True
         if member.incarnation == cache.me.incarnation:
@@ -154,7 +154,7 @@ class Joining:
             return True
 
         owner = f"pid {member.pid} on host {member.host} ({member.address})"
-        if self._watch_heartbeat(member):
+        if self._poll_heartbeat(member):
             self._refuse(
                 ExitCode.BAD_CONFIGURATION,
                 f"node_id {member.node_id!r} is in use by a live agent: {owner}. "
@@ -163,64 +163,67 @@ class Joining:
         self.reason = f"node_id {member.node_id!r} is registered by {owner}; waiting to see whether it is alive"
         return False
 
-    def _await_silence(self, node_id: str, inputs: Inputs) -> bool:
+    def _check_unreadable_expired(self, node_id: str, inputs: CycleInputs) -> bool:
         """Wait for an unreadable registration, which a live agent would repair with its next heartbeat. Return whether
         no live agent belongs to it."""
         self.reason = f"the registration of {node_id} cannot be read; waiting to see whether it is alive"
         return not self.cache.leases.may_be_alive(node_id, inputs.now_ms)
 
-    def _watch_heartbeat(self, member: Member) -> bool:
+    def _poll_heartbeat(self, member: Member) -> bool:
         """Watch the member's lease. Return whether it has sent a heartbeat since the first call."""
         if not self.cache.has_lease_of(member.node_id):
             return False
-        counter = self.cache.leases.seen(member.node_id).lease.counter
+        counter = self.cache.leases.last_seen(member.node_id).lease.counter
         first_counter = self._first_counter.setdefault(member.incarnation, counter)
         return counter > first_counter
 
-    def _expire_if_dead(self, member: Member, inputs: Inputs) -> Asked:
+    def _expire_if_dead(self, member: Member, inputs: CycleInputs) -> StoreAttempt:
         """Declare a member lost if its process has certainly ended or its lease has expired. Return whether it was."""
         cache = self.cache
         if self.process_is_dead(member):
-            return (yield from cache.give_up(member, "its agent process exited"))
-        if cache.leases.is_over(member.node_id, inputs.now_ms):
-            return (yield from cache.give_up_silent(member, inputs.now_ms))
+            return (yield from cache.declare_lost(member, "its agent process exited"))
+        if cache.leases.is_expired(member.node_id, inputs.now_ms):
+            return (yield from cache.declare_silent_lost(member, inputs.now_ms))
         return False
 
-    def settle(self, inputs: Inputs) -> Requests:
+    def resolve_registration(self, inputs: CycleInputs) -> StoreRequests:
         """Find out, before leaving, whether a registration that was never confirmed is in the store."""
         cache = self.cache
-        if self.tried and not cache.registered:
+        if self.registration_sent and not cache.registered:
             yield from cache.refresh(inputs)
             cache.registered = cache.view.is_live(cache.me.node_id, cache.me.incarnation)
 
-    def _register(self, inputs: Inputs) -> Requests:
+    def _register(self, inputs: CycleInputs) -> StoreRequests:
         """Write the registration, the first heartbeat and, for the first agent, the configuration together."""
         cache = self.cache
         keys = cache.keys
         me = cache.me
         gone = cache.view.gone(me.node_id)
-        if me.incarnation == self._used or (gone is not None and gone.incarnation == me.incarnation):
+        if me.incarnation == self._registered_incarnation or (gone is not None and gone.incarnation == me.incarnation):
             me = replace(me, incarnation=self.new_incarnation())
             cache.me = me
 
         fence = RegistrationFence(node_id=me.node_id, incarnation=me.incarnation)
-        puts = [cache.put(me), cache.put(fence), cache.beat(inputs)]
+        puts = [cache.put_op(me), cache.put_op(fence), cache.heartbeat_op(inputs)]
         if cache.view.config is None:
-            puts.append(cache.put(self.config))
+            puts.append(cache.put_op(self.config))
 
-        self.tried = True
-        cache.wants_all_leases = False
-        compares = (cache.view.unchanged(keys.of(Member, me.node_id)), cache.view.unchanged(keys.of(RunConfig)))
+        self.registration_sent = True
+        cache.needs_all_leases = False
+        compares = (
+            cache.view.compare_unchanged(keys.key(Member, me.node_id)),
+            cache.view.compare_unchanged(keys.key(RunConfig)),
+        )
         yield from cache.write(*puts, compares=compares)
 
         if cache.view.is_live(me.node_id, me.incarnation):
             cache.registered = True
-            self.run = self._run_of_records()
-            self._used = me.incarnation
+            self.run_revision = self._stored_run_revision()
+            self._registered_incarnation = me.incarnation
             self._first_counter.clear()
             self._admitted = False
 
-    def leave_if_too_many(self) -> Requests:
+    def leave_if_too_many(self) -> StoreRequests:
         """Refuse this agent if it is a standby and the run had its maximum number of live agents before it.
 
         Once there was room for an agent it stays, even if a quarantined node is readmitted and counts again. An
@@ -232,11 +235,11 @@ class Joining:
         view = self.cache.view
         me = self.cache.me
         plan = view.newest_plan()
-        earlier_members = list(takewhile(lambda member: member.node_id != me.node_id, view.usable()))
+        earlier_members = list(takewhile(lambda member: member.node_id != me.node_id, view.usable_members()))
         max_nodes = self.config.max_nodes
         has_slot = plan is not None and plan.slot_of(me.node_id, me.incarnation) is not None
-        watched = {peer.node_id for peer in self.cache.watched()}
-        alive = [peer for peer in earlier_members if peer.node_id not in watched or self._watch_heartbeat(peer)]
+        watched = {peer.node_id for peer in self.cache.watched_members()}
+        alive = [peer for peer in earlier_members if peer.node_id not in watched or self._poll_heartbeat(peer)]
 
         if has_slot or len(earlier_members) < max_nodes:
             self._admitted = True
@@ -245,40 +248,40 @@ class Joining:
 
         node_ids = ", ".join(peer.node_id for peer in alive)
         reason = (
-            f"this run allows at most {counted(max_nodes, 'agent')} (--nnodes) and already has {node_ids}. "
+            f"this run allows at most {pluralize(max_nodes, 'agent')} (--nnodes) and already has {node_ids}. "
             "Stop one of them, or start the run with a larger MAX in --nnodes=MIN:MAX"
         )
-        yield from self.cache.resign("refused", reason, planned=False)
+        yield from self.cache.deregister("refused", reason, planned=False)
         self._refuse(ExitCode.BAD_CONFIGURATION, reason)
 
 
-def end_of_run(view: View) -> End:
+def exit_for_ended_run(view: StoreView) -> AgentExit:
     """Return how every agent of a finished or stopped run ends."""
     finished = view.finished
     plan = view.newest_plan()
     if finished is not None:
         reason = finished.reason
         if finished.files is not None:
-            reason += files_result(view, finished.files)
-        return End(exit_code=finished.exit_code, reason=reason, run_over=True)
+            reason += describe_checkpoint_result(view, finished.files)
+        return AgentExit(exit_code=finished.exit_code, reason=reason, run_over=True)
 
     assert plan is not None and plan.action == "stop"
     stop = view.stop_request()
-    return End(
+    return AgentExit(
         exit_code=plan.exit_code or 1,
-        reason=plan.reason + files_result(view, plan),
+        reason=plan.reason + describe_checkpoint_result(view, plan),
         cause=plan.cause,
         run_over=True,
-        by_signal=was_told_to_end(view) and (stop is None or bool(stop.store_host)),
+        by_signal=was_preempted(view) and (stop is None or bool(stop.store_host)),
     )
 
 
-def config_difference(mine: RunConfig, theirs: RunConfig | None) -> str:
+def describe_config_mismatch(node_config: RunConfig, run_config: RunConfig | None) -> str:
     """Return a text that names each different field with both values, or "" if the agents agree.
 
     The agents of the run show it too, so it must be clear on every host.
     """
-    if theirs is None:
+    if run_config is None:
         return ""
 
     labels = {
@@ -289,28 +292,28 @@ def config_difference(mine: RunConfig, theirs: RunConfig | None) -> str:
         "heartbeat_interval_ms": "heartbeat.interval_s (ms)",
         "heartbeat_timeout_ms": "heartbeat.timeout_s (ms)",
     }
-    node_has = f"{mine.written_by} has"
+    node_has = f"{node_config.written_by} has"
     run_has = "the run has"
     differences = []
     for name, label in labels.items():
-        node_value = getattr(mine, name)
-        run_value = getattr(theirs, name)
+        node_value = getattr(node_config, name)
+        run_value = getattr(run_config, name)
         if node_value != run_value:
             differences.append(f"{label}: {node_has} {node_value!r}, {run_has} {run_value!r}")
 
-    if mine.policy != theirs.policy:
-        if mine.policy is None:
+    if node_config.policy != run_config.policy:
+        if node_config.policy is None:
             differences.append(f"{node_has} no policy file, {run_has} a policy file")
-        elif theirs.policy is None:
+        elif run_config.policy is None:
             differences.append(f"{node_has} a policy file, {run_has} no policy file")
         else:
-            lines = diff_policies(json.loads(mine.policy), json.loads(theirs.policy), (node_has, run_has))
+            lines = diff_policies(json.loads(node_config.policy), json.loads(run_config.policy), (node_has, run_has))
             differences += [f"policy {line}" for line in lines] or ["policy text differs"]
 
     if not differences:
         return ""
     return (
-        f"the settings of node {mine.written_by!r} differ from those of the run "
-        f"that {theirs.written_by!r} started: "
+        f"the settings of node {node_config.written_by!r} differ from those of the run "
+        f"that {run_config.written_by!r} started: "
         f"{'; '.join(differences)}. Start every agent with the same options and the same policy file"
     )

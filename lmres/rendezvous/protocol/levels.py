@@ -16,45 +16,47 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Protocol, TypeVar
 
-from lmres.link.messages import FirstStep, LevelReached, ProgramBegan, ProofEnded
-from lmres.rendezvous.protocol.plan import Plan, plain_text
+from lmres.link.messages import FirstStep, LevelReached, ProgramBegan, VerificationEnded
+from lmres.rendezvous.protocol.plan import Plan, sanitize_text
 
 
 @dataclass(frozen=True, slots=True)
-class Level:
-    """``is_restored``: it counts as "recovered". ``continues_from``, ``done``: its words in the log."""
+class ResumeLevelInfo:
+    """``is_restored``: it counts as "recovered". ``source_text``, ``done``: its words in the log."""
 
     is_restored: bool
-    continues_from: str
-    done: str
+    source_text: str
+    completion_text: str
 
 
 LEVELS = {
-    "exact": Level(is_restored=True, continues_from="the state of step {}", done="recovered in"),
-    "state": Level(
+    "exact": ResumeLevelInfo(is_restored=True, source_text="the state of step {}", completion_text="recovered in"),
+    "state": ResumeLevelInfo(
         is_restored=True,
-        continues_from="the state of step {}, but not exactly,",
-        done="recovered, but not exactly, in",
+        source_text="the state of step {}, but not exactly,",
+        completion_text="recovered, but not exactly, in",
     ),
-    "own_checkpoint": Level(
+    "own_checkpoint": ResumeLevelInfo(
         is_restored=False,
-        continues_from="its own checkpoint (step {})",
-        done="restarted from the program's own checkpoint in",
+        source_text="its own checkpoint (step {})",
+        completion_text="restarted from the program's own checkpoint in",
     ),
-    "start": Level(is_restored=False, continues_from="the beginning", done="restarted from the beginning in"),
+    "start": ResumeLevelInfo(
+        is_restored=False, source_text="the beginning", completion_text="restarted from the beginning in"
+    ),
 }
 """The best comes first."""
-RESTORED = tuple(name for name, level in LEVELS.items() if level.is_restored)
-VERIFIED = ("weights", "batches", "none")
+RESTORED_LEVELS = tuple(name for name, level in LEVELS.items() if level.is_restored)
+VERIFICATION_KINDS = ("weights", "batches", "none")
 """What the workers have compared with the run before the failure. The strongest evidence comes first."""
-MAX_REASON = 2000
+MAX_REASON_CHARS = 2000
 """Characters of a text that another process wrote."""
-ResumeMessage = FirstStep | LevelReached | ProofEnded | ProgramBegan
-NOT_REPORTED = "the workers did not report which step they resumed from"
+ResumeMessage = FirstStep | LevelReached | VerificationEnded | ProgramBegan
+NOT_REPORTED_REASON = "the workers did not report which step they resumed from"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Continuation:
+class ReportedResume:
     """Where training went on. ``level`` is empty if that is not known. ``reason``: why it is not ``exact``.
     ``proved_by``: the way of the resume, if repeated steps have proved it, or empty. None while they are compared."""
 
@@ -74,19 +76,19 @@ class HasLevel(Protocol):
 T = TypeVar("T", bound=HasLevel)
 
 
-def depth(level: str) -> int:
+def level_severity(level: str) -> int:
     """Return how far a level is below ``exact``. A level that is not known counts as worse than ``exact`` only."""
     if level in LEVELS:
         return 2 * list(LEVELS).index(level)
     return 1
 
 
-def lowest(reports: Iterable[T]) -> T | None:
+def least_exact(reports: Iterable[T]) -> T | None:
     """Return the first report with the lowest level: a run is as exact as its least exact rank."""
-    return max(reports, key=lambda report: depth(report.level), default=None)
+    return max(reports, key=lambda report: level_severity(report.level), default=None)
 
 
-def steps_made(plans: Sequence[Plan]) -> int:
+def steps_before_failure(plans: Sequence[Plan]) -> int:
     """Return the steps that were made before the failure from which the last of these plans recovers.
 
     That failure is an earlier one if the attempts since then have made no step. ``plans``: oldest first.
@@ -104,7 +106,7 @@ def steps_made(plans: Sequence[Plan]) -> int:
     return completed_steps
 
 
-class Attempt:
+class ResumeLevelTracker:
     """Collects what the workers of one node report in the generation of the last of ``plans``.
 
     ``is_replica``: in ``mode: quorum`` a plan does not show a loss, because other replicas may have the state.
@@ -112,60 +114,62 @@ class Attempt:
 
     def __init__(self, plans: Sequence[Plan], *, is_replica: bool = False) -> None:
         self.plan = plans[-1]
-        self.made = steps_made(plans)
-        self.stepped: set[int] = set()
+        self.completed_steps = steps_before_failure(plans)
+        self.stepped_ranks: set[int] = set()
         """The ranks that have completed a step."""
-        self._begins_again = self.plan.fallback.begins_again and not is_replica
+        self._restores_nothing = self.plan.fallback.begins_again and not is_replica
         if is_replica:
-            self._why = "no replica has the training state"
+            self._no_restore_reason = "no replica has the training state"
         else:
-            self._why = self.plan.fallback.reason or self.plan.reason
-        self._said: Continuation | None = None
+            self._no_restore_reason = self.plan.fallback.reason or self.plan.reason
+        self._reported: ReportedResume | None = None
         self._verified = "none"
-        self._proved_by: str | None = None
+        self._verified_strategy: str | None = None
 
-    def hear(self, rank: int, message: ResumeMessage) -> None:
+    def on_message(self, rank: int, message: ResumeMessage) -> None:
         """Take in a message of a worker."""
         match message:
             case FirstStep():
-                self.stepped.add(rank)
+                self.stepped_ranks.add(rank)
             case LevelReached() if message.level in LEVELS:
-                self._lower(message.level, message.step, plain_text(message.reason[:MAX_REASON]))
-                if message.verified in VERIFIED:  # the ranks have agreed on it, so the newest message counts
+                self._lower_level(message.level, message.step, sanitize_text(message.reason[:MAX_REASON_CHARS]))
+                if message.verified in VERIFICATION_KINDS:  # the ranks have agreed on it, so the newest message counts
                     self._verified = message.verified
-            case ProofEnded():
-                self._proved_by = plain_text(message.way[:MAX_REASON])
-            case ProgramBegan() if self.made or self._begins_again:
+            case VerificationEnded():
+                self._verified_strategy = sanitize_text(message.way[:MAX_REASON_CHARS])
+            case ProgramBegan() if self.completed_steps or self._restores_nothing:
                 level = "own_checkpoint" if message.loaded else "start"
-                self._lower(level, message.step, self._why)
+                self._lower_level(level, message.step, self._no_restore_reason)
 
-    def ended_without_step(self) -> None:
+    def record_exit_without_step(self) -> None:
         """Note that the restored workers have only run the part after the loop."""
-        step = max(self.made, self.plan.recovery_step)
-        self._lower("state", step, "no step was left to run, so the resume could not be verified")
+        step = max(self.completed_steps, self.plan.recovery_step)
+        self._lower_level("state", step, "no step was left to run, so the resume could not be verified")
 
-    def _lower(self, level: str, step: int, reason: str) -> None:
-        previous = self._said
+    def _lower_level(self, level: str, step: int, reason: str) -> None:
+        previous = self._reported
         if previous is not None:
-            if depth(level) <= depth(previous.level):
+            if level_severity(level) <= level_severity(previous.level):
                 return
             step = min(step, previous.step)  # a later message may name a later step
-        self._said = Continuation(level=level, step=step, reason=reason, steps_lost=max(0, self.made - step))
+        self._reported = ReportedResume(
+            level=level, step=step, reason=reason, steps_lost=max(0, self.completed_steps - step)
+        )
 
     @property
-    def continuation(self) -> Continuation:
+    def result(self) -> ReportedResume:
         """Where training goes on, as far as is known now."""
-        result = self._said
+        result = self._reported
         if result is not None:
             if result.level == "exact":
-                result = replace(result, proved_by=self._proved_by)
-            if result.level in RESTORED:
+                result = replace(result, proved_by=self._verified_strategy)
+            if result.level in RESTORED_LEVELS:
                 result = replace(result, verified=self._verified)
             return result
 
-        if self._begins_again:
-            reason = f"{self._why}; {NOT_REPORTED}, so all steps count as lost"
-            return Continuation(level="start", reason=reason, steps_lost=self.made)
-        if self.made:
-            return Continuation(level="", reason=NOT_REPORTED)
-        return Continuation(level="", reason="no step was reported before the failure")
+        if self._restores_nothing:
+            reason = f"{self._no_restore_reason}; {NOT_REPORTED_REASON}, so all steps count as lost"
+            return ReportedResume(level="start", reason=reason, steps_lost=self.completed_steps)
+        if self.completed_steps:
+            return ReportedResume(level="", reason=NOT_REPORTED_REASON)
+        return ReportedResume(level="", reason="no step was reported before the failure")

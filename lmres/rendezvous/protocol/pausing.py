@@ -16,84 +16,90 @@ and each agent withdraws its report.
 
 from collections.abc import Iterable
 
-from lmres.gemini.protocol.limits import round_limit_s
-from lmres.rendezvous.protocol.groups import group_of, training
+from lmres.gemini.protocol.limits import replication_timeout_s
+from lmres.rendezvous.protocol.groups import group_of, training_groups
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.records import Done, Paused, VaultSummary
-from lmres.rendezvous.protocol.view import View
+from lmres.rendezvous.protocol.view import StoreView
 
 NEXT_BOUNDARY = 1
-PAUSE_MS = 5_000
-"""The time limit for a group with short steps. With long steps it is ``PAUSE_STEPS`` of them, at most
-``MAX_PAUSE_MS``."""
-PAUSE_STEPS = 3
-MAX_PAUSE_MS = 120_000
+MIN_PAUSE_TIMEOUT_MS = 5_000
+"""The time limit for a group with short steps. With long steps it is ``PAUSE_TIMEOUT_STEPS`` of them, at most
+``MAX_PAUSE_TIMEOUT_MS``."""
+PAUSE_TIMEOUT_STEPS = 3
+MAX_PAUSE_TIMEOUT_MS = 120_000
 REHEARSED_STEPS = 3
 """For a rehearsal the workers go on for so many steps after they have saved their state. These are compared later."""
-STATE_ROUNDS = 2
+REPLICATIONS_PER_PAUSE = 2
 """A paused worker waits until the last capture is safe and frees a buffer, and then for the copies of its own."""
 
 
-def allowed_ms(generation_ms: int, steps: int, kept: Iterable[VaultSummary] = (), beyond: int = 0) -> int:
+def pause_timeout_ms(
+    generation_ms: int, steps: int, summaries: Iterable[VaultSummary] = (), extra_steps: int = 0
+) -> int:
     """Return how long to wait until the workers are paused. ``steps``: those completed in ``generation_ms``.
 
     ``kept``: what the vaults of the active nodes report. ``beyond``: the steps that follow the saved one.
     """
-    replication_s = max((round_limit_s(summary.state_bytes, summary.safe_after_s) for summary in kept), default=0.0)
+    replication_s = max(
+        (replication_timeout_s(summary.state_bytes, summary.safe_after_s) for summary in summaries), default=0.0
+    )
     step_ms = generation_ms // steps if steps > 0 else 0
-    stopping_ms = min(max(PAUSE_MS, PAUSE_STEPS * step_ms), MAX_PAUSE_MS)
-    snapshot_ms = round(STATE_ROUNDS * replication_s * 1000)
-    return stopping_ms + beyond * step_ms + snapshot_ms
+    stopping_ms = min(max(MIN_PAUSE_TIMEOUT_MS, PAUSE_TIMEOUT_STEPS * step_ms), MAX_PAUSE_TIMEOUT_MS)
+    snapshot_ms = round(REPLICATIONS_PER_PAUSE * replication_s * 1000)
+    return stopping_ms + extra_steps * step_ms + snapshot_ms
 
 
-def target(view: View, plan: Plan) -> int:
+def target_step(view: StoreView, plan: Plan) -> int:
     """Return the step at whose boundary all workers pause. It is the next boundary until all limits are published."""
-    reports = _reports(view, plan).values()
+    reports = _pause_reports(view, plan).values()
     step_limits = [report.reach for report in reports if report is not None]
     if step_limits and len(step_limits) == len(reports):
         return max(step_limits)
     return NEXT_BOUNDARY
 
 
-def is_possible(view: View, plan: Plan) -> bool:
+def can_pause(view: StoreView, plan: Plan) -> bool:
     """Return whether the group has workers and no agent has reported that its workers can not pause."""
     has_workers = bool(plan.parts or view.formed(plan.generation))
-    return has_workers and not problem(view, plan)
+    return has_workers and not failure_reason(view, plan)
 
 
-def problem(view: View, plan: Plan) -> str:
+def failure_reason(view: StoreView, plan: Plan) -> str:
     """Return why the workers of some node can not pause, or ""."""
-    for report in _reports(view, plan).values():
+    for report in _pause_reports(view, plan).values():
         if report is not None and report.problem:
             return report.problem
     return ""
 
 
-def reach(view: View, plan: Plan) -> int:
+def max_step_limit(view: StoreView, plan: Plan) -> int:
     """Return the highest limit that an agent has published, 0 if none has."""
-    return max((report.reach for _, report in view.under(Paused, plan.generation)), default=0)
+    return max((report.reach for _, report in view.scan(Paused, plan.generation)), default=0)
 
 
-def moving(view: View, plan: Plan) -> tuple[str, ...]:
+def unpaused_nodes(view: StoreView, plan: Plan) -> tuple[str, ...]:
     """Return the active nodes whose workers are not all paused at the target yet."""
-    step = target(view, plan)
-    return tuple(node_id for node_id, report in _reports(view, plan).items() if report is None or report.step != step)
+    step = target_step(view, plan)
+    return tuple(
+        node_id for node_id, report in _pause_reports(view, plan).items() if report is None or report.step != step
+    )
 
 
-def _reports(view: View, plan: Plan) -> dict[str, Paused | None]:
+def _pause_reports(view: StoreView, plan: Plan) -> dict[str, Paused | None]:
     """Return the report of each live node whose workers have not finished. Of replicas only those that train count."""
     if plan.parts:
-        groups = set(training(view))
+        groups = set(training_groups(view))
         node_ids = [node.node_id for node in plan.active if group_of(view, node.node_id) in groups]
     else:
         live = (node.node_id for node in plan.active if view.is_live(node.node_id, node.incarnation))
-        node_ids = [node_id for node_id in live if view.current(Done, plan.generation, node_id) is None]
+        node_ids = [node_id for node_id in live if view.get_current(Done, plan.generation, node_id) is None]
 
     reports: dict[str, Paused | None] = {}
     for node_id in node_ids:
         group = group_of(view, node_id)
         generation = plan.generation if group is None else plan.generations[group]
-        report = view.current(Paused, generation, node_id)
+        report = view.get_current(Paused, generation, node_id)
         if report is not None and (report.reach or report.problem):
             reports[node_id] = report
         else:

@@ -11,25 +11,25 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
-from lmres.gemini.protocol.inventory import Doubt
-from lmres.link.messages import Trouble
-from lmres.scout.failures import Recorded
+from lmres.gemini.protocol.inventory import SuspectStepRange
+from lmres.link.messages import NumericalFault
+from lmres.scout.failures import RecordedFailureClass
 from lmres.scout.hangs.localize import Suspect
-from lmres.system.words import first_few
+from lmres.system.formatting import join_truncated
 
-_CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
+_CONTROL_CHARS = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 Action = Literal["start", "restart", "replace", "shrink", "stop"]
 
 
-def plain_text(text: str) -> str:
+def sanitize_text(text: str) -> str:
     """Replace control characters, so that a program's text can not control the reader's terminal or forge log lines."""
-    return _CONTROL.sub(" ", text)
+    return _CONTROL_CHARS.sub(" ", text)
 
 
-def some_names(names: Sequence[object]) -> str:
+def format_names(names: Sequence[object]) -> str:
     """Return a list for a message. Of thousands of nodes it names only the first."""
-    return first_few(names, 32) if names else ""
+    return join_truncated(names, 32) if names else ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,7 +59,7 @@ class Cause:
     - ``trouble``: for ``bad_numbers``, what was found. ``step`` is then the one at which it began.
     """
 
-    failure_class: Recorded
+    failure_class: RecordedFailureClass
     node_id: str
     incarnation: str
     host: str
@@ -79,12 +79,12 @@ class Cause:
     output: tuple[str, ...] = ()
     has_leaked: bool = False
     cold_start_ms: int = 0
-    trouble: Trouble | None = None
+    trouble: NumericalFault | None = None
 
     def headline(self) -> str:
         """Return the rank or node and what happened to it, in one line."""
         if not self.node_id or self.suspects or self.trouble:  # the detail names them
-            return plain_text(self.detail)
+            return sanitize_text(self.detail)
 
         if self.rank is not None:
             location = f"rank {self.rank} on {self.node_id}"
@@ -98,7 +98,7 @@ class Cause:
             step_suffix = f"; last seen at step {self.step}"
         else:
             step_suffix = f" after step {self.step}"
-        return plain_text(f"{location} (host {self.host}): {self.detail}{step_suffix}")
+        return sanitize_text(f"{location} (host {self.host}): {self.detail}{step_suffix}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -136,7 +136,7 @@ class Strike:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Streak:
+class FailureStreak:
     """How often the same failure has come back at the same step, in consecutive generations.
 
     The count starts again when the run has made progress, that is when a plan restores a later step than the plan
@@ -161,7 +161,7 @@ class Fallback:
     - ``direct``: the loop could not be found, so the workers restore the state at the first training forward.
     - ``hands_off``: nothing is captured or watched in the workers, because that may be the cause of the failure.
     - ``failures``: how often the resume has failed in a row. After one failure, call sites are matched loosely.
-    - ``own_failure``: the signature (``Streak``) of the last failure for which no restore is to blame.
+    - ``own_failure``: the signature (``FailureStreak``) of the last failure for which no restore is to blame.
     """
 
     reason: str = ""
@@ -212,12 +212,12 @@ class Plan:
     - ``has_stopped_itself``: the program has ended well before its last step, and the next job continues it.
     - ``rollback``: nothing has failed; the operator has asked for ``recovery_step``.
     - ``skipped``: the first and the last step of each stretch whose updates are left out, from all plans and jobs.
-    - ``troubles``: the recent bad numbers for which the run has gone back (``planner/numbers.py``).
+    - ``troubles``: the recent bad numbers for which the run has gone back (``planner/numerical_faults.py``).
     - ``time``: what the clock of the committing agent showed (Unix seconds). It is only for display.
     - ``is_finished``: a job has ended well at ``recovery_step``. With ``writers``, the files get a mark that says so.
     - ``writers``: with ``stop``, rank to the node that writes the state of ``recovery_step`` to files before it ends.
     - ``sharing``: those of these ranks whose shared part is in the files of another rank. ``shared_by``: that rank for
-      each of them, if readers need to be told (``inventory.named_writers``).
+      each of them, if readers need to be told (``inventory.writer_hints``).
     - ``holders``: slot to the other nodes whose reports and vaults its node needs for the restore. If
       the state is of another number of ranks: slot of the old group to the nodes that have its snapshots.
 
@@ -234,7 +234,7 @@ class Plan:
     active: tuple[ActiveNode, ...]
     reason: str
     plan_id: str = ""
-    failure_class: Recorded = "none"
+    failure_class: RecordedFailureClass = "none"
     standby: tuple[str, ...] = ()
     quarantined: tuple[Quarantined, ...] = ()
     recovery_step: int = 0
@@ -246,11 +246,11 @@ class Plan:
     charged: tuple[str, ...] = ()
     dismissed: dict[str, str] = field(default_factory=dict)
     strikes: tuple[Strike, ...] = ()
-    streak: Streak = Streak()
+    streak: FailureStreak = FailureStreak()
     run_ms: int = 0
     origin: int = 0
     exit_code: int | None = None
-    doubts: tuple[Doubt, ...] = ()
+    doubts: tuple[SuspectStepRange, ...] = ()
     fallback: Fallback = Fallback()
     steps_made: int = 0
     set_aside: tuple[int, int] | None = None
@@ -278,7 +278,7 @@ class Plan:
     restarts_without_state: int | None = None
     has_stopped_itself: bool | None = None
     skipped: tuple[tuple[int, int], ...] = ()
-    troubles: tuple[Trouble, ...] = ()
+    troubles: tuple[NumericalFault, ...] = ()
     time: float | None = None
 
     def __post_init__(self) -> None:

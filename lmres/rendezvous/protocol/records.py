@@ -1,7 +1,7 @@
 """The records that agents write to the store. Each is declared once, with its key, its fields and its meaning.
 
 ``stored`` gives the key of a class below the run's folder, for example ``rep/ready/{generation}/{node_id}``. No other
-module needs to know it: ``Keys.of`` builds the key, the view reads every declared class, and ``StoreCache.publish``
+module needs to know it: ``RunKeys.key`` builds the key, the view reads every declared class, and ``StoreCache.publish``
 writes the facts of a host. There are three areas:
 
 - ``ctl``: what every agent follows (plans, formations, the end of the run);
@@ -22,19 +22,19 @@ from typing import Literal, NamedTuple, TypeVar
 
 from typing_extensions import dataclass_transform
 
-from lmres.gemini.protocol.inventory import Holdings
-from lmres.gemini.protocol.pace import IntervalChoice
+from lmres.gemini.protocol.interval import IntervalChoice
+from lmres.gemini.protocol.inventory import SnapshotInventory
 from lmres.link.messages import Participation
 from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan
-from lmres.scout.hangs.report import HangReport, RankPace
+from lmres.scout.hangs.report import HangReport, RankTiming
 from lmres.scout.health.pairs import PairCheck
 from lmres.store.api import ROOT
 
 T = TypeVar("T")
-Point = tuple[float, int]
+ProgressPoint = tuple[float, int]
 """A time in Unix seconds, and the step at that time."""
 
-FEW_AGENTS = 32
+MAX_SMALL_RUN_AGENTS = 32
 """Up to this many agents all decide, and each vault reads the files of all ranks."""
 MAX_SLOT = 1 << 16
 """A higher number in a record is damage: readers make lists of the slots."""
@@ -46,46 +46,46 @@ MAX_SLOT = 1 << 16
 @dataclass(frozen=True, slots=True, kw_only=True)
 class KeyPattern:
     """The key of a record class. ``path``: area and name, such as ``rep/ready``. ``parts``: the fields that complete
-    the key. ``is_lasting``: the record is still useful after its generation."""
+    the key. ``outlives_generation``: the record is still useful after its generation."""
 
     path: str
     parts: tuple[str, ...]
-    is_lasting: bool
+    outlives_generation: bool
 
     @property
-    def is_of_generation(self) -> bool:
+    def is_per_generation(self) -> bool:
         return self.parts[:1] == ("generation",)
 
 
-PLACES: dict[type, KeyPattern] = {}
-KINDS: dict[str, type] = {}
+KEY_PATTERNS: dict[type, KeyPattern] = {}
+RECORD_TYPES: dict[str, type] = {}
 """Record classes by path."""
 
 
-def declare(key: str, kind: type, *, is_lasting: bool = False) -> None:
+def register_record(key: str, kind: type, *, outlives_generation: bool = False) -> None:
     """Declare the key of a record class, with the names of its fields in braces."""
     path = key.partition("/{")[0]
     parts = tuple(re.findall(r"\{(\w+)\}", key))
-    PLACES[kind] = KeyPattern(path=path, parts=parts, is_lasting=is_lasting)
-    KINDS[path] = kind
+    KEY_PATTERNS[kind] = KeyPattern(path=path, parts=parts, outlives_generation=outlives_generation)
+    RECORD_TYPES[path] = kind
 
 
 @dataclass_transform(frozen_default=True, kw_only_default=True)
-def stored(key: str, *, is_lasting: bool = False) -> Callable[[type[T]], type[T]]:
+def store_record(key: str, *, outlives_generation: bool = False) -> Callable[[type[T]], type[T]]:
     """Make a class a frozen dataclass, and declare its key."""
 
     def decorate(cls: type[T]) -> type[T]:
         kind = dataclass(frozen=True, slots=True, kw_only=True)(cls)
-        declare(key, kind, is_lasting=is_lasting)
+        register_record(key, kind, outlives_generation=outlives_generation)
         return kind
 
     return decorate
 
 
 @lru_cache(maxsize=32_768)  # a decision asks for several keys of each node, again and again
-def _path(kind: type, parts: tuple[str | int, ...]) -> str:
+def _relative_key(kind: type, parts: tuple[str | int, ...]) -> str:
     """Return the key below the run's folder."""
-    pattern = PLACES[kind]
+    pattern = KEY_PATTERNS[kind]
     segments = (part if isinstance(part, str) else f"{part:08d}" for part in parts)
     path = "/".join((pattern.path, *segments))
     if len(parts) == len(pattern.parts):
@@ -94,7 +94,7 @@ def _path(kind: type, parts: tuple[str | int, ...]) -> str:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Keys:
+class RunKeys:
     """The keys of one run. ``run``: the run id as key-safe text."""
 
     run: str
@@ -121,7 +121,7 @@ class Keys:
         return f"{self.base}lease/"
 
     @property
-    def posted(self) -> str:
+    def webhook_claims(self) -> str:
         """The folder in which agents claim the messages to the webhook."""
         return f"{self.base}posted/"
 
@@ -130,25 +130,25 @@ class Keys:
         """The folder in which the replicas of ``mode: quorum`` meet."""
         return f"{self.base}quorum/"
 
-    def starts(self, generation: int) -> str:
+    def replica_start_prefix(self, generation: int) -> str:
         """Return the folder in which the ranks of each replica that this plan starts find each other."""
         return f"{self.quorum}starts/{generation}/"
 
     def lease(self, node_id: str) -> str:
         return f"{self.leases}{node_id}"
 
-    def of(self, kind: type, *parts: str | int) -> str:
+    def key(self, kind: type, *parts: str | int) -> str:
         """Return the key of a record. With only its first parts, return the prefix of all keys that have them."""
-        return self.base + _path(kind, parts)
+        return self.base + _relative_key(kind, parts)
 
-    def of_record(self, record: object) -> str:
+    def record_key(self, record: object) -> str:
         kind = type(record)
-        parts = (getattr(record, name) for name in PLACES[kind].parts)
-        return self.of(kind, *parts)
+        parts = (getattr(record, name) for name in KEY_PATTERNS[kind].parts)
+        return self.key(kind, *parts)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class OfAgent:
+class AgentRecord:
     """A record about one incarnation of a node's agent."""
 
     node_id: str
@@ -156,7 +156,7 @@ class OfAgent:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class OfWorkers(OfAgent):
+class GenerationRecord(AgentRecord):
     """A record about its workers in one generation."""
 
     generation: int
@@ -173,7 +173,7 @@ class ElasticRange:
     standbys: int
 
 
-@stored("reg/config")
+@store_record("reg/config")
 class RunConfig:
     """The settings that all agents of the run must share. The first agent writes them; they never change.
 
@@ -197,20 +197,20 @@ class RunConfig:
     restarts_without_state: int | None = None
 
     @property
-    def is_of_prefix(self) -> bool:
+    def is_from_lmres_run(self) -> bool:
         """Whether ``lmres run`` has started the run. It always limits the restarts without a state."""
         return self.restarts_without_state is not None
 
     @property
     def is_large(self) -> bool:
         """Whether the run takes so many agents that they must spare the store and the file system."""
-        return self.max_nodes > FEW_AGENTS
+        return self.max_nodes > MAX_SMALL_RUN_AGENTS
 
 
-declare("ctl/plan/{generation}", Plan)
+register_record("ctl/plan/{generation}", Plan)
 
 
-@stored("ctl/formed/{generation}")
+@store_record("ctl/formed/{generation}")
 class Formed:
     """The address where the group meets. Slot 0 writes it when all nodes of the plan are ready; it never changes."""
 
@@ -219,15 +219,15 @@ class Formed:
     master_port: int
 
 
-@stored("ctl/group/{generation}/{group}")
+@store_record("ctl/group/{generation}/{group}")
 class GroupFormed(Formed):
     """The same for one group of ``mode: quorum``."""
 
     group: int
 
 
-@stored("ctl/call/{node_id}")
-class Call:
+@store_record("ctl/call/{node_id}")
+class DeciderRequest:
     """What the decision of a decider asks of the agents that do not decide (``decider.py``).
 
     - ``freeze``: vaults must report what they hold.
@@ -251,12 +251,12 @@ class Call:
     pause_at: int | None = None
     beyond: int | None = None
     going: tuple[str, ...] = ()
-    parts: tuple[Call, ...] = ()
+    parts: tuple[DeciderRequest, ...] = ()
     group: int | None = None
     takes: tuple[str, ...] = ()
 
 
-@stored("ctl/finished")
+@store_record("ctl/finished")
 class Finished:
     """The result of the run. Written once, by one agent.
 
@@ -270,8 +270,8 @@ class Finished:
     files: Plan | None = None
 
 
-@stored("ctl/removed")
-class Removed:
+@store_record("ctl/removed")
+class RemovedKeys:
     """The last removal of old records (``removal.py``). ``number`` counts from 1. ``generation``: the newest whose
     details are not kept. ``paths``: the deleted keys below the run's folder; one that ends with "/" is a folder."""
 
@@ -282,7 +282,7 @@ class Removed:
     paths: tuple[str, ...]
 
 
-@stored("reg/stop")
+@store_record("reg/stop")
 class StopRequest:
     """A request to stop the run: the operator's, or that of the node ``store_host``, whose store ends ``within_ms``.
 
@@ -295,8 +295,8 @@ class StopRequest:
     discard: bool | None = None
 
 
-@stored("reg/own-checkpoint/{use}")
-class OwnCheckpoint:
+@store_record("reg/own-checkpoint/{use}")
+class UserCheckpointUse:
     """The program has ``saved`` a file of its own after a step of this job, or its set-up has ``loaded`` one."""
 
     TAG = "OwnCheckpoint"
@@ -304,7 +304,7 @@ class OwnCheckpoint:
     use: Literal["saved", "loaded"]
 
 
-@stored("reg/rehearsal")
+@store_record("reg/rehearsal")
 class Rehearsal:
     """The operator's request to restart the workers of ``generation`` without a loss. ``number`` counts from 1."""
 
@@ -312,12 +312,12 @@ class Rehearsal:
     generation: int
     reason: str
 
-    def declined(self, reason: str) -> Declined:
-        return Declined(number=self.number, reason=reason)
+    def declined(self, reason: str) -> RehearsalDeclined:
+        return RehearsalDeclined(number=self.number, reason=reason)
 
 
-@stored("reg/declined/{number}")
-class Declined:
+@store_record("reg/declined/{number}")
+class RehearsalDeclined:
     """The rehearsal with this number does not take place, and why."""
 
     TAG = "Declined"
@@ -326,7 +326,7 @@ class Declined:
     reason: str
 
 
-@stored("reg/rollback")
+@store_record("reg/rollback")
 class Rollback:
     """The operator's request to take the workers of ``generation`` back to ``step``, and to leave out the next
     ``skip`` updates. ``number`` counts from 1."""
@@ -341,7 +341,7 @@ class Rollback:
         return RollbackDeclined(number=self.number, reason=reason)
 
 
-@stored("reg/no-rollback/{number}")
+@store_record("reg/no-rollback/{number}")
 class RollbackDeclined:
     """The rollback with this number does not take place, and why."""
 
@@ -352,8 +352,8 @@ class RollbackDeclined:
 # -- members ----------------------------------------------------------------------------------------------------------
 
 
-@stored("reg/member/{node_id}")
-class Member(OfAgent):
+@store_record("reg/member/{node_id}")
+class Member(AgentRecord):
     """The registration of an agent, written by the agent itself. A new incarnation replaces it.
 
     ``boot_id``, ``pid`` and ``pid_start`` (clock ticks since boot) identify the process exactly. ``pulse_port``: the
@@ -381,7 +381,7 @@ class Member(OfAgent):
     worker_role: str | None = None
 
 
-@stored("ctl/observers")
+@store_record("ctl/observers")
 class FirstDeciders:
     """The deciding agents until the first plan. The other agents read no registrations but theirs."""
 
@@ -401,7 +401,7 @@ class RosterRow(NamedTuple):
     vault: tuple[str, int, int | None] | None
 
 
-@stored("ctl/roster")
+@store_record("ctl/roster")
 class Roster:
     """The members of the run at ``revision``, written with the first plan (``roster.py``).
 
@@ -413,8 +413,8 @@ class Roster:
     rows: tuple[RosterRow, ...]
 
 
-@stored("reg/door")
-class RegistrationFence(OfAgent):
+@store_record("reg/door")
+class RegistrationFence(AgentRecord):
     """The agent that registered last. A deletion of records compares it, so that no new registration is lost."""
 
     TAG = "Door"
@@ -425,7 +425,7 @@ class VaultSummary:
     """What a node's vault keeps, for display. ``copies`` and ``copies_wanted`` include the node's own copy.
 
     ``interval_steps``: steps between two captures, 0 if not known. ``interval_choice``: of the rank that asks for the
-    longest. ``overhead``: ``CapturePace.overhead`` of the rank that waits longest. ``bytes_per_s``: how fast a copy
+    longest. ``overhead``: ``IntervalTuner.overhead`` of the rank that waits longest. ``bytes_per_s``: how fast a copy
     from another vault has arrived, 0 if not known.
     ``least_copy_s``: how long the limit on their rate lets the copies of a snapshot take. ``detour``: why they do not
     use their own network. ``write_s``: how long this node takes to write a checkpoint, None before the first one.
@@ -502,19 +502,19 @@ class Lease:
     step: int | None = None
     warm: int | None = None
     keeping: VaultSummary | None = None
-    paces: tuple[RankPace, ...] = ()
+    paces: tuple[RankTiming, ...] = ()
     clock_s: float | None = None
     participation: Participation | None = None
     round_trips_us: dict[str, int] | None = None
-    trail: tuple[Point, ...] = ()
+    trail: tuple[ProgressPoint, ...] = ()
     facts: dict[str, str] | None = None
-    """What the workers report for ``lmres status`` (``lmres.link.messages.WorkerFact``)."""
+    """What the workers report for ``lmres status`` (``lmres.link.messages.WorkerStatusEntry``)."""
     worker_pids: tuple[int, ...] | None = None
     losses: LossCurve | None = None
 
 
-@stored("reg/gone/{node_id}")
-class Gone(OfAgent):
+@store_record("reg/gone/{node_id}")
+class Gone(AgentRecord):
     """The final record of an incarnation that left or was declared lost. Written by its own agent or by a decider.
 
     ``how``: ``left`` by itself, declared ``lost`` by another agent, or ``refused`` when it joined. ``planned``: it was
@@ -531,7 +531,7 @@ class Gone(OfAgent):
     witnesses: tuple[str, ...] = ()
 
 
-@stored("reg/refused/{node_id}")
+@store_record("reg/refused/{node_id}")
 class Refused:
     """An agent that could not join, and why. It writes this itself, so that the others can say why it is missing."""
 
@@ -540,8 +540,8 @@ class Refused:
     reason: str
 
 
-@stored("reg/parted/{node_id}/{by}")
-class PeerLoss(OfAgent):
+@store_record("reg/parted/{node_id}/{by}")
+class PeerLoss(AgentRecord):
     """A witness (``by``) reports that its connections to this incarnation broke (``peer_loss.py``). ``back``: they
     work again.
 
@@ -558,8 +558,8 @@ class PeerLoss(OfAgent):
     back: bool = False
 
 
-@stored("reg/hold/{node_id}")
-class Hold:
+@store_record("reg/hold/{node_id}")
+class NodeOverride:
     """The operator drains or readmits a node; the latest record counts. ``generation``: the newest one at that time."""
 
     TAG = "Hold"
@@ -570,8 +570,8 @@ class Hold:
     reason: str
 
 
-@stored("reg/leaving/{node_id}")
-class PreemptionNotice(OfAgent):
+@store_record("reg/leaving/{node_id}")
+class PreemptionNotice(AgentRecord):
     """A signal told this agent to end. ``within_ms``: its time limit, counted from this record.
 
     Only an agent that holds a slot writes it, or one whose store ends with it.
@@ -583,22 +583,22 @@ class PreemptionNotice(OfAgent):
     within_ms: int
 
 
-@stored("reg/health/{node_id}")
-class HostHealth(OfAgent):
+@store_record("reg/health/{node_id}")
+class HostHealth(AgentRecord):
     """Whether the host of this incarnation is healthy enough to train. ``reason``: one line, empty if it is."""
 
     fit: bool
     reason: str = ""
 
 
-declare("rep/pair-check/{node_id}/{by}", PairCheck)
+register_record("rep/pair-check/{node_id}/{by}", PairCheck)
 
 
 # -- a generation -----------------------------------------------------------------------------------------------------
 
 
-@stored("rep/ready/{generation}/{node_id}")
-class Ready(OfWorkers):
+@store_record("rep/ready/{generation}/{node_id}")
+class Ready(GenerationRecord):
     """The node has stopped its old workers and waits for the new group.
 
     ``restarts_left``: torch's remaining restarts on this agent, None if not known.
@@ -609,8 +609,8 @@ class Ready(OfWorkers):
     restarts_left: int | None
 
 
-@stored("rep/done/{generation}/{node_id}")
-class Done(OfWorkers):
+@store_record("rep/done/{generation}/{node_id}")
+class Done(GenerationRecord):
     """All workers of the node ended with exit code 0, and no signal has made them. ``step``: their last, if known.
     ``has_stopped_itself``: the program has left its loop by a clock, so its training is not over."""
 
@@ -618,14 +618,14 @@ class Done(OfWorkers):
     has_stopped_itself: bool | None = None
 
 
-@stored("rep/recovered/{generation}/{node_id}", is_lasting=True)
+@store_record("rep/recovered/{generation}/{node_id}", outlives_generation=True)
 class Recovered:
     """How a recovery went on one node. ``phases``: the duration of each in seconds, None where not known.
 
     ``level``: the lowest that a worker here has reported (``exact``, ``state``, ``own_checkpoint``, ``start``), empty
     if not known. ``reason``: why it is not ``exact``. ``steps_lost``: None if not known. ``healed_from``: the
     replica that gave its state. ``verified``: what the workers have compared with the earlier run.
-    ``start_parts``: the seconds of each of ``phases.START_PARTS``. ``proved_by``: as in ``Continuation``.
+    ``start_parts``: the seconds of each of ``phases.START_PART_ADVICE``. ``proved_by``: as in ``ReportedResume``.
     """
 
     generation: int
@@ -641,7 +641,7 @@ class Recovered:
     proved_by: str | None = None
 
 
-@stored("reg/unprotected/{generation}/{node_id}")
+@store_record("reg/unprotected/{generation}/{node_id}")
 class Unprotected:
     """Why the workers of a node train without captures that can be restored. Empty: they are protected again."""
 
@@ -650,8 +650,8 @@ class Unprotected:
     reason: str
 
 
-@stored("reg/unsought/{generation}/{node_id}")
-class Unsought:
+@store_record("reg/unsought/{generation}/{node_id}")
+class ResumeWarning:
     """Which loop or object the workers of a node can not restore, and what a failure then costs. Empty: none now."""
 
     TAG = "Unsought"
@@ -661,8 +661,8 @@ class Unsought:
     warning: str
 
 
-@stored("reg/imports/{node_id}")
-class ProgramImports(OfAgent):
+@store_record("reg/imports/{node_id}")
+class ProgramImports(AgentRecord):
     """What the program imports, so that fork servers of standbys can import it in advance. Slot 0 writes it.
 
     ``names``: as packed by ``lmres.link.modules``; empty without warm workers. ``packages``: the installed
@@ -673,8 +673,8 @@ class ProgramImports(OfAgent):
     packages: tuple[str, ...] = ()
 
 
-@stored("rep/equipment/{node_id}")
-class Equipment(OfAgent):
+@store_record("rep/equipment/{node_id}")
+class HostFingerprint(AgentRecord):
     """What should be the same on all hosts, by name: the program's packages, the GPU driver, the active RDMA ports."""
 
     TAG = "Equipment"
@@ -685,7 +685,7 @@ class Equipment(OfAgent):
 # -- failures ---------------------------------------------------------------------------------------------------------
 
 
-@stored("rep/evidence/{generation}/{reporter}/{number}", is_lasting=True)
+@store_record("rep/evidence/{generation}/{reporter}/{number}", outlives_generation=True)
 class Evidence:
     """One failure as a witness saw it. ``number`` counts the evidence of this witness.
 
@@ -718,18 +718,18 @@ class Evidence:
     number: int = 0
 
 
-@stored("reg/output/{generation}/{node_id}", is_lasting=True)
-class LastOutput(OfWorkers):
+@store_record("reg/output/{generation}/{node_id}", outlives_generation=True)
+class LastOutput(GenerationRecord):
     """The last lines that rank 0 printed in a generation that failed, if torchrun writes them to a file."""
 
     lines: tuple[str, ...]
 
 
-declare("rep/sighting/{generation}/{node_id}", HangReport)
+register_record("rep/sighting/{generation}/{node_id}", HangReport)
 
 
-@stored("rep/paused/{generation}/{node_id}")
-class Paused(OfWorkers):
+@store_record("rep/paused/{generation}/{node_id}")
+class Paused(GenerationRecord):
     """Where the workers of a node are paused, or how far they may still run (``pausing.py``).
 
     ``reach``: the step that no worker here passes without a pause, 0 if they run again. ``step``: the boundary at which
@@ -741,8 +741,8 @@ class Paused(OfWorkers):
     problem: str = ""
 
 
-@stored("rep/signalled/{generation}/{node_id}")
-class Signalled(OfWorkers):
+@store_record("rep/signalled/{generation}/{node_id}")
+class Signalled(GenerationRecord):
     """A worker of this node holds a signal back until the step is captured (``planner/signals.py``). ``number`` counts
     such signals from 1."""
 
@@ -750,8 +750,8 @@ class Signalled(OfWorkers):
     name: str
 
 
-@stored("ctl/delivery")
-class Delivery:
+@store_record("ctl/delivery")
+class SignalDelivery:
     """The programs may get the signals that were reported up to this revision."""
 
     TAG = "Delivery"
@@ -759,7 +759,7 @@ class Delivery:
     revision: int
 
 
-@stored("reg/growth/{generation}/{number}")
+@store_record("reg/growth/{generation}/{number}")
 class Growth:
     """The workers must pause, so that these standbys get slots (``planner/growth.py``). ``number`` counts from 1."""
 
@@ -771,7 +771,7 @@ class Growth:
         return GrowthDeclined(generation=self.generation, number=self.number, reason=reason)
 
 
-@stored("reg/no-growth/{generation}/{number}")
+@store_record("reg/no-growth/{generation}/{number}")
 class GrowthDeclined:
     """The growth with this number does not take place, and why."""
 
@@ -786,20 +786,20 @@ RestartRequest = Rehearsal | Rollback | Growth
 
 # -- states -----------------------------------------------------------------------------------------------------------
 
-declare("rep/holdings/{node_id}", Holdings)
+register_record("rep/holdings/{node_id}", SnapshotInventory)
 
 
-@stored("reg/vault/{node_id}")
-class VaultAddress(OfAgent):
-    """Where the vault of a node listens, for the agents that do not read all ``Holdings``."""
+@store_record("reg/vault/{node_id}")
+class VaultAddress(AgentRecord):
+    """Where the vault of a node listens, for the agents that do not read all ``SnapshotInventory``."""
 
     address: str
     port: int
     group: int | None = None
 
 
-@stored("reg/saved/{generation}/{node_id}")
-class Saved(OfWorkers):
+@store_record("reg/saved/{generation}/{node_id}")
+class SaveResult(GenerationRecord):
     """Whether this node wrote the states that it had to write to files. ``problem``: why not."""
 
     TAG = "Saved"
@@ -809,7 +809,7 @@ class Saved(OfWorkers):
     problem: str = ""
 
 
-@stored("reg/banned/{step}/{origin}")
+@store_record("reg/banned/{step}/{origin}")
 class Banned:
     """A state that led to a failure or can not be restored. It is never restored again."""
 
@@ -818,7 +818,7 @@ class Banned:
     reason: str
 
 
-@stored("reg/group-banned/{group}/{step}/{origin}")
+@store_record("reg/group-banned/{group}/{step}/{origin}")
 class GroupBanned(Banned):
     """The same for one group of ``mode: quorum``. The others have states of their own with these numbers."""
 
@@ -844,12 +844,12 @@ class EpochMember:
         if not -1 <= self.slot <= MAX_SLOT:
             raise ValueError(f"a slot must be a number from 0 to {MAX_SLOT}, found {self.slot}")
 
-    def heartbeat(self, rank: int) -> str:
+    def heartbeat_address(self, rank: int) -> str:
         """Return the address of the process with this rank. A replica that has died may have had fewer."""
         return self.pulses[rank % len(self.pulses)]
 
 
-@stored("reg/epoch")
+@store_record("reg/epoch")
 class Epoch:
     """The living replicas, as their workers have committed them (``lmres.quorum.epoch``). ``finished``: the slots whose
     replicas have completed the training."""
@@ -868,17 +868,17 @@ class Epoch:
         return tuple(member.slot for member in self.members)
 
     @property
-    def is_last(self) -> bool:
+    def is_training_finished(self) -> bool:
         """Whether a replica has completed the training, so that newcomers have nothing to do."""
         return bool(self.finished)
 
-    def index(self, life: str) -> int | None:
+    def index(self, incarnation: str) -> int | None:
         """Return the place of a replica among the members, None if it is not one."""
-        return next((i for i, member in enumerate(self.members) if member.life == life), None)
+        return next((i for i, member in enumerate(self.members) if member.life == incarnation), None)
 
 
-@stored("reg/begun")
-class Begun:
+@store_record("reg/begun")
+class TrainingStarted:
     """Whether the training has begun, so that a new worker needs the state of another. Until then all replicas wait for
     each other, to begin the program together. Workers write it."""
 
@@ -887,14 +887,14 @@ class Begun:
     has_begun: bool
 
 
-@stored("rep/stepped/{generation}/{node_id}")
-class Stepped(OfWorkers):
+@store_record("rep/stepped/{generation}/{node_id}")
+class Stepped(GenerationRecord):
     """In ``mode: quorum``, all workers of the node have the training state, and have made ``step`` with it."""
 
     step: int
 
 
-@stored("reg/asked/{generation}/{group}")
+@store_record("reg/asked/{generation}/{group}")
 class LeaveRequest:
     """The workers of this group were asked to leave the training. It is written together with the epoch that asks.
 
@@ -905,7 +905,7 @@ class LeaveRequest:
     rehearsal: str = ""
 
 
-DETAILS = tuple(
-    kind for kind, pattern in PLACES.items() if not pattern.path.startswith("ctl/") and pattern.is_of_generation
+PER_GENERATION_TYPES = tuple(
+    kind for kind, pattern in KEY_PATTERNS.items() if not pattern.path.startswith("ctl/") and pattern.is_per_generation
 )
 """The classes that are deleted when their generation is old."""

@@ -8,26 +8,28 @@ only what such an agent needs: where a node is, its failure domain, and the orde
 from __future__ import annotations
 
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.records import PLACES, Member, Removed, Roster, RosterRow, VaultAddress
-from lmres.rendezvous.protocol.view import Stored, View
+from lmres.rendezvous.protocol.records import KEY_PATTERNS, Member, RemovedKeys, Roster, RosterRow, VaultAddress
+from lmres.rendezvous.protocol.view import StoredRecord, StoreView
 
-OTHER_KINDS = tuple(
-    kind for kind, pattern in PLACES.items() if pattern.path.startswith("reg/") and kind not in (Member, VaultAddress)
+NON_ROSTER_TYPES = tuple(
+    kind
+    for kind, pattern in KEY_PATTERNS.items()
+    if pattern.path.startswith("reg/") and kind not in (Member, VaultAddress)
 )
 """The other records of ``reg``. A start has few of them, so they are read as they are."""
 
 
-def roster_of(view: View, plan: Plan) -> Roster:
+def build_roster(view: StoreView, plan: Plan) -> Roster:
     """Return the roster for the first plan. ``view``: the complete one that the plan was made from."""
-    members = {member.node_id: member for _, member in view.under(Member)}
+    members = {member.node_id: member for _, member in view.scan(Member)}
     active = [members.pop(node.node_id) for node in plan.active if node.node_id]
     rows = tuple(_roster_row(view, member) for member in (*active, *members.values()))
     others = tuple((member.node_id, member.incarnation) for member in members.values())
     return Roster(revision=view.revision, others=others, rows=rows)
 
 
-def _roster_row(view: View, member: Member) -> RosterRow:
-    vault_address = view.current(VaultAddress, member.node_id)
+def _roster_row(view: StoreView, member: Member) -> RosterRow:
+    vault_address = view.get_current(VaultAddress, member.node_id)
     if vault_address is None:
         vault = None
     elif vault_address.address == member.address:
@@ -39,32 +41,32 @@ def _roster_row(view: View, member: Member) -> RosterRow:
     return RosterRow(view.revision_of(Member, member.node_id), member.address, member.pulse_port, domain, vault)
 
 
-def usable_roster(view: View) -> Roster | None:
+def usable_roster(view: StoreView) -> Roster | None:
     """Return the roster, or None if it is damaged or may name a node whose records were removed."""
     roster = view.get(Roster)
-    if roster is None or view.get(Plan, 1) is None or view.revision_of(Removed):
+    if roster is None or view.get(Plan, 1) is None or view.revision_of(RemovedKeys):
         return None
-    if len(_names(view, roster)) == len(roster.rows):
+    if len(_member_identities(view, roster)) == len(roster.rows):
         return roster
     return None
 
 
-def _names(view: View, roster: Roster) -> list[tuple[str, str]]:
+def _member_identities(view: StoreView, roster: Roster) -> list[tuple[str, str]]:
     plan = view.get(Plan, 1)
     assert plan is not None
     active = [(node.node_id, node.incarnation) for node in plan.active if node.node_id]
     return [*active, *roster.others]
 
 
-def add_members(view: View, roster: Roster) -> None:
+def apply_roster(view: StoreView, roster: Roster) -> None:
     """Add the records for which the roster stands, unless the view has newer ones. Their ``created`` is 0."""
 
     def add(record: Member | VaultAddress, revision: int) -> None:
-        key = view.keys.of(type(record), record.node_id)
+        key = view.keys.key(type(record), record.node_id)
         if view.mod_revision(key) < revision:
-            view.keep(type(record), key, Stored(record=record, revision=revision, created=0))
+            view.insert(type(record), key, StoredRecord(record=record, revision=revision, create_revision=0))
 
-    for (node_id, incarnation), row in zip(_names(view, roster), roster.rows, strict=True):
+    for (node_id, incarnation), row in zip(_member_identities(view, roster), roster.rows, strict=True):
         member = Member(
             node_id=node_id,
             incarnation=incarnation,

@@ -5,10 +5,10 @@ send a heartbeat, declare a member lost. The rules are the same for a run of any
 
 1. Every write of a registered agent compares its registration. So a late request fails if another agent has taken the
    node id, or if the records were deleted.
-2. The *deciders* watch all leases and decide. They are the first ``DECIDERS`` members, or all of a run that has a plan
-   and at most ``FEW_AGENTS`` members. The other agents watch only the deciders.
-3. Only deciders read the reports of all agents, ``PAGE`` of them in one request. Any other agent reads back its own
-   reports, and with each plan the ``Holdings`` that its vault needs. An agent that becomes a decider first reads all
+2. The *deciders* watch all leases and decide. They are the first ``NUM_DECIDERS`` members, or all of a run that has a plan
+   and at most ``MAX_SMALL_RUN_AGENTS`` members. The other agents watch only the deciders.
+3. Only deciders read the reports of all agents, ``REPORT_PAGE_SIZE`` of them in one request. Any other agent reads back its own
+   reports, and with each plan the ``SnapshotInventory`` that its vault needs. An agent that becomes a decider first reads all
    that it has missed, so it decides on the records of one revision.
 4. Only deciders read all registrations. Until the first plan, any other agent reads its own and those in
    ``FirstDeciders``. Then it takes the members from the roster (``roster.py``), and follows the changes. It reads all
@@ -21,66 +21,74 @@ from collections.abc import Generator, Iterable, Sequence
 from dataclasses import dataclass, field, is_dataclass, replace
 from typing import Literal, TypeVar
 
-from lmres.gemini.protocol.inventory import Holdings
+from lmres.gemini.protocol.inventory import SnapshotInventory
 from lmres.rendezvous.protocol import records
-from lmres.rendezvous.protocol.codec import encode, packed
+from lmres.rendezvous.protocol.codec import encode, encode_compressed
+from lmres.rendezvous.protocol.control_cycle import CycleInputs, StoreAttempt, StoreRequests
 from lmres.rendezvous.protocol.leases import LeaseTable
 from lmres.rendezvous.protocol.peer_loss import loss_reason
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.records import FEW_AGENTS, PLACES, Gone, Keys, Member, PeerLoss, RunConfig
-from lmres.rendezvous.protocol.roster import OTHER_KINDS, add_members, usable_roster
-from lmres.rendezvous.protocol.rounds import Asked, Inputs, Requests
-from lmres.rendezvous.protocol.vault_orders import nodes_needed
-from lmres.rendezvous.protocol.view import Stored, View
+from lmres.rendezvous.protocol.records import (
+    KEY_PATTERNS,
+    MAX_SMALL_RUN_AGENTS,
+    Gone,
+    Member,
+    PeerLoss,
+    RunConfig,
+    RunKeys,
+)
+from lmres.rendezvous.protocol.roster import NON_ROSTER_TYPES, apply_roster, usable_roster
+from lmres.rendezvous.protocol.vault_commands import inventories_to_fetch
+from lmres.rendezvous.protocol.view import StoredRecord, StoreView
 from lmres.store.api import Compare, DeletePrefix, Get, Op, Put, Range, StoreEntry, Txn, TxnResult
 
-DECIDERS = 8
-PAGE = 256
+NUM_DECIDERS = 8
+REPORT_PAGE_SIZE = 256
 _MAX_GETS = 64
-Record = TypeVar("Record")
-_OWN = (Member, Gone, records.Hold, records.HostHealth, records.VaultAddress)
-_LASTING = (RunConfig, Plan, records.Formed, records.Finished, records.Banned)
+RecordT = TypeVar("RecordT")
+_OWN_RECORD_TYPES = (Member, Gone, records.NodeOverride, records.HostHealth, records.VaultAddress)
+_IMMUTABLE_RECORD_TYPES = (RunConfig, Plan, records.Formed, records.Finished, records.Banned)
 
 
 @dataclass(slots=True)
 class StoreCache:
     """``registered``: as far as this agent knows, the store has the registration of its incarnation.
 
-    ``wants_all_leases``: it is not registered, and must know of every member whether it is alive.
+    ``needs_all_leases``: it is not registered, and must know of every member whether it is alive.
     """
 
-    keys: Keys
+    keys: RunKeys
     me: Member
     leases: LeaseTable
-    view: View = field(init=False)
+    view: StoreView = field(init=False)
     registered: bool = False
-    wants_all_leases: bool = False
-    _counter: int = 0
-    _order: tuple[object, object, tuple[str, ...]] | None = None
+    needs_all_leases: bool = False
+    _heartbeat_counter: int = 0
+    _cached_deciders: tuple[object, object, tuple[str, ...]] | None = None
     """The deciders, with the records that they follow from. Kept because a round needs them several times."""
-    _inputs: Inputs | None = None
+    _inputs: CycleInputs | None = None
     """Those of this round, for heartbeats between two pages."""
     has_all_leases: bool = False
     """The last read of leases had all of them."""
     _leases_read: tuple[str, ...] = ()
     """Otherwise it had those of these nodes."""
-    _basis: tuple[Stored, Stored | None] | None = None
-    """``_deletion_marks`` when this agent, not yet registered, read all records."""
-    _members: Literal["few", "roster", "all"] = "few"
+    _seen_deletion_markers: tuple[StoredRecord, StoredRecord | None] | None = None
+    """``_deletion_markers`` when this agent, not yet registered, read all records."""
+    _known_members: Literal["few", "roster", "all"] = "few"
     """What the view has of the registrations."""
-    _looked_up: object = None
-    """``_decider_marks`` when the registrations of the first deciders were read."""
+    _seen_decider_revisions: object = None
+    """``_decider_revisions`` when the registrations of the first deciders were read."""
     _leases_revision: int = 0
     """The revision up to which all leases were read, 0 if they must be read again."""
-    _reports_read: int = 0
+    _reports_revision: int = 0
     """The revision up to which all reports were read."""
-    _fetched: int = 0
-    """The newest generation for whose plan the needed ``Holdings`` were read."""
-    _unsure: dict[str, int] = field(default_factory=dict)
+    _inventories_generation: int = 0
+    """The newest generation for whose plan the needed ``SnapshotInventory`` were read."""
+    _unconfirmed_writes: dict[str, int] = field(default_factory=dict)
     """The keys of own reports whose write got no answer and may still arrive, each with its generation."""
 
     def __post_init__(self) -> None:
-        self.view = View(keys=self.keys)
+        self.view = StoreView(keys=self.keys)
 
     # -- requests -----------------------------------------------------------------------------------------------------
 
@@ -90,24 +98,24 @@ class StoreCache:
 
         When the run is over, each agent that leaves makes another one a decider. That one does not begin to read.
         """
-        is_needed = self._reports_read > 0 or not self.view.is_over
+        is_needed = self._reports_revision > 0 or not self.view.is_over
         return self.registered and is_needed and self.decider_index() is not None
 
     @property
     def has_all_reports(self) -> bool:
-        return self._reports_read >= self.view.revision
+        return self._reports_revision >= self.view.revision
 
     @property
-    def knows_members(self) -> bool:
+    def knows_all_members(self) -> bool:
         """Whether the view has all members. Otherwise it has only this agent and the first deciders."""
-        return self._members != "few"
+        return self._known_members != "few"
 
     def _needs_registrations(self) -> bool:
         """Return whether the next request must read the whole of ``reg``."""
-        if self._members == "all":
+        if self._known_members == "all":
             return False
-        lacks_roster = not self.knows_members and self.view.generation > 0 and usable_roster(self.view) is None
-        if lacks_roster or self.wants_all_leases:
+        lacks_roster = not self.knows_all_members and self.view.generation > 0 and usable_roster(self.view) is None
+        if lacks_roster or self.needs_all_leases:
             return True
         return self.registered and self.decider_index() is not None
 
@@ -115,39 +123,44 @@ class StoreCache:
         """Return whether the next request brings registrations that this agent needs."""
         if self._needs_registrations():
             return True
-        if self.knows_members:
+        if self.knows_all_members:
             return False
         if self.view.newest_plan() is not None:
             return True
-        return self.registered and self._looked_up != self._decider_marks()
+        return self.registered and self._seen_decider_revisions != self._decider_revisions()
 
     def _first_deciders(self) -> tuple[str, ...]:
         record = self.view.get(records.FirstDeciders)
         if record is None:
             return ()
-        return record.node_ids[:DECIDERS]
+        return record.node_ids[:NUM_DECIDERS]
 
-    def _decider_marks(self) -> tuple[int, ...]:
+    def _decider_revisions(self) -> tuple[int, ...]:
         """Return revisions of which one changes if a first decider has another registration."""
         gone_revisions = (self.view.revision_of(Gone, node_id) for node_id in self._first_deciders())
         return self.view.revision_of(records.FirstDeciders), *gone_revisions
 
-    def _single_keys(self, touched: Iterable[str]) -> list[str]:
+    def _registration_keys(self, touched: Iterable[str]) -> list[str]:
         """Return what an agent that does not know all members reads of ``reg``. ``touched``: by the same request."""
         keys = self.keys
-        needed_keys = [keys.of(kind, self.me.node_id) for kind in _OWN]
+        needed_keys = [keys.key(kind, self.me.node_id) for kind in _OWN_RECORD_TYPES]
 
-        deciders_changed = self._looked_up != self._decider_marks()
+        deciders_changed = self._seen_decider_revisions != self._decider_revisions()
         for node_id in self._first_deciders():
-            needed_keys.append(keys.of(Gone, node_id))
+            needed_keys.append(keys.key(Gone, node_id))
             if deciders_changed:
-                needed_keys.append(keys.of(Member, node_id))
+                needed_keys.append(keys.key(Member, node_id))
 
         needed_keys += [key for key in touched if key.startswith(keys.reg)]
         return list(dict.fromkeys(needed_keys))
 
-    def _ask(
-        self, puts: Sequence[Op], compares: tuple[Compare, ...], *, gets: Iterable[str] = (), more: Iterable[Op] = ()
+    def _transact(
+        self,
+        puts: Sequence[Op],
+        compares: tuple[Compare, ...],
+        *,
+        gets: Iterable[str] = (),
+        extra_reads: Iterable[Op] = (),
     ) -> Generator[Txn, TxnResult, tuple[TxnResult, tuple[tuple[StoreEntry, ...], ...]]]:
         """Make one request that also reads ``gets`` and the changes into the view. Also return what ``more`` read."""
         keys = self.keys
@@ -157,101 +170,105 @@ class StoreCache:
         reads.append(Range(prefix=keys.ctl, min_mod_revision=next_revision))
 
         roster = None
-        decider_revisions = self._looked_up
+        decider_revisions = self._seen_decider_revisions
         if reads_all_registrations:
             reads.append(Range(prefix=keys.reg, min_mod_revision=1))
-        elif self.knows_members:
+        elif self.knows_all_members:
             reads.append(Range(prefix=keys.reg, min_mod_revision=next_revision))
         else:
             touched_keys = (op.key for op in (*puts, *compares) if isinstance(op, Put | Compare))
-            reads += [Get(key=key) for key in self._single_keys(touched_keys)]
+            reads += [Get(key=key) for key in self._registration_keys(touched_keys)]
             roster = usable_roster(self.view)
-            decider_revisions = self._decider_marks()
+            decider_revisions = self._decider_revisions()
         if roster is not None:
-            reads += [Range(prefix=keys.of(kind)) for kind in OTHER_KINDS]
+            reads += [Range(prefix=keys.key(kind)) for kind in NON_ROSTER_TYPES]
             reads.append(Range(prefix=keys.reg, min_mod_revision=roster.revision + 1))
 
         reads_report_page = self.reads_reports
         if reads_report_page:
-            reads.append(Range(prefix=self.keys.reports, min_mod_revision=self._reports_read + 1, limit=PAGE))
+            reads.append(
+                Range(prefix=self.keys.reports, min_mod_revision=self._reports_revision + 1, limit=REPORT_PAGE_SIZE)
+            )
 
-        all_reads = (*reads, *more)
+        all_reads = (*reads, *extra_reads)
         result = yield Txn(compares=compares, success=(*puts, *all_reads), failure=all_reads)
 
         is_first_read = not self.view.stored
         for entries in result.reads[: len(reads)]:
             self.view.apply(entries, result.revision)
-        self._looked_up = decider_revisions
+        self._seen_decider_revisions = decider_revisions
         if reads_all_registrations:
-            self._members = "all"
+            self._known_members = "all"
         elif roster is not None and usable_roster(self.view) is roster:
-            self._members = "roster"
-            add_members(self.view, roster)
+            self._known_members = "roster"
+            apply_roster(self.view, roster)
         if is_first_read:
-            self._basis = self._deletion_marks()
+            self._seen_deletion_markers = self._deletion_markers()
 
         if reads_report_page:
             page = result.reads[len(reads) - 1]
-            if len(page) >= PAGE:
-                self._reports_read = max(entry.mod_revision for entry in page)
+            if len(page) >= REPORT_PAGE_SIZE:
+                self._reports_revision = max(entry.mod_revision for entry in page)
             else:
-                self._reports_read = result.revision
+                self._reports_revision = result.revision
         return result, result.reads[len(reads) :]
 
-    def catch_up(self) -> Requests:
+    def catch_up(self) -> StoreRequests:
         """Read what the agent's part in the run needs and the last request has not brought."""
         while self.registered and self._inputs is not None:
             if self.reads_reports and (not self.has_all_reports or self._lacks_members()):
                 # A new decider has not followed the leases either. Many pages take longer than a heartbeat.
-                heartbeat = self.beat(self._inputs)
+                heartbeat = self.heartbeat_op(self._inputs)
                 lease_reads = []
                 if not self.has_all_leases:
                     lease_reads.append(Range(prefix=self.keys.leases))
-                _, lease_entries = yield from self._ask((heartbeat,), (self._registration(),), more=lease_reads)
-                self._counter += 1
+                _, lease_entries = yield from self._transact(
+                    (heartbeat,), (self._registration_compare(),), extra_reads=lease_reads
+                )
+                self._heartbeat_counter += 1
                 if lease_reads:
-                    self._observe(lease_entries, self._inputs.now_ms, has_all=True)
+                    self._observe_leases(lease_entries, self._inputs.now_ms, has_all=True)
             elif self._lacks_members():
-                yield from self._ask((), ())
-            elif self._fetched < self.view.generation:
+                yield from self._transact((), ())
+            elif self._inventories_generation < self.view.generation:
                 generation = self.view.generation
                 if not self.has_all_reports:
-                    node_ids = nodes_needed(self.view, self.me)
-                    yield from self.fetch([self.keys.of(Holdings, node_id) for node_id in node_ids])
-                self._fetched = generation
+                    node_ids = inventories_to_fetch(self.view, self.me)
+                    yield from self.fetch([self.keys.key(SnapshotInventory, node_id) for node_id in node_ids])
+                self._inventories_generation = generation
             else:
                 return
 
-    def read_registrations(self) -> Requests:
+    def read_registrations(self) -> StoreRequests:
         """Read every registration, unless the view has them."""
-        self.wants_all_leases = True
+        self.needs_all_leases = True
         if self._needs_registrations():
-            yield from self._ask((), ())
+            yield from self._transact((), ())
 
-    def fetch(self, keys: Sequence[str]) -> Requests:
+    def fetch(self, keys: Sequence[str]) -> StoreRequests:
         """Read these reports of other agents."""
         for start in range(0, len(keys), _MAX_GETS):
-            yield from self._ask((), (), gets=keys[start : start + _MAX_GETS])
+            yield from self._transact((), (), gets=keys[start : start + _MAX_GETS])
 
-    def write(self, *puts: Op, compares: tuple[Compare, ...] = ()) -> Asked:
+    def write(self, *puts: Op, compares: tuple[Compare, ...] = ()) -> StoreAttempt:
         """Write if the compares hold, and read the changes in any case. Return whether the write was done."""
         if self.registered:
-            compares = (self._registration(), *compares)
+            compares = (self._registration_compare(), *compares)
 
         report_keys = [put.key for put in puts if isinstance(put, Put) and put.key.startswith(self.keys.reports)]
-        previously_unconfirmed = self._unsure
-        self._unsure = previously_unconfirmed | dict.fromkeys(report_keys, self.view.generation)
+        previously_unconfirmed = self._unconfirmed_writes
+        self._unconfirmed_writes = previously_unconfirmed | dict.fromkeys(report_keys, self.view.generation)
         read_back_keys = () if self.reads_reports else report_keys
-        result, _ = yield from self._ask(puts, compares, gets=read_back_keys)
-        self._unsure = previously_unconfirmed
+        result, _ = yield from self._transact(puts, compares, gets=read_back_keys)
+        self._unconfirmed_writes = previously_unconfirmed
 
         yield from self.catch_up()
         return result.succeeded
 
-    def put(self, record: object) -> Put:
-        return Put(key=self.keys.of_record(record), value=packed(record))
+    def put_op(self, record: object) -> Put:
+        return Put(key=self.keys.record_key(record), value=encode_compressed(record))
 
-    def signed(self, record: Record) -> Record:
+    def with_identity(self, record: RecordT) -> RecordT:
         """Return a fact of this host with the agent's node id and current incarnation, if it names its writer."""
         if isinstance(record, PeerLoss):
             node_field = "by"
@@ -265,31 +282,31 @@ class StoreCache:
         assert is_dataclass(record) and not isinstance(record, type)
         return replace(record, **{node_field: self.me.node_id, incarnation_field: self.me.incarnation})
 
-    def publish(self, record: object) -> Asked:
+    def publish(self, record: object) -> StoreAttempt:
         """Write a record unless the store already has it. Return False if this agent may not write any more."""
-        if self.view.holds(record):
+        if self.view.has_record(record):
             return True
-        key_names_writer = not {"node_id", "reporter", "by"}.isdisjoint(PLACES[type(record)].parts)
-        if not key_names_writer and self.view.mod_revision(self.keys.of_record(record)):
+        key_names_writer = not {"node_id", "reporter", "by"}.isdisjoint(KEY_PATTERNS[type(record)].parts)
+        if not key_names_writer and self.view.mod_revision(self.keys.record_key(record)):
             return True  # a record that any agent may write is never replaced
-        return (yield from self.write(self.put(record)))
+        return (yield from self.write(self.put_op(record)))
 
-    def compare_and_set(self, *changes: object, unless_changed: tuple[str, ...] = ()) -> Asked:
+    def compare_and_set(self, *changes: object, unless_changed: tuple[str, ...] = ()) -> StoreAttempt:
         """Write these records together, unless one of their keys or of ``unless_changed`` was written since this agent
         read it. Return whether that was done."""
-        keys = [self.keys.of_record(record) for record in changes]
+        keys = [self.keys.record_key(record) for record in changes]
         if unless_changed:
             keys += unless_changed
-            keys.append(self.keys.of(records.Removed))  # or they were written and removed
+            keys.append(self.keys.key(records.RemovedKeys))  # or they were written and removed
 
-        puts = [self.put(record) for record in changes]
-        compares = tuple(map(self.view.unchanged, keys))
+        puts = [self.put_op(record) for record in changes]
+        compares = tuple(map(self.view.compare_unchanged, keys))
         return (yield from self.write(*puts, compares=compares))
 
-    def _registration(self) -> Compare:
-        return self.view.unchanged(self.keys.of(Member, self.me.node_id))
+    def _registration_compare(self) -> Compare:
+        return self.view.compare_unchanged(self.keys.key(Member, self.me.node_id))
 
-    def refresh(self, inputs: Inputs) -> Requests:
+    def refresh(self, inputs: CycleInputs) -> StoreRequests:
         """Send a heartbeat, read the changes and check the leases.
 
         Raises StoreReset if the store has lost its records, Displaced if it no longer has the registration of this
@@ -297,88 +314,98 @@ class StoreCache:
         """
         self._inputs = inputs
         if not self.registered:
-            yield from self._read_to_join(inputs.now_ms)
+            yield from self._refresh_unregistered(inputs.now_ms)
             return
 
-        self._basis = None
+        self._seen_deletion_markers = None
         known_revision = self.view.revision
         is_decider = self.decider_index() is not None
-        self._unsure = {
-            key: generation for key, generation in self._unsure.items() if generation >= self.view.generation - 1
+        self._unconfirmed_writes = {
+            key: generation
+            for key, generation in self._unconfirmed_writes.items()
+            if generation >= self.view.generation - 1
         }
-        result, lease_entries = yield from self._ask(
-            (self.beat(inputs),),
-            (self._registration(),),
-            gets=sorted(self._unsure)[:_MAX_GETS],
-            more=self._lease_reads(None if is_decider else self.deciders(), after=self._leases_revision),
+        result, lease_entries = yield from self._transact(
+            (self.heartbeat_op(inputs),),
+            (self._registration_compare(),),
+            gets=sorted(self._unconfirmed_writes)[:_MAX_GETS],
+            extra_reads=self._lease_reads(None if is_decider else self.deciders(), after=self._leases_revision),
         )
         if result.revision < known_revision:
             raise StoreReset
 
         is_registered = result.succeeded
-        if self.keys.of(Member, self.me.node_id) in self.view.problems:  # its text is damaged, so it is written again
-            is_registered = yield from self.write(self.put(self.me), self.beat(inputs))
+        if (
+            self.keys.key(Member, self.me.node_id) in self.view.decode_errors
+        ):  # its text is damaged, so it is written again
+            is_registered = yield from self.write(self.put_op(self.me), self.heartbeat_op(inputs))
         if not is_registered:
-            raise Displaced
+            raise RegistrationLost
 
-        self._counter += 1
+        self._heartbeat_counter += 1
         self._leases_revision = result.revision if is_decider else 0
-        self._observe(lease_entries, inputs.now_ms, has_all=is_decider)
+        self._observe_leases(lease_entries, inputs.now_ms, has_all=is_decider)
         yield from self.catch_up()
 
-    def _read_to_join(self, now_ms: int) -> Requests:
+    def _refresh_unregistered(self, now_ms: int) -> StoreRequests:
         """Read the changes since the last try. Read all records if some may have been deleted since."""
-        reuses_view = self._basis is not None and self._basis == self._deletion_marks()
+        reuses_view = (
+            self._seen_deletion_markers is not None and self._seen_deletion_markers == self._deletion_markers()
+        )
         if not reuses_view:
-            self._forget()
+            self._reset_view()
 
         known_revision = self.view.revision
-        reads_all_leases = self.wants_all_leases
+        reads_all_leases = self.needs_all_leases
         if reads_all_leases:
             lease_reads = self._lease_reads(None)
         else:
             lease_reads = self._lease_reads((self.me.node_id, *self.deciders()))
-        config_read = Get(key=self.keys.of(RunConfig))
-        result, extra_results = yield from self._ask((), (), more=(config_read, *lease_reads))
+        config_read = Get(key=self.keys.key(RunConfig))
+        result, extra_results = yield from self._transact((), (), extra_reads=(config_read, *lease_reads))
         config_entries, *lease_entries = extra_results
         self.view.apply(config_entries, result.revision)  # a store that was restarted may use the same revision again
 
         if not reuses_view:
-            self._basis = self._deletion_marks()
-        elif not config_entries or result.revision < known_revision or self._basis != self._deletion_marks():
-            self._forget()
-            yield from self._read_to_join(now_ms)
+            self._seen_deletion_markers = self._deletion_markers()
+        elif (
+            not config_entries
+            or result.revision < known_revision
+            or self._seen_deletion_markers != self._deletion_markers()
+        ):
+            self._reset_view()
+            yield from self._refresh_unregistered(now_ms)
             return
 
         while self._lacks_members():
-            yield from self._ask((), ())
-        self._observe(tuple(lease_entries), now_ms, has_all=reads_all_leases)
+            yield from self._transact((), ())
+        self._observe_leases(tuple(lease_entries), now_ms, has_all=reads_all_leases)
 
-    def _deletion_marks(self) -> tuple[Stored, Stored | None] | None:
+    def _deletion_markers(self) -> tuple[StoredRecord, StoredRecord | None] | None:
         """Return the records of which one changes with each deletion. None before the run has begun."""
-        config = self.view.stored.get(self.keys.of(RunConfig))
+        config = self.view.stored.get(self.keys.key(RunConfig))
         if config is None:
             return None
-        return (config, self.view.stored.get(self.keys.of(records.Removed)))
+        return (config, self.view.stored.get(self.keys.key(records.RemovedKeys)))
 
-    def _forget(self) -> None:
-        self.view = View(keys=self.keys)
-        self._reports_read = 0
-        self._fetched = 0
-        self._basis = None
-        self._members = "few"
-        self._looked_up = None
+    def _reset_view(self) -> None:
+        self.view = StoreView(keys=self.keys)
+        self._reports_revision = 0
+        self._inventories_generation = 0
+        self._seen_deletion_markers = None
+        self._known_members = "few"
+        self._seen_decider_revisions = None
         self._leases_revision = 0
 
-    def restore_lasting(self) -> Requests:
+    def repair_immutable_records(self) -> StoreRequests:
         """Repair records that never change, if their text was damaged after this agent had read them."""
-        for key in sorted(self.view.problems):
+        for key in sorted(self.view.decode_errors):
             stored = self.view.stored[key]
-            if isinstance(stored.record, _LASTING):
+            if isinstance(stored.record, _IMMUTABLE_RECORD_TYPES):
                 yield from self.compare_and_set(stored.record)
 
-    def beat(self, inputs: Inputs) -> Put:
-        lease = replace(inputs.lease, incarnation=self.me.incarnation, counter=self._counter + 1)
+    def heartbeat_op(self, inputs: CycleInputs) -> Put:
+        lease = replace(inputs.lease, incarnation=self.me.incarnation, counter=self._heartbeat_counter + 1)
         return Put(key=self.keys.lease(self.me.node_id), value=encode(lease))
 
     def _lease_reads(self, node_ids: tuple[str, ...] | None, *, after: int = 0) -> list[Op]:
@@ -392,23 +419,23 @@ class StoreCache:
         """Return whether the last read of leases had that of this node."""
         return self.has_all_leases or node_id in self._leases_read
 
-    def _observe(self, reads: tuple[tuple[StoreEntry, ...], ...], now_ms: int, *, has_all: bool) -> None:
+    def _observe_leases(self, reads: tuple[tuple[StoreEntry, ...], ...], now_ms: int, *, has_all: bool) -> None:
         self.has_all_leases = has_all
         prefix_length = len(self.keys.leases)
         entry_by_node = {entry.key[prefix_length:]: entry for entries in reads for entry in entries}
         self._leases_read = () if has_all else tuple(entry_by_node)
         self.leases.observe(entry_by_node.items(), now_ms)
-        self.leases.expect((member.node_id for member in self.watched()), now_ms)
+        self.leases.start_tracking((member.node_id for member in self.watched_members()), now_ms)
 
-    def give_up(
+    def declare_lost(
         self, member: Member, reason: str, quiet_ms: int | None = None, witnesses: tuple[str, ...] = ()
-    ) -> Asked:
+    ) -> StoreAttempt:
         """Declare an incarnation lost, which is final. Return whether that was done.
 
         It is done only if nothing has changed since this agent read the lease, the registration and the ``Gone`` record
         of the member, the reports of its witnesses, and their ``Gone`` records.
         """
-        last_seen = self.leases.seen(member.node_id)
+        last_seen = self.leases.last_seen(member.node_id)
         gone = Gone(
             node_id=member.node_id,
             incarnation=member.incarnation,
@@ -421,59 +448,59 @@ class StoreCache:
         )
 
         lease_unchanged = Compare(key=self.keys.lease(member.node_id), mod_revision=last_seen.revision)
-        keys = [self.keys.of(kind, member.node_id) for kind in (Member, Gone)]
-        keys += [self.keys.of(PeerLoss, member.node_id, witness) for witness in witnesses]
-        keys += [self.keys.of(Gone, witness) for witness in witnesses]
-        compares = (lease_unchanged, *map(self.view.unchanged, keys))
+        keys = [self.keys.key(kind, member.node_id) for kind in (Member, Gone)]
+        keys += [self.keys.key(PeerLoss, member.node_id, witness) for witness in witnesses]
+        keys += [self.keys.key(Gone, witness) for witness in witnesses]
+        compares = (lease_unchanged, *map(self.view.compare_unchanged, keys))
 
-        committed = yield from self.write(self.put(gone), compares=compares)
+        committed = yield from self.write(self.put_op(gone), compares=compares)
         if committed:
             self.leases.forget(member.node_id)
             self._leases_revision = 0
         return committed
 
-    def resign(self, how: Literal["left", "refused"], reason: str, *, planned: bool) -> Requests:
+    def deregister(self, how: Literal["left", "refused"], reason: str, *, planned: bool) -> StoreRequests:
         """Write the ``Gone`` record of this agent's own incarnation."""
         gone = Gone(node_id="", incarnation="", how=how, reason=reason, by=self.me.node_id, planned=planned)
-        yield from self.compare_and_set(self.signed(gone))
+        yield from self.compare_and_set(self.with_identity(gone))
         self.registered = False
 
-    def clear(self) -> Requests:
+    def delete_run(self) -> StoreRequests:
         """Delete the run's records, unless an agent has registered since they were read."""
-        compares = (self.view.unchanged(self.keys.of(records.RegistrationFence)),)
+        compares = (self.view.compare_unchanged(self.keys.key(records.RegistrationFence)),)
         yield Txn(compares=compares, success=(DeletePrefix(prefix=self.keys.base),))
-        self._forget()
+        self._reset_view()
 
     # -- deciders -----------------------------------------------------------------------------------------------------
 
     def deciders(self) -> tuple[str, ...]:
         """Return the node ids of the deciders: active nodes in slot order, then standbys."""
-        if not self.knows_members:
+        if not self.knows_all_members:
             return tuple(member.node_id for member in self.view.live_among(self._first_deciders()))
 
         members = self.view.live_members()
         plan = self.view.newest_plan()
-        if self._order is not None:
-            cached_members, cached_plan, cached_deciders = self._order
+        if self._cached_deciders is not None:
+            cached_members, cached_plan, cached_deciders = self._cached_deciders
             if cached_members is members and cached_plan is plan:
                 return cached_deciders
 
-        deciders = self.view.deciding_order()
-        if plan is None or len(deciders) > FEW_AGENTS:
-            deciders = deciders[:DECIDERS]
-        self._order = (members, plan, deciders)
+        deciders = self.view.decider_order()
+        if plan is None or len(deciders) > MAX_SMALL_RUN_AGENTS:
+            deciders = deciders[:NUM_DECIDERS]
+        self._cached_deciders = (members, plan, deciders)
         return deciders
 
-    def name_deciders(self) -> Requests:
+    def publish_first_deciders(self) -> StoreRequests:
         """Keep ``FirstDeciders`` up to date. If none of them lives, this agent names itself. One such write wins, and
         only the winner reads all registrations to find the true deciders."""
         while self.registered and not self.view.generation:
             deciders = self.deciders()
-            if deciders and not self.knows_members:
+            if deciders and not self.knows_all_members:
                 return
 
             record = records.FirstDeciders(node_ids=deciders or (self.me.node_id,))
-            if self.view.holds(record):
+            if self.view.has_record(record):
                 return
             committed = yield from self.compare_and_set(record)
             if not committed:
@@ -483,7 +510,7 @@ class StoreCache:
         """Return the live members that know of each other: all, or the deciders before the first plan."""
         if self.view.generation:
             return self.view.live_members()
-        return self.view.derived("peers", lambda: self.view.live_among(self.deciders()))
+        return self.view.memoize("peers", lambda: self.view.live_among(self.deciders()))
 
     def decider_index(self) -> int | None:
         deciders = self.deciders()
@@ -491,26 +518,26 @@ class StoreCache:
             return deciders.index(self.me.node_id)
         return None
 
-    def watched(self) -> tuple[Member, ...]:
+    def watched_members(self) -> tuple[Member, ...]:
         """Return the other members whose leases this agent watches."""
-        return self.view.derived("watched", self._watched)
+        return self.view.memoize("watched", self._compute_watched_members)
 
-    def _watched(self) -> tuple[Member, ...]:
+    def _compute_watched_members(self) -> tuple[Member, ...]:
         deciders = set(self.deciders())
         others = (member for member in self.view.live_members() if member.node_id != self.me.node_id)
         if self.me.node_id in deciders:
             return tuple(others)
         return tuple(member for member in others if member.node_id in deciders)
 
-    def give_up_silent(self, member: Member, now_ms: int, witnesses: tuple[str, ...] = ()) -> Asked:
+    def declare_silent_lost(self, member: Member, now_ms: int, witnesses: tuple[str, ...] = ()) -> StoreAttempt:
         """Declare a member lost because its lease has expired, or is late after its connections have closed."""
-        quiet_ms = self.leases.quiet_ms(member.node_id, now_ms)
-        return (yield from self.give_up(member, loss_reason(quiet_ms, witnesses), quiet_ms, witnesses))
+        quiet_ms = self.leases.silence_ms(member.node_id, now_ms)
+        return (yield from self.declare_lost(member, loss_reason(quiet_ms, witnesses), quiet_ms, witnesses))
 
 
 class StoreReset(Exception):
     """The store's revision is lower than before, so it has lost its records."""
 
 
-class Displaced(Exception):
+class RegistrationLost(Exception):
     """The agent's registration is gone, or another incarnation has replaced it."""

@@ -11,20 +11,20 @@ from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
 from lmres.errors import RecordError
-from lmres.gemini.protocol.inventory import Holdings
+from lmres.gemini.protocol.inventory import SnapshotInventory
 from lmres.rendezvous.protocol import records
 from lmres.rendezvous.protocol.codec import decode, tag_of
 from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan
-from lmres.rendezvous.protocol.records import KINDS, PLACES, Evidence, Gone, Keys, Member, PeerLoss
+from lmres.rendezvous.protocol.records import KEY_PATTERNS, RECORD_TYPES, Evidence, Gone, Member, PeerLoss, RunKeys
 from lmres.scout.failures import FailureClass
 from lmres.store.api import Compare, StoreEntry
 
 T = TypeVar("T")
-RecordOfAgent = TypeVar("RecordOfAgent", bound=records.OfAgent)
+AgentRecordT = TypeVar("AgentRecordT", bound=records.AgentRecord)
 
 
 @dataclass(frozen=True, slots=True)
-class Stored:
+class StoredRecord:
     """A record with the revision of its last change. ``length``: of its newest text.
 
     ``problem``: why the newest text could not be read. ``record`` is then the last readable version, or None.
@@ -32,43 +32,43 @@ class Stored:
 
     record: Any
     revision: int
-    created: int
-    problem: str = ""
+    create_revision: int
+    decode_error: str = ""
     length: int = 0
 
 
 @dataclass(slots=True)
-class View:
+class StoreView:
     """The records read so far. ``apply`` adds changes; ``revision`` is the newest revision read.
 
     ``group``: set in the view of one group. ``parts``: these views, each with what it was made from (``groups.py``).
     """
 
-    keys: Keys
+    keys: RunKeys
     revision: int = 0
-    stored: dict[str, Stored] = field(default_factory=dict)
-    problems: dict[str, str] = field(default_factory=dict)
+    stored: dict[str, StoredRecord] = field(default_factory=dict)
+    decode_errors: dict[str, str] = field(default_factory=dict)
     group: int | None = None
-    parts: dict[int, tuple[object, View]] = field(default_factory=dict)
-    _more_keepers: tuple[Member, ...] = ()
-    _sections: dict[type, dict[str, Stored]] = field(default_factory=dict)
+    cached_group_views: dict[int, tuple[object, StoreView]] = field(default_factory=dict)
+    _extra_vault_members: tuple[Member, ...] = ()
+    _records_by_type: dict[type, dict[str, StoredRecord]] = field(default_factory=dict)
     _newest_plan: Plan | None = None
     _live: tuple[Member, ...] | None = None
-    _live_lives: frozenset[tuple[str, str]] = frozenset()
+    _live_incarnations: frozenset[tuple[str, str]] = frozenset()
     """Node id and incarnation of each one in ``_live``."""
-    _derived: dict[Hashable, Any] = field(default_factory=dict)
+    _memo: dict[Hashable, Any] = field(default_factory=dict)
 
-    def derived(self, name: Hashable, compute: Callable[[], T]) -> T:
+    def memoize(self, name: Hashable, compute: Callable[[], T]) -> T:
         """Return what follows from the records alone. It is computed again only after a record has changed."""
-        if name not in self._derived:
-            self._derived[name] = compute()
-        value: T = self._derived[name]
+        if name not in self._memo:
+            self._memo[name] = compute()
+        value: T = self._memo[name]
         return value
 
     @property
     def version(self) -> object:
         """An object that stays the same until a record changes."""
-        return self.derived("version", object)
+        return self.memoize("version", object)
 
     def apply(self, entries: Iterable[StoreEntry], revision: int) -> None:
         for entry in entries:
@@ -79,56 +79,58 @@ class View:
         relative_key = entry.key.removeprefix(self.keys.base)
         path = "/".join(relative_key.split("/", 2)[:2])  # area and name, such as ``ctl/plan``
         migrated_path = path.replace("reg/", "rep/", 1)  # earlier releases kept the reports of a small run in ``reg``
-        kind = KINDS.get(path) or KINDS.get(migrated_path)
+        kind = RECORD_TYPES.get(path) or RECORD_TYPES.get(migrated_path)
         if kind is None or not entry.key.startswith(self.keys.base):
             return
-        key = self.keys.base + relative_key.replace(path, PLACES[kind].path, 1)
+        key = self.keys.base + relative_key.replace(path, KEY_PATTERNS[kind].path, 1)
 
         try:
             record: Any = decode(kind, entry.value)
-            if not self._belongs(record, key):
+            if not self._matches_key(record, key):
                 raise RecordError(f"the {tag_of(type(record))} record stored under {key} belongs to another key")
-            self.problems.pop(key, None)
+            self.decode_errors.pop(key, None)
         except RecordError as error:
             record = self.stored[key].record if key in self.stored else None
-            self.problems[key] = str(error)
+            self.decode_errors[key] = str(error)
 
-        problem = self.problems.get(key, "")
-        self.keep(kind, key, Stored(record, entry.mod_revision, entry.create_revision, problem, len(entry.value)))
+        problem = self.decode_errors.get(key, "")
+        self.insert(
+            kind, key, StoredRecord(record, entry.mod_revision, entry.create_revision, problem, len(entry.value))
+        )
 
-    def keep(self, kind: type, key: str, stored: Stored) -> None:
+    def insert(self, kind: type, key: str, stored: StoredRecord) -> None:
         record = stored.record
         self.stored[key] = stored
-        self._derived.clear()
-        self._sections.setdefault(kind, {})[key] = stored
+        self._memo.clear()
+        self._records_by_type.setdefault(kind, {})[key] = stored
         if kind in (Member, Gone):
             self._live = None
         if isinstance(record, Plan) and record.generation >= self.generation:
             self._newest_plan = record
 
-    def _belongs(self, record: object, key: str) -> bool:
-        return self.keys.of_record(record) == key
+    def _matches_key(self, record: object, key: str) -> bool:
+        return self.keys.record_key(record) == key
 
     def drop(self, keys: Iterable[str]) -> None:
         """Forget records that were deleted from the store."""
         for key in [k for k in keys if k in self.stored]:
             del self.stored[key]
-            for section in self._sections.values():
+            for section in self._records_by_type.values():
                 section.pop(key, None)
-            self.problems.pop(key, None)
-        self._derived.clear()
+            self.decode_errors.pop(key, None)
+        self._memo.clear()
         self._live = None
 
     # -- any record ---------------------------------------------------------------------------------------------------
 
     def get(self, kind: type[T], *parts: str | int) -> T | None:
         """Return the record of this class with these key parts, or None."""
-        stored = self.stored.get(self.keys.of(kind, *parts))
+        stored = self.stored.get(self.keys.key(kind, *parts))
         if stored is not None and isinstance(stored.record, kind):
             return stored.record
         return None
 
-    def current(self, kind: type[RecordOfAgent], *parts: str | int) -> RecordOfAgent | None:
+    def get_current(self, kind: type[AgentRecordT], *parts: str | int) -> AgentRecordT | None:
         """Return the record with these key parts, or None unless it is about its node's newest incarnation."""
         record = self.get(kind, *parts)
         if record is None:
@@ -140,26 +142,26 @@ class View:
 
     def revision_of(self, kind: type, *parts: str | int) -> int:
         """Return the revision of the record's last change, 0 if there is none."""
-        return self.mod_revision(self.keys.of(kind, *parts))
+        return self.mod_revision(self.keys.key(kind, *parts))
 
     def mod_revision(self, key: str) -> int:
         stored = self.stored.get(key)
         return stored.revision if stored is not None else 0
 
-    def unchanged(self, key: str) -> Compare:
+    def compare_unchanged(self, key: str) -> Compare:
         """Return the condition that the store has this key as it was read."""
         return Compare(key=key, mod_revision=self.mod_revision(key))
 
-    def holds(self, record: object) -> bool:
+    def has_record(self, record: object) -> bool:
         """Return whether the store has exactly this record, in readable form."""
-        stored = self.stored.get(self.keys.of_record(record))
-        return stored is not None and not stored.problem and stored.record == record
+        stored = self.stored.get(self.keys.record_key(record))
+        return stored is not None and not stored.decode_error and stored.record == record
 
-    def under(self, kind: type[T], *parts: str | int) -> Iterator[tuple[Stored, T]]:
+    def scan(self, kind: type[T], *parts: str | int) -> Iterator[tuple[StoredRecord, T]]:
         """Yield the readable records of a class whose keys begin with these parts, in key order."""
-        section = self._sections.get(kind, {})
-        prefix = self.keys.of(kind, *parts) if parts else ""
-        sorted_keys = self.derived((kind, prefix), lambda: sorted(key for key in section if key.startswith(prefix)))
+        section = self._records_by_type.get(kind, {})
+        prefix = self.keys.key(kind, *parts) if parts else ""
+        sorted_keys = self.memoize((kind, prefix), lambda: sorted(key for key in section if key.startswith(prefix)))
         for key in sorted_keys:
             stored = section[key]
             if isinstance(stored.record, kind):
@@ -167,8 +169,8 @@ class View:
 
     def by_node(self, kind: type[T], generation: int) -> dict[str, T]:
         """Return the records of a generation by node id, for a class of which each node writes one."""
-        assert PLACES[kind].parts == ("generation", "node_id")
-        return {getattr(record, "node_id"): record for _, record in self.under(kind, generation)}  # noqa: B009
+        assert KEY_PATTERNS[kind].parts == ("generation", "node_id")
+        return {getattr(record, "node_id"): record for _, record in self.scan(kind, generation)}  # noqa: B009
 
     # -- what the protocol asks ---------------------------------------------------------------------------------------
 
@@ -191,26 +193,26 @@ class View:
         return self._newest_plan.generation
 
     @property
-    def in_force(self) -> frozenset[int]:
+    def active_generations(self) -> frozenset[int]:
         """Return the generations whose workers may still run: the newest one of each group."""
         if self._newest_plan is not None:
             group_generations = self._newest_plan.generations
         else:
             group_generations = ()
-        return self.derived("in force", lambda: frozenset(group_generations or (self.generation,)))
+        return self.memoize("in force", lambda: frozenset(group_generations or (self.generation,)))
 
     @property
     def removed_generation(self) -> int:
         """Return the newest generation whose details were removed, 0 for none. Few plans before it are left."""
-        removed = self.get(records.Removed)
+        removed = self.get(records.RemovedKeys)
         if removed is None:
             return 0
         return max(0, min(removed.generation, self.generation - 1))
 
     def plans_after(self, generation: int) -> tuple[Plan, ...]:
         """Return the plans of newer generations that were not removed, oldest first."""
-        newer = (plan for _, plan in self.under(Plan) if plan.generation > generation)
-        return self.derived(("plans", generation), lambda: tuple(newer))
+        newer = (plan for _, plan in self.scan(Plan) if plan.generation > generation)
+        return self.memoize(("plans", generation), lambda: tuple(newer))
 
     def formed(self, generation: int) -> records.Formed | None:
         return self.get(records.Formed, generation)
@@ -219,9 +221,9 @@ class View:
         return self.get(Member, node_id)
 
     def gone(self, node_id: str) -> Gone | None:
-        return self.current(Gone, node_id)
+        return self.get_current(Gone, node_id)
 
-    def cause(self, node: ActiveNode | Gone, failure_class: FailureClass, detail: str, **more: Any) -> Cause:
+    def make_cause(self, node: ActiveNode | Gone, failure_class: FailureClass, detail: str, **fields: Any) -> Cause:
         """Return a failure of this node as a cause. ``more``: further fields of ``Cause``."""
         member = self.member(node.node_id)
         return Cause(
@@ -230,29 +232,29 @@ class View:
             incarnation=node.incarnation,
             host=member.host if member is not None else "unknown",
             detail=detail,
-            **more,
+            **fields,
         )
 
     def gone_cause(self, gone: Gone) -> Cause:
         """Return the loss or the planned end of a node as a cause."""
         failure_class: FailureClass = "drain" if gone.planned else "node_lost"
-        return self.cause(gone, failure_class, gone.reason, step=gone.step, detect_ms=gone.quiet_ms)
+        return self.make_cause(gone, failure_class, gone.reason, step=gone.step, detect_ms=gone.quiet_ms)
 
     def is_live(self, node_id: str, incarnation: str) -> bool:
         self.live_members()
-        return (node_id, incarnation) in self._live_lives
+        return (node_id, incarnation) in self._live_incarnations
 
     def live_members(self) -> tuple[Member, ...]:
         """Return the members that are not gone, in order of registration."""
         if self._live is None:
-            gone_ids = {gone.node_id for _, gone in self.under(Gone) if self.gone(gone.node_id) is not None}
-            registrations = [stored for stored, member in self.under(Member) if member.node_id not in gone_ids]
+            gone_ids = {gone.node_id for _, gone in self.scan(Gone) if self.gone(gone.node_id) is not None}
+            registrations = [stored for stored, member in self.scan(Member) if member.node_id not in gone_ids]
             registrations.sort(key=lambda stored: stored.revision)
             self._live = tuple(stored.record for stored in registrations)
-            self._live_lives = frozenset((member.node_id, member.incarnation) for member in self._live)
+            self._live_incarnations = frozenset((member.node_id, member.incarnation) for member in self._live)
         return self._live
 
-    def keepers(self) -> tuple[Member, ...]:
+    def vault_members(self) -> tuple[Member, ...]:
         """Return the live members whose vaults keep the states of this group, and so must report before its plan."""
         if self.group is None:
             return self.live_members()
@@ -260,15 +262,15 @@ class View:
         node_ids: set[str] = set()
         if self._newest_plan is not None:
             node_ids = {node.node_id for node in self._newest_plan.active}
-        for _, inventory in self.under(Holdings):
+        for _, inventory in self.scan(SnapshotInventory):
             if self.is_live(inventory.node_id, inventory.incarnation):
                 node_ids.add(inventory.node_id)
 
-        extra_members = (member for member in self._more_keepers if member.node_id not in node_ids)
+        extra_members = (member for member in self._extra_vault_members if member.node_id not in node_ids)
         return (*self.live_among(sorted(node_ids)), *extra_members)
 
-    def with_keepers(self, members: tuple[Member, ...]) -> View:
-        return replace(self, _more_keepers=members, _derived={})
+    def with_vault_members(self, members: tuple[Member, ...]) -> StoreView:
+        return replace(self, _extra_vault_members=members, _memo={})
 
     def live_among(self, node_ids: Iterable[str]) -> tuple[Member, ...]:
         members = map(self.member, node_ids)
@@ -276,7 +278,7 @@ class View:
             member for member in members if member is not None and self.is_live(member.node_id, member.incarnation)
         )
 
-    def deciding_order(self) -> tuple[str, ...]:
+    def decider_order(self) -> tuple[str, ...]:
         """Return the node ids of the live members: active nodes in slot order, then standbys."""
         live = dict.fromkeys(member.node_id for member in self.live_members())
         plan = self.newest_plan()
@@ -289,36 +291,36 @@ class View:
 
     def peer_losses(self) -> dict[str, dict[int, PeerLoss]]:
         """Return what live witnesses report of broken connections to live nodes, by node id and by revision."""
-        return self.derived("peer losses", self._peer_losses)
+        return self.memoize("peer losses", self._collect_peer_losses)
 
-    def _peer_losses(self) -> dict[str, dict[int, PeerLoss]]:
+    def _collect_peer_losses(self) -> dict[str, dict[int, PeerLoss]]:
         reports_by_node: dict[str, dict[int, PeerLoss]] = {}
-        for stored, report in self.under(PeerLoss):
-            if report.back or stored.problem or report.by == report.node_id:
+        for stored, report in self.scan(PeerLoss):
+            if report.back or stored.decode_error or report.by == report.node_id:
                 continue
             if self.is_live(report.node_id, report.incarnation) and self.is_live(report.by, report.by_incarnation):
                 reports_by_node.setdefault(report.node_id, {})[stored.revision] = report
         return reports_by_node
 
-    def refused(self) -> tuple[records.Refused, ...]:
+    def refusals(self) -> tuple[records.Refused, ...]:
         """Return the agents that could not join since the newest plan, and have not joined later."""
         plan_revision = self.revision_of(Plan, self.generation)
         return tuple(
             refusal
-            for stored, refusal in self.under(records.Refused)
+            for stored, refusal in self.scan(records.Refused)
             if stored.revision > max(plan_revision, self.revision_of(Member, refusal.node_id))
         )
 
     def unreadable_members(self) -> tuple[str, ...]:
         """Return the node ids whose registration could never be read. An agent may be running there."""
-        section = self._sections.get(Member, {})
-        prefix = self.keys.of(Member)
+        section = self._records_by_type.get(Member, {})
+        prefix = self.keys.key(Member)
         return tuple(key[len(prefix) :] for key in sorted(section) if section[key].record is None)
 
     def evidence(self, generation: int) -> tuple[Evidence, ...]:
         """Return the evidence of a generation in order of arrival."""
-        entries = [stored for stored, _ in self.under(Evidence, generation)]
-        entries.sort(key=lambda stored: stored.created)
+        entries = [stored for stored, _ in self.scan(Evidence, generation)]
+        entries.sort(key=lambda stored: stored.create_revision)
         return tuple(stored.record for stored in entries)
 
     def failures(self, generation: int) -> list[Evidence]:
@@ -328,18 +330,18 @@ class View:
     def has_failed(self) -> bool:
         return bool(self.failures(self.generation))
 
-    def leaving(self, node_id: str) -> records.PreemptionNotice | None:
-        return self.current(records.PreemptionNotice, node_id)
+    def preemption_notice(self, node_id: str) -> records.PreemptionNotice | None:
+        return self.get_current(records.PreemptionNotice, node_id)
 
-    def unfit_reason(self, node_id: str) -> str | None:
+    def unhealthy_reason(self, node_id: str) -> str | None:
         """Return why the host of the node's newest incarnation is unhealthy, or None. Its own agent reports this."""
-        health = self.current(records.HostHealth, node_id)
+        health = self.get_current(records.HostHealth, node_id)
         if health is None or health.fit:
             return None
         return health.reason or "a health check failed"
 
-    def banned(self) -> tuple[records.Banned, ...]:
-        return tuple(ban for _, ban in self.under(records.Banned))
+    def banned_snapshots(self) -> tuple[records.Banned, ...]:
+        return tuple(ban for _, ban in self.scan(records.Banned))
 
     @property
     def is_over(self) -> bool:
@@ -349,12 +351,12 @@ class View:
     def stop_request(self) -> records.StopRequest | None:
         return self.get(records.StopRequest)
 
-    def hold(self, node_id: str) -> records.Hold | None:
-        return self.get(records.Hold, node_id)
+    def node_override(self, node_id: str) -> records.NodeOverride | None:
+        return self.get(records.NodeOverride, node_id)
 
     def quarantine_reason(self, node_id: str) -> str | None:
         """Return why this node may not be used now, or None."""
-        override = self.hold(node_id)
+        override = self.node_override(node_id)
         plan = self.newest_plan()
         if override is not None and override.kind == "drain":
             return f"drained by the operator: {override.reason}"
@@ -377,7 +379,7 @@ class View:
 
         node_ids = []
         for quarantine in plan.quarantined:
-            override = self.hold(quarantine.node_id)
+            override = self.node_override(quarantine.node_id)
             is_overridden = override is not None and (
                 override.kind == "drain" or override.generation >= quarantine.generation
             )
@@ -385,7 +387,7 @@ class View:
                 node_ids.append(quarantine.node_id)
         return tuple(node_ids)
 
-    def usable(self) -> list[Member]:
+    def usable_members(self) -> list[Member]:
         """Return the live members that are neither quarantined nor drained, in order of registration."""
         return [member for member in self.live_members() if self.quarantine_reason(member.node_id) is None]
 
@@ -393,12 +395,12 @@ class View:
         """Return the usable members that the newest plan neither uses nor dismisses."""
         plan = self.newest_plan()
         if plan is None:
-            return tuple(self.usable())
+            return tuple(self.usable_members())
         active = {(node.node_id, node.incarnation) for node in plan.active}
         plan_revision = self.revision_of(Plan, plan.generation)  # an agent that has registered since is a new one
         dismissed = {node_id for node_id in plan.dismissed if self.revision_of(Member, node_id) < plan_revision}
         return tuple(
             member
-            for member in self.usable()
+            for member in self.usable_members()
             if (member.node_id, member.incarnation) not in active and member.node_id not in dismissed
         )

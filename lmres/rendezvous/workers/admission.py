@@ -1,7 +1,7 @@
 """Attach the processes below one worker by the rules of ``wrapped``, and follow the attached one to its end.
 
 All of this runs in the thread of the monitor. It adds three messages to those that the worker sends itself:
-``AttachedBelow``, ``Settled``, and ``ProtectionLost`` with the reason why the training is not attached.
+``DescendantAttached``, ``AttachResolved``, and ``ProtectionLost`` with the reason why the training is not attached.
 """
 
 import asyncio
@@ -17,35 +17,35 @@ from msgspec.structs import replace
 
 from lmres.link.messages import Crashed, FirstStep, LinkMessage, ModelBuilt, ProtectionLost, StateRestored
 from lmres.rendezvous.workers.process import WorkerProcess
-from lmres.rendezvous.workers.proctree import Family, open_pidfd, read_process
-from lmres.rendezvous.workers.wrapped import AttachedProcess, Entrance, command_of, why_not_attachable
+from lmres.rendezvous.workers.proctree import ProcessTree, open_pidfd, read_process
+from lmres.rendezvous.workers.wrapped import AttachedProcess, AttachListener, short_command_line, why_not_attachable
 
 log = logging.getLogger("lmres")
 
-LOOK_S = 10.0
+INSPECT_INTERVAL_S = 10.0
 """How often the processes of a worker are inspected while none is attached."""
-PATIENCE_S = 30.0
+ATTACH_TIMEOUT_S = 30.0
 """After this time, a worker without an attached process is reported even if no cause is visible."""
-SIGNAL_S = 0.1
+WRAPPER_EXIT_WAIT_S = 0.1
 """How long a wrapper may take to end with the exit code that names the signal."""
 MAX_REQUEST_BYTES = 4096
-WHO_ATTACHES = (
+ATTACH_REQUIREMENTS = (
     "lmres attaches to a process when it imports torch, provided that its Python has lmres installed, is started"
     " without -I, -E and -S, and runs in the same container as torchrun. If the training process was mistaken for a"
     " helper process, start it with LMRES_ATTACH=1"
 )
 _POLL_S = 0.02
-_PEER = struct.Struct("3i")
-_MARK = "If that process does not train, start it with LMRES_ATTACH=0"
+_PEER_CREDENTIALS = struct.Struct("3i")
+_OPT_OUT_ADVICE = "If that process does not train, start it with LMRES_ATTACH=0"
 
 
-class AttachedBelow(LinkMessage, frozen=True):
+class DescendantAttached(LinkMessage, frozen=True):
     """A process below the worker is attached, and runs this command."""
 
     command: str
 
 
-class Settled(LinkMessage, frozen=True):
+class AttachResolved(LinkMessage, frozen=True):
     """It is known which process trains, or the wait for that is over. It comes once."""
 
 
@@ -59,10 +59,10 @@ class ExitWatch:
         if self._pidfd >= 0:
             loop.add_reader(self._pidfd, check)
         else:
-            self._timer = loop.call_soon(self._look)
+            self._timer = loop.call_soon(self._poll)
 
-    def _look(self) -> None:
-        self._timer = self._loop.call_later(_POLL_S, self._look)
+    def _poll(self) -> None:
+        self._timer = self._loop.call_later(_POLL_S, self._poll)
         self._check()
 
     def close(self) -> None:
@@ -73,13 +73,13 @@ class ExitWatch:
             self._timer.cancel()
 
 
-class Admission:
+class AttachServer:
     """Serves the entrance of one worker."""
 
     def __init__(
         self,
         worker: WorkerProcess,
-        entrance: Entrance,
+        listener: AttachListener,
         loop: asyncio.AbstractEventLoop,
         *,
         is_replica: bool,
@@ -90,26 +90,26 @@ class Admission:
         """``read_reports`` delivers what the worker has sent so far. ``on_failure`` is called when the attached process
         has failed and the wrapper still runs."""
         self._worker = worker
-        self._entrance = entrance
+        self._listener = listener
         self._loop = loop
         self._is_replica = is_replica
         self._read_reports = read_reports
         self._report = report
         self._on_failure = on_failure
-        self._began_s = time.monotonic()
-        self._waiting: set[socket.socket] = set()
-        self._exit: ExitWatch | None = None  # of the attached process
+        self._start_s = time.monotonic()
+        self._pending_connections: set[socket.socket] = set()
+        self._exit_watch: ExitWatch | None = None  # of the attached process
         self._command = ""
         """That of the process that was attached last."""
-        self._is_itself = False
+        self._is_worker_attached = False
         """Whether the worker itself has imported torch."""
-        self._is_settled = False
-        self._is_reported = False
+        self._is_resolved = False
+        self._has_reported_unprotected = False
         self._is_closed = False
-        loop.add_reader(entrance.socket, self._accept)
-        loop.call_later(LOOK_S, self._look)
+        loop.add_reader(listener.socket, self._accept)
+        loop.call_later(INSPECT_INTERVAL_S, self._inspect_processes)
 
-    def heard(self, message: LinkMessage) -> None:
+    def on_message(self, message: LinkMessage) -> None:
         """Note a message of the worker."""
         attached = self._worker.attached
         if attached is None:
@@ -121,93 +121,93 @@ class Admission:
             attached.has_trained = True
 
         if isinstance(message, ModelBuilt) or attached.has_trained:
-            self._settle()
+            self._mark_resolved()
 
     def close(self) -> None:
         """Stop serving."""
         self._is_closed = True
-        if self._entrance.socket.fileno() >= 0:
-            self._loop.remove_reader(self._entrance.socket)
-            self._entrance.socket.close()
-        for connection in tuple(self._waiting):
-            self._drop(connection)
-        self._unfollow()
+        if self._listener.socket.fileno() >= 0:
+            self._loop.remove_reader(self._listener.socket)
+            self._listener.socket.close()
+        for connection in tuple(self._pending_connections):
+            self._close_connection(connection)
+        self._close_exit_watch()
 
     # -- requests -----------------------------------------------------------------------------------------------------
 
     def _accept(self) -> None:
         try:
-            connection, _ = self._entrance.socket.accept()
+            connection, _ = self._listener.socket.accept()
         except (BlockingIOError, ConnectionError):
             return
 
-        credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER.size)
-        pid, uid, _ = _PEER.unpack(credentials)
+        credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS.size)
+        pid, uid, _ = _PEER_CREDENTIALS.unpack(credentials)
         if uid != os.geteuid():
             connection.close()
             return
 
         connection.setblocking(False)
-        self._waiting.add(connection)
-        self._loop.add_reader(connection, self._answer, connection, pid)
+        self._pending_connections.add(connection)
+        self._loop.add_reader(connection, self._handle_request, connection, pid)
 
-    def _drop(self, connection: socket.socket) -> None:
+    def _close_connection(self, connection: socket.socket) -> None:
         self._loop.remove_reader(connection)
-        self._waiting.discard(connection)
+        self._pending_connections.discard(connection)
         connection.close()
 
-    def _answer(self, connection: socket.socket, pid: int) -> None:
+    def _handle_request(self, connection: socket.socket, pid: int) -> None:
         """Answer one request: the pid as the process sees it, or ``!`` and why it cannot attach."""
         with contextlib.suppress(ConnectionError):  # the process has ended
             request = connection.recv(MAX_REQUEST_BYTES).decode(errors="replace")
             if request:
                 self._read_reports()
-                self._check_end(may_wait=False)
+                self._check_exit(may_wait=False)
                 descriptors = self._admit(pid, request)
                 reply = b"+" if descriptors else b"-"
                 socket.send_fds(connection, [reply], descriptors, socket.MSG_NOSIGNAL)
-        self._drop(connection)
+        self._close_connection(connection)
 
     def _admit(self, pid: int, request: str) -> list[int]:
         """Return the descriptors for this process; none if it is refused."""
         worker = self._worker
         process = read_process(pid)
-        if process is None or worker.failure is not None:
+        if process is None or worker.failure_status is not None:
             return []
 
-        worker.note_early_failure(None)
-        if refusal := self._refusal(request, pid):
+        worker.set_early_failure(None)
+        if refusal := self._refusal_reason(request, pid):
             self._reject(pid, refusal)
             return []
 
-        self._command = command_of(pid)
+        self._command = short_command_line(pid)
         if pid == worker.pid:
-            self._is_itself = True
+            self._is_worker_attached = True
             if worker.attached is not None:  # a helper that it has started in the background
-                self._unfollow()
-                worker.hand_to(None)
-            self._settle()
+                self._close_exit_watch()
+                worker.set_attached(None)
+            self._mark_resolved()
             return list(worker.pipe.worker_fds)
 
         attached = AttachedProcess(process)
-        worker.hand_to(attached)
-        self._exit = ExitWatch(self._loop, pid, self._check_end)
-        self._report(AttachedBelow(self._command))
-        return [*worker.pipe.worker_fds, attached.note]
+        worker.set_attached(attached)
+        self._exit_watch = ExitWatch(self._loop, pid, self._check_exit)
+        self._report(DescendantAttached(self._command))
+        return [*worker.pipe.worker_fds, attached.exit_code_fd]
 
     def _reject(self, pid: int, refusal: str) -> None:
         """Report that a process may not attach. Only log it if another process is known to be the one that trains."""
-        reason = f"`{command_of(pid)}` is not attached: {refusal}"
+        reason = f"`{short_command_line(pid)}` is not attached: {refusal}"
         attached = self._worker.attached
-        if self._is_itself or (attached is not None and attached.has_trained and not attached.has_ended):
-            log.debug("rank %s: %s", self._worker.place.rank, reason)
+        if self._is_worker_attached or (attached is not None and attached.has_trained and not attached.has_exited):
+            log.debug("rank %s: %s", self._worker.identity.rank, reason)
         else:
-            self._report_off(reason)
+            self._report_unprotected(reason)
 
         if attached is not None and not attached.has_trained:
-            attached.is_in_doubt = True
+            attached.may_be_helper = True
 
-    def _refusal(self, request: str, pid: int) -> str:
+    def _refusal_reason(self, request: str, pid: int) -> str:
         attached = self._worker.attached
         if request.startswith("!"):
             return request[1:]
@@ -215,84 +215,84 @@ class Admission:
             return "it runs in another process namespace. Start torchrun in the same container"
 
         descendant_has_trained = attached is not None and attached.has_trained
-        if pid == self._worker.pid and not self._is_itself and not descendant_has_trained:
+        if pid == self._worker.pid and not self._is_worker_attached and not descendant_has_trained:
             return ""
-        if attached is not None and attached.has_ended:
+        if attached is not None and attached.has_exited:
             return f"lmres protects only one training process per worker, and this worker already ran `{self._command}`"
-        if attached is not None or self._is_itself or (self._is_replica and self._command):
-            return f"`{self._command}` imported torch first, so lmres attached to it instead. {_MARK}"
+        if attached is not None or self._is_worker_attached or (self._is_replica and self._command):
+            return f"`{self._command}` imported torch first, so lmres attached to it instead. {_OPT_OUT_ADVICE}"
         return ""
 
     # -- the end of the attached process ------------------------------------------------------------------------------
 
-    def _unfollow(self) -> None:
-        if self._exit is not None:
-            self._exit.close()
-        self._exit = None
+    def _close_exit_watch(self) -> None:
+        if self._exit_watch is not None:
+            self._exit_watch.close()
+        self._exit_watch = None
 
-    def _check_end(self, *, may_wait: bool = True) -> None:
+    def _check_exit(self, *, may_wait: bool = True) -> None:
         attached = self._worker.attached
-        if self._exit is None or attached is None or not attached.has_ended:
+        if self._exit_watch is None or attached is None or not attached.has_exited:
             return
 
-        self._unfollow()
+        self._close_exit_watch()
         self._read_reports()
 
         exit_code = attached.exit_code
         was_killed = exit_code is None
-        is_training_process = attached.has_trained or (was_killed and self._is_replica and not attached.is_in_doubt)
+        is_training_process = attached.has_trained or (was_killed and self._is_replica and not attached.may_be_helper)
         if was_killed and is_training_process and may_wait:
-            self._loop.call_later(SIGNAL_S, self._fail)
+            self._loop.call_later(WRAPPER_EXIT_WAIT_S, self._fail)
         elif exit_code != 0 and is_training_process:
             self._fail()
         elif not attached.has_trained:
-            if exit_code != 0 and not attached.is_in_doubt:
-                self._worker.note_early_failure(attached)
+            if exit_code != 0 and not attached.may_be_helper:
+                self._worker.set_early_failure(attached)
             else:
-                self._worker.note_early_failure(None)
-            self._worker.hand_to(None)
+                self._worker.set_early_failure(None)
+            self._worker.set_attached(None)
 
     def _fail(self) -> None:
         if not self._is_closed:
-            self._worker.note_failure()
+            self._worker.record_failure()
             self._on_failure()
 
     # -- no process attaches ------------------------------------------------------------------------------------------
 
-    def _look(self) -> None:
+    def _inspect_processes(self) -> None:
         worker = self._worker
-        if self._is_closed or self._is_itself or self._is_reported or worker.reported.stepped:
+        if self._is_closed or self._is_worker_attached or self._has_reported_unprotected or worker.reported.stepped:
             return
-        self._loop.call_later(LOOK_S, self._look)
+        self._loop.call_later(INSPECT_INTERVAL_S, self._inspect_processes)
 
-        has_timed_out = time.monotonic() - self._began_s >= PATIENCE_S
+        has_timed_out = time.monotonic() - self._start_s >= ATTACH_TIMEOUT_S
         if worker.attached is None:
-            tree = Family(roots={worker.pid: worker.started_ticks}, markers=set(), since=worker.started_ticks)
+            tree = ProcessTree(roots={worker.pid: worker.started_ticks}, tokens=set(), min_started=worker.started_ticks)
             members = tree.members()
-            if cause := why_not_attachable(members, self._entrance):
-                self._report_off(cause)
+            if cause := why_not_attachable(members, self._listener):
+                self._report_unprotected(cause)
             elif has_timed_out and members and not worker.reported.attached:
                 newest = max(members, key=lambda process: (process.started, process.pid))
-                self._report_off(
-                    f"no process attached within {PATIENCE_S:.0f} s; the worker is now running "
-                    f"`{command_of(newest.pid)}`. {WHO_ATTACHES}"
+                self._report_unprotected(
+                    f"no process attached within {ATTACH_TIMEOUT_S:.0f} s; the worker is now running "
+                    f"`{short_command_line(newest.pid)}`. {ATTACH_REQUIREMENTS}"
                 )
 
         if has_timed_out or (worker.attached is None and worker.reported.attached):
-            self._settle()
+            self._mark_resolved()
 
-    def _report_off(self, cause: str) -> None:
-        self._is_reported = True
-        self._report(not_attached(self._worker, cause))
-        self._settle()
+    def _report_unprotected(self, cause: str) -> None:
+        self._has_reported_unprotected = True
+        self._report(not_attached_message(self._worker, cause))
+        self._mark_resolved()
 
-    def _settle(self) -> None:
-        if not self._is_settled:
-            self._is_settled = True
-            self._report(Settled())
+    def _mark_resolved(self) -> None:
+        if not self._is_resolved:
+            self._is_resolved = True
+            self._report(AttachResolved())
 
 
-def not_attached(worker: WorkerProcess, cause: str) -> ProtectionLost:
+def not_attached_message(worker: WorkerProcess, cause: str) -> ProtectionLost:
     """Return the report that the training of this worker is not protected."""
-    reason = f"no training process of rank {worker.place.rank} is protected: {cause}"
+    reason = f"no training process of rank {worker.identity.rank} is protected: {cause}"
     return ProtectionLost(reason[:2000], adapter="agent")

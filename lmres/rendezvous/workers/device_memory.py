@@ -16,33 +16,33 @@ from collections.abc import Callable, Mapping
 from concurrent import futures
 
 from lmres.rendezvous.workers.proctree import read_process
-from lmres.scout.health.probes.gpus import GpuMemory, Gpus
+from lmres.scout.health.probes.gpus import GpuMemory, NvmlReader
 from lmres.scout.health.probes.readers import CannotRead
-from lmres.scout.health.rules import size
+from lmres.scout.health.rules import format_bytes
 
 log = logging.getLogger("lmres")
 
-SLACK_BYTES = 256 << 20
+TOLERANCE_BYTES = 256 << 20
 """The driver's own use varies by less than this."""
-ANSWER_S = 5.0
-_QUIET_S = 1.0
+NVML_TIMEOUT_S = 5.0
+_LOG_AFTER_S = 1.0
 _POLL_S = 0.05
 
 MemoryByGpu = Mapping[int, GpuMemory]
 
 
-def held_bytes(idle: MemoryByGpu, now: MemoryByGpu, is_running: Callable[[int], bool]) -> dict[int, int]:
+def unreleased_bytes(idle: MemoryByGpu, current: MemoryByGpu, is_running: Callable[[int], bool]) -> dict[int, int]:
     """Return the memory that ended workers still hold, by GPU. ``idle``: a reading from before they started."""
     unreleased = {}
-    for index in sorted(idle.keys() & now.keys()):
+    for index in sorted(idle.keys() & current.keys()):
         before = idle[index]
-        after = now[index]
+        after = current[index]
         used_by_others = sum(nbytes for pid, nbytes in after.by_pid.items() if pid in before.by_pid or is_running(pid))
         unaccounted_before = before.used - sum(before.by_pid.values())
         unaccounted_after = after.used - used_by_others
 
         increase = unaccounted_after - unaccounted_before
-        if increase > SLACK_BYTES:
+        if increase > TOLERANCE_BYTES:
             unreleased[index] = increase
     return unreleased
 
@@ -50,51 +50,55 @@ def held_bytes(idle: MemoryByGpu, now: MemoryByGpu, is_running: Callable[[int], 
 class DeviceMemory:
     """Reads the memory of the GPUs. Create it before the first worker. One thread at a time may ``await_free``."""
 
-    def __init__(self, open_gpus: Callable[[], Gpus] = Gpus) -> None:
+    def __init__(self, open_gpus: Callable[[], NvmlReader] = NvmlReader) -> None:
         self._open_gpus = open_gpus
         self._requests: queue.SimpleQueue[futures.Future[MemoryByGpu] | None] = queue.SimpleQueue()
-        self._idle = self._ask()
-        self._last = self._idle
+        self._idle_reading = self._request_reading()
+        self._last_reading = self._idle_reading
         threading.Thread(target=self._serve, name="lmres-gpu-memory", daemon=True).start()
 
     def close(self) -> None:
         self._requests.put(None)
 
-    def await_free(self, timeout_s: float, is_wanted: Callable[[], bool] = lambda: True) -> dict[int, int]:
-        """Wait for at most ``timeout_s`` and ``ANSWER_S``. Return the bytes that are still held, by GPU."""
-        if not self._last.done() or not self._idle.result():  # NVML is stuck, or absent
+    def await_free(self, timeout_s: float, should_wait: Callable[[], bool] = lambda: True) -> dict[int, int]:
+        """Wait for at most ``timeout_s`` and ``NVML_TIMEOUT_S``. Return the bytes that are still held, by GPU."""
+        if not self._last_reading.done() or not self._idle_reading.result():  # NVML is stuck, or absent
             return {}
 
         start_s = time.monotonic()
         is_logged = False
-        while is_wanted():
-            self._last = self._ask()
-            if not futures.wait([self._last], ANSWER_S).done:
+        while should_wait():
+            self._last_reading = self._request_reading()
+            if not futures.wait([self._last_reading], NVML_TIMEOUT_S).done:
                 log.warning(
-                    "NVML did not respond within %g s; continuing without waiting for free GPU memory", ANSWER_S
+                    "NVML did not respond within %g s; continuing without waiting for free GPU memory", NVML_TIMEOUT_S
                 )
                 break
 
-            unreleased = held_bytes(self._idle.result(), self._last.result(), _is_running)
+            unreleased = unreleased_bytes(self._idle_reading.result(), self._last_reading.result(), _is_running)
             waited_s = time.monotonic() - start_s
             if not unreleased or waited_s >= timeout_s:
                 if unreleased:
                     log.warning(
                         "%s after %.0f s; starting the new workers anyway, which may run out of memory",
-                        _words(unreleased),
+                        _describe_unreleased(unreleased),
                         waited_s,
                     )
-                if self._last.result():
-                    self._idle = self._last
+                if self._last_reading.result():
+                    self._idle_reading = self._last_reading
                 return unreleased
 
-            if waited_s >= _QUIET_S and not is_logged:
-                log.info("%s; waiting for up to %.0f s for the driver to free it", _words(unreleased), timeout_s)
+            if waited_s >= _LOG_AFTER_S and not is_logged:
+                log.info(
+                    "%s; waiting for up to %.0f s for the driver to free it",
+                    _describe_unreleased(unreleased),
+                    timeout_s,
+                )
                 is_logged = True
             time.sleep(_POLL_S)
         return {}
 
-    def _ask(self) -> futures.Future[MemoryByGpu]:
+    def _request_reading(self) -> futures.Future[MemoryByGpu]:
         reading: futures.Future[MemoryByGpu] = futures.Future()
         self._requests.put(reading)
         return reading
@@ -122,6 +126,6 @@ def _is_running(pid: int) -> bool:
     return process is not None and process.alive
 
 
-def _words(held: Mapping[int, int]) -> str:
-    amounts = ", ".join(f"{size(nbytes)} on GPU {index}" for index, nbytes in held.items())
+def _describe_unreleased(unreleased: Mapping[int, int]) -> str:
+    amounts = ", ".join(f"{format_bytes(nbytes)} on GPU {index}" for index, nbytes in unreleased.items())
     return f"the terminated workers still hold {amounts}"

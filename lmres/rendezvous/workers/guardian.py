@@ -14,18 +14,18 @@ import threading
 import time
 from pathlib import Path
 
-from lmres.link.environment import FDS_VARIABLE, TOKEN_VARIABLE
+from lmres.link.environment import TOKEN_VARIABLE, WORKER_FDS_VARIABLE
 from lmres.rendezvous.workers.proctree import read_process
 from lmres.system.daemon import signals_blocked
-from lmres.system.oom_score import VITAL, set_score
+from lmres.system.oom_score import CRITICAL_SCORE, set_oom_score
 
 log = logging.getLogger("lmres")
 
-RESTARTS = 3
+MAX_RESTARTS = 3
 
 _PROGRAM = Path(__file__).with_name("guardian_main.py")
 # The first two would mark the guardian as a worker. A preloaded library would only increase its memory.
-_NOT_INHERITED = (TOKEN_VARIABLE, FDS_VARIABLE, "LD_PRELOAD")
+_NOT_INHERITED = (TOKEN_VARIABLE, WORKER_FDS_VARIABLE, "LD_PRELOAD")
 
 
 class Guardian:
@@ -38,8 +38,8 @@ class Guardian:
         self._lock = threading.RLock()
         self._workers: dict[int, int] = {}  # pid: start time
         self._running: tuple[subprocess.Popen[bytes], socket.socket] | None = None  # with the channel to it
-        self._restarts_left = RESTARTS
-        self._pulsed_at = time.monotonic()
+        self._restarts_left = MAX_RESTARTS
+        self._last_heartbeat_s = time.monotonic()
 
     @property
     def pid(self) -> int | None:
@@ -73,10 +73,10 @@ class Guardian:
             )
             return
 
-        set_score(process.pid, VITAL)
+        set_oom_score(process.pid, CRITICAL_SCORE)
         self._running = process, agent_end
 
-    def pulse(self) -> float | None:
+    def heartbeat(self) -> float | None:
         """Report that this agent is alive. Never blocks, even if the guardian does not read.
 
         Return how many seconds this agent was silent if the guardian has killed its workers for that, else None.
@@ -88,9 +88,9 @@ class Guardian:
                 _, channel = self._running
                 with contextlib.suppress(OSError):  # there is no message
                     while message := channel.recv(64):
-                        silent_s = max(float(message), now_s - self._pulsed_at)
+                        silent_s = max(float(message), now_s - self._last_heartbeat_s)
 
-            self._pulsed_at = now_s
+            self._last_heartbeat_s = now_s
             self._send("pulse")
             return silent_s
 

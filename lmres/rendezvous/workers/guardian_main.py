@@ -28,64 +28,64 @@ if __name__ == "__main__":
 from lmres.rendezvous.workers import proctree
 from lmres.system import linux
 
-KILL_S = 10.0
+KILL_TIMEOUT_S = 10.0
 _MESSAGE_BYTES = 65536
-_TURNS_IN_TIMEOUT = 20
-_LONGEST_TURN_S = 0.5
-_GAP_TURNS = 4
+_TICKS_PER_TIMEOUT = 20
+_MAX_TICK_S = 0.5
+_MAX_GAP_TICKS = 4
 
 
 class GuardianProcess:
     """The state and the rules of the guardian."""
 
-    def __init__(self, channel: int, agent: int, token: str, timeout_s: float) -> None:
-        process = proctree.read_process(agent)
+    def __init__(self, channel: int, agent_pid: int, token: str, timeout_s: float) -> None:
+        process = proctree.read_process(agent_pid)
         self.channel = channel
-        self.agent = agent
+        self.agent_pid = agent_pid
         self.token = token
         self.timeout_s = timeout_s
-        self.since = process.started if process is not None else 0
+        self.agent_started = process.started if process is not None else 0
         self.workers: dict[int, int] = {}
-        self.turn_s = min(_LONGEST_TURN_S, timeout_s / _TURNS_IN_TIMEOUT)
-        self.pulse_at = 0.0  # 0: no message yet, so silence does not count
-        self.turn_at = time.monotonic()
+        self.tick_s = min(_MAX_TICK_S, timeout_s / _TICKS_PER_TIMEOUT)
+        self.last_heartbeat_s = 0.0  # 0: no message yet, so silence does not count
+        self.last_tick_s = time.monotonic()
         self.fenced = False
 
-    def listen(self) -> bool:
+    def read_messages(self) -> bool:
         """Read all messages of the agent. Return False if it is gone."""
         try:
             while message := os.read(self.channel, _MESSAGE_BYTES):
                 verb, *workers = message.split()
                 pairs = (worker.split(b":") for worker in workers)
                 self.workers = {int(pid): int(started) for pid, started in pairs}
-                if verb == b"pulse" or not self.pulse_at:
-                    self.pulse_at = time.monotonic()
+                if verb == b"pulse" or not self.last_heartbeat_s:
+                    self.last_heartbeat_s = time.monotonic()
                     self.fenced = False
         except OSError as error:
             return isinstance(error, BlockingIOError)
         return False
 
-    def check_silence(self) -> None:
+    def check_heartbeat(self) -> None:
         """Kill the workers if the agent has been silent for too long."""
         now_s = time.monotonic()
-        was_suspended = now_s - self.turn_at > _GAP_TURNS * self.turn_s
-        if was_suspended and self.pulse_at:
-            self.pulse_at = now_s
-        self.turn_at = now_s
+        was_suspended = now_s - self.last_tick_s > _MAX_GAP_TICKS * self.tick_s
+        if was_suspended and self.last_heartbeat_s:
+            self.last_heartbeat_s = now_s
+        self.last_tick_s = now_s
 
-        silent_s = now_s - self.pulse_at
-        if self.pulse_at and not self.fenced and silent_s > self.timeout_s:
+        silent_s = now_s - self.last_heartbeat_s
+        if self.last_heartbeat_s and not self.fenced and silent_s > self.timeout_s:
             self.fenced = True
-            self.kill()
+            self.kill_workers()
             try:  # noqa: SIM105 (importing contextlib would cost more than this whole file)
                 os.write(self.channel, b"%.3f" % silent_s)
             except OSError:
                 pass  # the agent is gone or does not read; the next turn notices it
-            self.turn_at = time.monotonic()
+            self.last_tick_s = time.monotonic()
 
-    def kill(self) -> None:
-        tree = proctree.Family(self.workers, {self.token}, self.since, agent=self.agent)
-        tree.kill(time.monotonic() + KILL_S)
+    def kill_workers(self) -> None:
+        tree = proctree.ProcessTree(self.workers, {self.token}, self.agent_started, agent_pid=self.agent_pid)
+        tree.kill(time.monotonic() + KILL_TIMEOUT_S)
 
 
 def main() -> None:
@@ -107,12 +107,12 @@ def main() -> None:
     guardian = GuardianProcess(channel, agent_pid, token, timeout_s)
     events: dict[int, int] = {}
     while True:
-        ticks = _GAP_TURNS - 1 if events else 1  # as a rule the next pulse comes within that time
-        events = dict(poller.poll(int(ticks * guardian.turn_s * 1000)))
-        if not guardian.listen() or pidfd in events:
-            guardian.kill()
+        ticks = _MAX_GAP_TICKS - 1 if events else 1  # as a rule the next pulse comes within that time
+        events = dict(poller.poll(int(ticks * guardian.tick_s * 1000)))
+        if not guardian.read_messages() or pidfd in events:
+            guardian.kill_workers()
             return
-        guardian.check_silence()
+        guardian.check_heartbeat()
 
 
 if __name__ == "__main__":

@@ -25,19 +25,19 @@ from pathlib import Path
 from lmres.errors import ConfigError
 from lmres.link.environment import REPLICA_VARIABLE, TOKEN_VARIABLE
 from lmres.link.messages import LinkMessage, LinkReader
-from lmres.rendezvous.workers.admission import Admission, ExitWatch
-from lmres.rendezvous.workers.process import ExitFilter, Stream, WorkerPlace, WorkerProcess, start_cold
-from lmres.rendezvous.workers.task_variables import as_task
+from lmres.rendezvous.workers.admission import AttachServer, ExitWatch
+from lmres.rendezvous.workers.process import ExitFilter, Stream, WorkerIdentity, WorkerProcess, start_cold
+from lmres.rendezvous.workers.task_variables import with_task_variables
 from lmres.rendezvous.workers.warm_start import ForkServer
-from lmres.system.torch_names import unsupported
+from lmres.system.torch_support import unsupported_torch_message
 
 log = logging.getLogger(__name__)
 
 _READ_BYTES = 256 * 1024
-_JOIN_S = 5.0
-_EXPECTED = ("self", "args", "env")
+_JOIN_TIMEOUT_S = 5.0
+_EXPECTED_PARAMETERS = ("self", "args", "env")
 _lock = threading.Lock()
-_current: WorkerMonitor | None = None
+_installed_monitor: WorkerMonitor | None = None
 
 
 @dataclass(eq=False, kw_only=True)
@@ -50,12 +50,12 @@ class WorkerMonitor:
     """Gets each worker that has ended, once, with its status as in ``Popen.returncode`` and the time in ms."""
     on_report: Callable[[WorkerProcess, LinkMessage], None]
     on_error: Callable[[BaseException], None]
-    may_show: ExitFilter
+    is_exit_visible: ExitFilter
     on_start: Callable[[WorkerProcess], None] = lambda worker: None
     """Gets a worker right after its start, in the thread that has started it."""
     prepare_env: Callable[[dict[str, str]], dict[str, str]] = dict
     """Gets torch's environment with that of the generation, and returns the worker's."""
-    forks: ForkServer | None = None
+    fork_server: ForkServer | None = None
     """Is asked to fork a worker before a new process is started. The caller closes it."""
 
     def __post_init__(self) -> None:
@@ -64,7 +64,7 @@ class WorkerMonitor:
         self._extra_env: dict[str, str] = {}
         self._workers: list[WorkerProcess] = []
         self._watched: dict[WorkerProcess, tuple[LinkReader, ExitWatch]] = {}
-        self._admissions: dict[WorkerProcess, Admission] = {}
+        self._attach_servers: dict[WorkerProcess, AttachServer] = {}
         self._exited: set[WorkerProcess] = set()
         self._closing = False
         self._loop = asyncio.new_event_loop()
@@ -83,10 +83,10 @@ class WorkerMonitor:
 
         if self._thread.is_alive() and self._thread is not threading.current_thread():
             self._loop.call_soon_threadsafe(self._loop.stop)
-            self._thread.join(_JOIN_S)
+            self._thread.join(_JOIN_TIMEOUT_S)
 
         if not self._thread.is_alive():
-            for admission in self._admissions.values():
+            for admission in self._attach_servers.values():
                 admission.close()
             for _, exit_watch in self._watched.values():
                 exit_watch.close()
@@ -103,12 +103,12 @@ class WorkerMonitor:
             reaped = [worker for worker in self._workers if worker.returncode is not None]
             self._workers = [worker for worker in self._workers if worker.returncode is None]
         for worker in reaped:
-            self._call(self._forget, worker)
+            self._schedule(self._forget, worker)
 
     def workers(self, generation: int | None = None) -> tuple[WorkerProcess, ...]:
         """Return the known workers of one generation, or of all, in the order of their start."""
         with self._lock:
-            return tuple(worker for worker in self._workers if generation in (None, worker.place.generation))
+            return tuple(worker for worker in self._workers if generation in (None, worker.identity.generation))
 
     def launch(
         self,
@@ -123,27 +123,29 @@ class WorkerMonitor:
         with self._lock:
             generation = self._generation
             worker_env = {**env, **self._extra_env}
-        worker_env = self.prepare_env(as_task(worker_env))
-        place = WorkerPlace(generation=generation, rank=int(env.get("RANK", -1)), local_rank=local_rank)
+        worker_env = self.prepare_env(with_task_variables(worker_env))
+        place = WorkerIdentity(generation=generation, rank=int(env.get("RANK", -1)), local_rank=local_rank)
 
         started = None
-        if self.forks is not None:
-            started = self.forks.fork(args, worker_env, place, stdout, stderr)
+        if self.fork_server is not None:
+            started = self.fork_server.fork(args, worker_env, place, stdout, stderr)
         if started is None:
             started = start_cold(args, {**worker_env, TOKEN_VARIABLE: self.token}, stdout, stderr)
         child, pipe = started
 
         logs = tuple(Path(file.name) for file in (stderr, stdout) if file is not None and not isinstance(file, int))
-        worker = WorkerProcess(child, pipe, args=args, place=place, token=self.token, may_show=self.may_show, logs=logs)
+        worker = WorkerProcess(
+            child, pipe, args=args, identity=place, token=self.token, is_exit_visible=self.is_exit_visible, logs=logs
+        )
         with self._lock:
             self._workers.append(worker)
         self.on_start(worker)
-        self._call(self._watch, worker)
+        self._schedule(self._watch, worker)
         return worker
 
     # -- the thread ---------------------------------------------------------------------------------------------------
 
-    def _call(self, action: Callable[[WorkerProcess], None], worker: WorkerProcess) -> None:
+    def _schedule(self, action: Callable[[WorkerProcess], None], worker: WorkerProcess) -> None:
         """Let the thread do this."""
         with contextlib.suppress(RuntimeError):  # the monitor is closed
             self._loop.call_soon_threadsafe(action, worker)
@@ -160,27 +162,27 @@ class WorkerMonitor:
         self.on_error(error)
 
     def _watch(self, worker: WorkerProcess) -> None:
-        exit_watch = ExitWatch(self._loop, worker.pid, lambda: self._ended(worker))
+        exit_watch = ExitWatch(self._loop, worker.pid, lambda: self._check_exit(worker))
         self._watched[worker] = (LinkReader(), exit_watch)
         self._loop.add_reader(worker.pipe.channel, self._read_reports, worker)
 
-        if worker.pipe.entrance is not None:
-            self._admissions[worker] = Admission(
+        if worker.pipe.attach_listener is not None:
+            self._attach_servers[worker] = AttachServer(
                 worker,
-                worker.pipe.entrance,
+                worker.pipe.attach_listener,
                 self._loop,
                 is_replica=REPLICA_VARIABLE in self._extra_env,
                 read_reports=lambda: self._read_reports(worker),
                 report=lambda message: self.on_report(worker, message),
-                on_failure=lambda: self._report_exit(worker, worker.failure, time.monotonic_ns() // 1_000_000),
+                on_failure=lambda: self._report_exit(worker, worker.failure_status, time.monotonic_ns() // 1_000_000),
             )
 
     def _forget(self, worker: WorkerProcess) -> None:
         if worker in self._watched:  # its exit was not noticed yet
-            self._ended(worker)
+            self._check_exit(worker)
         worker.close()
 
-    def _ended(self, worker: WorkerProcess) -> None:
+    def _check_exit(self, worker: WorkerProcess) -> None:
         now_ms = time.monotonic_ns() // 1_000_000
         status = worker.exit_status()
         if status is None:
@@ -191,7 +193,7 @@ class WorkerMonitor:
         _, exit_watch = self._watched.pop(worker)
         exit_watch.close()
 
-        admission = self._admissions.pop(worker, None)
+        admission = self._attach_servers.pop(worker, None)
         if admission is not None:
             admission.close()
             failed = worker.failed_process()
@@ -219,18 +221,18 @@ class WorkerMonitor:
                 self._loop.remove_reader(worker.pipe.channel)
                 return
 
-            invalid_before = reader.junk
+            invalid_before = reader.invalid_lines
             messages = reader.feed(data)
-            if invalid_before == 0 and reader.junk:
+            if invalid_before == 0 and reader.invalid_lines:
                 log.warning(
                     "rank %s (pid %s) sent its agent a line that is not a valid message; ignoring all such lines",
-                    worker.place.rank,
+                    worker.identity.rank,
                     worker.pid,
                 )
 
             for message in messages:
-                if worker in self._admissions:
-                    self._admissions[worker].heard(message)
+                if worker in self._attach_servers:
+                    self._attach_servers[worker].on_message(message)
                 self.on_report(worker, message)
 
 
@@ -243,23 +245,23 @@ def install(monitor: WorkerMonitor) -> None:
     Raises ``ConfigError`` if this version of torch starts workers in an unknown way, and ``RuntimeError`` if another
     monitor is still installed in this process.
     """
-    global _current
+    global _installed_monitor
     with _lock:
-        if _current not in (None, monitor):
+        if _installed_monitor not in (None, monitor):
             raise RuntimeError("another agent in this process already starts the workers: uninstall its monitor first")
-        _replace()
-        _current = monitor
+        _patch_subprocess_handler()
+        _installed_monitor = monitor
 
 
 def uninstall(monitor: WorkerMonitor) -> None:
     """Let torch start its workers itself again, if ``monitor`` is the installed one."""
-    global _current
+    global _installed_monitor
     with _lock:
-        if _current is monitor:
-            _current = None
+        if _installed_monitor is monitor:
+            _installed_monitor = None
 
 
-def _replace() -> None:
+def _patch_subprocess_handler() -> None:
     from torch.distributed.elastic.multiprocessing.subprocess_handler import subprocess_handler
 
     handler_class = getattr(subprocess_handler, "SubprocessHandler", None)
@@ -270,11 +272,15 @@ def _replace() -> None:
     parameters = None
     if callable(original):
         parameters = tuple(inspect.signature(original).parameters)
-    if handler_class is None or original is None or parameters != _EXPECTED:
-        raise ConfigError(unsupported(f"has SubprocessHandler._popen with parameters {parameters}, not {_EXPECTED}"))
+    if handler_class is None or original is None or parameters != _EXPECTED_PARAMETERS:
+        raise ConfigError(
+            unsupported_torch_message(
+                f"has SubprocessHandler._popen with parameters {parameters}, not {_EXPECTED_PARAMETERS}"
+            )
+        )
 
     def _popen(self: subprocess_handler.SubprocessHandler, args: tuple[str, ...], env: dict[str, str]) -> object:
-        monitor = _current
+        monitor = _installed_monitor
         if monitor is None:
             return original(self, args, env)
         # torch sets these attributes before the call. An AttributeError here means that torch has changed.

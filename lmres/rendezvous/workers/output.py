@@ -1,4 +1,4 @@
-"""Read what a worker printed last: from torchrun's files, if it writes any, and from ``bootstrap.last_words``."""
+"""Read what a worker printed last: from torchrun's files, if it writes any, and from ``bootstrap.exit_capture``."""
 
 import os
 import re
@@ -6,13 +6,13 @@ import weakref
 from collections.abc import Sequence
 from pathlib import Path
 
-from lmres.link.files import ABORT_BUFFER, ABORT_BUFFER_BYTES
-from lmres.rendezvous.protocol.plan import plain_text
+from lmres.link.files import ABORT_BUFFER_BYTES, ABORT_BUFFER_NAME
+from lmres.rendezvous.protocol.plan import sanitize_text
 
 MAX_LINES = 20
 MAX_CHARS = 500
 TRACEBACK = "Traceback (most recent call last)"
-_COLOURS = re.compile(r"\x1b\[[0-9;]*m")
+_ANSI_COLORS = re.compile(r"\x1b\[[0-9;]*m")
 
 
 def last_lines(logs: Sequence[Path]) -> tuple[str, ...]:
@@ -39,12 +39,12 @@ def last_progress(logs: Sequence[Path], *, has_traceback: bool) -> tuple[str, ..
     return tuple(recent_lines)
 
 
-class LastWords:
+class AbortMessageReader:
     """The buffer that a running process has reported. It stays readable after its end. Raises OSError."""
 
     def __init__(self, pid: int, fd: int) -> None:
         path = Path(f"/proc/{pid}/fd/{fd}")
-        if not str(path.readlink()).startswith(f"/memfd:{ABORT_BUFFER}"):
+        if not str(path.readlink()).startswith(f"/memfd:{ABORT_BUFFER_NAME}"):
             raise OSError(f"file descriptor {fd} of process {pid} is not the buffer for its abort message")
         self._fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         weakref.finalize(self, os.close, self._fd)
@@ -54,21 +54,21 @@ class LastWords:
         return text.decode(errors="replace")
 
 
-def last_text(logs: Sequence[Path]) -> str:
+def log_tail(logs: Sequence[Path]) -> str:
     """Return the end of the first log. It is long enough for a C++ exception with its stack."""
     if not logs:
         return ""
     return "\n".join(_tail(logs[0], ABORT_BUFFER_BYTES))
 
 
-def _tail(path: Path, count: int = MAX_LINES * MAX_CHARS) -> list[str]:
+def _tail(path: Path, max_bytes: int = MAX_LINES * MAX_CHARS) -> list[str]:
     """Return the lines in the last ``count`` bytes of a file, without empty ones."""
     try:
         with open(path, "rb") as file:
-            file.seek(max(0, os.fstat(file.fileno()).st_size - count))
-            text = file.read(count).decode(errors="replace")
+            file.seek(max(0, os.fstat(file.fileno()).st_size - max_bytes))
+            text = file.read(max_bytes).decode(errors="replace")
     except OSError as error:
         text = f"{path} cannot be read: {error}"
 
-    lines = (plain_text(_COLOURS.sub("", line)).rstrip() for line in text.splitlines())
+    lines = (sanitize_text(_ANSI_COLORS.sub("", line)).rstrip() for line in text.splitlines())
     return [line[-MAX_CHARS:] for line in lines if line]

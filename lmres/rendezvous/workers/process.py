@@ -31,12 +31,12 @@ from typing import IO
 
 from lmres.errors import ExitCode
 from lmres.link import messages
-from lmres.link.environment import FDS_VARIABLE, has_bootstrap
+from lmres.link.environment import WORKER_FDS_VARIABLE, has_bootstrap
 from lmres.link.messages import Release
-from lmres.rendezvous.workers.output import LastWords
-from lmres.rendezvous.workers.proctree import read_process, wait_gone
+from lmres.rendezvous.workers.output import AbortMessageReader
+from lmres.rendezvous.workers.proctree import read_process, wait_for_exits
 from lmres.rendezvous.workers.progress import ProgressPage
-from lmres.rendezvous.workers.wrapped import AttachedProcess, Entrance
+from lmres.rendezvous.workers.wrapped import AttachedProcess, AttachListener
 from lmres.system import linux
 
 STATUS_LOST = 255
@@ -49,13 +49,13 @@ ExitFilter = Callable[["WorkerProcess", int], bool]
 """Returns whether torch may see this exit status of the worker now. The thread that polls calls it."""
 
 MAX_SAVES = 8
-FACT_CHARS = 200
+MAX_FACT_CHARS = 200
 MAX_FACTS = 16
 """Facts are part of each heartbeat, so they are few and short."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class WorkerPlace:
+class WorkerIdentity:
     """The place of a worker in the job. ``rank`` is -1 if torch's environment does not contain it."""
 
     generation: int
@@ -67,29 +67,29 @@ class WorkerPipe:
     """The connections to one worker: the agent's end of the channel, the progress page, the two descriptors for the
     worker, and the socket at which a process below it may ask for them."""
 
-    def __init__(self, *, has_entrance: bool = False) -> None:
+    def __init__(self, *, accepts_attach: bool = False) -> None:
         with contextlib.ExitStack() as cleanup:
             self.progress = cleanup.enter_context(contextlib.closing(ProgressPage()))
-            self.channel, self._theirs = map(cleanup.enter_context, socket.socketpair())
-            self.entrance = Entrance() if has_entrance else None
+            self.channel, self._worker_end = map(cleanup.enter_context, socket.socketpair())
+            self.attach_listener = AttachListener() if accepts_attach else None
             cleanup.pop_all()
         self.channel.setblocking(False)
 
     @property
     def worker_fds(self) -> tuple[int, int]:
         """The descriptors of the report channel and the progress page, in the order of ``LMRES_WORKER_FDS``."""
-        return self._theirs.fileno(), self.progress.fd
+        return self._worker_end.fileno(), self.progress.fd
 
-    def handed_over(self) -> None:
+    def close_worker_end(self) -> None:
         """Close this process's copy of the worker's end. Call it when the worker has its own."""
-        self._theirs.close()
+        self._worker_end.close()
 
     def close(self) -> None:
-        self._theirs.close()
+        self._worker_end.close()
         self.channel.close()
         self.progress.close()
-        if self.entrance is not None:
-            self.entrance.socket.close()
+        if self.attach_listener is not None:
+            self.attach_listener.socket.close()
 
 
 @dataclass(eq=False, slots=True)
@@ -112,19 +112,19 @@ Child = subprocess.Popen[bytes] | ForkedChild
 
 
 @dataclass(slots=True)
-class Reported:
+class ReportedState:
     """What one process of a worker has reported about itself. The thread of the monitor writes it."""
 
     attached: bool = False
     """The bootstrap runs in it."""
     stepped: bool = False
     """It has completed a new step."""
-    seeks: bool = False
+    is_seeking: bool = False
     """It restores a state, and its set-up has ended."""
     restore_bytes: int = 0
-    unwatched: str | None = None
+    unwatched_reason: str | None = None
     """Why its progress can not be recorded, empty if it can. None until the program has imported torch."""
-    stacks: tuple[int, int] | None = None
+    stack_dump_target: tuple[int, int] | None = None
     """The signal that makes it write its stacks, and the descriptor that it writes them to."""
     unprotected: bool = False
     """It takes no snapshots."""
@@ -132,9 +132,9 @@ class Reported:
     """Checksums of the files that it keeps open for writing. None before its first step."""
     usual_places: frozenset[int] = frozenset()
     """Checksums of the places that each of its steps passes. Empty before its third step."""
-    saves: deque[str] = field(default_factory=lambda: deque(maxlen=MAX_SAVES))
+    saved_paths: deque[str] = field(default_factory=lambda: deque(maxlen=MAX_SAVES))
     """The paths of the program's last own checkpoints."""
-    loads: str = ""
+    loading_path: str = ""
     """The last such path that its set-up has begun to load."""
     facts: dict[str, str] = field(default_factory=dict)
     """For ``lmres status``. It is replaced and never changed, because another thread reads it."""
@@ -143,44 +143,44 @@ class Reported:
     loop_end: messages.LoopEnded | None = None
     failed: bool = False
     """Its fault is known, so its exit is no second one."""
-    holding: bool = False
+    awaits_release: bool = False
     """It has printed its traceback and waits for its end."""
-    is_left_out: bool = False
+    is_replica_removed: bool = False
     """A rank of its node has taken their replica out of the training, so it will end by itself."""
     has_exited: bool = False
     """Its exit was noticed, so all of its messages are read."""
 
-    def note(self, message: messages.LinkMessage) -> None:
+    def record(self, message: messages.LinkMessage) -> None:
         match message:
             case messages.Attached():
                 self.attached = True
             case messages.FirstStep():
                 self.stepped = True
-                self.loads = ""
-            case messages.Seeks():
-                self.seeks = True
-                self.loads = ""
+                self.loading_path = ""
+            case messages.SeekStarted():
+                self.is_seeking = True
+                self.loading_path = ""
             case messages.StateLoaded():
                 self.restore_bytes = message.bytes
             case messages.WatchStatus():
                 if message.armed:
-                    self.unwatched = ""
+                    self.unwatched_reason = ""
                 else:
-                    self.unwatched = message.reason[:500] or "unknown"
+                    self.unwatched_reason = message.reason[:500] or "unknown"
                 if message.signal and message.stacks_fd >= 0:
-                    self.stacks = message.signal, message.stacks_fd
+                    self.stack_dump_target = message.signal, message.stacks_fd
             case messages.ProtectionLost(is_final=True):
                 self.unprotected = True
-            case messages.KeptOpen():
+            case messages.FilesKeptOpen():
                 self.kept_open = message.checksums
-            case messages.UsualPlaces():
+            case messages.StepCallSites():
                 self.usual_places = message.checksums
-            case messages.ProgramSaves():
-                self.saves.append(message.path)
-            case messages.ProgramLoads():
-                self.loads = message.path
-            case messages.WorkerFact():
-                facts = self.facts | {message.name[:FACT_CHARS]: message.value[:FACT_CHARS]}
+            case messages.UserSaveStarted():
+                self.saved_paths.append(message.path)
+            case messages.UserLoadStarted():
+                self.loading_path = message.path
+            case messages.WorkerStatusEntry():
+                facts = self.facts | {message.name[:MAX_FACT_CHARS]: message.value[:MAX_FACT_CHARS]}
                 non_empty = [(name, value) for name, value in facts.items() if value]
                 self.facts = dict(non_empty[:MAX_FACTS])
             case messages.GotSignal():
@@ -191,19 +191,19 @@ class Reported:
                 self.loop_end = message
             case messages.Crashed(is_early=False):
                 self.failed = True
-            case messages.Holding():
-                self.holding = True
+            case messages.AwaitingRelease():
+                self.awaits_release = True
 
-    def note_fault(self) -> None:
+    def record_fault(self) -> None:
         """Note that a fault of this process is reported, so that its exit is no second one."""
         self.failed = True
 
-    def note_left_out(self) -> None:
-        self.is_left_out = True
+    def record_replica_removed(self) -> None:
+        self.is_replica_removed = True
 
-    def note_exit(self, status: int) -> None:
+    def record_exit(self, status: int) -> None:
         self.has_exited = True
-        if self.is_left_out and status == ExitCode.INFRASTRUCTURE_LOST:
+        if self.is_replica_removed and status == ExitCode.INFRASTRUCTURE_LOST:
             self.failed = True
 
 
@@ -217,14 +217,14 @@ class WorkerProcess:
         pipe: WorkerPipe,
         *,
         args: Sequence[str],
-        place: WorkerPlace,
+        identity: WorkerIdentity,
         token: str,
-        may_show: ExitFilter,
+        is_exit_visible: ExitFilter,
         logs: tuple[Path, ...],
     ) -> None:
         """``logs``: the files to which torchrun writes its standard error and its output, if any."""
         self.args = args
-        self.place = place
+        self.identity = identity
         self.token = token
         self.logs = logs
         self.pid = child.pid
@@ -234,17 +234,17 @@ class WorkerProcess:
         """The attached process, if that is not this one."""
         self.failed_early: AttachedProcess | None = None
         """The last attached process, if it failed before it trained and no other has come since."""
-        self.failure: int | None = None
+        self.failure_status: int | None = None
         """The exit status of the attached process, once it is known to be the worker's."""
-        self._own_reported = Reported()
-        self.reported = self._own_reported
-        self.last_words: LastWords | None = None
+        self._child_reported = ReportedState()
+        self.reported = self._child_reported
+        self.abort_message: AbortMessageReader | None = None
         self.is_overdue = False
         """Whether it has made no progress for longer than its timeout."""
         self._child = child
-        self._may_show = may_show
-        self._status: int | None = None
-        self._result: int | None = None
+        self._is_exit_visible = is_exit_visible
+        self._child_status: int | None = None
+        self._exit_status: int | None = None
         process = read_process(self.pid)
         self.started_ticks = process.started if process is not None else 0
 
@@ -252,7 +252,7 @@ class WorkerProcess:
     def training_pid(self) -> int:
         """The pid of the attached process, or without one that of the worker itself."""
         attached = self.attached
-        if attached is None and self.failure:
+        if attached is None and self.failure_status:
             attached = self.failed_early
         return attached.pid if attached is not None else self.pid
 
@@ -261,24 +261,24 @@ class WorkerProcess:
         """Whether the program has left its training loop, and has made no step since."""
         return self.reported.loop_end is not None and self.reported.loop_end.step == self.progress.step
 
-    def note_overdue(self, is_overdue: bool) -> None:
+    def set_overdue(self, is_overdue: bool) -> None:
         self.is_overdue = is_overdue
 
-    def note_early_failure(self, failed: AttachedProcess | None) -> None:
+    def set_early_failure(self, failed: AttachedProcess | None) -> None:
         self.failed_early = failed
 
-    def open_last_words(self, fd: int) -> None:
+    def open_abort_message(self, fd: int) -> None:
         """Keep the buffer that the training process has reported. Raises OSError."""
-        self.last_words = LastWords(self.training_pid, fd)
+        self.abort_message = AbortMessageReader(self.training_pid, fd)
 
-    def hand_to(self, attached: AttachedProcess | None) -> None:
+    def set_attached(self, attached: AttachedProcess | None) -> None:
         """Give the progress page to this process, and forget the last one's reports. None: to the worker itself."""
         previous = self.attached
-        self.reported = Reported()
+        self.reported = ReportedState()
 
         if attached is not None:
             writer_pid = attached.pid
-        elif self._own_reported.attached:
+        elif self._child_reported.attached:
             writer_pid = self.pid
         else:
             writer_pid = 0  # any process
@@ -286,7 +286,7 @@ class WorkerProcess:
 
         self.attached = attached
         if attached is None:
-            self.reported = self._own_reported
+            self.reported = self._child_reported
         if previous is not None:
             previous.close()
 
@@ -295,18 +295,18 @@ class WorkerProcess:
         attached = self.attached
         if attached is None:
             return self.failed_early
-        is_helper = attached.is_in_doubt and not attached.has_trained
-        if attached.has_ended and attached.exit_code != 0 and not is_helper:
+        is_helper = attached.may_be_helper and not attached.has_trained
+        if attached.has_exited and attached.exit_code != 0 and not is_helper:
             return attached
         return None
 
-    def note_failure(self) -> None:
+    def record_failure(self) -> None:
         """Set ``failure`` if a process below this one has failed."""
-        if self.failure is not None:
+        if self.failure_status is not None:
             return
         failed = self.failed_process()
         if failed is not None:
-            self.failure = failed.status(self._own_status())
+            self.failure_status = failed.status(self._peek_child_status())
 
     @property
     def returncode(self) -> int | None:
@@ -317,37 +317,37 @@ class WorkerProcess:
 
     def exit_status(self) -> int | None:
         """Return the exit status (negative: the signal) without reaping the process. None: it still runs."""
-        if self._result is None:
-            status = self._own_status()
+        if self._exit_status is None:
+            status = self._peek_child_status()
             if status is not None:
-                self.note_failure()
-                self._result = self.failure or status
-        return self._result
+                self.record_failure()
+                self._exit_status = self.failure_status or status
+        return self._exit_status
 
-    def _own_status(self) -> int | None:
+    def _peek_child_status(self) -> int | None:
         """Return the status of the process itself. It is stored before this class reaps the process."""
-        if self._status is not None:
-            return self._status
+        if self._child_status is not None:
+            return self._child_status
 
         try:
             result = os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOWAIT | os.WNOHANG)
         except ChildProcessError:  # another thread has just reaped it, or other code
-            if self._status is None:
-                self._status = STATUS_LOST
-            return self._status
+            if self._child_status is None:
+                self._child_status = STATUS_LOST
+            return self._child_status
 
         if result is not None:
             if result.si_code == os.CLD_EXITED:
-                self._status = result.si_status
+                self._child_status = result.si_status
             else:
-                self._status = -result.si_status
-        return self._status
+                self._child_status = -result.si_status
+        return self._child_status
 
     def poll(self) -> int | None:
         """Return the exit status for torch, or None while the process runs or its status is hidden."""
         if self.returncode is None:
             status = self.exit_status()
-            if status is None or not self._may_show(self, status):
+            if status is None or not self._is_exit_visible(self, status):
                 return None
             self._child.wait()
         return self.returncode
@@ -361,7 +361,7 @@ class WorkerProcess:
                 raise subprocess.TimeoutExpired(self.args, timeout or 0)
             process = read_process(self.pid)
             if process is not None:
-                wait_gone([process], min(remaining_s, 1.0))
+                wait_for_exits([process], min(remaining_s, 1.0))
 
         self._child.wait()
         assert self.returncode is not None
@@ -369,7 +369,7 @@ class WorkerProcess:
 
     def release(self) -> None:
         """Allow a worker to exit that waits after an exception, or holds a signal back."""
-        self.progress.stop()
+        self.progress.mark_stopping()
         with contextlib.suppress(OSError):  # the worker is gone or never used the channel, so it does not wait
             self.pipe.channel.send(Release().encode(), socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
 
@@ -381,7 +381,7 @@ class WorkerProcess:
             self.attached.close()
 
 
-def handled_by_torch() -> frozenset[signal.Signals]:
+def torch_handled_signals() -> frozenset[signal.Signals]:
     """Return the signals that torch's agent handles once it starts workers. A worker then starts with their default
     actions.
 
@@ -394,25 +394,25 @@ def handled_by_torch() -> frozenset[signal.Signals]:
 
 def start_cold(args: Sequence[str], env: Mapping[str, str], stdout: Stream, stderr: Stream) -> tuple[Child, WorkerPipe]:
     """Start a worker as a new process. Raises what ``Popen`` raises."""
-    pipe = WorkerPipe(has_entrance=has_bootstrap(env.get("PYTHONPATH", "")))
+    pipe = WorkerPipe(accepts_attach=has_bootstrap(env.get("PYTHONPATH", "")))
     report_fd, page_fd = pipe.worker_fds
     worker_env = dict(env)
-    if pipe.entrance is not None:
-        worker_env.update(pipe.entrance.env)
-    worker_env[FDS_VARIABLE] = f"{report_fd},{page_fd}"
+    if pipe.attach_listener is not None:
+        worker_env.update(pipe.attach_listener.env)
+    worker_env[WORKER_FDS_VARIABLE] = f"{report_fd},{page_fd}"
 
     try:
-        child = start_tied(args, worker_env, stdout=stdout, stderr=stderr, pass_fds=(report_fd, page_fd))
+        child = start_with_pdeathsig(args, worker_env, stdout=stdout, stderr=stderr, pass_fds=(report_fd, page_fd))
     except BaseException:
         pipe.close()
         raise
 
-    if pipe.entrance is None:  # else a process below the worker may need the descriptors
-        pipe.handed_over()
+    if pipe.attach_listener is None:  # else a process below the worker may need the descriptors
+        pipe.close_worker_end()
     return child, pipe
 
 
-def start_tied(
+def start_with_pdeathsig(
     args: Sequence[str], env: Mapping[str, str], *, stdout: Stream, stderr: Stream, pass_fds: Sequence[int]
 ) -> subprocess.Popen[bytes]:
     """Start a process as torch does, in its own session. The kernel kills it when the calling thread ends."""
@@ -428,7 +428,7 @@ def start_tied(
 
     # A scheduler may send a warning to all processes. A program without a handler for it must go on.
     handlers = [(int(signum), int(signal.SIG_IGN)) for signum in linux.USER_SIGNALS]
-    handlers += [(int(signum), int(signal.SIG_DFL)) for signum in handled_by_torch()]
+    handlers += [(int(signum), int(signal.SIG_DFL)) for signum in torch_handled_signals()]
 
     parent_pid = os.getpid()
     getppid = os.getppid

@@ -25,10 +25,10 @@ from lmres.link.environment import TOKEN_VARIABLE
 from lmres.system import linux
 
 _POLL_S = 0.02
-_ROUND_S = 0.5
+_RESCAN_INTERVAL_S = 0.5
 
 
-class Process:
+class ProcessInfo:
     """One entry of the process table. ``started`` is in clock ticks since boot."""
 
     __slots__ = ("group", "parent", "pid", "session", "started", "state", "threads")
@@ -48,19 +48,19 @@ class Process:
         return self.state not in "ZX" or self.threads > 1
 
 
-def read_process(pid: int) -> Process | None:
+def read_process(pid: int) -> ProcessInfo | None:
     """Return the process that has this pid now, or None."""
     try:
         with open(f"/proc/{pid}/stat", "rb") as file:
             line = file.read()
         # The command's name is in parentheses and may contain any character, also parentheses.
         fields_start = line.rindex(b")") + 2
-        return Process(pid, line[fields_start:].split())
+        return ProcessInfo(pid, line[fields_start:].split())
     except (OSError, ValueError, IndexError):
         return None
 
 
-def scan(known: dict[int, Process] | None = None) -> dict[int, Process]:
+def scan_processes(known: dict[int, ProcessInfo] | None = None) -> dict[int, ProcessInfo]:
     """Return the process table by pid, including zombies. ``known``: older entries, which are not read again."""
     pids = (int(name) for name in os.listdir("/proc") if name.isdigit())  # noqa: PTH208 (no pathlib here)
     table = {}
@@ -73,7 +73,7 @@ def scan(known: dict[int, Process] | None = None) -> dict[int, Process]:
     return table
 
 
-def carries(pid: int, marker: bytes) -> bool:
+def has_env_entry(pid: int, marker: bytes) -> bool:
     """Return whether the process was started with ``marker`` (``NAME=value``) in its environment."""
     try:
         with open(f"/proc/{pid}/environ", "rb") as file:
@@ -90,7 +90,7 @@ def open_pidfd(pid: int) -> int:
         return -1
 
 
-def send_signal(process: Process, signum: int) -> bool:
+def send_signal(process: ProcessInfo, signum: int) -> bool:
     """Send a signal to exactly this process. Return False if it is gone or the signal is not permitted."""
     pidfd = open_pidfd(process.pid)
     try:
@@ -109,13 +109,13 @@ def send_signal(process: Process, signum: int) -> bool:
     return True
 
 
-def still_alive(process: Process) -> bool:
+def still_alive(process: ProcessInfo) -> bool:
     """Return whether exactly this process still runs."""
     current = read_process(process.pid)
     return current is not None and current.started == process.started and current.alive
 
 
-def wait_gone(processes: list[Process], timeout_s: float) -> list[Process]:
+def wait_for_exits(processes: list[ProcessInfo], timeout_s: float) -> list[ProcessInfo]:
     """Wait until all processes have ended, for at most ``timeout_s``. Return those that still run."""
     deadline_s = time.monotonic() + timeout_s
     for process in processes:
@@ -140,36 +140,38 @@ def wait_gone(processes: list[Process], timeout_s: float) -> list[Process]:
     return [process for process in processes if still_alive(process)]
 
 
-class Family:
+class ProcessTree:
     """The processes that belong to some workers (the roots). Each search also remembers what it found."""
 
-    def __init__(self, roots: dict[int, int], markers: set[str], since: int, *, agent: int = 0, spare: int = 0) -> None:
+    def __init__(
+        self, roots: dict[int, int], tokens: set[str], min_started: int, *, agent_pid: int = 0, exempt_pid: int = 0
+    ) -> None:
         """``roots``: their start times by pid. ``markers``: the tokens of rule 4. ``since``: a process that started
         earlier cannot belong. ``agent`` is no member, even if a rule applies. Nor are ``spare``, its session and its
         descendants."""
         self._roots = roots
-        self._since = since
-        self._spare = spare
-        self._markers = [f"{TOKEN_VARIABLE}={token}".encode() for token in sorted(markers) if token]
+        self._min_started = min_started
+        self._exempt_pid = exempt_pid
+        self._markers = [f"{TOKEN_VARIABLE}={token}".encode() for token in sorted(tokens) if token]
         self._seen: dict[int, int] = {}
-        self._excluded = {os.getpid(), 1, agent}
+        self._excluded = {os.getpid(), 1, agent_pid}
 
-    def members(self) -> list[Process]:
+    def members(self) -> list[ProcessInfo]:
         """Return every member that runs now, including the roots, in order of pid."""
-        table = scan()
+        table = scan_processes()
         spared: set[int] = set()
-        if self._spare:
-            spared = {pid for pid, process in table.items() if self._spare in (pid, process.session)}
+        if self._exempt_pid:
+            spared = {pid for pid, process in table.items() if self._exempt_pid in (pid, process.session)}
         excluded = with_descendants(spared, table) | self._excluded
 
-        matched = {pid for pid, process in table.items() if pid not in excluded and self._belongs(process, table)}
+        matched = {pid for pid, process in table.items() if pid not in excluded and self._is_member(process, table)}
         candidates = [table[pid] for pid in sorted(with_descendants(matched, table) - excluded)]
-        members = [process for process in candidates if process.alive and process.started >= self._since]
+        members = [process for process in candidates if process.alive and process.started >= self._min_started]
 
         self._seen.update((process.pid, process.started) for process in members)
         return members
 
-    def kill(self, end: float) -> tuple[set[int], list[Process]]:
+    def kill(self, deadline_s: float) -> tuple[set[int], list[ProcessInfo]]:
         """Send SIGKILL to every member until none is left or the monotonic clock reaches ``end``.
 
         Each round searches again, because a member may have forked. Return the pids that were killed and the processes
@@ -178,17 +180,17 @@ class Family:
         killed: set[int] = set()
         while True:
             survivors = self.members()
-            remaining_s = end - time.monotonic()
+            remaining_s = deadline_s - time.monotonic()
             if not survivors or (remaining_s <= 0 and killed):
                 return killed - {process.pid for process in survivors}, survivors
 
             for process in survivors:
                 send_signal(process, signal.SIGKILL)
                 killed.add(process.pid)
-            wait_gone(survivors, max(0.0, min(remaining_s, _ROUND_S)))
+            wait_for_exits(survivors, max(0.0, min(remaining_s, _RESCAN_INTERVAL_S)))
 
-    def _belongs(self, process: Process, table: dict[int, Process]) -> bool:
-        if process.started < self._since or not process.alive:
+    def _is_member(self, process: ProcessInfo, table: dict[int, ProcessInfo]) -> bool:
+        if process.started < self._min_started or not process.alive:
             return False
         if self._seen.get(process.pid) == process.started:
             return True
@@ -197,10 +199,10 @@ class Family:
         for leader in self._roots.keys() & {process.session, process.group}:
             if leader not in table or table[leader].started == self._roots[leader]:
                 return True
-        return any(carries(process.pid, marker) for marker in self._markers)
+        return any(has_env_entry(process.pid, marker) for marker in self._markers)
 
 
-def with_descendants(pids: set[int], table: dict[int, Process]) -> set[int]:
+def with_descendants(pids: set[int], table: dict[int, ProcessInfo]) -> set[int]:
     """Return those of these pids that are in the process table, and all processes below them."""
     subtree: set[int] = set()
     children = pids & table.keys()

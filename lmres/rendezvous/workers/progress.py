@@ -22,16 +22,23 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from lmres.link import page
-from lmres.scout.hangs.report import MAX_RECENT, PHASES, DeviceObservation, GroupObservation, OpMark, Phase
+from lmres.scout.hangs.report import (
+    MAX_RECENT_OPS,
+    PHASES,
+    CollectiveRecord,
+    DeviceObservation,
+    GroupObservation,
+    Phase,
+)
 from lmres.system import linux
 
 MAX_RANKS = 65536
 """Groups with more ranks are shown without their ranks."""
 
-_READS = 5
-_KIND = (page.PAGE_MAGIC, page.PAGE_VERSION)
-_STEP_END = page.COUNTERS_AT + page.COUNTERS.size
-_SPAN = re.compile(r"([0-9]{1,9})(?:-([0-9]{1,9})(?:/([1-9][0-9]{0,8}))?)?")
+_MAX_REREADS = 5
+_FORMAT = (page.PAGE_MAGIC, page.PAGE_VERSION)
+_STEP_END = page.COUNTERS_OFFSET + page.COUNTERS.size
+_RANK_RANGE = re.compile(r"([0-9]{1,9})(?:-([0-9]{1,9})(?:/([1-9][0-9]{0,8}))?)?")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,14 +67,14 @@ class PageView:
     loader_ns: int
     io_ns: int
     armed: bool
-    reads: tuple[bytes, bytes] = field(repr=False)
+    raw_reads: tuple[bytes, bytes] = field(repr=False)
     in_loop: bool = False
     saves: int = 0
     saved_ns: int = 0
     in_exit_handlers: bool = False
     device: DeviceObservation | None = None
     device_pace: tuple[int, ...] = ()
-    """The words of ``page.PACE``; empty unless events on a device measure the pace."""
+    """The words of ``page.DEVICE_TIMES``; empty unless events on a device measure the pace."""
     partners: tuple[int, ...] = ()
     """The distances to its neighbours in a pipeline."""
 
@@ -75,12 +82,12 @@ class PageView:
     def groups(self) -> tuple[GroupObservation, ...]:
         """The used groups with more than one rank, in the order of their first use. Only a report needs them.
 
-        There is room for 16; a further one replaces the group that was not used for the longest time. An ``OpMark``
+        There is room for 16; a further one replaces the group that was not used for the longest time. An ``CollectiveRecord``
         with number 0 is a send or a receive, which are not counted. ``left`` is the number of the newest operation that
         is known to be finished; the end of an asynchronous operation is not known."""
-        data, previous_data = self.reads
-        group_count = _word(data, page.GROUPS_AT)
-        groups = (_group(data, previous_data, index) for index in range(group_count))
+        data, previous_data = self.raw_reads
+        group_count = _read_word(data, page.GROUP_COUNT_OFFSET)
+        groups = (_decode_group(data, previous_data, index) for index in range(group_count))
         return tuple(group for group in groups if group is not None)
 
 
@@ -98,7 +105,7 @@ class ProgressPage:
             raise
         self._step = 0
         self._lock = threading.Lock()
-        self.blind = ""
+        self.read_error = ""
         """Why the last ``look`` failed; empty if it succeeded."""
 
     @property
@@ -109,39 +116,39 @@ class ProgressPage:
 
         if len(data) == _STEP_END:
             magic, version, _ = page.HEADER.unpack_from(data)
-            if (magic, version) == _KIND:
-                self._step, _ = page.COUNTERS.unpack_from(data, page.COUNTERS_AT)
+            if (magic, version) == _FORMAT:
+                self._step, _ = page.COUNTERS.unpack_from(data, page.COUNTERS_OFFSET)
         return self._step
 
-    def pause(self, step: int, beyond: int = 0) -> None:
+    def pause(self, step: int, extra_steps: int = 0) -> None:
         """Ask the worker to pause at the first step boundary from this step on. 0 withdraws the request.
         ``beyond``: it saves that step, and pauses so many steps later."""
-        self._write(page.BEYOND_AT, beyond)
-        self._write(page.PAUSE_AT, step)
+        self._write(page.EXTRA_STEPS_OFFSET, extra_steps)
+        self._write(page.PAUSE_OFFSET, step)
 
-    def deliver(self, revision: int) -> None:
-        """Let the program have the signals that the worker holds back. ``revision``: that of the ``Delivery``."""
-        self._write(page.DELIVERY_AT, revision)
+    def deliver_signals(self, revision: int) -> None:
+        """Let the program have the signals that the worker holds back. ``revision``: that of the ``SignalDelivery``."""
+        self._write(page.SIGNAL_DELIVERY_OFFSET, revision)
 
-    def stop(self) -> None:
+    def mark_stopping(self) -> None:
         """Let the program have all signals at once from now on."""
-        self._write(page.STOPPED_AT, 1)
+        self._write(page.STOPPED_OFFSET, 1)
 
-    def _write(self, at: int, word: int) -> None:
+    def _write(self, offset: int, word: int) -> None:
         with self._lock, contextlib.suppress(OSError):
             if self.fd >= 0:
-                os.pwrite(self.fd, page.NOTE.pack(word), at)
+                os.pwrite(self.fd, page.WORD.pack(word), offset)
 
-    def clear(self, writer: int) -> None:
+    def clear(self, writer_pid: int) -> None:
         """Empty the page for this process, 0 for any. A request to pause stays."""
         with self._lock:
             if self.fd >= 0:
-                header = page.HEADER.pack(*_KIND, writer)
-                pause_end = page.PAUSE_AT + page.PAUSE.size
-                os.pwrite(self.fd, header.ljust(page.PAUSE_AT, b"\0"), 0)
+                header = page.HEADER.pack(*_FORMAT, writer_pid)
+                pause_end = page.PAUSE_OFFSET + page.PAUSE.size
+                os.pwrite(self.fd, header.ljust(page.PAUSE_OFFSET, b"\0"), 0)
                 os.pwrite(self.fd, bytes(page.PAGE_BYTES - pause_end), pause_end)
 
-    def look(self, pid: int | None = None) -> PageView | None:
+    def read(self, pid: int | None = None) -> PageView | None:
         """Return the contents of the page. None: it cannot be read, and ``blind`` holds the reason. Never raises.
 
         ``pid`` is the worker's. A page that another process has written is not accepted.
@@ -151,20 +158,20 @@ class ProgressPage:
                 raise ValueError("the progress page is closed")
 
             data = os.pread(self.fd, page.PAGE_BYTES, 0)
-            for _ in range(_READS):
+            for _ in range(_MAX_REREADS):
                 previous_data = data
                 data = os.pread(self.fd, page.PAGE_BYTES, 0)
-                if data[: page.GROUP_AT] == previous_data[: page.GROUP_AT]:
+                if data[: page.GROUP_TABLE_OFFSET] == previous_data[: page.GROUP_TABLE_OFFSET]:
                     break
 
             if len(data) < page.PAGE_BYTES or len(previous_data) < page.PAGE_BYTES:
                 raise ValueError(f"the progress page has {len(data)} bytes, expected {page.PAGE_BYTES}")
             view = decode(data, previous_data, pid)
         except (OSError, ValueError, struct.error) as error:
-            self.blind = str(error)
+            self.read_error = str(error)
             return None
 
-        self.blind = ""
+        self.read_error = ""
         return view
 
     def close(self) -> None:
@@ -176,15 +183,15 @@ class ProgressPage:
                 os.close(fd)
 
 
-def _word(data: bytes, at: int) -> int:
-    return int.from_bytes(data[at : at + page.NOTE.size], sys.byteorder)
+def _read_word(data: bytes, offset: int) -> int:
+    return int.from_bytes(data[offset : offset + page.WORD.size], sys.byteorder)
 
 
-def decode(data: bytes, before: bytes, pid: int | None = None) -> PageView:
+def decode(data: bytes, previous_data: bytes, pid: int | None = None) -> PageView:
     """Return the contents of a page from two reads of it, of which ``before`` is the earlier one. Raises ValueError if
     the data is not a page or another process has written it."""
     magic, version, writer_pid = page.HEADER.unpack_from(data)
-    if (magic, version) != _KIND:
+    if (magic, version) != _FORMAT:
         raise ValueError(
             f"the progress page begins with {magic!r} version {version}, "
             f"expected {page.PAGE_MAGIC!r} version {page.PAGE_VERSION}"
@@ -194,30 +201,30 @@ def decode(data: bytes, before: bytes, pid: int | None = None) -> PageView:
     if pid is not None and writer_pid != pid:
         raise ValueError(f"the progress page was written by process {writer_pid}, expected {pid}")
 
-    step, step_ns = page.COUNTERS.unpack_from(data, page.COUNTERS_AT)
-    event_count, event_ns, phase, phase_ns = page.EVENT_PHASE.unpack_from(data, page.EVENT_AT)
-    collective_ns, loader_ns, io_ns = page.TIMES.unpack_from(data, page.TIMES_AT)
-    armed = _word(data, page.ARMED_AT)
-    group_count = _word(data, page.GROUPS_AT)
+    step, step_ns = page.COUNTERS.unpack_from(data, page.COUNTERS_OFFSET)
+    event_count, event_ns, phase, phase_ns = page.EVENT_PHASE.unpack_from(data, page.EVENT_OFFSET)
+    collective_ns, loader_ns, io_ns = page.WAIT_TIMES.unpack_from(data, page.WAIT_TIMES_OFFSET)
+    armed = _read_word(data, page.RECORDING_OFFSET)
+    group_count = _read_word(data, page.GROUP_COUNT_OFFSET)
     if phase >= len(PHASES) or group_count > page.MAX_GROUPS or armed > 1:
         raise ValueError(
             f"the progress page is invalid (phase {phase}, {group_count} groups); code outside lmres overwrote it"
         )
 
-    pace = page.PACE.unpack_from(data, page.PACE_AT)
+    pace = page.DEVICE_TIMES.unpack_from(data, page.DEVICE_TIMES_OFFSET)
     is_pace_measured = pace[0] != 0
 
-    exchange_step, *distances = page.PARTNERS.unpack_from(data, page.PARTNERS_AT)
+    exchange_step, *distances = page.PARTNERS.unpack_from(data, page.PARTNERS_OFFSET)
     partners: tuple[int, ...] = ()
     if step - exchange_step <= page.PARTNERS_WITHIN_STEPS:
         partners = tuple(sorted(set(distances) - {0}))
 
-    has_main_returned = _word(data, page.RETURNED_AT) == step + 1
+    has_main_returned = _read_word(data, page.MAIN_RETURNED_OFFSET) == step + 1
     return PageView(
         pid=writer_pid,
         step=step,
         step_ns=step_ns,
-        first_ns=_word(data, page.FIRST_AT),
+        first_ns=_read_word(data, page.FIRST_STEP_TIME_OFFSET),
         event_count=event_count,
         event_ns=max(event_ns, step_ns),
         phase=PHASES[phase],
@@ -226,23 +233,23 @@ def decode(data: bytes, before: bytes, pid: int | None = None) -> PageView:
         loader_ns=loader_ns,
         io_ns=io_ns,
         armed=bool(armed),
-        reads=(data, before),
-        in_loop=bool(_word(data, page.IN_LOOP_AT)),
-        saves=_word(data, page.SAVES_AT),
-        saved_ns=_word(data, page.SAVED_AT),
+        raw_reads=(data, previous_data),
+        in_loop=bool(_read_word(data, page.IN_LOOP_OFFSET)),
+        saves=_read_word(data, page.ACTIVE_SAVES_OFFSET),
+        saved_ns=_read_word(data, page.LAST_SAVE_TIME_OFFSET),
         in_exit_handlers=has_main_returned and PHASES[phase] != "end",
-        device=_device(data),
+        device=_decode_device(data),
         device_pace=pace if is_pace_measured else (),
         partners=partners,
     )
 
 
-def _device(data: bytes) -> DeviceObservation | None:
-    queued = _word(data, page.QUEUED_AT)
+def _decode_device(data: bytes) -> DeviceObservation | None:
+    queued = _read_word(data, page.QUEUED_SPANS_OFFSET)
     if not queued:
         return None
 
-    passed, moved_ns, polled_ns, stall_ns = page.DEVICE.unpack_from(data, page.DEVICE_AT)
+    passed, moved_ns, polled_ns, stall_ns = page.DEVICE.unpack_from(data, page.DEVICE_OFFSET)
     state: Literal["waits", "works", "idle"]
     if passed % 2 == 1:
         state = "waits"
@@ -259,27 +266,29 @@ def _device(data: bytes) -> DeviceObservation | None:
     )
 
 
-def _group(data: bytes, before: bytes, index: int) -> GroupObservation | None:
-    offset = page.GROUP_AT + index * page.GROUP_BYTES
+def _decode_group(data: bytes, previous_data: bytes, index: int) -> GroupObservation | None:
+    offset = page.GROUP_TABLE_OFFSET + index * page.GROUP_BYTES
     written, entered, left = page.GROUP.unpack_from(data, offset)
-    name, ranks = page.GROUP_TEXTS.unpack_from(data, offset + page.GROUP_TEXTS_AT)
-    text_span = slice(offset + page.GROUP_TEXTS_AT, offset + page.GROUP_TEXTS_AT + page.GROUP_TEXTS.size)
-    if data[text_span] != before[text_span] or not _text(name):  # the entry is being replaced by another group
+    name, ranks = page.GROUP_TEXTS.unpack_from(data, offset + page.GROUP_TEXTS_OFFSET)
+    text_span = slice(offset + page.GROUP_TEXTS_OFFSET, offset + page.GROUP_TEXTS_OFFSET + page.GROUP_TEXTS.size)
+    if data[text_span] != previous_data[text_span] or not _decode_text(
+        name
+    ):  # the entry is being replaced by another group
         return None
 
     marks = []
-    for sequence in range(max(1, written - MAX_RECENT + 1), written + 1):
-        op_offset = offset + page.RING_AT + (sequence - 1) % page.RING * page.OP.size
+    for sequence in range(max(1, written - MAX_RECENT_OPS + 1), written + 1):
+        op_offset = offset + page.RING_OFFSET + (sequence - 1) % page.RING_CAPACITY * page.OP.size
         entry = slice(op_offset, op_offset + page.OP.size)
         head_sequence, number, step, op, shape, tail_sequence = page.OP.unpack(data[entry])
-        is_consistent = head_sequence == sequence == tail_sequence and data[entry] == before[entry]
-        if is_consistent and _text(op):  # else the worker was writing it
-            marks.append(OpMark(number=number, op=_text(op), shape=_text(shape), step=step))
+        is_consistent = head_sequence == sequence == tail_sequence and data[entry] == previous_data[entry]
+        if is_consistent and _decode_text(op):  # else the worker was writing it
+            marks.append(CollectiveRecord(number=number, op=_decode_text(op), shape=_decode_text(shape), step=step))
 
-    started = _word(data, offset + page.STARTED_AT)
+    started = _read_word(data, offset + page.STARTED_OPS_OFFSET)
     return GroupObservation(
-        name=_text(name),
-        ranks=parse_ranks(_text(ranks)),
+        name=_decode_text(name),
+        ranks=parse_ranks(_decode_text(ranks)),
         entered=entered,
         left=min(left, entered),
         recent=tuple(marks),
@@ -287,7 +296,7 @@ def _group(data: bytes, before: bytes, index: int) -> GroupObservation | None:
     )
 
 
-def _text(field: bytes) -> str:
+def _decode_text(field: bytes) -> str:
     """Return the text before the first zero byte, or "" if it is not printable text."""
     try:
         text = field.split(b"\0", 1)[0].decode("utf-8")
@@ -304,7 +313,7 @@ def parse_ranks(text: str) -> tuple[int, ...]:
 
     result: list[int] = []
     for part in text.split(","):
-        match = _SPAN.fullmatch(part)
+        match = _RANK_RANGE.fullmatch(part)
         if match is None:
             return ()
         first, last, stride = match.groups()

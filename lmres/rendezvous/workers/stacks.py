@@ -51,7 +51,7 @@ class StackReader:
         """
         try:
             with self._open() as file:
-                if self._is_request_pending and _last_answer(file.fileno()) is None:
+                if self._is_request_pending and _last_reply(file.fileno()) is None:
                     return None
                 if not self._can_run():
                     return None
@@ -61,7 +61,7 @@ class StackReader:
                 self._is_request_pending = True
 
                 deadline_s = time.monotonic() + timeout_s
-                while (answer := _last_answer(file.fileno())) is None:
+                while (answer := _last_reply(file.fileno())) is None:
                     if time.monotonic() >= deadline_s:
                         return None
                     time.sleep(_POLL_S)
@@ -147,7 +147,7 @@ def _check_is_stacks_file(link: str) -> None:
         raise FileNotFoundError(f"{link} is not the file with the worker's stacks")
 
 
-def _last_answer(descriptor: int) -> bytes | None:
+def _last_reply(descriptor: int) -> bytes | None:
     """Return the last complete line of the inspector. Output of ``faulthandler`` may surround it."""
     size = min(os.fstat(descriptor).st_size, MAX_BYTES)
     complete_lines = os.pread(descriptor, size, 0).split(b"\n")[:-1]

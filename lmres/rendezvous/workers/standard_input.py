@@ -25,7 +25,7 @@ class StandardInput:
             mode = os.fstat(_STDIN).st_mode
             if stat.S_ISREG(mode):
                 self._offset = os.lseek(_STDIN, 0, os.SEEK_CUR)
-            elif stat.S_ISFIFO(mode) and _events() == select.POLLIN | select.POLLHUP:
+            elif stat.S_ISFIFO(mode) and _poll_stdin() == select.POLLIN | select.POLLHUP:
                 self._piped = _refill_pipe(None)
         except OSError as error:
             log.debug("restarted workers will not be able to reread the standard input: %s", error)
@@ -41,7 +41,7 @@ class StandardInput:
             log.warning("failed to rewind the standard input, so the restarted workers cannot read it again: %s", error)
 
 
-def _events() -> int:
+def _poll_stdin() -> int:
     poller = select.poll()
     poller.register(_STDIN, select.POLLIN)
     return dict(poller.poll(0)).get(_STDIN, 0)

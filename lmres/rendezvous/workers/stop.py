@@ -6,7 +6,7 @@
    SIGTERM: the training could not print while it saves, and they end by themselves after it.
 3. Wait until all have ended, for at most ``grace_s``.
 4. Send SIGKILL to the processes that are left, also to those of a worker that exited normally. Search again until none
-   is found, for at most ``KILL_S``.
+   is found, for at most ``KILL_TIMEOUT_S``.
 
 No process is reaped here, so torch still sees the exit of each worker. The report names the processes that could not
 be killed (for example in uninterruptible sleep). Their node is then unfit.
@@ -20,7 +20,7 @@ start. The agent decides from outside, by the worker's progress page and its ope
   program's own code or another thread is in a function that saves.
 
 A checkpoint may have several files, and a rename after them. So a worker that has written goes on until it computes,
-loads a batch or waits for other ranks, but for at most ``BETWEEN_FILES_NS``. A worker that hangs is not waited for.
+loads a batch or waits for other ranks, but for at most ``MAX_WRITE_GAP_NS``. A worker that hangs is not waited for.
 """
 
 import contextlib
@@ -31,19 +31,19 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from lmres.link.files import checksum, written_files
+from lmres.link.files import files_open_for_writing, path_checksum
 from lmres.rendezvous.workers.process import WorkerProcess
-from lmres.rendezvous.workers.proctree import Family, Process, read_process, send_signal, wait_gone
+from lmres.rendezvous.workers.proctree import ProcessInfo, ProcessTree, read_process, send_signal, wait_for_exits
 from lmres.rendezvous.workers.progress import PageView
 from lmres.rendezvous.workers.wrapped import output_readers
 
 log = logging.getLogger("lmres")
 
-KILL_S = 4.5
+KILL_TIMEOUT_S = 4.5
 """The time allowed for killed processes to end, in seconds. A large process needs seconds to release its memory."""
-BETWEEN_FILES_NS = 2_000_000_000
+MAX_WRITE_GAP_NS = 2_000_000_000
 _POLL_S = 0.02
-_OWN_CODE = frozenset({"start", "user", "checkpoint_io", "end"})
+_USER_CODE_PHASES = frozenset({"start", "user", "checkpoint_io", "end"})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,9 +60,9 @@ def stop_workers(
     workers: Sequence[WorkerProcess],
     grace_s: float,
     *,
-    spare: int = 0,
-    on_late: Callable[[], None] = lambda: None,
-    number: int = signal.SIGTERM,
+    exempt_pid: int = 0,
+    on_grace_expired: Callable[[], None] = lambda: None,
+    signum: int = signal.SIGTERM,
 ) -> StopReport:
     """Stop all workers together, within ``grace_s`` + 5 s.
 
@@ -74,25 +74,25 @@ def stop_workers(
     agent_started = agent.started if agent is not None else 0
     roots = {worker.pid: worker.started_ticks for worker in workers}
     tokens = {worker.token for worker in workers}
-    tree = Family(roots, tokens, agent_started, spare=spare)
+    tree = ProcessTree(roots, tokens, agent_started, exempt_pid=exempt_pid)
     members = tree.members()
 
     wrapped_pids = [
-        worker.attached.pid for worker in workers if worker.attached is not None and not worker.attached.has_ended
+        worker.attached.pid for worker in workers if worker.attached is not None and not worker.attached.has_exited
     ]
     readers: set[int] = set()
     for pid in wrapped_pids:
         readers |= output_readers(pid, members)
 
-    _terminate(workers, members, readers, number)
+    _terminate(workers, members, readers, signum)
     for worker in workers:
         worker.progress.pause(0)  # a program may react to SIGTERM at its next step, for example to save a checkpoint
-    wait_gone(members, grace_s)
+    wait_for_exits(members, grace_s)
     if grace_s and any(worker.exit_status() is None for worker in workers):
-        on_late()
+        on_grace_expired()
     stopped = {worker.pid for worker in workers if worker.exit_status() is not None}
 
-    deadline_s = time.monotonic() + KILL_S
+    deadline_s = time.monotonic() + KILL_TIMEOUT_S
     killed, survivors = tree.kill(deadline_s)
     while any(worker.exit_status() is None for worker in workers) and time.monotonic() < deadline_s:
         time.sleep(_POLL_S)  # a process looks dead before its last thread has ended, or while a debugger holds it
@@ -106,7 +106,9 @@ def stop_workers(
     )
 
 
-def _terminate(workers: Sequence[WorkerProcess], members: Sequence[Process], readers: set[int], number: int) -> None:
+def _terminate(
+    workers: Sequence[WorkerProcess], members: Sequence[ProcessInfo], readers: set[int], signum: int
+) -> None:
     training_pids = {worker.attached.pid for worker in workers if worker.attached is not None}
     signalled_groups = set()
     reader_groups = {process.group for process in members if process.pid in readers}
@@ -116,14 +118,14 @@ def _terminate(workers: Sequence[WorkerProcess], members: Sequence[Process], rea
         leader = read_process(worker.pid)  # a zombie keeps its group's number until it is reaped
         if leader is not None and leader.started == worker.started_ticks and leader.group == worker.pid:
             with contextlib.suppress(OSError):
-                os.killpg(worker.pid, number)
+                os.killpg(worker.pid, signum)
                 signalled_groups.add(worker.pid)
 
     for process in sorted(members, key=lambda member: member.started):  # else a shell would start its next command
         if process.group in signalled_groups or process.pid in readers:
             continue
         if process.pid in training_pids:
-            send_signal(process, number)
+            send_signal(process, signum)
         else:
             send_signal(process, signal.SIGTERM)
 
@@ -133,12 +135,12 @@ def _terminate(workers: Sequence[WorkerProcess], members: Sequence[Process], rea
             send_signal(process, signal.SIGCONT)
 
 
-def await_saves(workers: Sequence[WorkerProcess], end_s: Callable[[], float]) -> None:
+def await_saves(workers: Sequence[WorkerProcess], get_deadline_s: Callable[[], float]) -> None:
     """Wait until no worker is saving, or until the monotonic clock reaches ``end_s()``."""
-    trackers = [_Saving(worker) for worker in workers]
-    logged = set[_Saving]()
+    trackers = [_SaveTracker(worker) for worker in workers]
+    logged = set[_SaveTracker]()
     while saving := [tracker for tracker in trackers if tracker.poll()]:
-        remaining_s = end_s() - time.monotonic()
+        remaining_s = get_deadline_s() - time.monotonic()
         if remaining_s <= 0:
             for tracker in saving:
                 log.warning(
@@ -153,19 +155,19 @@ def await_saves(workers: Sequence[WorkerProcess], end_s: Callable[[], float]) ->
         time.sleep(_POLL_S)
 
 
-class _Saving:
+class _SaveTracker:
     """Follows what one worker saves."""
 
     def __init__(self, worker: WorkerProcess) -> None:
         self._worker = worker
         self._files: list[str] = []
-        self._wrote_ns = 0
-        self._left_ns = 0
+        self._last_write_ns = 0
+        self._last_other_work_ns = 0
         """When the worker was last seen doing something else."""
         self._in_background = False
 
     def __str__(self) -> str:
-        text = f"rank {self._worker.place.rank} is writing a checkpoint"
+        text = f"rank {self._worker.identity.rank} is writing a checkpoint"
         if self._files:
             text += f" ({', '.join(self._files[:3])})"
         return text
@@ -175,28 +177,32 @@ class _Saving:
         worker = self._worker
         now_ns = time.monotonic_ns()
         process = read_process(worker.training_pid)
-        view = worker.progress.look(worker.training_pid)
+        view = worker.progress.read(worker.training_pid)
         if view is None or process is None or process.state in "TtZX" or worker.is_overdue:
             return False
         if worker.reported.failed and view.phase == "checkpoint_io" and view.saves == 1:
             return False  # it has stopped before that save, for its bad numbers
 
-        in_user_code = view.phase in _OWN_CODE and not worker.reported.failed
-        if self._find_writes(view, in_own_code=in_user_code):
-            self._wrote_ns = now_ns
+        in_user_code = view.phase in _USER_CODE_PHASES and not worker.reported.failed
+        if self._find_writes(view, in_user_code=in_user_code):
+            self._last_write_ns = now_ns
             self._in_background = not in_user_code
             return True
 
-        last_write_ns = max(self._wrote_ns, view.saved_ns)
+        last_write_ns = max(self._last_write_ns, view.saved_ns)
         if not (in_user_code or view.saves or self._in_background):
-            self._left_ns = now_ns
-        has_moved_on = max(self._left_ns, view.step_ns) > last_write_ns
-        return not has_moved_on and now_ns - last_write_ns < BETWEEN_FILES_NS
+            self._last_other_work_ns = now_ns
+        has_moved_on = max(self._last_other_work_ns, view.step_ns) > last_write_ns
+        return not has_moved_on and now_ns - last_write_ns < MAX_WRITE_GAP_NS
 
-    def _find_writes(self, view: PageView, *, in_own_code: bool) -> bool:
+    def _find_writes(self, view: PageView, *, in_user_code: bool) -> bool:
         kept_open = self._worker.reported.kept_open
-        if kept_open is not None and (in_own_code or view.saves):  # before the first step, any file may be a log
-            files = [path for path in written_files(self._worker.training_pid) if checksum(path) not in kept_open]
+        if kept_open is not None and (in_user_code or view.saves):  # before the first step, any file may be a log
+            files = [
+                path
+                for path in files_open_for_writing(self._worker.training_pid)
+                if path_checksum(path) not in kept_open
+            ]
             if files:
                 self._files = files
                 return True

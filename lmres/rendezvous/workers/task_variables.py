@@ -14,8 +14,8 @@ HOSTS_VARIABLE = "LMRES_SLOT_HOSTS"
 """The hosts of the slots, with commas between them; outside Slurm only the first. Set if the variables are wanted."""
 ROLE_VARIABLE = "LMRES_ROLE_NODES"
 """``INDEX/COUNT``: the node's place among those with its ``--role``. Set if the group has several roles."""
-_CPUS = "SLURM_CPUS_PER_TASK"
-_SOURCES = {
+_CPUS_VARIABLE = "SLURM_CPUS_PER_TASK"
+_ALIASES = {
     "RANK": "SLURM_PROCID OMPI_COMM_WORLD_RANK PMI_RANK PMIX_RANK",
     "LOCAL_RANK": "SLURM_LOCALID OMPI_COMM_WORLD_LOCAL_RANK OMPI_COMM_WORLD_NODE_RANK MPI_LOCALRANKID",
     "WORLD_SIZE": "SLURM_NTASKS SLURM_NPROCS SLURM_STEP_NUM_TASKS OMPI_COMM_WORLD_SIZE PMI_SIZE",
@@ -24,9 +24,11 @@ _SOURCES = {
     "GROUP_WORLD_SIZE": "SLURM_NNODES SLURM_JOB_NUM_NODES SLURM_STEP_NUM_NODES CROSS_SIZE",
     HOSTS_VARIABLE: "SLURM_NODELIST SLURM_JOB_NODELIST SLURM_STEP_NODELIST",
 }
-_OF_A_LAUNCHER = frozenset({*_SOURCES, "MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_RUN_ID"})
-_COUNTS = ("SLURM_TASKS_PER_NODE", "SLURM_STEP_TASKS_PER_NODE")
-TASK_VARIABLES = frozenset({HOSTS_VARIABLE, _CPUS, "SLURM_GTIDS", *_COUNTS, *" ".join(_SOURCES.values()).split()})
+_LAUNCHER_VARIABLES = frozenset({*_ALIASES, "MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_RUN_ID"})
+_TASKS_PER_NODE_VARIABLES = ("SLURM_TASKS_PER_NODE", "SLURM_STEP_TASKS_PER_NODE")
+TASK_VARIABLES = frozenset(
+    {HOSTS_VARIABLE, _CPUS_VARIABLE, "SLURM_GTIDS", *_TASKS_PER_NODE_VARIABLES, *" ".join(_ALIASES.values()).split()}
+)
 
 
 def _with_role_ranks(env: Mapping[str, str]) -> dict[str, str]:
@@ -39,10 +41,10 @@ def _with_role_ranks(env: Mapping[str, str]) -> dict[str, str]:
     return worker_env
 
 
-def as_task(env: Mapping[str, str]) -> dict[str, str]:
+def with_task_variables(env: Mapping[str, str]) -> dict[str, str]:
     """Return the environment of a worker that gets ``env`` from torchrun and its agent."""
     if env.get(ALONE_VARIABLE) == "1" and env.get("WORLD_SIZE") == "1":
-        return {name: value for name, value in env.items() if name not in _OF_A_LAUNCHER}
+        return {name: value for name, value in env.items() if name not in _LAUNCHER_VARIABLES}
 
     worker_env = _with_role_ranks(env)
     if command_id := env.get(COMMAND_ID_VARIABLE):
@@ -50,7 +52,7 @@ def as_task(env: Mapping[str, str]) -> dict[str, str]:
     if HOSTS_VARIABLE not in env:
         return worker_env
 
-    for source, aliases in _SOURCES.items():
+    for source, aliases in _ALIASES.items():
         for name in aliases.split():
             worker_env[name] = env[source]
 
@@ -59,11 +61,11 @@ def as_task(env: Mapping[str, str]) -> dict[str, str]:
     tasks_per_node = str(workers)
     if nodes > 1:
         tasks_per_node += f"(x{nodes})"
-    for name in _COUNTS:
+    for name in _TASKS_PER_NODE_VARIABLES:
         worker_env[name] = tasks_per_node
 
     first_rank = int(env["GROUP_RANK"]) * workers
     worker_env["SLURM_GTIDS"] = ",".join(str(first_rank + local_rank) for local_rank in range(workers))
-    if env.get(_CPUS, "").isdecimal():
-        worker_env[_CPUS] = str(max(1, int(env[_CPUS]) // workers))
+    if env.get(_CPUS_VARIABLE, "").isdecimal():
+        worker_env[_CPUS_VARIABLE] = str(max(1, int(env[_CPUS_VARIABLE]) // workers))
     return worker_env

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import psutil
 
-from lmres.scout.hangs.activity import ThreadSample, Wait, WorkerSample
+from lmres.scout.hangs.activity import ThreadSample, WaitKind, WorkerSample
 from lmres.scout.hangs.thread_stacks import ThreadStack, WorkerStacks
 from lmres.system import linux
 
@@ -107,7 +107,7 @@ def _sample_thread(
     system_ticks = int(stat[12])
     io_counters = _read_fields(pid, thread_id, "io")
 
-    wait: Wait = "unknown"
+    wait: WaitKind = "unknown"
     wait_left_ms = None
     if stack is not None:
         wait, wait_left_ms = _read_wait(pid, thread_id, has_children=has_children)
@@ -124,7 +124,7 @@ def _sample_thread(
     )
 
 
-def _read_wait(pid: int, thread_id: int, *, has_children: bool) -> tuple[Wait, int | None]:
+def _read_wait(pid: int, thread_id: int, *, has_children: bool) -> tuple[WaitKind, int | None]:
     """Return what a thread waits for, and the milliseconds until the wait times out, if it has a deadline."""
     fields = _read(pid, thread_id, "syscall").split()
     if not fields or _SYSTEM_CALLS is None:

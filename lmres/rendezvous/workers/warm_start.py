@@ -36,41 +36,54 @@ from dataclasses import dataclass, field
 import msgspec
 
 from lmres.errors import RecordError
-from lmres.gemini.memory import host_room
-from lmres.link.environment import FD_VARIABLE, MARK_VARIABLE, TOKEN_VARIABLE, has_bootstrap
-from lmres.link.modules import LATE, MAX_MESSAGE_BYTES, OWN, SET, without_value
-from lmres.rendezvous.workers.guardian import Guardian
-from lmres.rendezvous.workers.process import Child, ForkedChild, Stream, WorkerPipe, WorkerPlace, start_tied
-from lmres.rendezvous.workers.proctree import read_process
-from lmres.rendezvous.workers.warm_fit import (
-    Imports,
-    Launch,
-    UnfitImport,
-    difference,
-    is_from_torchrun,
-    read_too_early,
-    unfit,
+from lmres.gemini.memory import measure_headroom
+from lmres.link.environment import FORK_SERVER_FD_VARIABLE, TOKEN_PLACEHOLDER_VARIABLE, TOKEN_VARIABLE, has_bootstrap
+from lmres.link.modules import (
+    ENV_ENTRY_PREFIX,
+    LATE_IMPORT_PREFIX,
+    MAX_MESSAGE_BYTES,
+    USER_MODULE_PREFIX,
+    without_value,
 )
+from lmres.rendezvous.workers.fork_safety import (
+    ImportReport,
+    UnsafeImport,
+    WorkerLaunch,
+    cold_start_reason,
+    is_from_torchrun,
+    launch_difference,
+    variable_read_too_early,
+)
+from lmres.rendezvous.workers.guardian import Guardian
+from lmres.rendezvous.workers.process import (
+    Child,
+    ForkedChild,
+    Stream,
+    WorkerIdentity,
+    WorkerPipe,
+    start_with_pdeathsig,
+)
+from lmres.rendezvous.workers.proctree import read_process
 from lmres.system.framing import FrameReader, frame
-from lmres.system.oom_score import FORK_SERVER, set_score, take_back
+from lmres.system.oom_score import FORK_SERVER_SCORE, reset_oom_score, set_oom_score
 
 log = logging.getLogger("lmres")
 
-FIRST_GUESS = ("torch", "torch.distributed", "torch.nn.parallel", "torch.optim", "torch._dynamo",
+DEFAULT_IMPORTS = ("torch", "torch.distributed", "torch.nn.parallel", "torch.optim", "torch._dynamo",
                "torch.profiler._cupti_monitor")  # fmt: skip
 """Modules that nearly every program needs. The first optimizer step imports the last two. Missing ones are skipped."""
 
 MIN_AVAILABLE_BYTES = 2560 * 1024**2
 """No server is started while less memory is available on the host, or in this control group."""
-PRELOAD_S = 120.0
+PRELOAD_TIMEOUT_S = 120.0
 """How long the first workers wait for the imports. After that they start cold."""
 
 _MAX_EXCLUDED = 10
-_TRIES = 4
-_CHECK_S = 5.0
+_MAX_ATTEMPTS = 4
+_CHECK_INTERVAL_S = 5.0
 """How often to check that the server still lives."""
-_JOIN_S = 5.0
-_ANSWER_S = 5.0
+_JOIN_TIMEOUT_S = 5.0
+_REPLY_TIMEOUT_S = 5.0
 _PR_SET_CHILD_SUBREAPER = 36
 
 
@@ -78,24 +91,24 @@ class ForkServer:
     """The fork server of one agent. Any thread may call any method, but only one at a time ``fork``. No method
     raises."""
 
-    def __init__(self, guardian: Guardian, *, token: str, launch: Launch | None, preload: bool) -> None:
+    def __init__(self, guardian: Guardian, *, token: str, launch: WorkerLaunch | None, preload: bool) -> None:
         """``token``: that of the workers. ``launch``: the expected one of this node's first worker; a real launch
         replaces it. ``preload``: the first workers are forked too."""
         self._guardian = guardian
         self._token = token
         self._preload = preload
         self._changed = threading.Condition()
-        """Guards the fields below. Notified when ``_wanted`` or ``_closing`` changes."""
+        """Guards the fields below. Notified when ``_needs_refresh`` or ``_closing`` changes."""
         self._launch = launch
         self._server: ForkProcess | None = None
-        self.learned: tuple[str, ...] = ()
+        self.reported_imports: tuple[str, ...] = ()
         """What workers have reported (``lmres.link.modules``); empty before the first report."""
-        self._keeps_first_guess = False
+        self._default_imports_only = False
         self._excluded: dict[str, str] = {}
-        self._tries_left = 0
-        self._wanted = False
+        self._attempts_left = 0
+        self._needs_refresh = False
         """Whether the thread must bring the server up to date."""
-        self._is_hopeless = False
+        self._is_disabled = False
         self._closing = False
         self._logged: dict[str, str] = {}
         self._thread = threading.Thread(target=self._run, name="lmres-warm", daemon=True)
@@ -103,7 +116,7 @@ class ForkServer:
     def start(self) -> None:
         self._thread.start()
         if self._preload and self._launch is not None:
-            self.refill()
+            self.refresh()
 
     def close(self) -> None:
         """End the server. Workers go on."""
@@ -111,25 +124,25 @@ class ForkServer:
             self._closing = True
             self._interrupt()
         if self._thread.ident is not None:
-            self._thread.join(_JOIN_S)
+            self._thread.join(_JOIN_TIMEOUT_S)
 
-    def learn(self, names: Iterable[str]) -> bool:
-        """Add what a worker of the running program, here or on another node, has reported (``Modules``). Return
+    def add_imports(self, names: Iterable[str]) -> bool:
+        """Add what a worker of the running program, here or on another node, has reported (``ImportedModules``). Return
         whether some is new; the next ``refill`` makes the server import it."""
         with self._changed:
-            known = set(map(without_value, self.learned))
+            known = set(map(without_value, self.reported_imports))
             # Only the first report has the places of its variables. Other values differ between workers or starts.
             if known:
                 names = map(without_value, names)
             new_names = [name for name in names if name not in known]
-            self.learned += tuple(new_names)
+            self.reported_imports += tuple(new_names)
             return bool(new_names)
 
-    def refill(self) -> None:
+    def refresh(self) -> None:
         """Bring the server up to date, or start it. Call it when training goes on; on a standby, at once."""
         with self._changed:
-            self._wanted = True
-            self._tries_left = _TRIES
+            self._needs_refresh = True
+            self._attempts_left = _MAX_ATTEMPTS
             self._changed.notify_all()
 
     @property
@@ -144,12 +157,12 @@ class ForkServer:
         server = self._server
         if server is None or server.imports is None:
             return False
-        return bool(self.learned) or self._preload
+        return bool(self.reported_imports) or self._preload
 
     # -- a launch -----------------------------------------------------------------------------------------------------
 
     def fork(
-        self, args: Sequence[str], env: Mapping[str, str], place: WorkerPlace, stdout: Stream, stderr: Stream
+        self, args: Sequence[str], env: Mapping[str, str], identity: WorkerIdentity, stdout: Stream, stderr: Stream
     ) -> tuple[Child, WorkerPipe] | None:
         """Fork this worker. None: the caller must start it cold. Later servers are started for the same command and
         environment."""
@@ -157,20 +170,20 @@ class ForkServer:
             return None
 
         try:
-            launch = Launch(args=tuple(args), env=dict(env))
-            server = self._await_server(launch, place)
+            launch = WorkerLaunch(args=tuple(args), env=dict(env))
+            server = self._await_server(launch, identity)
             imports = server.imports if server is not None else None
             reason: str | None
-            if not self.learned and not self._preload:
+            if not self.reported_imports and not self._preload:
                 reason = "no worker has reported yet which environment variables the program sets"
             elif server is None or imports is None:
                 reason = "no warm workers are ready"
             else:
-                reason = unfit(server.launch, imports, launch) or server.why_not_waiting()
+                reason = cold_start_reason(server.launch, imports, launch) or server.unavailable_reason()
                 if reason is None:
                     return self._fork_from(server, env, stdout, stderr)
 
-            if place.generation > 1 or self._preload:  # without preload, the first workers always start cold
+            if identity.generation > 1 or self._preload:  # without preload, the first workers always start cold
                 self._log_cold_start(reason)
         except Exception:
             log.exception("the fork server failed; the worker starts cold (without preloaded imports)")
@@ -189,20 +202,20 @@ class ForkServer:
             self._log_cold_start(f"the fork server failed to fork it: {error}")
             return None
 
-        pipe.handed_over()
+        pipe.close_worker_end()
         return child, pipe
 
     def _log_cold_start(self, reason: str) -> None:
-        self._log_change("launch", f"a worker starts cold (without preloaded imports): {reason}")
+        self._log_if_changed("launch", f"a worker starts cold (without preloaded imports): {reason}")
 
-    def _await_server(self, launch: Launch, place: WorkerPlace) -> ForkProcess | None:
+    def _await_server(self, launch: WorkerLaunch, identity: WorkerIdentity) -> ForkProcess | None:
         with self._changed:
             expected = self._launch
-            is_preloading = self._preload and place.generation <= 1
-            if is_preloading and expected is not None and difference(expected, launch) is None:
-                self._changed.wait_for(lambda: not self._wanted or self._closing, PRELOAD_S)
+            is_preloading = self._preload and identity.generation <= 1
+            if is_preloading and expected is not None and launch_difference(expected, launch) is None:
+                self._changed.wait_for(lambda: not self._needs_refresh or self._closing, PRELOAD_TIMEOUT_S)
 
-            if place.local_rank == 0 or self._launch is None:
+            if identity.local_rank == 0 or self._launch is None:
                 self._launch = launch
             self._interrupt()
             return self._server
@@ -210,9 +223,9 @@ class ForkServer:
     def _interrupt(self) -> None:
         """End a server that still imports, which would take processor time from the start. The caller holds the
         lock."""
-        self._wanted = False
+        self._needs_refresh = False
         if self._server is not None and self._server.imports is None:
-            self._server.abandon()
+            self._server.disconnect()
         self._changed.notify_all()
 
     # -- the thread ---------------------------------------------------------------------------------------------------
@@ -221,32 +234,32 @@ class ForkServer:
         try:
             while not self._closing:
                 with self._changed:
-                    self._changed.wait_for(lambda: self._wanted or self._closing, _CHECK_S)
-                if self._server is not None and self._server.is_gone:
-                    self._drop()
-                    self._want(not self._closing)
-                while self._wanted and not self._closing:
+                    self._changed.wait_for(lambda: self._needs_refresh or self._closing, _CHECK_INTERVAL_S)
+                if self._server is not None and self._server.is_disconnected:
+                    self._stop_server()
+                    self._set_needs_refresh(not self._closing)
+                while self._needs_refresh and not self._closing:
                     self._prepare()
         except Exception:
             log.exception("the fork server failed; workers start cold (without preloaded imports) from now on")
 
         self._closing = True
-        self._want(False)
-        self._drop()
+        self._set_needs_refresh(False)
+        self._stop_server()
 
     def _prepare(self) -> None:
-        """Start the server or let it import what it lacks. Another call follows as long as ``_wanted`` is true."""
+        """Start the server or let it import what it lacks. Another call follows as long as ``_needs_refresh`` is true."""
         launch = self._launch
         server = self._server
-        if launch is None or self._is_hopeless:
-            self._want(False)
+        if launch is None or self._is_disabled:
+            self._set_needs_refresh(False)
             return
 
         if server is not None and server.imports is not None:
             reason = self._stale_reason(server, server.imports, launch)
             if reason is not None:
                 log.debug("replacing fork server %s: %s", server.child.pid, reason)
-                self._drop()
+                self._stop_server()
 
         server = self._server
         if server is None:
@@ -256,53 +269,53 @@ class ForkServer:
 
         with self._changed:
             missing = self._missing_imports(server)
-            must_import = bool(missing) and self._wanted
+            must_import = bool(missing) and self._needs_refresh
             if must_import:
                 server.imports = None  # a launch does not wait for more imports
             else:
-                self._want(False)
+                self._set_needs_refresh(False)
 
         if must_import:
             self._import(server, missing)
         elif server.imports is None:  # a launch has begun before the imports
-            self._drop()
+            self._stop_server()
 
-    def _stale_reason(self, server: ForkProcess, imports: Imports, launch: Launch) -> str | None:
+    def _stale_reason(self, server: ForkProcess, imports: ImportReport, launch: WorkerLaunch) -> str | None:
         """Return why the server must be replaced, or None if it can still serve this launch."""
-        reason = unfit(server.launch, imports, launch)
+        reason = cold_start_reason(server.launch, imports, launch)
         if reason is not None:
             return reason
 
-        conflict = self._conflict(imports)
+        conflict = self._find_conflict(imports)
         if conflict is not None:
             _, reason = conflict
             return reason
 
-        if self._lacks_values(server, imports):
+        if self._lacks_env_values(server, imports):
             return "the program sets environment variables that were unknown during the imports"
         return None
 
     def _missing_imports(self, server: ForkProcess) -> list[str]:
         """Return the entries that the server has yet to import. The caller holds the lock."""
-        late_imports = {name[1:] for name in self.learned if name.startswith(LATE)}
-        skipped = {*server.names, *late_imports}
+        late_imports = {name[1:] for name in self.reported_imports if name.startswith(LATE_IMPORT_PREFIX)}
+        skipped = {*server.requested_imports, *late_imports}
 
-        names = self.learned
-        if self._keeps_first_guess or not self.learned:
-            names += FIRST_GUESS
+        names = self.reported_imports
+        if self._default_imports_only or not self.reported_imports:
+            names += DEFAULT_IMPORTS
         return [name for name in names if name not in skipped and self._may_import(name)]
 
-    def _spawn(self, launch: Launch) -> ForkProcess | None:
-        reason = self._refusal(launch)
+    def _spawn(self, launch: WorkerLaunch) -> ForkProcess | None:
+        reason = self._refusal_reason(launch)
         if reason is not None:
-            self._give_up(reason, for_good=False)
+            self._give_up(reason, permanently=False)
             return None
 
-        self._tries_left -= 1
+        self._attempts_left -= 1
         try:
             server = start_server(launch, token_length=len(self._token))
         except OSError as error:
-            self._give_up(f"failed to start the fork server: {error}", for_good=True)
+            self._give_up(f"failed to start the fork server: {error}", permanently=True)
             return None
 
         self._server = server
@@ -314,99 +327,99 @@ class ForkServer:
         try:
             reply = server.import_modules(names)
         except OSError:  # it has died, or a launch has interrupted it
-            self._drop()
+            self._stop_server()
             return
 
         launch = self._launch
         assert launch is not None
-        if isinstance(reply, UnfitImport):
-            self._skip(reply.name, reply.reason)
+        if isinstance(reply, UnsafeImport):
+            self._exclude_module(reply.name, reply.reason)
         elif reply.pid != server.child.pid:
-            self._give_up("the Python interpreter is started through a wrapper process", for_good=True)
-        elif self._lacks_values(server, reply):  # the first report has come meanwhile
-            self._tries_left += 1
-        elif (conflict := self._conflict(reply)) is not None:
-            self._skip(*conflict)
-        elif (reason := unfit(server.launch, reply, launch)) is not None:
-            self._give_up(reason, for_good=False)  # a new server would have the same problem
+            self._give_up("the Python interpreter is started through a wrapper process", permanently=True)
+        elif self._lacks_env_values(server, reply):  # the first report has come meanwhile
+            self._attempts_left += 1
+        elif (conflict := self._find_conflict(reply)) is not None:
+            self._exclude_module(*conflict)
+        elif (reason := cold_start_reason(server.launch, reply, launch)) is not None:
+            self._give_up(reason, permanently=False)  # a new server would have the same problem
         else:
             server.imports = reply
             log.debug("fork server %s is ready, %s modules", server.child.pid, reply.modules)
             return
-        self._drop()
+        self._stop_server()
 
-    def _refusal(self, launch: Launch) -> str | None:
+    def _refusal_reason(self, launch: WorkerLaunch) -> str | None:
         """Return why no server may be started for this launch. None: it may."""
         if not is_from_torchrun(launch.args):
             return f"{' '.join(launch.args[:3])!r} is not how torchrun starts a Python program"
         if not has_bootstrap(launch.env.get("PYTHONPATH", "")):
             return "lmres is not attached inside the workers"
-        if self._tries_left <= 0:
+        if self._attempts_left <= 0:
             return "the fork server exited too many times"
         if "torch" in self._excluded:
             return self._excluded["torch"]
 
-        available = host_room(held=0, fraction=1.0).available
+        available = measure_headroom(held_bytes=0, fraction=1.0).available
         if available < MIN_AVAILABLE_BYTES:
             return f"only {available // 1024**2} MiB of memory are available"
         return None
 
-    def _conflict(self, imports: Imports) -> tuple[str | None, str] | None:
+    def _find_conflict(self, imports: ImportReport) -> tuple[str | None, str] | None:
         """Return why a fork would differ from a new worker of this program, with the module to blame if it is known."""
-        reported = set(self.learned)
-        variable = read_too_early(imports, (name for name in reported if name.startswith(SET)))
+        reported = set(self.reported_imports)
+        variable = variable_read_too_early(imports, (name for name in reported if name.startswith(ENV_ENTRY_PREFIX)))
         if variable is not None:
             module = imports.by.get(variable) or None
             reader = f"import {module}" if module is not None else "a compiled library"
             return module, f"{reader} reads {variable}, whose value is unknown until the program starts"
 
-        shadowed = sorted(name for name in imports.tops if OWN + name in reported)
+        shadowed = sorted(name for name in imports.tops if USER_MODULE_PREFIX + name in reported)
         if not shadowed:
             return None
         return None, f"the program has its own module {shadowed[0]}, which shadows the installed one"
 
-    def _lacks_values(self, server: ForkProcess, imports: Imports) -> bool:
+    def _lacks_env_values(self, server: ForkProcess, imports: ImportReport) -> bool:
         """Return whether the server has made its imports before the program's variables were known."""
-        entries = (name for name in self.learned if ":" in name and name not in server.names)
+        entries = (name for name in self.reported_imports if ":" in name and name not in server.requested_imports)
         return any(without_value(entry) not in imports.set for entry in entries)
 
     def _may_import(self, name: str) -> bool:
-        if name.startswith(SET):
+        if name.startswith(ENV_ENTRY_PREFIX):
             return True
-        if name.startswith((OWN, LATE)):
+        if name.startswith((USER_MODULE_PREFIX, LATE_IMPORT_PREFIX)):
             return False
 
         is_excluded = any(name == excluded or name.startswith(excluded + ".") for excluded in self._excluded)
-        return not is_excluded and (name in FIRST_GUESS or not self._keeps_first_guess)
+        return not is_excluded and (name in DEFAULT_IMPORTS or not self._default_imports_only)
 
-    def _skip(self, name: str | None, reason: str) -> None:
+    def _exclude_module(self, name: str | None, reason: str) -> None:
         """Skip a module that made a server useless. If it is unknown, or too many were skipped, import only the first
         guess from now on, and if that fails too, stop."""
         if name is not None and len(self._excluded) < _MAX_EXCLUDED:
-            self._log_change(f"exclude {name}", f"warm workers do not import {name}: {reason}", logging.DEBUG)
+            self._log_if_changed(f"exclude {name}", f"warm workers do not import {name}: {reason}", logging.DEBUG)
             self._excluded[name] = reason
-            self._tries_left += 1  # something was learned, so this try does not count as a failure
-        elif not self._keeps_first_guess:
-            self._log_change("stop", f"warm workers import only torch in advance, nothing else: {reason}")
-            self._keeps_first_guess = True
-            self._tries_left = _TRIES
+            self._attempts_left += 1  # something was learned, so this try does not count as a failure
+        elif not self._default_imports_only:
+            self._log_if_changed("stop", f"warm workers import only torch in advance, nothing else: {reason}")
+            self._default_imports_only = True
+            self._attempts_left = _MAX_ATTEMPTS
         else:
-            self._give_up(reason, for_good=True)
+            self._give_up(reason, permanently=True)
 
-    def _want(self, wanted: bool) -> None:
+    def _set_needs_refresh(self, needs_refresh: bool) -> None:
         with self._changed:
-            self._wanted = wanted
+            self._needs_refresh = needs_refresh
             self._changed.notify_all()
 
-    def _give_up(self, reason: str, *, for_good: bool) -> None:
-        if for_good:
-            self._log_change("stop", f"no warm workers, so restarts will be slower: {reason}")
+    def _give_up(self, reason: str, *, permanently: bool) -> None:
+        if permanently:
+            self._log_if_changed("stop", f"no warm workers, so restarts will be slower: {reason}")
         else:
-            self._log_change("spawn", f"no warm workers for now, so restarts will be slower: {reason}")
-        self._is_hopeless = for_good
-        self._want(False)
+            self._log_if_changed("spawn", f"no warm workers for now, so restarts will be slower: {reason}")
+        self._is_disabled = permanently
+        self._set_needs_refresh(False)
 
-    def _drop(self) -> None:
+    def _stop_server(self) -> None:
         """End the server, if there is one."""
         with self._changed:
             server = self._server
@@ -415,7 +428,7 @@ class ForkServer:
             server.kill()
             self._guardian.unregister(server.child.pid)
 
-    def _log_change(self, topic: str, text: str, level: int = logging.INFO) -> None:
+    def _log_if_changed(self, topic: str, text: str, level: int = logging.INFO) -> None:
         """Log a text unless it is the last one logged about this topic."""
         if self._logged.get(topic) != text:
             self._logged[topic] = text
@@ -437,31 +450,31 @@ class ForkProcess:
 
     child: subprocess.Popen[bytes]
     channel: socket.socket
-    launch: Launch
-    names: list[str] = field(default_factory=list)
-    imports: Imports | None = None
+    launch: WorkerLaunch
+    requested_imports: list[str] = field(default_factory=list)
+    imports: ImportReport | None = None
 
     @property
-    def is_gone(self) -> bool:
+    def is_disconnected(self) -> bool:
         """Whether the connection is closed. An idle process sends nothing, so nothing else makes it readable."""
         poller = select.poll()
         poller.register(self.channel, select.POLLIN)
         return bool(poller.poll(0))
 
-    def abandon(self) -> None:
+    def disconnect(self) -> None:
         """Close the connection. This ends a call that waits for an answer."""
         with contextlib.suppress(OSError):
             self.channel.shutdown(socket.SHUT_RDWR)
 
-    def import_modules(self, names: Sequence[str]) -> Imports | UnfitImport:
+    def import_modules(self, names: Sequence[str]) -> ImportReport | UnsafeImport:
         """Return the answer, which may take minutes. Raises OSError if the process has ended or was abandoned."""
-        self.names += names
+        self.requested_imports += names
         self._send({"modules": names})
         frames = FrameReader(MAX_MESSAGE_BYTES)
         while True:
             try:
                 fields = json.loads(frames.read(self.channel.recv))
-                reply: Imports | UnfitImport = msgspec.convert(fields, Imports | UnfitImport)
+                reply: ImportReport | UnsafeImport = msgspec.convert(fields, ImportReport | UnsafeImport)
                 return reply
             except TimeoutError:
                 continue
@@ -474,14 +487,14 @@ class ForkProcess:
         ``descriptors``: see ``bootstrap.fork_server``.
         """
         agent_end, worker_end = socket.socketpair()
-        agent_end.settimeout(_ANSWER_S)
-        with agent_end, adopting():
+        agent_end.settimeout(_REPLY_TIMEOUT_S)
+        with agent_end, as_subreaper():
             try:
                 with worker_end:
                     self._send({"env": env, "agent": os.getpid()}, (*descriptors, worker_end.fileno()))
                 reply = agent_end.recv(4)
             except TimeoutError:
-                self.abandon()
+                self.disconnect()
                 raise
             if len(reply) < 4:
                 raise OSError("the connection was closed")
@@ -489,7 +502,7 @@ class ForkProcess:
             (pid,) = struct.unpack("!I", reply)
             child = ForkedChild(pid)
             try:
-                take_back(child.pid)
+                reset_oom_score(child.pid)
                 agent_end.sendall(b"+")
             except OSError:
                 os.kill(child.pid, signal.SIGKILL)
@@ -502,7 +515,7 @@ class ForkProcess:
         sent = socket.send_fds(self.channel, [data], list(descriptors), socket.MSG_NOSIGNAL)
         self.channel.sendall(data[sent:], socket.MSG_NOSIGNAL)
 
-    def why_not_waiting(self) -> str | None:
+    def unavailable_reason(self) -> str | None:
         """Return why the process cannot take a launch now, for example because it was stopped. None: it can."""
         process = read_process(self.child.pid)
         if process is None:
@@ -518,28 +531,32 @@ class ForkProcess:
         self.child.wait()
 
 
-def start_server(launch: Launch, *, token_length: int) -> ForkProcess:
+def start_server(launch: WorkerLaunch, *, token_length: int) -> ForkProcess:
     """Start the command of ``launch`` as a fork server. Raises OSError.
 
     The token of the workers is not known yet, so ``token_length`` dashes take its place in the environment.
     """
     agent_end, server_end = socket.socketpair()
     try:
-        agent_end.settimeout(_ANSWER_S)
-        env = {**launch.env, FD_VARIABLE: str(server_end.fileno()), MARK_VARIABLE: "-" * token_length}
-        child = start_tied(launch.args, env, stdout=None, stderr=None, pass_fds=(server_end.fileno(),))
+        agent_end.settimeout(_REPLY_TIMEOUT_S)
+        env = {
+            **launch.env,
+            FORK_SERVER_FD_VARIABLE: str(server_end.fileno()),
+            TOKEN_PLACEHOLDER_VARIABLE: "-" * token_length,
+        }
+        child = start_with_pdeathsig(launch.args, env, stdout=None, stderr=None, pass_fds=(server_end.fileno(),))
     except OSError:
         agent_end.close()
         raise
     finally:
         server_end.close()
 
-    set_score(child.pid, FORK_SERVER)
+    set_oom_score(child.pid, FORK_SERVER_SCORE)
     return ForkProcess(child=child, channel=agent_end, launch=launch)
 
 
 @contextlib.contextmanager
-def adopting() -> Iterator[None]:
+def as_subreaper() -> Iterator[None]:
     """Let this process become the parent of processes below it that lose theirs."""
     prctl = ctypes.CDLL(None).prctl
     prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)

@@ -1,7 +1,7 @@
 """A training that runs below a wrapper: a shell script, ``uv run``, a launcher in Python.
 
 The worker that torch has started is then the wrapper, and the *attached process* is one of its descendants. Descriptors
-do not pass through every wrapper, so a worker has a socket with a name, its ``Entrance``. A Python process asks there
+do not pass through every wrapper, so a worker has a socket with a name, its ``AttachListener``. A Python process asks there
 when it imports torch, and gets the worker's report channel and progress page. Rules:
 
 1. A worker has one attached process at a time. The worker itself takes the place of one that has not trained.
@@ -18,17 +18,17 @@ import socket
 import stat
 from pathlib import Path
 
-from lmres.link.environment import LINK_VARIABLE, ONPATH, PTH_VARIABLE
-from lmres.link.files import EXIT_NOTE_BYTES, read_exit_note
+from lmres.link.environment import BOOTSTRAP_DIR, LINK_VARIABLE, PTH_VARIABLE
+from lmres.link.files import EXIT_RECORD_BYTES, read_exit_record
 from lmres.link.messages import Crashed
-from lmres.rendezvous.workers.proctree import Process, carries, still_alive, with_descendants
+from lmres.rendezvous.workers.proctree import ProcessInfo, has_env_entry, still_alive, with_descendants
 from lmres.system import linux
 
-_SIGNALLED = 128
+_SHELL_SIGNAL_OFFSET = 128
 """A shell's exit code for a command that a signal has killed is this plus the signal's number."""
 
 
-class Entrance:
+class AttachListener:
     """The socket at which the processes below one worker ask to be attached. It has no file, so nothing is left."""
 
     def __init__(self) -> None:
@@ -41,86 +41,89 @@ class Entrance:
             self.socket.close()
             raise
         self.socket.setblocking(False)
-        self.env = {LINK_VARIABLE: self.name, PTH_VARIABLE: ONPATH}  # by which a process finds lmres and this socket
+        self.env = {
+            LINK_VARIABLE: self.name,
+            PTH_VARIABLE: BOOTSTRAP_DIR,
+        }  # by which a process finds lmres and this socket
 
 
 class AttachedProcess:
-    """An attached process that is no child of the agent. It notes its own exit code (``bootstrap.last_words``)."""
+    """An attached process that is no child of the agent. It notes its own exit code (``bootstrap.exit_capture``)."""
 
-    def __init__(self, process: Process) -> None:
+    def __init__(self, process: ProcessInfo) -> None:
         self.pid = process.pid
         self._process = process
         self.has_trained = False
-        self.is_in_doubt = False
+        self.may_be_helper = False
         """Whether another process has asked before this one trained. Then this one may be a helper."""
         self.exception: Crashed | None = None
         """The exception that ended it before the training had begun."""
-        self.is_signal_hidden = False
+        self.is_signal_unknown = False
         """Whether a signal has killed it, but it is unknown which. Its status is then that of SIGKILL."""
-        self.note = linux.memfd_create("lmres-exit")
-        os.ftruncate(self.note, EXIT_NOTE_BYTES)
-        self._code: int | None = None
+        self.exit_code_fd = linux.memfd_create("lmres-exit")
+        os.ftruncate(self.exit_code_fd, EXIT_RECORD_BYTES)
+        self._exit_code: int | None = None
 
     @property
-    def has_ended(self) -> bool:
+    def has_exited(self) -> bool:
         return not still_alive(self._process)
 
     @property
     def exit_code(self) -> int | None:
         """The code that it has noted. None if it runs, or if a signal has killed it."""
-        if self._code is None and self.note >= 0:
-            self._code = read_exit_note(self.note)
-        return self._code
+        if self._exit_code is None and self.exit_code_fd >= 0:
+            self._exit_code = read_exit_record(self.exit_code_fd)
+        return self._exit_code
 
-    def status(self, wrappers: int | None) -> int:
+    def status(self, wrapper_status: int | None) -> int:
         """Return the exit status after its end. ``wrappers``: that of the wrapper, which may name the signal."""
         if self.exit_code is not None:
             return self.exit_code
 
-        if wrappers is None:
+        if wrapper_status is None:
             signum = 0
-        elif wrappers >= 0:
-            signum = wrappers - _SIGNALLED
+        elif wrapper_status >= 0:
+            signum = wrapper_status - _SHELL_SIGNAL_OFFSET
         else:
-            signum = -wrappers
+            signum = -wrapper_status
 
-        self.is_signal_hidden = not 0 < signum < signal.NSIG
-        if self.is_signal_hidden:
+        self.is_signal_unknown = not 0 < signum < signal.NSIG
+        if self.is_signal_unknown:
             return -signal.SIGKILL
         return -signum
 
     def close(self) -> None:
-        self._code = self.exit_code
-        fd = self.note
-        self.note = -1
+        self._exit_code = self.exit_code
+        fd = self.exit_code_fd
+        self.exit_code_fd = -1
         if fd >= 0:
             os.close(fd)
 
 
-def command_of(pid: int) -> str:
+def short_command_line(pid: int) -> str:
     """Return the beginning of a process's command line, for messages."""
-    command_line = " ".join(_arguments(pid))
+    command_line = " ".join(_read_cmdline(pid))
     return " ".join(command_line.split())[:200]
 
 
-def why_not_attachable(members: list[Process], entrance: Entrance) -> str:
+def why_not_attachable(members: list[ProcessInfo], listener: AttachListener) -> str:
     """Return why one of these processes cannot attach; empty if no cause is visible from outside."""
     for process in members:
-        program, *arguments = _arguments(process.pid) or [""]
+        program, *arguments = _read_cmdline(process.pid) or [""]
         name = Path(program).name
-        command = command_of(process.pid)
+        command = short_command_line(process.pid)
         if name in ("docker", "podman", "nerdctl"):
             return f"`{command}` runs a container, where the agent cannot be reached. Start torchrun in the container"
         if not name.startswith("python"):
             continue
-        if option := _ignoring_option(arguments):
+        if option := _isolation_option(arguments):
             return f"`{command}` ignores lmres because of the option -{option}. Start Python without it"
-        if not carries(process.pid, f"{LINK_VARIABLE}={entrance.name}".encode()):
+        if not has_env_entry(process.pid, f"{LINK_VARIABLE}={listener.name}".encode()):
             return f"`{command}` was started without {LINK_VARIABLE}. Let the wrapper pass on all LMRES_ variables"
     return ""
 
 
-def _ignoring_option(arguments: list[str]) -> str:
+def _isolation_option(arguments: list[str]) -> str:
     """Return the option of the interpreter with which it does not load lmres, or an empty string."""
     words = iter(arguments)
     for word in words:
@@ -138,34 +141,34 @@ def _ignoring_option(arguments: list[str]) -> str:
     return ""
 
 
-def _arguments(pid: int) -> list[str]:
+def _read_cmdline(pid: int) -> list[str]:
     try:
         return Path(f"/proc/{pid}/cmdline").read_bytes().decode(errors="replace").split("\0")[:-1]
     except OSError:
         return []
 
 
-def output_readers(pid: int, members: list[Process]) -> set[int]:
+def output_readers(pid: int, members: list[ProcessInfo]) -> set[int]:
     """Return the members through which the output of a process flows, such as ``tee``, without its descendants."""
     readers: set[int] = set()
     writers = [pid]
     subtree = with_descendants({pid}, {process.pid: process for process in members})
     while writers:
         writer = writers.pop()
-        output_pipes = {name for fd, name, _ in _pipes(writer) if fd in ("1", "2")}
+        output_pipes = {name for fd, name, _ in _open_pipes(writer) if fd in ("1", "2")}
         if not output_pipes:
             continue
 
         for process in members:
             if process.pid in subtree or process.pid in readers:
                 continue
-            if any(is_read_end and name in output_pipes for _, name, is_read_end in _pipes(process.pid)):
+            if any(is_read_end and name in output_pipes for _, name, is_read_end in _open_pipes(process.pid)):
                 readers.add(process.pid)
                 writers.append(process.pid)
     return readers
 
 
-def _pipes(pid: int) -> list[tuple[str, str, bool]]:
+def _open_pipes(pid: int) -> list[tuple[str, str, bool]]:
     """Return the descriptor's number and the name of each open pipe, and whether the process reads from it."""
     try:
         links = list(Path(f"/proc/{pid}/fd").iterdir())

@@ -18,7 +18,7 @@ from typing import Literal
 
 from lmres.scout.hangs import places
 from lmres.scout.hangs.thread_stacks import ThreadStack
-from lmres.system.stacks import OURS
+from lmres.system.stacks import LMRES_PATH_PATTERN
 
 BUSY_PERCENT = 5
 """The share of a core above which a background thread or the child processes count as working."""
@@ -30,7 +30,7 @@ ALLOCATING_FAULTS = 100
 _DEBUGGER = re.compile(r"/bdb\.py:\d+ ")
 _AUTOGRAD_ENGINE = re.compile(r"/torch/autograd/[^/]+$")
 
-Wait = Literal["running", "lock", "sleep", "external", "unknown"]
+WaitKind = Literal["running", "lock", "sleep", "external", "unknown"]
 """What a thread is blocked on. ``lock``: something that only a thread of the same process can release. ``external``: a
 file, a socket, a pipe or another process."""
 
@@ -62,7 +62,7 @@ class ThreadSample:
 
     thread_id: int
     stack: ThreadStack | None = None
-    wait: Wait = "unknown"
+    wait: WaitKind = "unknown"
     wait_left_ms: int | None = None
     cpu_ms: int = 0
     page_faults: int = 0
@@ -85,9 +85,9 @@ class WorkerSample:
     children_cpu_ms: int = 0
 
 
-def sign_of_work(
+def detect_activity(
     before: WorkerSample,
-    now: WorkerSample,
+    after: WorkerSample,
     *,
     phase: str,
     usual_places: Collection[int] | None,
@@ -102,26 +102,28 @@ def sign_of_work(
         usual_places: The checksums of the places that ordinary steps visit. None: every place counts as usual.
         long_timeout_ms: The timeout of a worker that shows signs of work.
     """
-    if any(_DEBUGGER.search(frame) for frame in now.main.frames):
+    if any(_DEBUGGER.search(frame) for frame in after.main.frames):
         return Activity.DEBUGGER
 
     previous_by_id = {thread.thread_id: thread for thread in before.others}
     sample_pairs = [
-        (previous_by_id.get(thread.thread_id, thread), thread) for thread in now.others if not _is_ours(thread)
+        (previous_by_id.get(thread.thread_id, thread), thread)
+        for thread in after.others
+        if not _is_lmres_thread(thread)
     ]
-    busy_ms = max(20, (now.at_ms - before.at_ms) * BUSY_PERCENT // 100)  # the kernel counts in ticks of 10 ms
-    busy_threads = [new for old, new in sample_pairs if _is_busy(old, new, busy_ms, uses_gpu=now.uses_gpu)]
-    if waits_in_collective(now, phase):
+    busy_ms = max(20, (after.at_ms - before.at_ms) * BUSY_PERCENT // 100)  # the kernel counts in ticks of 10 ms
+    busy_threads = [new for old, new in sample_pairs if _is_busy(old, new, busy_ms, uses_gpu=after.uses_gpu)]
+    if waits_in_collective(after, phase):
         # The threads of the program do not help a collective. Those of the backend were started by native code.
         is_backend_busy = any(thread.stack is None or not thread.stack.name for thread in busy_threads)
         return Activity.TRANSFERS if is_backend_busy else None
 
-    activity = _main_thread_activity(before, now, usual_places, long_timeout_ms)
+    activity = _main_thread_activity(before, after, usual_places, long_timeout_ms)
     if activity is not None:
         return activity
-    if busy_threads or any(_is_on_a_task(thread, usual_places, long_timeout_ms) for _, thread in sample_pairs):
+    if busy_threads or any(_has_active_task(thread, usual_places, long_timeout_ms) for _, thread in sample_pairs):
         return Activity.THREAD_WORKS
-    if now.children_cpu_ms - before.children_cpu_ms >= busy_ms:
+    if after.children_cpu_ms - before.children_cpu_ms >= busy_ms:
         return Activity.CHILD_WORKS
     return None
 
@@ -134,20 +136,20 @@ def waits_in_collective(sample: WorkerSample, phase: str) -> bool:
     """
     if phase != "backward":
         return phase == "collective"
-    frames = [frame for frame in sample.main.frames if not OURS.search(frame)]
+    frames = [frame for frame in sample.main.frames if not LMRES_PATH_PATTERN.search(frame)]
     is_in_engine = bool(frames) and _AUTOGRAD_ENGINE.search(frames[-1]) is not None
     return is_in_engine and not sample.uses_gpu and sample.main.wait == "lock"
 
 
 def _main_thread_activity(
-    before: WorkerSample, now: WorkerSample, usual_places: Collection[int] | None, long_timeout_ms: int
+    before: WorkerSample, after: WorkerSample, usual_places: Collection[int] | None, long_timeout_ms: int
 ) -> Activity | None:
-    main = now.main
+    main = after.main
     if usual_places is None:
         place = "usual line"
     else:
         place = places.classify(main.frames, usual_places)
-    polls_gpu = now.uses_gpu and place == "usual line" and _may_poll_gpu(before.main, main)
+    polls_gpu = after.uses_gpu and place == "usual line" and _may_poll_gpu(before.main, main)
     has_run = (main.cpu_ms, main.wakeups, main.stack) != (before.main.cpu_ms, before.main.wakeups, before.main.stack)
 
     if (has_run or main.wait == "running") and not polls_gpu:
@@ -172,27 +174,27 @@ def _wakes_by_itself(thread: ThreadSample, within_ms: int) -> bool:
     return is_timed and places.is_in_python_wait(thread.frames)
 
 
-def _is_busy(before: ThreadSample, now: ThreadSample, busy_ms: int, *, uses_gpu: bool) -> bool:
+def _is_busy(before: ThreadSample, after: ThreadSample, busy_ms: int, *, uses_gpu: bool) -> bool:
     """Return whether a background thread has moved data, or has computed for at least ``busy_ms``."""
-    if now.io_bytes - before.io_bytes >= BULK_BYTES:
+    if after.io_bytes - before.io_bytes >= BULK_BYTES:
         return True
-    return now.cpu_ms - before.cpu_ms >= busy_ms and not (uses_gpu and _may_poll_gpu(before, now))
+    return after.cpu_ms - before.cpu_ms >= busy_ms and not (uses_gpu and _may_poll_gpu(before, after))
 
 
-def _may_poll_gpu(before: ThreadSample, now: ThreadSample) -> bool:
+def _may_poll_gpu(before: ThreadSample, after: ThreadSample) -> bool:
     """Return whether the thread has stayed in one native call, and has allocated no memory there."""
-    return now.stack == before.stack and now.page_faults - before.page_faults < ALLOCATING_FAULTS
+    return after.stack == before.stack and after.page_faults - before.page_faults < ALLOCATING_FAULTS
 
 
-def _is_on_a_task(thread: ThreadSample, usual_places: Collection[int] | None, long_timeout_ms: int) -> bool:
+def _has_active_task(thread: ThreadSample, usual_places: Collection[int] | None, long_timeout_ms: int) -> bool:
     """Return whether a background thread is neither where it idles in ordinary steps, nor blocked itself."""
     if not thread.frames or places.is_idle_stack(thread.frames, usual_places or ()):
         return False
     return thread.wait not in ("lock", "sleep") or _wakes_by_itself(thread, long_timeout_ms)
 
 
-def _is_ours(thread: ThreadSample) -> bool:
+def _is_lmres_thread(thread: ThreadSample) -> bool:
     """Return whether the thread belongs to lmres. One without a name may be autograd's, in a wrapper of lmres."""
     if thread.stack is None:
         return False
-    return thread.stack.name.startswith("lmres-") or all(OURS.search(frame) for frame in thread.frames)
+    return thread.stack.name.startswith("lmres-") or all(LMRES_PATH_PATTERN.search(frame) for frame in thread.frames)

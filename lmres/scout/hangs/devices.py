@@ -15,11 +15,18 @@ members, and the missing member neither waits nor is ahead of anyone.
 
 from dataclasses import replace
 
-from lmres.scout.hangs.wait_graph import GroupProgress, Rank, WaitGraph, activity_text, rank_ranges, seconds
+from lmres.scout.hangs.wait_graph import (
+    GroupProgress,
+    ObservedRank,
+    WaitGraph,
+    activity_text,
+    format_seconds,
+    rank_ranges,
+)
 
-FRESH_MS = 2_000
+MAX_OBSERVATION_AGE_MS = 2_000
 """An observation counts for this long, or for as long as the device had been seen in that place."""
-_STATE_WORDS = {
+_STATE_TEXTS = {
     "waits": "wait for other ranks",
     "works": "have not reached their next collective",
     "idle": "have completed all queued collectives",
@@ -27,13 +34,13 @@ _STATE_WORDS = {
 }
 
 
-def device_state(rank: Rank) -> str:
+def device_state(rank: ObservedRank) -> str:
     """Return ``waits``, ``works``, ``idle`` or ``unknown``. A rank without a device is idle."""
     device = rank.observation.device
     if device is None or device.state == "idle":
         return "idle"
-    is_current = device.age_ms <= max(FRESH_MS, device.quiet_ms)
-    if is_current and device.state in _STATE_WORDS:
+    is_current = device.age_ms <= max(MAX_OBSERVATION_AGE_MS, device.quiet_ms)
+    if is_current and device.state in _STATE_TEXTS:
         return device.state
     return "unknown"
 
@@ -56,16 +63,16 @@ class DeviceGraph:
                 if observation.started is not None and self.states[member] != "idle":
                     self._started[group.name][member] = observation.started
 
-        self._most: dict[str, int] = {}
-        self._least: dict[str, list[tuple[int, int]]] = {}
+        self._max_started: dict[str, int] = {}
+        self._two_slowest: dict[str, list[tuple[int, int]]] = {}
         for name, started in self._started.items():
-            self._most[name] = max(started.values(), default=0)
-            self._least[name] = sorted((count, member) for member, count in started.items())[:2]
+            self._max_started[name] = max(started.values(), default=0)
+            self._two_slowest[name] = sorted((count, member) for member, count in started.items())[:2]
 
-        self.free = [rank for rank in self.ranks.values() if not self._may_wait(rank)]
+        self.unblocked = [rank for rank in self.ranks.values() if not self._may_wait(rank)]
         """The ranks that cannot be waiting for another one."""
 
-    def _with_device_quiet(self, rank: Rank) -> Rank:
+    def _with_device_quiet(self, rank: ObservedRank) -> ObservedRank:
         observation = rank.observation
         if observation.device is None or self.states[rank.number] not in ("works", "waits"):
             return rank
@@ -73,17 +80,17 @@ class DeviceGraph:
         quiet_ms = max(observation.device.quiet_ms, min(observation.quiet_ms, 2 * observation.device.quiet_ms))
         return replace(rank, observation=replace(observation, quiet_ms=quiet_ms))
 
-    def _at_most(self, group: GroupProgress, rank: int) -> int:
+    def _started_upper_bound(self, group: GroupProgress, rank: int) -> int:
         if self.states[rank] == "unknown":
             return group.entered[rank]
         return self._started[group.name][rank]
 
-    def _may_wait(self, rank: Rank) -> bool:
+    def _may_wait(self, rank: ObservedRank) -> bool:
         number = rank.number
         state = self.states[rank.number]
-        if state == "waits" or (state != "works" and rank.is_waiting_inside):
+        if state == "waits" or (state != "works" and rank.is_in_collective):
             return True
-        for group in self._graph.groups_of[number]:
+        for group in self._graph.groups_by_rank[number]:
             observation = group.observations.get(number)
             if observation is None or observation.entered <= observation.left:
                 continue
@@ -91,34 +98,34 @@ class DeviceGraph:
                 if state != "works" and group.is_waiting(number):
                     return True
             elif any(
-                member != number and started < self._at_most(group, number)
-                for started, member in self._least[group.name]
+                member != number and started < self._started_upper_bound(group, number)
+                for started, member in self._two_slowest[group.name]
             ):
                 return True  # not every wait is recorded, and this operation cannot have completed
         return False
 
-    def awaited_in(self, rank: int) -> GroupProgress | None:
+    def group_waiting_for(self, rank: int) -> GroupProgress | None:
         """Return a group in which another member has started an operation that this rank has not."""
-        for group in self._graph.groups_of[rank]:
-            if self._at_most(group, rank) < self._most[group.name]:
+        for group in self._graph.groups_by_rank[rank]:
+            if self._started_upper_bound(group, rank) < self._max_started[group.name]:
                 return group
         return None
 
-    def roots(self) -> list[Rank]:
+    def roots(self) -> list[ObservedRank]:
         """Return the ranks that block others and wait for none.
 
         Sends and receives have no numbers. There a rank blocks the others if all of them wait.
         """
-        awaited = [rank for rank in self.free if self.awaited_in(rank.number) is not None]
+        awaited = [rank for rank in self.unblocked if self.group_waiting_for(rank.number) is not None]
         if awaited:
             return awaited
 
-        all_others_wait = len(self.free) == 1 and not self._graph.silent_nodes and "waits" in self.states.values()
+        all_others_wait = len(self.unblocked) == 1 and not self._graph.silent_nodes and "waits" in self.states.values()
         if not all_others_wait:
             return []
-        return [rank for rank in self.free if not rank.observation.blind]
+        return [rank for rank in self.unblocked if not rank.observation.blind]
 
-    def is_certain(self, roots: list[Rank]) -> bool:
+    def is_certain(self, roots: list[ObservedRank]) -> bool:
         """Return whether the observations prove that these roots are at fault.
 
         Kernels of a graph or of another library may wait for other ranks without a record. Then several ranks seem to
@@ -126,35 +133,38 @@ class DeviceGraph:
         """
         states = {self.states[rank.number] for rank in roots}
         if "works" in states:
-            stalled_ranks = [rank for rank in self.free if self.states[rank.number] == "works" and rank.is_quiet]
+            stalled_ranks = [
+                rank for rank in self.unblocked if self.states[rank.number] == "works" and rank.has_timed_out
+            ]
             return len(roots) == 1 and stalled_ranks == roots
         may_wait_unrecorded = len(roots) > 1 and any(rank.phase != "loader" for rank in roots)
-        is_any_missing = self._graph.silent_nodes or any(rank.observation.blind for rank in self.free)
+        is_any_missing = self._graph.silent_nodes or any(rank.observation.blind for rank in self.unblocked)
         if may_wait_unrecorded or ("unknown" in states and is_any_missing):
             return False
         return all(
-            self.awaited_in(rank.number) is not None and not (rank.makes_progress and rank.auto) for rank in roots
+            self.group_waiting_for(rank.number) is not None and not (rank.makes_progress and rank.has_auto_timeout)
+            for rank in roots
         )
 
-    def root_text(self, rank: Rank) -> str:
+    def root_text(self, rank: ObservedRank) -> str:
         """Describe what a root does, and who waits for it."""
         number = rank.number
         device = rank.observation.device
         activity = activity_text(rank)
         if device is not None and self.states[number] == "works":
-            activity = f"the GPU of {rank.named} has been in its own kernels for {seconds(device.quiet_ms)}"
+            activity = f"the GPU of {rank.label} has been in its own kernels for {format_seconds(device.quiet_ms)}"
         elif device is not None and self.states[number] == "idle":
             activity += " (its GPU waits for no other rank)"
-        group = self.awaited_in(number)
+        group = self.group_waiting_for(number)
         if group is None:
             return f"{activity}, while all other ranks wait"
-        operation = group.awaited_text(self._at_most(group, number) + 1, self._started[group.name])
+        operation = group.awaited_text(self._started_upper_bound(group, number) + 1, self._started[group.name])
         return f"{activity}: it has not started {operation}"
 
     def states_text(self) -> str:
         """Describe what all devices do."""
         descriptions = []
-        for state, description in _STATE_WORDS.items():
+        for state, description in _STATE_TEXTS.items():
             ranks = [rank for rank, rank_state in self.states.items() if rank_state == state]
             if ranks:
                 descriptions.append(f"the GPUs of ranks {rank_ranges(ranks)} {description}")

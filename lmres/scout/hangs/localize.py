@@ -15,7 +15,7 @@ the ranks involved. The first rule that applies decides:
     collective of another group itself, it only passes the delay on. The remaining ranks are the roots, and what they
     are doing is the cause. If all ranks that are behind wait for each other, there is a cycle. A root within its own
     timeout *excuses* the waiting ranks: rank 0 may evaluate or write a long checkpoint. If the user has set the
-    timeout, the excuse ends after ``MAX_EXCUSES`` times that timeout, and a root that still makes progress is at fault.
+    timeout, the excuse ends after ``MAX_WAIT_FACTOR`` times that timeout, and a root that still makes progress is at fault.
     With ``auto`` it lasts as long as the root makes progress; the program's own collective timeout still applies.
     While a device has unfinished collectives, what it has started counts instead of what its host has entered
     (``devices.py``). If that shows no root, the verdict is inconclusive.
@@ -25,7 +25,7 @@ the ranks involved. The first rule that applies decides:
 (e) **No rank returns.** All members of a group entered the same operation and wait in it. The network or the backend is
     the likely cause, and there is no suspect. If a member is not inside the operation, rule (f) applies.
 (f) **No evidence from collectives.** A quiet minority is at fault while the other ranks make progress; so is the only
-    rank of a run. A rank in a phase of ``_MAY_WAIT`` may poll a store or a file, which is a wait that cannot be
+    rank of a run. A rank in a phase of ``_MAY_WAIT_PHASES`` may poll a store or a file, which is a wait that cannot be
     observed. It is at fault only if other members of its groups wait too, and ranks that make progress excuse it as in
     (c). If all ranks are quiet in the same phase, the phase is reported without a suspect.
 
@@ -52,40 +52,40 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 from lmres.scout.hangs.devices import DeviceGraph, device_state
-from lmres.scout.hangs.report import NOT_ARMED, HangReport, OpMark
-from lmres.scout.hangs.timeout import SLOW_LEAST_MS
+from lmres.scout.hangs.report import EMPTY_PAGE_REASON, CollectiveRecord, HangReport
+from lmres.scout.hangs.timeout import LONG_TIMEOUT_MIN_MS
 from lmres.scout.hangs.wait_graph import (
-    DOING,
-    MAX_NAMED,
-    STATES,
+    MAX_LISTED_RANKS,
+    PHASE_TEXTS,
+    PROCESS_STATE_TEXTS,
     GroupProgress,
-    Rank,
+    ObservedRank,
     WaitGraph,
     activity_text,
-    missing_operation,
+    format_seconds,
+    missing_operation_text,
+    no_progress_text,
     operation_text,
-    plain_name,
     program_line,
-    quiet_text,
     rank_names,
     rank_ranges,
-    seconds,
+    short_op_name,
     silent_nodes_text,
     state_text,
-    who_waits,
+    waiting_ranks_text,
 )
-from lmres.system.words import counted
+from lmres.system.formatting import pluralize
 
-MAX_EXCUSES = 4
-_MAY_WAIT = frozenset({"start", "user", "collective", "end"})
-_MOVING_MS = 5_000
+MAX_WAIT_FACTOR = 4
+_MAY_WAIT_PHASES = frozenset({"start", "user", "collective", "end"})
+_RECENT_EVENT_MS = 5_000
 """A rank whose last event is younger than this does not wait."""
-LEAST_STALL_MS = 2_000
+MIN_STALL_MS = 2_000
 """A worker that aborts while its device has stood still for this long has met the timeout of its backend."""
 LONG_STALL_MS = 60_000
 """So has one whose device was released from such a stall just before."""
-MAX_DETAIL = 1200
-_FREE_SHAPES = frozenset({"gather", "scatter", "alltoall", "alltoall_base", "allgather", "reduce_scatter"})
+MAX_DETAIL_CHARS = 1200
+_VARIABLE_SHAPE_OPS = frozenset({"gather", "scatter", "alltoall", "alltoall_base", "allgather", "reduce_scatter"})
 """Operations on lists of tensors, whose sizes may differ; not the single-tensor variants (``_allgather_base``)."""
 _NO_SUSPECT = "the network or the backend is the likely cause"
 _Verdict = Literal["attributed", "inconclusive"]
@@ -98,7 +98,7 @@ class Suspect:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Localized:
+class HangDiagnosis:
     """The result: ``detail`` describes it in one or two sentences. An inconclusive verdict may name suspects too.
     ``excused``: the ranks that block the others are still within their own timeout, so this is not a hang yet.
     ``is_network``: all ranks wait in the same collectives."""
@@ -107,40 +107,43 @@ class Localized:
     verdict: _Verdict
     suspects: tuple[Suspect, ...]
     detail: str
-    excused: bool = False
+    tolerated: bool = False
     is_network: bool = False
 
 
 def localize(
-    hang_reports: Iterable[HangReport], *, unheard: Mapping[str, Sequence[int]] | None = None, is_replica: bool = False
-) -> Localized:
+    hang_reports: Iterable[HangReport],
+    *,
+    unreported: Mapping[str, Sequence[int]] | None = None,
+    is_replica: bool = False,
+) -> HangDiagnosis:
     """Find the ranks that cause a hang, from the newest report of each active node. ``unheard`` maps nodes without a
     report to their ranks. The order of the reports does not matter. Without an alarm, only a desync is meaningful."""
-    graph = WaitGraph(hang_reports, unheard or {}, is_replica=is_replica)
-    direct_diagnosis = _only_rank(graph) or _stopped(graph, direct=True) or _desync(graph)
+    graph = WaitGraph(hang_reports, unreported or {}, is_replica=is_replica)
+    direct_diagnosis = _diagnose_single_rank(graph) or _find_stopped_ranks(graph, direct=True) or _find_desync(graph)
     if direct_diagnosis is not None:
-        return _with_excuses(graph, direct_diagnosis)
+        return _tolerate_if_working(graph, direct_diagnosis)
 
     # While all devices are idle, every rank has started the collectives that it has entered.
     if any(device_state(rank) != "idle" for rank in graph.ranks.values()):
-        return _with_excuses(graph, _on_devices(graph))
+        return _tolerate_if_working(graph, _diagnose_from_devices(graph))
 
     diagnosis = (
-        _blocking_ranks(graph)
-        or _stopped(graph, direct=False)
-        or _waiting_roots(graph)
-        or _holding_up_replicas(graph)
-        or _uneven_steps(graph)
-        or _silent_nodes(graph)
-        or _none_returns(graph)
-        or _quiet_ranks(graph)
+        _find_blocking_ranks(graph)
+        or _find_stopped_ranks(graph, direct=False)
+        or _find_waiting_roots(graph)
+        or _find_replica_blockers(graph)
+        or _find_uneven_steps(graph)
+        or _find_silent_nodes(graph)
+        or _find_stuck_collective(graph)
+        or _diagnose_timed_out_ranks(graph)
     )
     if _wait_may_be_over(graph, diagnosis):
-        return replace(diagnosis, excused=True)
-    return _with_excuses(graph, diagnosis)
+        return replace(diagnosis, tolerated=True)
+    return _tolerate_if_working(graph, diagnosis)
 
 
-def localize_timeout(hang_reports: Iterable[HangReport], aborted: Collection[int]) -> Localized | None:
+def localize_timeout(hang_reports: Iterable[HangReport], aborted: Collection[int]) -> HangDiagnosis | None:
     """Find the ranks that caused the backend's own timeout, which has ended the ``aborted`` ranks. Mostly these are
     healthy ranks that waited. None if their devices show no such timeout.
 
@@ -155,17 +158,17 @@ def localize_timeout(hang_reports: Iterable[HangReport], aborted: Collection[int
     if not aborted_devices:
         return None
     stall_ms, rank = max((device.stall_ms, rank) for rank, device in aborted_devices.items())
-    if stall_ms < LEAST_STALL_MS:
+    if stall_ms < MIN_STALL_MS:
         return None
 
     graph = WaitGraph((_with_timeout(report, stall_ms // 2) for report in reports), {})
-    diagnosis = _stopped(graph, direct=True) or _on_devices(graph)
-    is_still_stalled = any(device.quiet_ms >= LEAST_STALL_MS for device in aborted_devices.values())
+    diagnosis = _find_stopped_ranks(graph, direct=True) or _diagnose_from_devices(graph)
+    is_still_stalled = any(device.quiet_ms >= MIN_STALL_MS for device in aborted_devices.values())
     if diagnosis.verdict != "attributed" and stall_ms < LONG_STALL_MS and not is_still_stalled:
         return None
 
-    abort_text = f"{graph.ranks[rank].named} was aborted after its GPU made no progress for {seconds(stall_ms)}"
-    return replace(diagnosis, excused=False, detail=_bounded(f"{diagnosis.detail}; {abort_text}"))
+    abort_text = f"{graph.ranks[rank].label} was aborted after its GPU made no progress for {format_seconds(stall_ms)}"
+    return replace(diagnosis, tolerated=False, detail=_truncate(f"{diagnosis.detail}; {abort_text}"))
 
 
 def _with_timeout(report: HangReport, timeout_ms: int) -> HangReport:
@@ -176,15 +179,15 @@ def _with_timeout(report: HangReport, timeout_ms: int) -> HangReport:
 # -- excuses that hold whatever the rule ------------------------------------------------------------------------------
 
 
-def _wait_may_be_over(graph: WaitGraph, found: Localized) -> bool:
+def _wait_may_be_over(graph: WaitGraph, diagnosis: HangDiagnosis) -> bool:
     """Return whether the verdict rests on ranks that wait, and that may have been released since they were observed."""
-    suspects = {suspect.rank for suspect in found.suspects}
+    suspects = {suspect.rank for suspect in diagnosis.suspects}
     if any(rank.is_stopped for rank in graph.ranks.values() if rank.number in suspects):
         return False
 
-    timed_out = [rank for rank in graph.ranks.values() if rank.is_quiet]
+    timed_out = [rank for rank in graph.ranks.values() if rank.has_timed_out]
     timed_out = [rank for rank in timed_out if rank.number in suspects] or timed_out
-    if not timed_out or not all(_waits(graph, rank) for rank in timed_out):
+    if not timed_out or not all(_is_waiting(graph, rank) for rank in timed_out):
         return False
 
     timeout_ms = min(rank.timeout_ms for rank in timed_out)
@@ -219,40 +222,42 @@ def _group_has_advanced(group: GroupProgress, active: set[int], waiting: set[int
     return False
 
 
-def _progressed_recently(rank: Rank) -> bool:
+def _progressed_recently(rank: ObservedRank) -> bool:
     return 2 * rank.observation.quiet_ms < rank.timeout_ms
 
 
-def _waits(graph: WaitGraph, rank: Rank) -> bool:
-    return rank.is_waiting_inside or any(group.is_waiting(rank.number) for group in graph.groups_of[rank.number])
+def _is_waiting(graph: WaitGraph, rank: ObservedRank) -> bool:
+    return rank.is_in_collective or any(group.is_waiting(rank.number) for group in graph.groups_by_rank[rank.number])
 
 
-def _with_excuses(graph: WaitGraph, found: Localized) -> Localized:
+def _tolerate_if_working(graph: WaitGraph, diagnosis: HangDiagnosis) -> HangDiagnosis:
     ranks = graph.ranks.values()
-    if not ranks or found.failure_class != "hang" or any(rank.is_stopped for rank in ranks):
-        return found
+    if not ranks or diagnosis.failure_class != "hang" or any(rank.is_stopped for rank in ranks):
+        return diagnosis
     longest_ms = max(rank.observation.quiet_ms for rank in ranks)
 
-    def is_advancing(rank: Rank) -> bool:
+    def is_advancing(rank: ObservedRank) -> bool:
         if rank.observation.blind:  # it still starts, or fetches its state
-            is_loading = rank.observation.blind == NOT_ARMED and rank.observation.quiet_ms < LONG_STALL_MS
-            return rank.observation.state != "Z" and (is_loading or longest_ms < SLOW_LEAST_MS)
-        if graph.is_replica and rank.is_waiting_inside:
+            is_loading = rank.observation.blind == EMPTY_PAGE_REASON and rank.observation.quiet_ms < LONG_STALL_MS
+            return rank.observation.state != "Z" and (is_loading or longest_ms < LONG_TIMEOUT_MIN_MS)
+        if graph.is_replica and rank.is_in_collective:
             return False
         may_wait = rank.phase in ("collective", "backward")
-        return rank.makes_progress and (not may_wait or rank.observation.quiet_ms < _MOVING_MS)
+        return rank.makes_progress and (not may_wait or rank.observation.quiet_ms < _RECENT_EVENT_MS)
 
     # A stream is read up to its place, which may take any time. So may the first batch of an epoch.
     is_resuming = any(rank.observation.on_way_back and is_advancing(rank) for rank in ranks)
-    is_any_working = any(rank.auto and rank.observation.activity and device_state(rank) != "waits" for rank in ranks)
-    is_device_stuck = any(rank.is_quiet and device_state(rank) == "works" for rank in ranks)
-    return replace(found, excused=found.excused or is_resuming or (is_any_working and not is_device_stuck))
+    is_any_working = any(
+        rank.has_auto_timeout and rank.observation.activity and device_state(rank) != "waits" for rank in ranks
+    )
+    is_device_stuck = any(rank.has_timed_out and device_state(rank) == "works" for rank in ranks)
+    return replace(diagnosis, tolerated=diagnosis.tolerated or is_resuming or (is_any_working and not is_device_stuck))
 
 
 # -- (a) stopped ------------------------------------------------------------------------------------------------------
 
 
-def _stopped(graph: WaitGraph, *, direct: bool) -> Localized | None:
+def _find_stopped_ranks(graph: WaitGraph, *, direct: bool) -> HangDiagnosis | None:
     """Name stopped processes. With ``direct``: only those that are behind or whose progress is unknown."""
     stopped = [rank for rank in graph.ranks.values() if rank.is_stopped]
     if direct:
@@ -260,30 +265,30 @@ def _stopped(graph: WaitGraph, *, direct: bool) -> Localized | None:
         stopped = [rank for rank in stopped if graph.is_behind(rank.number) or rank.number not in observed]
     if not stopped:
         return None
-    clauses = [f"{state_text(rank)}: {missing_operation(graph, rank)}" for rank in stopped[:MAX_NAMED]]
-    return _hang("attributed", stopped, "; ".join(clauses))
+    clauses = [f"{state_text(rank)}: {missing_operation_text(graph, rank)}" for rank in stopped[:MAX_LISTED_RANKS]]
+    return _make_diagnosis("attributed", stopped, "; ".join(clauses))
 
 
 # -- (b) desync -------------------------------------------------------------------------------------------------------
 
 
-def _desync(graph: WaitGraph) -> Localized | None:
+def _find_desync(graph: WaitGraph) -> HangDiagnosis | None:
     for group in graph.groups:
-        for number, marks in _by_number(group):
-            if len({_kind(mark) for mark in marks.values()}) > 1:
-                return _desync_of(graph, group, number, marks, steps=False)
+        for number, marks in _ops_by_number(group):
+            if len({_op_signature(mark) for mark in marks.values()}) > 1:
+                return _diagnose_desync(graph, group, number, marks, compare_steps=False)
     return None
 
 
-def _uneven_steps(graph: WaitGraph) -> Localized | None:
+def _find_uneven_steps(graph: WaitGraph) -> HangDiagnosis | None:
     """Name ranks whose steps differ although they agreed at the previous number. Without an alarm that is no fault."""
     if not graph.alarm:
         return None
 
     for group in graph.groups:
-        previous_marks: dict[int, OpMark] = {}
-        for number, marks in _by_number(group):
-            by_previous_step: dict[int, dict[int, OpMark]] = {}
+        previous_marks: dict[int, CollectiveRecord] = {}
+        for number, marks in _ops_by_number(group):
+            by_previous_step: dict[int, dict[int, CollectiveRecord]] = {}
             for rank, mark in marks.items():
                 previous = previous_marks.get(rank)
                 if previous is not None and previous.number == number - 1 and group.ranks[rank].observation.step > 0:
@@ -292,15 +297,15 @@ def _uneven_steps(graph: WaitGraph) -> Localized | None:
             for peer_marks in by_previous_step.values():
                 if len({mark.step for mark in peer_marks.values()}) > 1:
                     progressing = [rank for rank in graph.ranks.values() if rank.makes_progress]
-                    desync = _desync_of(graph, group, number, peer_marks, steps=True)
-                    return replace(desync, verdict="inconclusive", excused=_excused(graph, progressing))
+                    desync = _diagnose_desync(graph, group, number, peer_marks, compare_steps=True)
+                    return replace(desync, verdict="inconclusive", tolerated=_may_keep_waiting(graph, progressing))
             previous_marks = marks
     return None
 
 
-def _by_number(group: GroupProgress) -> list[tuple[int, dict[int, OpMark]]]:
+def _ops_by_number(group: GroupProgress) -> list[tuple[int, dict[int, CollectiveRecord]]]:
     """Return the operations of each number, by rank."""
-    marks: dict[int, dict[int, OpMark]] = {}
+    marks: dict[int, dict[int, CollectiveRecord]] = {}
     for rank in sorted(group.observations):
         for mark in group.observations[rank].recent:
             if mark.number > 0:
@@ -308,17 +313,19 @@ def _by_number(group: GroupProgress) -> list[tuple[int, dict[int, OpMark]]]:
     return sorted(marks.items())
 
 
-def _kind(mark: OpMark) -> tuple[str, str]:
-    op = plain_name(mark.op)
-    if op in _FREE_SHAPES:
+def _op_signature(mark: CollectiveRecord) -> tuple[str, str]:
+    op = short_op_name(mark.op)
+    if op in _VARIABLE_SHAPE_OPS:
         return op, ""
     return op, mark.shape
 
 
-def _desync_of(
-    graph: WaitGraph, group: GroupProgress, number: int, marks: Mapping[int, OpMark], *, steps: bool
-) -> Localized:
-    signatures: dict[int, object] = {rank: mark.step if steps else _kind(mark) for rank, mark in marks.items()}
+def _diagnose_desync(
+    graph: WaitGraph, group: GroupProgress, number: int, marks: Mapping[int, CollectiveRecord], *, compare_steps: bool
+) -> HangDiagnosis:
+    signatures: dict[int, object] = {
+        rank: mark.step if compare_steps else _op_signature(mark) for rank, mark in marks.items()
+    }
     majority, count = Counter(signatures.values()).most_common(1)[0]
     has_majority = count * 2 > group.size
     deviating = sorted(rank for rank, signature in signatures.items() if signature != majority or not has_majority)
@@ -334,28 +341,30 @@ def _desync_of(
         agreeing = [rank for rank in sorted(signatures) if signatures[rank] == majority]
         reference_rank = agreeing[0]
         clauses.append(f"ranks {rank_ranges(agreeing)} entered {operation_text(marks[reference_rank])}")
-        hints = (_shift(group, rank, reference_rank, number) for rank in deviating)
+        hints = (_describe_offset(group, rank, reference_rank, number) for rank in deviating)
         hint = next(filter(None, hints), "")
     else:
         verdict = "inconclusive"
         hint = "; there is no majority"
 
     detail = f"operation number {number} of {group.title} differs: {', '.join(clauses)}{hint}{silent_nodes_text(graph)}"
-    diagnosis = _hang(verdict, [graph.ranks[rank] for rank in deviating], detail)
+    diagnosis = _make_diagnosis(verdict, [graph.ranks[rank] for rank in deviating], detail)
     return replace(diagnosis, failure_class="collective_desync")
 
 
-def _shift(group: GroupProgress, odd: int, usual: int, number: int) -> str:
+def _describe_offset(group: GroupProgress, deviating_rank: int, reference_rank: int, number: int) -> str:
     """Describe whether the odd rank skipped an operation or made an extra one; empty if neither fits. If the others
     wait in this operation, nothing follows it yet. Then the operation that followed it last time is used."""
-    actual = {mark.number: _kind(mark) for mark in group.observations[odd].recent if mark.number >= number}
-    reference_marks = {mark.number: mark for mark in group.observations[usual].recent if mark.number > 0}
-    expected = {seq: _kind(mark) for seq, mark in reference_marks.items()}
+    actual = {
+        mark.number: _op_signature(mark) for mark in group.observations[deviating_rank].recent if mark.number >= number
+    }
+    reference_marks = {mark.number: mark for mark in group.observations[reference_rank].recent if mark.number > 0}
+    expected = {seq: _op_signature(mark) for seq, mark in reference_marks.items()}
     if number not in expected or number not in actual:
         return ""
 
     operation = operation_text(reference_marks[number])
-    skipped_hint = f"; it seems that rank {odd} skipped {operation}"
+    skipped_hint = f"; it seems that rank {deviating_rank} skipped {operation}"
     matches_next = [kind == expected[seq + 1] for seq, kind in actual.items() if seq + 1 in expected]
     if not matches_next:
         earlier_calls = [
@@ -373,62 +382,64 @@ def _shift(group: GroupProgress, odd: int, usual: int, number: int) -> str:
         kind == expected[seq - 1] for seq, kind in actual.items() if seq > number and seq - 1 in expected
     ]
     if matches_previous and all(matches_previous):
-        return f"; it seems that rank {odd} made one extra operation before {operation}"
+        return f"; it seems that rank {deviating_rank} made one extra operation before {operation}"
     return ""
 
 
 # -- (c) wait-for -----------------------------------------------------------------------------------------------------
 
 
-def _blocking_ranks(graph: WaitGraph) -> Localized | None:
-    def waits_elsewhere(rank: Rank) -> bool:
-        if not rank.is_waiting_inside:
+def _find_blocking_ranks(graph: WaitGraph) -> HangDiagnosis | None:
+    def waits_elsewhere(rank: ObservedRank) -> bool:
+        if not rank.is_in_collective:
             return False
-        groups = graph.groups_of[rank.number]
+        groups = graph.groups_by_rank[rank.number]
         return any(group.is_waiting(rank.number) and not group.is_behind(rank.number) for group in groups)
 
-    roots = [rank for rank in graph.behind if not graph.waits_for[rank.number] and not waits_elsewhere(rank)]
-    roots = [rank for rank in roots if not rank.is_waiting_inside] or roots
+    roots = [rank for rank in graph.lagging_ranks if not graph.waits_for[rank.number] and not waits_elsewhere(rank)]
+    roots = [rank for rank in roots if not rank.is_in_collective] or roots
     if not roots:
         return None
 
-    suspects = [rank for rank in roots if rank.is_quiet] or roots
-    clauses = [f"{activity_text(rank)}: {missing_operation(graph, rank)}" for rank in suspects[:MAX_NAMED]]
+    suspects = [rank for rank in roots if rank.has_timed_out] or roots
+    clauses = [f"{activity_text(rank)}: {missing_operation_text(graph, rank)}" for rank in suspects[:MAX_LISTED_RANKS]]
     verdict: _Verdict = "attributed"
-    if suspects[0].is_waiting_inside:
+    if suspects[0].is_in_collective:
         clauses.append("it is not known which operation it waits for")
         verdict = "inconclusive"
-    elif all(rank.makes_progress and rank.auto for rank in suspects):
+    elif all(rank.makes_progress and rank.has_auto_timeout for rank in suspects):
         verdict = "inconclusive"
 
-    excused = _excused(graph, roots)
+    excused = _may_keep_waiting(graph, roots)
     if not excused and not any(graph.waits_for.values()):
         # If no rank waits and others have just made progress, the roots may have been observed earlier.
         excused = any(rank not in roots and _progressed_recently(rank) for rank in graph.ranks.values())
 
-    return _hang(verdict, suspects, "; ".join(clauses) + silent_nodes_text(graph), excused=excused)
+    return _make_diagnosis(verdict, suspects, "; ".join(clauses) + silent_nodes_text(graph), tolerated=excused)
 
 
-def _excused(graph: WaitGraph, roots: Sequence[Rank]) -> bool:
+def _may_keep_waiting(graph: WaitGraph, roots: Sequence[ObservedRank]) -> bool:
     """Return whether all roots are within their own timeout and the other ranks may still wait for them."""
-    if not roots or any(rank.is_quiet for rank in roots):
+    if not roots or any(rank.has_timed_out for rank in roots):
         return False
     longest_ms = max(rank.timeout_ms for rank in roots)
-    waiting = [rank for rank in graph.ranks.values() if rank not in roots and not rank.auto]
-    return all(rank.observation.quiet_ms < max(MAX_EXCUSES * rank.timeout_ms, longest_ms) for rank in waiting)
+    waiting = [rank for rank in graph.ranks.values() if rank not in roots and not rank.has_auto_timeout]
+    return all(rank.observation.quiet_ms < max(MAX_WAIT_FACTOR * rank.timeout_ms, longest_ms) for rank in waiting)
 
 
-def _waiting_roots(graph: WaitGraph) -> Localized | None:
+def _find_waiting_roots(graph: WaitGraph) -> HangDiagnosis | None:
     """Handle the case that all ranks that are behind wait themselves: in a cycle, or in a group where none returns."""
-    behind = graph.behind
+    behind = graph.lagging_ranks
     if not behind:
         return None
 
-    cycle = _cycle(graph.waits_for)
+    cycle = _find_cycle(graph.waits_for)
     if cycle:
-        chain = ", which waits for ".join(graph.ranks[member].named for member in (*cycle, cycle[0]))
+        chain = ", which waits for ".join(graph.ranks[member].label for member in (*cycle, cycle[0]))
         summary = f"ranks wait for each other in collectives of different groups: {chain}"
-        return _hang("inconclusive", [graph.ranks[member] for member in cycle], summary + silent_nodes_text(graph))
+        return _make_diagnosis(
+            "inconclusive", [graph.ranks[member] for member in cycle], summary + silent_nodes_text(graph)
+        )
 
     groups = [
         group
@@ -445,13 +456,15 @@ def _waiting_roots(graph: WaitGraph) -> Localized | None:
     not_waiting = {member for group in groups for member in group.entered if not group.is_waiting(member)}
     outside = [graph.ranks[member] for member in sorted(not_waiting)]
     if outside:
-        summary += "".join(f"; {activity_text(rank)}" for rank in outside[:MAX_NAMED])
-        return _hang("inconclusive", outside, f"{summary}{silent_nodes_text(graph)}", excused=_excused(graph, outside))
+        summary += "".join(f"; {activity_text(rank)}" for rank in outside[:MAX_LISTED_RANKS])
+        return _make_diagnosis(
+            "inconclusive", outside, f"{summary}{silent_nodes_text(graph)}", tolerated=_may_keep_waiting(graph, outside)
+        )
     detail = f"{summary}, where all have entered the same operation and none has completed it: {_NO_SUSPECT}"
-    return _silent_nodes(graph, summary) or _hang("inconclusive", [], detail, is_network=True)
+    return _find_silent_nodes(graph, summary) or _make_diagnosis("inconclusive", [], detail, is_network=True)
 
 
-def _cycle(waits: Mapping[int, set[int]]) -> tuple[int, ...]:
+def _find_cycle(waits: Mapping[int, set[int]]) -> tuple[int, ...]:
     """Return one cycle of ranks that wait for each other, starting at its lowest rank; empty if there is none."""
     for start in sorted(waits):
         path = [start]
@@ -471,119 +484,137 @@ def _cycle(waits: Mapping[int, set[int]]) -> tuple[int, ...]:
     return ()
 
 
-def _on_devices(graph: WaitGraph) -> Localized:
+def _diagnose_from_devices(graph: WaitGraph) -> HangDiagnosis:
     devices = DeviceGraph(graph)
     if roots := devices.roots():
-        suspects = [rank for rank in roots if rank.is_quiet] or roots
-        detail = "; ".join(devices.root_text(rank) for rank in suspects[:MAX_NAMED]) + silent_nodes_text(graph)
+        suspects = [rank for rank in roots if rank.has_timed_out] or roots
+        detail = "; ".join(devices.root_text(rank) for rank in suspects[:MAX_LISTED_RANKS]) + silent_nodes_text(graph)
         verdict: _Verdict = "attributed" if devices.is_certain(suspects) else "inconclusive"
-        return _hang(verdict, suspects, detail, excused=_excused(graph, roots))
+        return _make_diagnosis(verdict, suspects, detail, tolerated=_may_keep_waiting(graph, roots))
 
-    diagnosis = _stopped(graph, direct=False) or _uneven_steps(graph) or _silent_nodes(graph)
+    diagnosis = _find_stopped_ranks(graph, direct=False) or _find_uneven_steps(graph) or _find_silent_nodes(graph)
     if diagnosis is not None:
         return diagnosis
 
-    timed_out = [rank for rank in graph.ranks.values() if rank.is_quiet]
-    idle = {rank.number for rank in devices.free if devices.states[rank.number] == "idle"}
+    timed_out = [rank for rank in graph.ranks.values() if rank.has_timed_out]
+    idle = {rank.number for rank in devices.unblocked if devices.states[rank.number] == "idle"}
     if timed_out and all(rank.number in idle for rank in timed_out):  # none of them waits for its device
-        return _quiet_ranks(graph)
+        return _diagnose_timed_out_ranks(graph)
 
     progressing = [rank for rank in devices.ranks.values() if rank.makes_progress and _progressed_recently(rank)]
     if set(devices.states.values()) == {"waits"}:
         cause = _NO_SUSPECT
     else:
         cause = "no rank is known to block the others"
-    detail = f"{devices.states_text()}: {cause}; {quiet_text(graph)}"
-    return _hang("inconclusive", [], detail, excused=_excused(graph, progressing), is_network=cause == _NO_SUSPECT)
+    detail = f"{devices.states_text()}: {cause}; {no_progress_text(graph)}"
+    return _make_diagnosis(
+        "inconclusive", [], detail, tolerated=_may_keep_waiting(graph, progressing), is_network=cause == _NO_SUSPECT
+    )
 
 
 # -- the rest ---------------------------------------------------------------------------------------------------------
 
 
-def _only_rank(graph: WaitGraph) -> Localized | None:
-    if len(graph.ranks) != 1 or graph.unheard or graph.silent_nodes:
+def _diagnose_single_rank(graph: WaitGraph) -> HangDiagnosis | None:
+    if len(graph.ranks) != 1 or graph.unreported or graph.silent_nodes:
         return None
     rank = next(iter(graph.ranks.values()))
     state = rank.observation.state
-    if state in STATES and state != "D":
-        return _hang("attributed", [rank], state_text(rank))
-    return _hang("attributed", [rank], activity_text(rank))
+    if state in PROCESS_STATE_TEXTS and state != "D":
+        return _make_diagnosis("attributed", [rank], state_text(rank))
+    return _make_diagnosis("attributed", [rank], activity_text(rank))
 
 
-def _holding_up_replicas(graph: WaitGraph) -> Localized | None:
-    stuck = [rank for rank in graph.ranks.values() if not rank.is_waiting_inside and rank.observation.state != "Z"]
-    if not graph.is_replica or graph.silent_nodes or not any(rank.is_quiet for rank in stuck):
+def _find_replica_blockers(graph: WaitGraph) -> HangDiagnosis | None:
+    stuck = [rank for rank in graph.ranks.values() if not rank.is_in_collective and rank.observation.state != "Z"]
+    if not graph.is_replica or graph.silent_nodes or not any(rank.has_timed_out for rank in stuck):
         return None
     # Ranks that stop at the same place reach their timeouts a moment apart.
     if any(rank.observation.blind or _progressed_recently(rank) for rank in stuck):
         return None
-    stuck = [rank for rank in stuck if not _waits(graph, rank)]  # a backward may wait in a group within the replica
+    stuck = [
+        rank for rank in stuck if not _is_waiting(graph, rank)
+    ]  # a backward may wait in a group within the replica
     if not stuck:
         return None
-    return _hang("attributed", stuck, "; ".join(map(activity_text, stuck[:MAX_NAMED])))
+    return _make_diagnosis("attributed", stuck, "; ".join(map(activity_text, stuck[:MAX_LISTED_RANKS])))
 
 
-def _silent_nodes(graph: WaitGraph, words: str = "") -> Localized | None:
+def _find_silent_nodes(graph: WaitGraph, summary: str = "") -> HangDiagnosis | None:
     if not graph.silent_nodes:
         return None
-    suspects = [Suspect(node_id=node_id, rank=rank) for rank, node_id in graph.unheard.items()]
-    words = words or f"the other ranks wait, {quiet_text(graph)}"
-    return _hang("inconclusive", suspects, words + silent_nodes_text(graph))
+    suspects = [Suspect(node_id=node_id, rank=rank) for rank, node_id in graph.unreported.items()]
+    summary = summary or f"the other ranks wait, {no_progress_text(graph)}"
+    return _make_diagnosis("inconclusive", suspects, summary + silent_nodes_text(graph))
 
 
-def _none_returns(graph: WaitGraph) -> Localized | None:
+def _find_stuck_collective(graph: WaitGraph) -> HangDiagnosis | None:
     for group in graph.groups:
         waiting = [member for member in group.entered if group.is_waiting(member)]
         if waiting and len(waiting) == len(group.entered):
-            mark = group.mark(group.highest)
+            mark = group.find_op(group.max_entered)
             operation = operation_text(mark) if mark is not None else "an operation"
-            detail = f"ranks {rank_ranges(group.entered)} have all entered {operation}, number {group.highest}"
-            detail += f" of {group.title}, and none has completed it: {_NO_SUSPECT}; {quiet_text(graph)}"
-            return _hang("inconclusive", [], detail, is_network=True)
+            detail = f"ranks {rank_ranges(group.entered)} have all entered {operation}, number {group.max_entered}"
+            detail += f" of {group.title}, and none has completed it: {_NO_SUSPECT}; {no_progress_text(graph)}"
+            return _make_diagnosis("inconclusive", [], detail, is_network=True)
     return None
 
 
-def _quiet_ranks(graph: WaitGraph) -> Localized:
+def _diagnose_timed_out_ranks(graph: WaitGraph) -> HangDiagnosis:
     ranks = list(graph.ranks.values())
-    timed_out = [rank for rank in ranks if rank.is_quiet]
+    timed_out = [rank for rank in ranks if rank.has_timed_out]
     progressing = [rank for rank in ranks if rank.makes_progress]
     suspects = [
         rank
         for rank in timed_out
-        if rank.phase not in _MAY_WAIT or (not rank.is_waiting_inside and graph.is_awaited(rank.number))
+        if rank.phase not in _MAY_WAIT_PHASES or (not rank.is_in_collective and graph.is_awaited(rank.number))
     ]
     if suspects and len(timed_out) * 2 < len(ranks):
-        clauses = [f"{activity_text(rank)}, while other ranks make progress" for rank in suspects[:MAX_NAMED]]
-        return _hang("attributed", suspects, "; ".join(clauses))
+        clauses = [f"{activity_text(rank)}, while other ranks make progress" for rank in suspects[:MAX_LISTED_RANKS]]
+        return _make_diagnosis("attributed", suspects, "; ".join(clauses))
     if timed_out and progressing and not suspects:
-        clauses = [activity_text(rank) for rank in timed_out[:MAX_NAMED]]
+        clauses = [activity_text(rank) for rank in timed_out[:MAX_LISTED_RANKS]]
         text = f"{'; '.join(clauses)}; possibly waiting for {rank_names(graph, [rank.number for rank in progressing])}"
-        return _hang(
-            "inconclusive", progressing, f"{text}{silent_nodes_text(graph)}", excused=_excused(graph, progressing)
+        return _make_diagnosis(
+            "inconclusive",
+            progressing,
+            f"{text}{silent_nodes_text(graph)}",
+            tolerated=_may_keep_waiting(graph, progressing),
         )
 
     in_collective = {rank.number for rank in ranks if rank.phase == "collective"}
     outside = [rank for rank in timed_out if rank.number not in in_collective]
     if in_collective and outside:
-        clauses = [activity_text(rank) for rank in outside[:MAX_NAMED]]
-        return _hang("inconclusive", outside, f"{who_waits(in_collective)} in a collective; {'; '.join(clauses)}")
+        clauses = [activity_text(rank) for rank in outside[:MAX_LISTED_RANKS]]
+        return _make_diagnosis(
+            "inconclusive", outside, f"{waiting_ranks_text(in_collective)} in a collective; {'; '.join(clauses)}"
+        )
 
     phases = sorted({rank.phase for rank in timed_out})
     if len(phases) == 1:
         location = next(
             (f", at {program_line(rank.observation.stack)}" for rank in timed_out if rank.observation.stack), ""
         )
-        summary = f"ranks {rank_ranges(rank.number for rank in timed_out)} all {DOING[phases[0]].plural}{location}"
-        if graph.default is not None and graph.default.highest:
-            summary += f", after the same {counted(graph.default.highest, 'operation')} of {graph.default.title}"
-        return _hang("inconclusive", [], f"{summary}; {quiet_text(graph)}", is_network=len(in_collective) == len(ranks))
-    clauses = [activity_text(rank) for rank in timed_out[:MAX_NAMED]]
-    return _hang("inconclusive", [], "; ".join([quiet_text(graph), *clauses]))
+        summary = (
+            f"ranks {rank_ranges(rank.number for rank in timed_out)} all {PHASE_TEXTS[phases[0]].plural}{location}"
+        )
+        if graph.default_group is not None and graph.default_group.max_entered:
+            summary += f", after the same {pluralize(graph.default_group.max_entered, 'operation')} of {graph.default_group.title}"
+        return _make_diagnosis(
+            "inconclusive", [], f"{summary}; {no_progress_text(graph)}", is_network=len(in_collective) == len(ranks)
+        )
+    clauses = [activity_text(rank) for rank in timed_out[:MAX_LISTED_RANKS]]
+    return _make_diagnosis("inconclusive", [], "; ".join([no_progress_text(graph), *clauses]))
 
 
-def _hang(
-    verdict: _Verdict, ranks: Iterable[Rank | Suspect], detail: str, *, excused: bool = False, is_network: bool = False
-) -> Localized:
+def _make_diagnosis(
+    verdict: _Verdict,
+    ranks: Iterable[ObservedRank | Suspect],
+    detail: str,
+    *,
+    tolerated: bool = False,
+    is_network: bool = False,
+) -> HangDiagnosis:
     unique_suspects = set()
     for rank in ranks:
         if isinstance(rank, Suspect):
@@ -592,12 +623,12 @@ def _hang(
             unique_suspects.add(Suspect(node_id=rank.node_id, rank=rank.number))
 
     suspects = tuple(sorted(unique_suspects, key=lambda suspect: (suspect.rank, suspect.node_id)))
-    return Localized(
-        verdict=verdict, suspects=suspects, detail=_bounded(detail), excused=excused, is_network=is_network
+    return HangDiagnosis(
+        verdict=verdict, suspects=suspects, detail=_truncate(detail), tolerated=tolerated, is_network=is_network
     )
 
 
-def _bounded(text: str) -> str:
-    if len(text) <= MAX_DETAIL:
+def _truncate(text: str) -> str:
+    if len(text) <= MAX_DETAIL_CHARS:
         return text
-    return text[: MAX_DETAIL - 1] + "…"
+    return text[: MAX_DETAIL_CHARS - 1] + "…"

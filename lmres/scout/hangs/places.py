@@ -1,6 +1,6 @@
 """Decide whether a stack is at a *usual* place, which every training step visits. Any other place is *rare*.
 
-The worker records the places of a few ordinary steps (``lmres.adapters.watch.places``) and sends their checksums. A
+The worker records the places of a few ordinary steps (``lmres.adapters.watch.call_site_profiler``) and sends their checksums. A
 stack is usual if all of its outer frames are on lines that make a call in every step, and its innermost frame is in a
 function that every step calls. That frame may be on any line, because a call that blocks often takes another branch.
 The frames of ``threading`` and ``queue`` are ignored: waiting is no work of its own.
@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Sequence
 from itertools import islice
 from typing import Literal
 
-from lmres.system.stacks import OURS
+from lmres.system.stacks import LMRES_PATH_PATTERN
 
 ANY_LINE = 0
 """Stands for all lines of a function."""
@@ -45,7 +45,7 @@ def classify(stack: Sequence[str], usual: Collection[int]) -> Literal["usual lin
     if not frames:
         return "rare"
     *callers, innermost = frames
-    if OURS.search(innermost) or not all(_checksum(frame) in usual for frame in callers):
+    if LMRES_PATH_PATTERN.search(innermost) or not all(_checksum(frame) in usual for frame in callers):
         return "rare"
     if _checksum(innermost) in usual:
         return "usual line"

@@ -11,14 +11,14 @@ Phase = Literal["start", "user", "forward", "backward", "optimizer", "collective
 PHASES: tuple[Phase, ...] = get_args(Phase)
 WORK_PHASES: tuple[Phase, ...] = ("user", "forward", "backward", "optimizer", "loader")
 
-MAX_RECENT = 16
+MAX_RECENT_OPS = 16
 MAX_STACK_LINES = 40
-NOT_ARMED = "its page has no entries"
+EMPTY_PAGE_REASON = "its page has no entries"
 """Why a worker is blind while it starts. It still marks the progress of the state that its vault loads."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class OpMark:
+class CollectiveRecord:
     """One collective as a rank entered it. ``number`` counts the operations of its group from 1; it is 0 for a send or
     receive. ``shape`` is text like ``float32[1024, 16]``, empty without a tensor. ``step`` is the number of steps that
     were complete at that moment."""
@@ -39,7 +39,7 @@ class GroupObservation:
     ranks: tuple[int, ...]
     entered: int
     left: int
-    recent: tuple[OpMark, ...] = ()
+    recent: tuple[CollectiveRecord, ...] = ()
     started: int | None = None
 
 
@@ -108,7 +108,7 @@ class HangReport:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class DevicePace:
+class DeviceTiming:
     """What events on a rank's GPU have measured, in microseconds (``lmres.adapters.watch.stream_times``).
 
     ``kernels_us``: the GPU had work that the host had finished to queue. For each of ``WORK_PHASES``: ``stream_us``,
@@ -128,7 +128,7 @@ class DevicePace:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RankPace:
+class RankTiming:
     """Time that a rank has spent since its workers started, in microseconds, and its number of steps. ``busy_us``
     excludes waiting for other ranks (``waiting_us``), waiting for data, and file access. With ``device``, steps and
     times are those of the GPU. ``partners``: the distances from this rank to its neighbours in a pipeline."""
@@ -138,5 +138,5 @@ class RankPace:
     busy_us: int
     input_us: int
     waiting_us: int
-    device: DevicePace | None = None
+    device: DeviceTiming | None = None
     partners: tuple[int, ...] = ()

@@ -27,23 +27,23 @@ from typing import Literal
 from lmres.scout.hangs.report import Phase
 
 AUTO_FACTOR = 10
-AUTO_LEAST_MS = 60_000
-AUTO_MOST_MS = 1_800_000
-FIRST_LOOK_MS = 10_000
+AUTO_MIN_MS = 60_000
+AUTO_MAX_MS = 1_800_000
+FIRST_INSPECTION_MS = 10_000
 """A worker is inspected when it has been quiet for this long, and then twice in each such interval."""
-SLOW_LEAST_MS = 600_000
+LONG_TIMEOUT_MIN_MS = 600_000
 """The minimum of the long timeout."""
-SET_UP_MS = 7_200_000
+SETUP_TIMEOUT_MS = 7_200_000
 START_FACTOR = 3
-RESUME_LEAST_MS = 45_000
+RESUME_MIN_MS = 45_000
 """The minimum timeout during a resume with a fixed setting. Restoring a large state may take half a minute."""
 SETTLED_STEPS = 3
 """The short timeout applies after this many steps of a worker."""
-_NOT_ITS_OWN: frozenset[Phase] = frozenset({"collective", "checkpoint_io"})
+_EXTERNAL_WAIT_PHASES: frozenset[Phase] = frozenset({"collective", "checkpoint_io"})
 
 
 @dataclass(slots=True)
-class History:
+class StallHistory:
     """The longest pauses of this node's workers. It is kept when they restart, because the program is the same.
 
     Attributes:
@@ -56,37 +56,37 @@ class History:
 
     longest_ms: int = 0
     stall_ms: int = 0
-    set_up_ms: int = 0
+    setup_ms: int = 0
     first_step_ms: int = 0
     has_stepped: bool = False
 
-    def note_start(self, pause_ms: int, *, phase: Phase, in_loop: bool) -> None:
+    def record_startup(self, pause_ms: int, *, phase: Phase, in_loop: bool) -> None:
         """Record a pause before the first step. ``in_loop``: the first forward had begun."""
         if in_loop or phase == "loader":
             self.first_step_ms = max(self.first_step_ms, pause_ms)
         else:
-            self.set_up_ms = max(self.set_up_ms, pause_ms)
+            self.setup_ms = max(self.setup_ms, pause_ms)
 
-    def note(self, pause_ms: int, stall_ms: int = 0) -> None:
+    def record(self, pause_ms: int, stall_ms: int = 0) -> None:
         """Record a pause after the first step, and the part of it in which the worker looked stuck."""
         self.longest_ms = max(self.longest_ms, pause_ms)
         self.stall_ms = max(self.stall_ms, min(stall_ms, pause_ms))
 
 
-def teaches(phase: Phase, *, stopped: bool) -> bool:
+def counts_toward_history(phase: Phase, *, stopped: bool) -> bool:
     """Return whether a pause in this phase shows how long the worker's own work may take. ``stopped``: the worker was
     stopped during the pause."""
-    return phase not in _NOT_ITS_OWN and not stopped
+    return phase not in _EXTERNAL_WAIT_PHASES and not stopped
 
 
-def short_timeout_ms(history: History) -> int:
+def short_timeout_ms(history: StallHistory) -> int:
     """Return how long a worker may look stuck."""
     return _scaled_ms(history.stall_ms)
 
 
 def timeout_ms(
     setting_s: float | Literal["auto"],
-    history: History,
+    history: StallHistory,
     *,
     phase: Phase = "user",
     steps: int = SETTLED_STEPS,
@@ -103,16 +103,16 @@ def timeout_ms(
     """
     if setting_s == "auto":
         if phase == "start" and steps == 0 and not stopped:
-            return SET_UP_MS
-        return max(_scaled_ms(history.longest_ms), SLOW_LEAST_MS)
+            return SETUP_TIMEOUT_MS
+        return max(_scaled_ms(history.longest_ms), LONG_TIMEOUT_MIN_MS)
     fixed_ms = max(1, round(setting_s * 1000))
     if (steps == 0 or phase == "end") and not stopped:
-        return max(SLOW_LEAST_MS, START_FACTOR * fixed_ms)
+        return max(LONG_TIMEOUT_MIN_MS, START_FACTOR * fixed_ms)
     return fixed_ms
 
 
 def resume_timeout_ms(
-    setting_s: float | Literal["auto"], history: History, *, phase: Phase, in_loop: bool
+    setting_s: float | Literal["auto"], history: StallHistory, *, phase: Phase, in_loop: bool
 ) -> int | None:
     """Return the timeout of a worker that restores a state, until its first new step.
 
@@ -133,40 +133,40 @@ def resume_timeout_ms(
 
     min_timeout_ms = _scaled_ms(history.longest_ms)
     if setting_s != "auto":
-        min_timeout_ms = max(round(START_FACTOR * setting_s * 1000), RESUME_LEAST_MS)
+        min_timeout_ms = max(round(START_FACTOR * setting_s * 1000), RESUME_MIN_MS)
     if not in_loop:  # the program may do more than at its first start, such as look for its checkpoint
-        return START_FACTOR * max(min_timeout_ms, history.set_up_ms)
+        return START_FACTOR * max(min_timeout_ms, history.setup_ms)
     return max(min_timeout_ms, START_FACTOR * max(history.first_step_ms, history.longest_ms))
 
 
 def _scaled_ms(pause_ms: int) -> int:
-    return min(max(AUTO_FACTOR * pause_ms, AUTO_LEAST_MS), AUTO_MOST_MS)
+    return min(max(AUTO_FACTOR * pause_ms, AUTO_MIN_MS), AUTO_MAX_MS)
 
 
 @dataclass(slots=True)
-class Quiet:
+class InactivityTimer:
     """Measure how long one worker has been quiet. Call ``saw`` each time its page was read. Time between two reads
-    counts for at most ``MAX_TURN_MS``."""
+    counts for at most ``MAX_TICK_MS``."""
 
     quiet_ms: int = 0
     _count: int | None = None
-    _at_ms: int = 0
+    _last_update_ms: int = 0
 
-    MAX_TURN_MS = 2_000
+    MAX_TICK_MS = 2_000
 
-    def saw(self, count: int, event_ms: int, now_ms: int) -> int:
+    def update(self, count: int, event_ms: int, now_ms: int) -> int:
         """Return the length of the pause that has just ended, or 0. ``count`` changes with every recorded event.
         ``event_ms``: when the newest event was recorded."""
         if self._count is None:
             elapsed_ms = 0
             pause_ms = 0
         else:
-            elapsed_ms = min(max(0, now_ms - self._at_ms), self.MAX_TURN_MS)
+            elapsed_ms = min(max(0, now_ms - self._last_update_ms), self.MAX_TICK_MS)
             pause_ms = self.quiet_ms
 
         has_progressed = count != self._count
         self._count = count
-        self._at_ms = now_ms
+        self._last_update_ms = now_ms
         if not has_progressed:
             self.quiet_ms += elapsed_ms
             return 0

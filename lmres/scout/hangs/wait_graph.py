@@ -6,10 +6,10 @@ from functools import cached_property
 from itertools import groupby
 from typing import NamedTuple
 
-from lmres.scout.hangs.report import PHASES, GroupObservation, HangReport, OpMark, WorkerObservation
-from lmres.system.stacks import LIBRARIES, OURS, program_frame
+from lmres.scout.hangs.report import PHASES, CollectiveRecord, GroupObservation, HangReport, WorkerObservation
+from lmres.system.stacks import LIBRARY_PATH_MARKERS, LMRES_PATH_PATTERN, program_frame
 
-MAX_NAMED = 8
+MAX_LISTED_RANKS = 8
 _DEFAULT_GROUP = frozenset({"", "0", "default_pg", "default"})
 
 
@@ -18,7 +18,7 @@ class _PhaseText(NamedTuple):
     plural: str
 
 
-DOING = {
+PHASE_TEXTS = {
     "start": _PhaseText("has not completed its first step", "have not completed their first step"),
     "user": _PhaseText("is in the program's own code", "are in the program's own code"),
     "forward": _PhaseText("is in the forward pass", "are in the forward pass"),
@@ -30,7 +30,7 @@ DOING = {
     "end": _PhaseText("is exiting the interpreter", "are exiting the interpreter"),
 }
 """Each phase in words, for one rank and for several."""
-STATES = {
+PROCESS_STATE_TEXTS = {
     "T": "is stopped (SIGSTOP)",
     "t": "is stopped by a debugger",
     "D": "hangs in the kernel (state D: a disk, a network file system or a driver)",
@@ -39,11 +39,11 @@ STATES = {
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Rank:
+class ObservedRank:
     node_id: str
     observation: WorkerObservation
     timeout_ms: int
-    auto: bool = False
+    has_auto_timeout: bool = False
     """The timeout is not set by the user."""
 
     @property
@@ -60,24 +60,24 @@ class Rank:
     @property
     def is_stopped(self) -> bool:
         state = self.observation.state
-        return state in ("T", "t") or (state == "D" and self.is_quiet)
+        return state in ("T", "t") or (state == "D" and self.has_timed_out)
 
     @property
-    def is_quiet(self) -> bool:
+    def has_timed_out(self) -> bool:
         return self.observation.quiet_ms >= self.timeout_ms
 
     @property
     def makes_progress(self) -> bool:
         """Whether the rank is known to make progress within its timeout."""
-        return not (self.is_quiet or self.is_stopped or self.observation.blind or self.observation.state == "Z")
+        return not (self.has_timed_out or self.is_stopped or self.observation.blind or self.observation.state == "Z")
 
     @property
-    def is_waiting_inside(self) -> bool:
+    def is_in_collective(self) -> bool:
         """Whether the rank itself waits for other ranks."""
         return self.phase == "collective" and self.observation.state != "Z"
 
     @property
-    def named(self) -> str:
+    def label(self) -> str:
         return f"rank {self.number} on {self.node_id}"
 
 
@@ -85,7 +85,7 @@ class WaitGraph:
     """All reported ranks and the process groups that they share."""
 
     def __init__(
-        self, hang_reports: Iterable[HangReport], unheard: Mapping[str, Sequence[int]], *, is_replica: bool = False
+        self, hang_reports: Iterable[HangReport], unreported: Mapping[str, Sequence[int]], *, is_replica: bool = False
     ) -> None:
         self.is_replica = is_replica
         reports = list(hang_reports)
@@ -95,14 +95,18 @@ class WaitGraph:
         for report in reports:
             for worker in report.workers:
                 timeout_ms = worker.timeout_ms or report.timeout_ms
-                ranks.append(Rank(node_id=report.node_id, observation=worker, timeout_ms=timeout_ms, auto=report.auto))
+                ranks.append(
+                    ObservedRank(
+                        node_id=report.node_id, observation=worker, timeout_ms=timeout_ms, has_auto_timeout=report.auto
+                    )
+                )
         ranks.sort(key=lambda rank: (rank.number, rank.node_id))
         self.ranks = {rank.number: rank for rank in ranks}
 
-        self.unheard: dict[int, str] = {}
-        for node_id, node_ranks in unheard.items():
-            self.unheard |= {number: node_id for number in node_ranks if number not in self.ranks}
-        self.silent_nodes = tuple(sorted(unheard))
+        self.unreported: dict[int, str] = {}
+        for node_id, node_ranks in unreported.items():
+            self.unreported |= {number: node_id for number in node_ranks if number not in self.ranks}
+        self.silent_nodes = tuple(sorted(unreported))
 
         observations: dict[str, dict[int, GroupObservation]] = {}
         for number, rank in self.ranks.items():
@@ -111,36 +115,36 @@ class WaitGraph:
             for observation in rank.observation.groups:
                 observations.setdefault(observation.name, {})[number] = observation
         self.groups = tuple(
-            GroupProgress(name, observations[name], self.ranks, unheard=len(self.unheard))
+            GroupProgress(name, observations[name], self.ranks, num_unreported=len(self.unreported))
             for name in sorted(observations)
         )
         # A run of thousands of ranks has as many groups, of which each rank uses a few.
-        self.groups_of: dict[int, list[GroupProgress]] = {number: [] for number in self.ranks}
+        self.groups_by_rank: dict[int, list[GroupProgress]] = {number: [] for number in self.ranks}
         for group in self.groups:
             for number in group.entered:
-                self.groups_of[number].append(group)
-        self.default = next((group for group in self.groups if group.name in _DEFAULT_GROUP), None)
+                self.groups_by_rank[number].append(group)
+        self.default_group = next((group for group in self.groups if group.name in _DEFAULT_GROUP), None)
 
     def is_behind(self, rank: int) -> bool:
-        return any(group.is_behind(rank) for group in self.groups_of[rank])
+        return any(group.is_behind(rank) for group in self.groups_by_rank[rank])
 
     def is_awaited(self, rank: int) -> bool:
         """Return whether another member of one of its groups waits, possibly for this rank."""
-        members = {member for group in self.groups_of[rank] for member in group.entered}
-        return any(self.ranks[member].is_waiting_inside for member in members - {rank})
+        members = {member for group in self.groups_by_rank[rank] for member in group.entered}
+        return any(self.ranks[member].is_in_collective for member in members - {rank})
 
     @cached_property
     def waits_for(self) -> dict[int, set[int]]:
         """The ranks that each rank waits for, in any group."""
         blockers: dict[int, set[int]] = {rank: set() for rank in self.ranks}
-        for rank, groups in self.groups_of.items():
+        for rank, groups in self.groups_by_rank.items():
             for group in groups:
                 if group.is_waiting(rank):
                     blockers[rank].update(group.ranks_behind(rank))
         return blockers
 
     @cached_property
-    def behind(self) -> list[Rank]:
+    def lagging_ranks(self) -> list[ObservedRank]:
         """The ranks that are waited for; if there are none, all ranks that entered fewer operations."""
         behind = [rank for number, rank in self.ranks.items() if self.is_behind(number)]
         blocking = {blocker for blockers in self.waits_for.values() for blocker in blockers}
@@ -151,7 +155,12 @@ class GroupProgress:
     """One process group and how many operations each known member has entered (0 if it never used the group)."""
 
     def __init__(
-        self, name: str, observations: Mapping[int, GroupObservation], ranks: Mapping[int, Rank], *, unheard: int
+        self,
+        name: str,
+        observations: Mapping[int, GroupObservation],
+        ranks: Mapping[int, ObservedRank],
+        *,
+        num_unreported: int,
     ) -> None:
         """``observations``: the group as its members have reported it. ``unheard``: the number of ranks without a
         report. They may be members if no rank lists the members."""
@@ -163,13 +172,13 @@ class GroupProgress:
         if members:
             self.size = max(len(members), len(observations))
         else:
-            self.size = len(observations) + unheard
+            self.size = len(observations) + num_unreported
 
         self.entered: dict[int, int] = {}
         for member in sorted(members | set(observations)):
             if member in ranks and not ranks[member].observation.blind:
                 self.entered[member] = observations[member].entered if member in observations else 0
-        self.highest = max(self.entered.values(), default=0)
+        self.max_entered = max(self.entered.values(), default=0)
         self._behind: dict[int, list[int]] = {}
 
     @property
@@ -179,7 +188,7 @@ class GroupProgress:
         return f"group {self.name} (ranks {rank_ranges(self.entered)})"
 
     def is_behind(self, rank: int) -> bool:
-        return rank in self.entered and self.entered[rank] < self.highest
+        return rank in self.entered and self.entered[rank] < self.max_entered
 
     def ranks_behind(self, rank: int) -> list[int]:
         """Return the members that have entered fewer operations than this rank."""
@@ -195,31 +204,31 @@ class GroupProgress:
             return False
         return self.ranks[rank].phase in ("collective", "backward")
 
-    def mark(self, number: int) -> OpMark | None:
+    def find_op(self, number: int) -> CollectiveRecord | None:
         """Return operation ``number`` as the lowest rank that entered it recorded it."""
         marks = (mark for member in sorted(self.observations) for mark in self.observations[member].recent)
         return next((mark for mark in marks if mark.number == number), None)
 
     def awaited_text(self, number: int, progress: Mapping[int, int]) -> str:
         """Describe an operation, and the members that wait in it. ``progress``: how far each member has come."""
-        mark = self.mark(number)
+        mark = self.find_op(number)
         name = "operation"
         shape = ""
         if mark is not None:
-            name = plain_name(mark.op)
+            name = short_op_name(mark.op)
             if mark.shape:
                 shape = f" ({mark.shape})"
 
         waiting = [member for member, count in progress.items() if count >= number]
-        return f"{name} number {number}{shape} of {self.title}, where {who_waits(waiting)}"
+        return f"{name} number {number}{shape} of {self.title}, where {waiting_ranks_text(waiting)}"
 
 
 # -- words ------------------------------------------------------------------------------------------------------------
 
 
-def missing_operation(graph: WaitGraph, rank: Rank) -> str:
+def missing_operation_text(graph: WaitGraph, rank: ObservedRank) -> str:
     """Describe the operation that the rank has not entered, and the ranks that wait in it."""
-    candidates = (group for group in (graph.default, *graph.groups) if group is not None)
+    candidates = (group for group in (graph.default_group, *graph.groups) if group is not None)
     group = next((group for group in candidates if group.is_behind(rank.number)), None)
     if group is None:
         return f"its last step is {rank.observation.step}"
@@ -227,13 +236,13 @@ def missing_operation(graph: WaitGraph, rank: Rank) -> str:
     return f"after step {rank.observation.step} it has not entered {operation}"
 
 
-def activity_text(rank: Rank) -> str:
+def activity_text(rank: ObservedRank) -> str:
     """Describe what the rank is doing, and for how long it has made no progress."""
     observation = rank.observation
     if observation.blind:
-        return f"{rank.named} cannot be observed ({observation.blind})"
+        return f"{rank.label} cannot be observed ({observation.blind})"
     if observation.state == "Z":
-        return f"{rank.named} {STATES['Z']}"
+        return f"{rank.label} {PROCESS_STATE_TEXTS['Z']}"
 
     location = ""
     if observation.stack:
@@ -241,18 +250,22 @@ def activity_text(rank: Rank) -> str:
     busy = ", using the CPU" if observation.state == "R" else ""
 
     # Only quorum mode counts as a call of lmres. The other adapters wrap calls of the program.
-    lines = [line for line in observation.stack if OURS.search(line) or not any(mark in line for mark in LIBRARIES)]
+    lines = [
+        line
+        for line in observation.stack
+        if LMRES_PATH_PATTERN.search(line) or not any(mark in line for mark in LIBRARY_PATH_MARKERS)
+    ]
     is_in_lmres = bool(lines) and any(folder in lines[-1] for folder in ("/lmres/quorum/", "/lmres/adapters/replica/"))
     if is_in_lmres and rank.phase == "user":
         activity = "is inside a call to lmres"
     else:
-        activity = DOING[rank.phase].singular
-    return f"{rank.named} {activity}{location}{busy}, without progress for {seconds(observation.quiet_ms)}"
+        activity = PHASE_TEXTS[rank.phase].singular
+    return f"{rank.label} {activity}{location}{busy}, without progress for {format_seconds(observation.quiet_ms)}"
 
 
-def state_text(rank: Rank) -> str:
+def state_text(rank: ObservedRank) -> str:
     """Describe the state of a process that does not run, and for how long it has made no progress."""
-    return f"{rank.named} {STATES[rank.observation.state]}, without progress for {seconds(rank.observation.quiet_ms)}"
+    return f"{rank.label} {PROCESS_STATE_TEXTS[rank.observation.state]}, without progress for {format_seconds(rank.observation.quiet_ms)}"
 
 
 def program_line(stack: Sequence[str]) -> str:
@@ -266,32 +279,32 @@ def silent_nodes_text(graph: WaitGraph) -> str:
     return f"; no report from {', '.join(graph.silent_nodes)}"
 
 
-def quiet_text(graph: WaitGraph) -> str:
+def no_progress_text(graph: WaitGraph) -> str:
     longest_ms = max((rank.observation.quiet_ms for rank in graph.ranks.values()), default=0)
-    return f"no progress for {seconds(longest_ms)}"
+    return f"no progress for {format_seconds(longest_ms)}"
 
 
 def rank_names(graph: WaitGraph, ranks: Sequence[int]) -> str:
-    names = [graph.ranks[rank].named for rank in ranks[:MAX_NAMED]]
+    names = [graph.ranks[rank].label for rank in ranks[:MAX_LISTED_RANKS]]
     if len(names) == 1:
         return names[0]
 
     text = f"{', '.join(names[:-1])} and {names[-1]}"
-    if len(ranks) > MAX_NAMED:
-        text += f" and {len(ranks) - MAX_NAMED} more"
+    if len(ranks) > MAX_LISTED_RANKS:
+        text += f" and {len(ranks) - MAX_LISTED_RANKS} more"
     return text
 
 
-def operation_text(mark: OpMark) -> str:
+def operation_text(mark: CollectiveRecord) -> str:
     shape = f" ({mark.shape})" if mark.shape else ""
-    return f"{plain_name(mark.op)}{shape} after step {mark.step}"
+    return f"{short_op_name(mark.op)}{shape} after step {mark.step}"
 
 
-def plain_name(op: str) -> str:
+def short_op_name(op: str) -> str:
     return op.removeprefix("c10d::").strip("_")
 
 
-def who_waits(ranks: Collection[int]) -> str:
+def waiting_ranks_text(ranks: Collection[int]) -> str:
     if len(ranks) == 1:
         return f"rank {min(ranks)} waits"
     return f"ranks {rank_ranges(ranks)} wait"
@@ -310,5 +323,5 @@ def rank_ranges(ranks: Iterable[int]) -> str:
     return ", ".join(parts)
 
 
-def seconds(ms: int) -> str:
+def format_seconds(ms: int) -> str:
     return f"{ms / 1000:.1f} s"

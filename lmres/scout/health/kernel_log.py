@@ -13,8 +13,8 @@ import re
 from collections.abc import Collection, Iterable
 from typing import Literal
 
-from lmres.scout.health.rules import EVENT_STANDS_MS, RECOVERY_ACTIONS, Reading, one_line
-from lmres.system.words import counted
+from lmres.scout.health.rules import EVENT_TTL_MS, RECOVERY_ACTIONS, Reading, one_line
+from lmres.system.formatting import pluralize
 
 CHECK = "kernel"
 
@@ -24,7 +24,7 @@ _UNCORRECTED = re.compile(
     r"|mce: .*(?:Fatal|uncorrected)|Machine check: Processor context corrupt",
     re.IGNORECASE,
 )
-_NONE_YET = re.compile(r"\b0 (?:UE|uncorrect)", re.IGNORECASE)
+_ZERO_ERRORS = re.compile(r"\b0 (?:UE|uncorrect)", re.IGNORECASE)
 _MEMORY = re.compile(r"EDAC|Memory failure|memory", re.IGNORECASE)
 Severity = Literal["fault", "warning", "harmless"]
 PciAddress = tuple[int, int, int]
@@ -74,8 +74,8 @@ def killed_pids(lines: Iterable[str]) -> list[int]:
     return [int(match[1]) for match in map(_OOM.search, lines) if match]
 
 
-def judge_lines(
-    lines: Collection[str], checks: Collection[str], own_gpus: Collection[PciAddress] | None = None
+def evaluate_lines(
+    lines: Collection[str], checks: Collection[str], job_gpus: Collection[PciAddress] | None = None
 ) -> Reading:
     """Judge new messages.
 
@@ -87,36 +87,36 @@ def judge_lines(
     faults: list[str] = []
     warnings: list[str] = []
     for line in lines:
-        if message := read_gpu_message(line):
+        if message := parse_gpu_message(line):
             severity, description = message
-            if severity == "harmless" or "gpu" not in checks or _is_of_other_job(line, own_gpus):
+            if severity == "harmless" or "gpu" not in checks or _concerns_other_job(line, job_gpus):
                 continue
             if severity == "fault":
                 faults.append(one_line(description))
             else:
                 warnings.append(one_line(description))
-        elif _UNCORRECTED.search(line) and not _NONE_YET.search(line) and not _OOM.search(line):
+        elif _UNCORRECTED.search(line) and not _ZERO_ERRORS.search(line) and not _OOM.search(line):
             component = "memory" if _MEMORY.search(line) else "cpu"
             if component in checks:
                 faults.append(one_line(line))
 
     if faults:
-        return Reading(check=CHECK, status="unfit", found=faults[0], fact=True, lasting_ms=EVENT_STANDS_MS)
+        return Reading(check=CHECK, status="unfit", summary=faults[0], is_immediate=True, ttl_ms=EVENT_TTL_MS)
     if warnings:
-        return Reading(check=CHECK, found=warnings[0], warning=warnings[0], warning_is_event=True)
-    return Reading(check=CHECK, found=f"nothing of concern in {counted(len(lines), 'new line')}")
+        return Reading(check=CHECK, summary=warnings[0], warning=warnings[0], warning_is_event=True)
+    return Reading(check=CHECK, summary=f"nothing of concern in {pluralize(len(lines), 'new line')}")
 
 
-def _is_of_other_job(line: str, own_gpus: Collection[PciAddress] | None) -> bool:
+def _concerns_other_job(line: str, job_gpus: Collection[PciAddress] | None) -> bool:
     """Return whether a message names a GPU that this job does not use. An NVSwitch serves all jobs."""
     match = _GPU_ADDRESS.search(line)
-    if own_gpus is None or match is None:
+    if job_gpus is None or match is None:
         return False
     address = tuple(int(part, 16) for part in match.groups())
-    return address not in own_gpus
+    return address not in job_gpus
 
 
-def read_gpu_message(line: str) -> tuple[Severity, str] | None:
+def parse_gpu_message(line: str) -> tuple[Severity, str] | None:
     """Return what a kernel message means for the host, and its words. None: it is no error of a GPU or a switch."""
     if match := _XID.search(line):
         address, xid, details = match.groups()

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 SLOWDOWN = 4
-SLOW_FROM_S = {False: 0.1, True: 0.025}
+SLOW_THRESHOLD_S = {False: 0.1, True: 0.025}
 """By whether GPUs take part. A quicker collective is never slow, because a busy processor explains such times."""
 COLLECTIVE_BYTES = {False: 2 << 20, True: 128 << 20}
 
@@ -53,7 +53,7 @@ class PairCheck:
     is_done: bool = False
 
 
-def partners_of(ring: Sequence[str], name: str) -> tuple[str, ...]:
+def ring_partners(ring: Sequence[str], name: str) -> tuple[str, ...]:
     """Return the neighbours in the order in which this host tries them. That takes two rounds, three in an odd ring."""
     index = ring.index(name)
     direction = -1 if index % 2 else 1
@@ -62,41 +62,43 @@ def partners_of(ring: Sequence[str], name: str) -> tuple[str, ...]:
     return tuple(partner for partner in dict.fromkeys((first, second)) if partner != name)
 
 
-def is_suspect(own: PairCheck) -> bool:
+def is_suspect(record: PairCheck) -> bool:
     """Return whether no link of this host has proved good, so that its verdict needs the results of its partners."""
-    return all(result.error or result.seconds > SLOW_FROM_S[result.devices > 0] for result in own.results.values())
+    return all(
+        result.error or result.seconds > SLOW_THRESHOLD_S[result.devices > 0] for result in record.results.values()
+    )
 
 
-def fault_of(own: PairCheck, partners: Sequence[PairCheck], *, is_alone: bool = False) -> str | None:
+def diagnose_host(record: PairCheck, partners: Sequence[PairCheck], *, is_alone: bool = False) -> str | None:
     """Return what is wrong with this host, "" if it has passed, None if the check has shown neither."""
-    if own.product:
-        return own.product
+    if record.product:
+        return record.product
 
-    link_fault = "" if is_alone else _fault_of_links(own, partners)
-    if not link_fault and own.unchecked:
+    link_fault = "" if is_alone else _diagnose_links(record, partners)
+    if not link_fault and record.unchecked:
         return None
     return link_fault
 
 
-def _fault_of_links(own: PairCheck, partners: Sequence[PairCheck]) -> str | None:
-    if own.has_rdma is False and len(partners) > 1 and all(partner.has_rdma for partner in partners):
+def _diagnose_links(record: PairCheck, partners: Sequence[PairCheck]) -> str | None:
+    if record.has_rdma is False and len(partners) > 1 and all(partner.has_rdma for partner in partners):
         return f"none of its RDMA ports is active, unlike on {' and '.join(partner.by for partner in partners)}"
-    if not is_suspect(own):
+    if not is_suspect(record):
         return ""
 
-    local_results = list(own.results.values())
+    local_results = list(record.results.values())
     reference_results = []
     for partner in partners:
         for name, result in partner.results.items():
             is_comparable = all(result.devices == local.devices for local in local_results)
-            if name != own.by and not result.error and is_comparable:
+            if name != record.by and not result.error and is_comparable:
                 reference_results.append(result)
 
     successes = [result for result in local_results if not result.error]
     if not reference_results or len(local_results) < 2:
         return "" if successes else None
 
-    names = " and ".join(own.results)
+    names = " and ".join(record.results)
     if not successes:
         return f"a collective failed with both {names}, but not between other hosts: {local_results[0].error}"
 

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from lmres.scout.health.rules import EVENT_STANDS_MS, Reading
+from lmres.scout.health.rules import EVENT_TTL_MS, Reading
 
 CHECK = "rdma"
 ERROR_COUNTERS = {
@@ -27,15 +27,15 @@ ERROR_COUNTERS = {
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Port:
+class RdmaPort:
     """``name``: as NCCL writes it, ``mlx5_0:1``. ``downed``: how often its link has failed. ``errors``: the sum of
-    ``ERROR_COUNTERS``. ``is_chosen``: ``NCCL_IB_HCA`` names it. ``rate``: in Gb/s, 0 if not known."""
+    ``ERROR_COUNTERS``. ``is_configured``: ``NCCL_IB_HCA`` names it. ``rate``: in Gb/s, 0 if not known."""
 
     name: str
     state: str
-    downed: int = 0
+    link_down_count: int = 0
     errors: int = 0
-    is_chosen: bool = True
+    is_configured: bool = True
     rate: float = 0.0
 
     @property
@@ -43,13 +43,13 @@ class Port:
         return self.state.startswith("ACTIVE")  # or ACTIVE_DEFER, while the link recovers
 
 
-def is_selected(choice: str, name: str) -> bool:
+def is_selected(selector: str, name: str) -> bool:
     """Return whether a value of ``NCCL_IB_HCA`` or ``NCCL_SOCKET_IFNAME`` allows this port or interface.
 
     It lists the beginnings of names, with ``=`` whole names, and with ``^`` those to leave out.
     """
-    is_exclusion = choice.startswith("^")
-    listed = choice.removeprefix("^")
+    is_exclusion = selector.startswith("^")
+    listed = selector.removeprefix("^")
     is_exact = listed.startswith("=")
     entries = [entry for entry in listed.removeprefix("=").split(",") if entry]
     if not entries:
@@ -65,40 +65,42 @@ def is_selected(choice: str, name: str) -> bool:
     return is_exclusion
 
 
-def is_any_active(ports: Sequence[Port]) -> bool | None:
+def is_any_active(ports: Sequence[RdmaPort]) -> bool | None:
     if not ports:
         return None
     return any(port.is_active for port in ports)
 
 
-def active_text(ports: Sequence[Port]) -> str:
+def describe_active_ports(ports: Sequence[RdmaPort]) -> str:
     """Return what hosts compare. It has no names, because these depend on the order of the devices."""
     rates = Counter(port.rate for port in ports if port.is_active)
     return " + ".join(f"{rates[rate]} x {rate:g} Gb/s" for rate in sorted(rates, reverse=True)) or "none"
 
 
-def ports_reading(first: Mapping[str, Port], last: Mapping[str, Port], ports: Sequence[Port]) -> Reading:
+def evaluate_ports(first: Mapping[str, RdmaPort], last: Mapping[str, RdmaPort], ports: Sequence[RdmaPort]) -> Reading:
     """``first``, ``last``: of the readings of each port in which it was active."""
     current = {port.name: port for port in ports}
     max_rate = max((port.rate for port in first.values()), default=0.0)
-    training_ports = sorted(name for name, port in first.items() if port.is_chosen or port.rate == max_rate)
+    training_ports = sorted(name for name, port in first.items() if port.is_configured or port.rate == max_rate)
 
     warning = ""
     for name in training_ports:
-        is_certain = first[name].is_chosen or len(first) == 1
+        is_certain = first[name].is_configured or len(first) == 1
         if name not in current or not current[name].is_active:
             state = f"is now {current[name].state}" if name in current else "has vanished"
-            return Reading(check=CHECK, status="unfit", found=f"port {name} was active, but {state}", fact=is_certain)
-        if current[name].downed > last[name].downed:
+            return Reading(
+                check=CHECK, status="unfit", summary=f"port {name} was active, but {state}", is_immediate=is_certain
+            )
+        if current[name].link_down_count > last[name].link_down_count:
             warning = f"the link of port {name} went down and came back"
-            if is_certain or current[name].downed > first[name].downed + 1:
-                return Reading(check=CHECK, status="unfit", found=warning, fact=True, lasting_ms=EVENT_STANDS_MS)
+            if is_certain or current[name].link_down_count > first[name].link_down_count + 1:
+                return Reading(check=CHECK, status="unfit", summary=warning, is_immediate=True, ttl_ms=EVENT_TTL_MS)
 
     for name in training_ports:
         new_errors = current[name].errors - last[name].errors
         if new_errors > 0:
             summary = f"port {name} keeps reporting errors ({new_errors} since the previous check)"
-            return Reading(check=CHECK, status="unfit", found=summary)
+            return Reading(check=CHECK, status="unfit", summary=summary)
 
     summary = f"active ports: {sum(port.is_active for port in ports)} of {len(ports)}"
-    return Reading(check=CHECK, found=summary, warning=warning, warning_is_event=True)
+    return Reading(check=CHECK, summary=summary, warning=warning, warning_is_event=True)

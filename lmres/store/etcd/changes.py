@@ -26,7 +26,7 @@ from msgspec.structs import replace
 
 from lmres.errors import StoreError, StoreUnavailable
 from lmres.store.api import (
-    MARKERS,
+    MARKER_AREA,
     Get,
     Op,
     Put,
@@ -35,35 +35,35 @@ from lmres.store.api import (
     Txn,
     TxnResult,
     area_of,
-    followed_areas,
-    is_followed,
+    is_watched_area,
+    watched_areas_written,
 )
 from lmres.store.etcd.http import MemberConnection
 from lmres.system.sockets import Deadline
 
-LATE_MS = 250
+WATCH_TIMEOUT_MS = 250
 """How long a read waits for its watch. etcd serves a new watch within 100 ms."""
-MAX_UNASKED = 4
+MAX_IDLE_READS = 4
 """A watch ends after so many reads in a row of other areas only."""
-_LINE_MS = 5
+_PARTIAL_LINE_TIMEOUT_MS = 5
 
 
 @dataclass(slots=True)
-class _Area:
+class _AreaState:
     """``read``: the revision of the last read. ``seen``: all changes up to this revision are returned or in ``events``.
 
     ``quiet``: that read has found no change from this revision on. An event is an entry; that of a deleted key has
     the creation revision 0. ``unasked``: the reads of other areas since then.
     """
 
-    read: int = 0
-    quiet: int = 0
-    seen: int = 0
-    unasked: int = 0
+    read_revision: int = 0
+    unchanged_since: int = 0
+    seen_revision: int = 0
+    idle_reads: int = 0
     watch: MemberConnection | None = None
     events: deque[StoreEntry] = field(default_factory=deque)
 
-    def end_watch(self) -> None:
+    def close_watch(self) -> None:
         if self.watch is not None:
             self.watch.close()
         self.watch = None
@@ -74,7 +74,7 @@ class _AreaRead:
     """The changes that one transaction read from an area, through a range request or from the area's watch."""
 
     request: Range
-    area: _Area
+    area: _AreaState
     entries: tuple[StoreEntry, ...]
     used_range: bool
 
@@ -93,15 +93,15 @@ class ChangeReader:
     send: Callable[[Txn, Deadline], TxnResult]
     read_at: Callable[[Range, int, Deadline], tuple[StoreEntry, ...]]
     open_watch: Callable[[str, int, Deadline], MemberConnection]
-    events_in: Callable[[bytes], tuple[StoreEntry, ...]]
-    _areas: dict[str, _Area] = field(default_factory=dict)
+    parse_events: Callable[[bytes], tuple[StoreEntry, ...]]
+    _areas: dict[str, _AreaState] = field(default_factory=dict)
 
     def transact(self, txn: Txn, deadline: Deadline) -> TxnResult:
-        """See ``Store``. After an error, call ``end_watches``."""
+        """See ``Store``. After an error, call ``close_watches``."""
         self._watch_new_areas(txn.success, deadline)
 
-        success = self._rewritten(txn.success)
-        failure = self._rewritten(txn.failure)
+        success = self._rewrite_ops(txn.success)
+        failure = self._rewrite_ops(txn.failure)
         result = self.send(replace(txn, success=success, failure=failure), deadline)
         if result.succeeded:
             requested_ops = txn.success
@@ -110,7 +110,7 @@ class ChangeReader:
             requested_ops = txn.failure
             sent_ops = failure
 
-        area_requests = _followed(requested_ops)
+        area_requests = _watchable_reads(requested_ops)
         marker_count = len(sent_ops) - len(requested_ops)
         sent_reads = [(index, op) for index, op in enumerate(sent_ops[marker_count:]) if isinstance(op, (Range, Get))]
         reads = []
@@ -133,12 +133,14 @@ class ChangeReader:
 
     def _watch_new_areas(self, ops: tuple[Op, ...], deadline: Deadline) -> None:
         """Start a watch for each area whose first read asks only for changes."""
-        known_revision = max((area.read for area in self._areas.values()), default=0)  # this revision exists
-        for request in _followed(ops).values():
+        known_revision = max((area.read_revision for area in self._areas.values()), default=0)  # this revision exists
+        for request in _watchable_reads(ops).values():
             after_revision = request.min_mod_revision - 1
             if request.prefix not in self._areas and 0 < after_revision <= known_revision:
-                self._areas[request.prefix] = _Area(read=after_revision, quiet=after_revision + 1, seen=after_revision)
-                self._watch(request.prefix, deadline)
+                self._areas[request.prefix] = _AreaState(
+                    read_revision=after_revision, unchanged_since=after_revision + 1, seen_revision=after_revision
+                )
+                self._start_watch(request.prefix, deadline)
 
     def _read_area(
         self, request: Range, sent_op: Range | Get, entries: tuple[StoreEntry, ...], revision: int, deadline: Deadline
@@ -152,93 +154,95 @@ class ChangeReader:
             revision: The revision of the transaction.
             deadline: The deadline of the transaction.
         """
-        area = self._areas.setdefault(request.prefix, _Area())
+        area = self._areas.setdefault(request.prefix, _AreaState())
         if isinstance(sent_op, Range):
             return _AreaRead(request, area, entries, used_range=True)
 
         marker_revision = entries[0].mod_revision if entries else 0
-        changes = self._from_watch(area, request, marker_revision, revision, deadline)
+        changes = self._read_from_watch(area, request, marker_revision, revision, deadline)
         if changes is not None:
             return _AreaRead(request, area, changes, used_range=False)
 
-        changes = self.read_at(self._ranged(request), revision, deadline)
+        changes = self.read_at(self._fallback_range(request), revision, deadline)
         return _AreaRead(request, area, changes, used_range=True)
 
     def _record_read(self, area_read: _AreaRead, revision: int, deadline: Deadline) -> None:
         """Advance an area to the revision of a read, and start its watch if the read found no change."""
         area = area_read.area
         request = area_read.request
-        area.read = revision
-        area.unasked = 0
+        area.read_revision = revision
+        area.idle_reads = 0
         if area_read.used_range:
-            area.seen = max(area.seen, revision)
+            area.seen_revision = max(area.seen_revision, revision)
         while area.events and area.events[0].mod_revision <= revision:
             area.events.popleft()
 
-        area.quiet = request.min_mod_revision
+        area.unchanged_since = request.min_mod_revision
         if area_read.entries:
             last_change = max(entry.mod_revision for entry in area_read.entries)
-            area.quiet = max(area.quiet, last_change + 1)
+            area.unchanged_since = max(area.unchanged_since, last_change + 1)
         elif area.watch is None and request.min_mod_revision > 1:
-            self._watch(request.prefix, deadline)
+            self._start_watch(request.prefix, deadline)
 
     def _close_idle_watches(self, read_prefixes: set[str]) -> None:
         """Count a read of these areas, and close the watches of areas that too many reads in a row left out."""
         for prefix in self._areas.keys() - read_prefixes:
             area = self._areas[prefix]
-            area.unasked += 1
-            if area.unasked >= MAX_UNASKED:
-                area.end_watch()
+            area.idle_reads += 1
+            if area.idle_reads >= MAX_IDLE_READS:
+                area.close_watch()
 
-    def _watch(self, prefix: str, deadline: Deadline) -> None:
+    def _start_watch(self, prefix: str, deadline: Deadline) -> None:
         area = self._areas[prefix]
         with contextlib.suppress(StoreError):  # the next read is a range then
-            area.watch = self.open_watch(prefix, area.seen, deadline)
+            area.watch = self.open_watch(prefix, area.seen_revision, deadline)
 
     def watches(self) -> list[MemberConnection]:
         """Return the open connections. Any thread may call this."""
         connections = [area.watch for area in list(self._areas.values())]
         return [connection for connection in connections if connection is not None]
 
-    def end_watches(self) -> None:
+    def close_watches(self) -> None:
         for area in self._areas.values():
-            area.end_watch()
+            area.close_watch()
 
-    def _rewritten(self, ops: tuple[Op, ...]) -> tuple[Op, ...]:
+    def _rewrite_ops(self, ops: tuple[Op, ...]) -> tuple[Op, ...]:
         """Return the markers that these operations must put, and then one operation for each of them."""
         rewritten_ops = list(ops)
-        for index, op in _followed(ops).items():
+        for index, op in _watchable_reads(ops).items():
             area = self._areas.get(op.prefix)
-            can_use_watch = area is not None and area.watch is not None and op.min_mod_revision >= area.quiet
+            can_use_watch = area is not None and area.watch is not None and op.min_mod_revision >= area.unchanged_since
             if can_use_watch:
-                rewritten_ops[index] = Get(key=_marker_of(op.prefix))
+                rewritten_ops[index] = Get(key=_marker_key(op.prefix))
             else:
-                rewritten_ops[index] = self._ranged(op)
+                rewritten_ops[index] = self._fallback_range(op)
 
-        marker_puts = [Put(key=_marker_of(prefix), value="") for prefix in followed_areas(ops)]
+        marker_puts = [Put(key=_marker_key(prefix), value="") for prefix in watched_areas_written(ops)]
         return (*marker_puts, *rewritten_ops)
 
-    def _ranged(self, op: Range) -> Range:
+    def _fallback_range(self, op: Range) -> Range:
         """Return the range that misses nothing that the watch still owes."""
         area = self._areas.get(op.prefix)
-        if area is None or not area.read:
+        if area is None or not area.read_revision:
             return op
-        first_unread = area.events[0].mod_revision if area.events else area.seen + 1
+        first_unread = area.events[0].mod_revision if area.events else area.seen_revision + 1
         return replace(op, min_mod_revision=min(op.min_mod_revision, first_unread))
 
-    def _from_watch(
-        self, area: _Area, wanted: Range, written: int, revision: int, deadline: Deadline
+    def _read_from_watch(
+        self, area: _AreaState, request: Range, marker_revision: int, revision: int, deadline: Deadline
     ) -> tuple[StoreEntry, ...] | None:
         """Return the changes up to ``revision``, or None if the watch has failed. ``written``: that of the marker."""
-        half_remaining_ms = int(deadline.left_s() * 500)  # the other half is for the range request if the watch fails
+        half_remaining_ms = int(
+            deadline.remaining_s() * 500
+        )  # the other half is for the range request if the watch fails
         try:
-            self._receive(area, written, revision, Deadline(min(LATE_MS, half_remaining_ms)))
+            self._receive_events(area, marker_revision, revision, Deadline(min(WATCH_TIMEOUT_MS, half_remaining_ms)))
         except StoreError:
-            area.end_watch()
+            area.close_watch()
             return None
 
         newest_by_key = {event.key: event for event in area.events if event.mod_revision <= revision}
-        skipped_revisions = range(area.read + 1, wanted.min_mod_revision)
+        skipped_revisions = range(area.read_revision + 1, request.min_mod_revision)
         changes = []
         for _, event in sorted(newest_by_key.items()):
             is_deletion = event.create_revision == 0
@@ -246,42 +250,42 @@ class ChangeReader:
                 changes.append(event)
         return tuple(changes)
 
-    def _receive(self, area: _Area, written: int, revision: int, deadline: Deadline) -> None:
+    def _receive_events(self, area: _AreaState, marker_revision: int, revision: int, deadline: Deadline) -> None:
         """Take in the events up to ``written``, and those up to ``revision`` that have arrived. Raises StoreError."""
         assert area.watch is not None
-        while area.seen < written or (area.seen < revision and area.watch.has_news()):
-            if area.seen < written:
+        while area.seen_revision < marker_revision or (area.seen_revision < revision and area.watch.has_pending_data()):
+            if area.seen_revision < marker_revision:
                 line = area.watch.next_line(deadline)
                 if line is None:
                     raise StoreUnavailable("timed out waiting for etcd watch events")
             else:
-                line = area.watch.next_line(Deadline(_LINE_MS))
+                line = area.watch.next_line(Deadline(_PARTIAL_LINE_TIMEOUT_MS))
                 if line is None:
                     return
 
-            events = self.events_in(line)
+            events = self.parse_events(line)
             # A range may have brought them already, and a member that is behind may send older ones.
-            area.events.extend([event for event in events if event.mod_revision > area.seen])
-            area.seen = max([area.seen, *(event.mod_revision for event in events)])
+            area.events.extend([event for event in events if event.mod_revision > area.seen_revision])
+            area.seen_revision = max([area.seen_revision, *(event.mod_revision for event in events)])
 
 
-def _followed(ops: tuple[Op, ...]) -> dict[int, Range]:
+def _watchable_reads(ops: tuple[Op, ...]) -> dict[int, Range]:
     """Return, by position, the reads of whole areas that see the transaction's revision, because no write follows."""
     reads_by_area: dict[str, tuple[int, Range]] = {}
     for index, op in reversed(list(enumerate(ops))):
         if not isinstance(op, (Range, Get)):
             break
-        if isinstance(op, Range) and is_followed(op.prefix):
+        if isinstance(op, Range) and is_watched_area(op.prefix):
             reads_by_area[op.prefix] = index, op
     return dict(reads_by_area.values())
 
 
-def _marker_of(area: str) -> str:
+def _marker_key(area: str) -> str:
     run_prefix, _, area_name = area[:-1].rpartition("/")
-    return f"{run_prefix}/{MARKERS}/{area_name}"
+    return f"{run_prefix}/{MARKER_AREA}/{area_name}"
 
 
 def _without_markers(entries: tuple[StoreEntry, ...]) -> tuple[StoreEntry, ...]:
-    folder = f"/{MARKERS}/"
+    folder = f"/{MARKER_AREA}/"
     # The substring test avoids the slower area lookup for most keys.
     return tuple(entry for entry in entries if not (folder in entry.key and area_of(entry.key).endswith(folder)))

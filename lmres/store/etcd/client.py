@@ -30,16 +30,16 @@ from lmres.store.address import StoreAddress
 from lmres.store.api import ROOT, Get, Range, StoreEntry, Txn, TxnRejected, TxnResult, check_txn, check_wait
 from lmres.store.etcd import messages
 from lmres.store.etcd.changes import ChangeReader
-from lmres.store.etcd.http import Login, MemberConnection
-from lmres.store.etcd.members import KnownMember, is_started_by_agents
+from lmres.store.etcd.http import EtcdAuth, MemberConnection
+from lmres.store.etcd.members import ClusterMember, is_embedded_cluster
 from lmres.store.signed import Signer
 from lmres.store.tcp.wire import Role
 from lmres.system.auth import Secret
-from lmres.system.sockets import Deadline, reached
+from lmres.system.sockets import Deadline, probe_hosts
 
-_RENEWALS = 4
+_RENEWALS_PER_TTL = 4
 """How often the agents renew the lease before it would expire."""
-_LOOK_S = 10.0
+_MEMBER_REFRESH_INTERVAL_S = 10.0
 """How often other clients look who the members are."""
 _T = TypeVar("_T")
 
@@ -61,24 +61,24 @@ class EtcdStore:
         self._signer = None if secret is None else Signer(secret)
         self._prefix = address.etcd.prefix.removesuffix(ROOT)
         self._endpoints = _Endpoints(address.endpoints, len(address.endpoints))
-        self._member = zlib.crc32(client_id.encode())  # modulo the number of endpoints
+        self._endpoint_index = zlib.crc32(client_id.encode())  # modulo the number of endpoints
         self._name = "etcd at " + ";".join(f"{host}:{port}" for host, port in address.endpoints)
-        self.cluster = ""
+        self.cluster_id = ""
         """The id of the cluster, empty before its first answer."""
-        self._login = Login(address.etcd, secret)
-        self._strangers: set[tuple[str, int]] = set()
+        self._auth = EtcdAuth(address.etcd, secret)
+        self._wrong_cluster_endpoints: set[tuple[str, int]] = set()
         """Members that belong to another cluster, since the last answer of ours."""
         self._renew_at_s = 0.0
         self._connection: MemberConnection | None = None
         self._watch: _Watch | None = None
-        self._newest: MemberConnection | None = None  # ``close`` must end it even before it is in use
+        self._newest_connection: MemberConnection | None = None  # ``close`` must end it even before it is in use
         self._closed = threading.Event()
-        self._calls = threading.Lock()
-        self._changes = ChangeReader(
+        self._call_lock = threading.Lock()
+        self._change_reader = ChangeReader(
             send=self._transact,
             read_at=self._read_at,
             open_watch=lambda area, after, deadline: self._start_watch((area,), after, deadline),
-            events_in=self._events_in,
+            parse_events=self._parse_events,
         )
 
     def transact(self, txn: Txn, *, timeout_ms: int) -> TxnResult:
@@ -88,37 +88,37 @@ class EtcdStore:
         check_txn(txn)
 
         deadline = Deadline(timeout_ms)
-        with self._calls, self._guarded():
-            self._look(deadline)
-            result = self._changes.transact(txn, deadline)
+        with self._call_lock, self._fail_over_on_error():
+            self._refresh_members(deadline)
+            result = self._change_reader.transact(txn, deadline)
             if self._role == "agent" and time.monotonic() >= self._renew_at_s:
-                self._renew(deadline)
+                self._renew_lease(deadline)
             if self._signer is None:
                 return result
-            return self._signer.check(result)
+            return self._signer.verify(result)
 
     def wait(self, prefixes: tuple[str, ...], *, after_revision: int, timeout_ms: int) -> bool:
         check_wait(prefixes)
         deadline = Deadline(timeout_ms)
         after = max(0, after_revision)
-        with self._calls, self._guarded():
-            self._look(deadline)
+        with self._call_lock, self._fail_over_on_error():
+            self._refresh_members(deadline)
             watch = self._watch
-            if watch is None or prefixes != watch.prefixes or after < watch.after:
-                self._drop_watch()
+            if watch is None or prefixes != watch.prefixes or after < watch.after_revision:
+                self._close_watch()
                 watch = _Watch(self._start_watch(prefixes, after, deadline), prefixes, after)
                 self._watch = watch
 
             try:
                 changed = watch.wait(after, deadline)
             except messages.TokenExpired as error:
-                self._login.forget()
+                self._auth.invalidate_token()
                 raise StoreUnavailable(f"{self._name}: {error}") from error
 
-            if not changed or watch.is_over:
-                self._drop_watch()
+            if not changed or watch.is_compacted:
+                self._close_watch()
                 if self._connection is None:  # else ``endpoint`` names its member
-                    self._member += 1
+                    self._endpoint_index += 1
             if not changed and self._closed.is_set():
                 raise StoreUnavailable(f"{self._name}: this connection was closed")
             return changed
@@ -129,8 +129,8 @@ class EtcdStore:
 
     def is_cut_off(self, *, timeout_ms: int) -> bool:
         """Only a majority of the members can work without those that can be reached."""
-        member_count = self._endpoints.members
-        reachable_count = reached(self._endpoints.now, timeout_ms).count(True)
+        member_count = self._endpoints.member_count
+        reachable_count = probe_hosts(self._endpoints.current, timeout_ms).count(True)
         return member_count - reachable_count > member_count // 2
 
     def bye(self, *, timeout_ms: int) -> None:
@@ -139,12 +139,12 @@ class EtcdStore:
     @property
     def endpoints(self) -> tuple[tuple[str, int], ...]:
         """The members that are used now."""
-        return self._endpoints.now
+        return self._endpoints.current
 
     @property
     def endpoint(self) -> tuple[str, int]:
         """The member that gets the next request if there is no connection."""
-        return self._endpoints.now[self._member % len(self._endpoints.now)]
+        return self._endpoints.current[self._endpoint_index % len(self._endpoints.current)]
 
     def local_address(self) -> str | None:
         connection = self._connection
@@ -155,33 +155,33 @@ class EtcdStore:
     def clone(self) -> EtcdStore:
         clone = EtcdStore(self.address, client_id=self._client_id, role=self._role, secret=self._secret)
         clone._endpoints = self._endpoints
-        clone._login = self._login
-        clone._member = self._member
-        clone.cluster = self.cluster
+        clone._auth = self._auth
+        clone._endpoint_index = self._endpoint_index
+        clone.cluster_id = self.cluster_id
         return clone
 
-    def follow(self, members: Sequence[KnownMember]) -> None:
+    def update_members(self, members: Sequence[ClusterMember]) -> None:
         """Connect to these members from now on, also in all clones, if agents have started them.
 
         A member that was added counts before it has an endpoint: with it, others may have a majority without this host.
         """
         endpoints = tuple(endpoint for member in members for endpoint in member.endpoints)
-        is_unchanged = set(endpoints) == set(self.endpoints) and len(members) == self._endpoints.members
-        if endpoints and not is_unchanged and is_started_by_agents(members):
-            self._endpoints.now = endpoints
-            self._endpoints.members = len(members)
+        is_unchanged = set(endpoints) == set(self.endpoints) and len(members) == self._endpoints.member_count
+        if endpoints and not is_unchanged and is_embedded_cluster(members):
+            self._endpoints.current = endpoints
+            self._endpoints.member_count = len(members)
 
     def close(self) -> None:
         self._closed.set()
-        newest_connection = self._newest
+        newest_connection = self._newest_connection
         watch = self._watch
         watch_connection = None if watch is None else watch.connection
-        for connection in (newest_connection, self._connection, watch_connection, *self._changes.watches()):
+        for connection in (newest_connection, self._connection, watch_connection, *self._change_reader.watches()):
             if connection is not None:
                 connection.abort()  # a call in another thread ends now and releases the lock
 
-        with self._calls:
-            self._drop_all()
+        with self._call_lock:
+            self._close_all_connections()
 
     # -- requests -----------------------------------------------------------------------------------------------------
 
@@ -191,7 +191,7 @@ class EtcdStore:
             raise StoreUnavailable(f"{self._name}: this connection is closed")
 
     @contextlib.contextmanager
-    def _guarded(self) -> Iterator[None]:
+    def _fail_over_on_error(self) -> Iterator[None]:
         """Drop the connections after an error, and use the next member from now on."""
         self._check_open()
         try:
@@ -199,25 +199,25 @@ class EtcdStore:
         except TxnRejected:
             raise
         except BaseException as error:
-            self._drop_all()
-            self._member += 1
+            self._close_all_connections()
+            self._endpoint_index += 1
             if self._closed.is_set() and isinstance(error, StoreError):
                 raise StoreUnavailable(f"{self._name}: this connection was closed") from error
-            if self.cluster and isinstance(error, StoreProtocolError):
+            if self.cluster_id and isinstance(error, StoreProtocolError):
                 raise StoreUnavailable(str(error)) from error
             raise
 
     def _transact(self, txn: Txn, deadline: Deadline) -> TxnResult:
         body = messages.txn_request(txn, prefix=self._prefix, lease=self.address.lease_id)
         try:
-            reply = self._ask("kv/txn", body, messages.TxnReply, deadline)
+            reply = self._request("kv/txn", body, messages.TxnReply, deadline)
         except messages.LeaseMissing:  # nothing was written
-            self._grant(deadline)
-            reply = self._ask("kv/txn", body, messages.TxnReply, deadline)
+            self._grant_lease(deadline)
+            reply = self._request("kv/txn", body, messages.TxnReply, deadline)
         self._check_cluster(reply.header)
 
         reads = tuple(
-            messages.entries(response.response_range.kvs, self._prefix)
+            messages.decode_entries(response.response_range.kvs, self._prefix)
             for response in reply.responses
             if response.response_range is not None
         )
@@ -225,31 +225,31 @@ class EtcdStore:
 
     def _read_at(self, op: Range, revision: int, deadline: Deadline) -> tuple[StoreEntry, ...]:
         body = messages.range_request(op, prefix=self._prefix, revision=revision)
-        reply = self._ask("kv/range", body, messages.RangeReply, deadline)
+        reply = self._request("kv/range", body, messages.RangeReply, deadline)
         self._check_cluster(reply.header)
-        return messages.entries(reply.kvs, self._prefix)
+        return messages.decode_entries(reply.kvs, self._prefix)
 
-    def _ask(self, path: str, body: bytes, kind: type[_T], deadline: Deadline) -> _T:
+    def _request(self, path: str, body: bytes, reply_type: type[_T], deadline: Deadline) -> _T:
         """Send a request to one member and return its reply."""
-        reply_body = self._login.post(lambda: self._connected(deadline), path, body, deadline)
-        return messages.decode(reply_body, kind)
+        reply_body = self._auth.post(lambda: self._ensure_connected(deadline), path, body, deadline)
+        return messages.decode(reply_body, reply_type)
 
-    def _connected(self, deadline: Deadline) -> MemberConnection:
+    def _ensure_connected(self, deadline: Deadline) -> MemberConnection:
         if self._connection is None or not self._connection.is_usable():
-            self._drop()
+            self._close_connection()
             self._connection = self._connect(deadline)
         return self._connection
 
     def _connect(self, deadline: Deadline) -> MemberConnection:
         """Connect to the first member that can be reached. Each gets an equal share of the time left."""
-        endpoints = self._endpoints.now
+        endpoints = self._endpoints.current
         errors: list[StoreError] = []
         for attempt in range(len(endpoints)):
             host, port = self.endpoint
-            remaining_s = deadline.must_left_s(f"{self._name}: no connection")
+            remaining_s = deadline.remaining_s_or_raise(f"{self._name}: no connection")
             attempt_timeout_s = remaining_s / (len(endpoints) - attempt)
             connection = MemberConnection(host, port, self.address.etcd)
-            self._newest = connection
+            self._newest_connection = connection
             try:
                 self._check_open()
                 connection.open(Deadline(max(1, int(attempt_timeout_s * 1000))), self._closed)
@@ -257,7 +257,7 @@ class EtcdStore:
             except StoreUnavailable as error:
                 connection.close()
                 errors.append(error)
-                self._member += 1
+                self._endpoint_index += 1
 
         unique_errors = dict.fromkeys(map(str, errors))
         message = "; ".join(unique_errors)
@@ -266,31 +266,31 @@ class EtcdStore:
         # Records in etcd outlive its members. So a refused connection does not mean here that they are lost.
         raise StoreUnavailable(message)
 
-    def _drop(self) -> None:
+    def _close_connection(self) -> None:
         if self._connection is not None:
             self._connection.close()
             self._connection = None
 
-    def _drop_watch(self) -> None:
+    def _close_watch(self) -> None:
         if self._watch is not None:
             self._watch.connection.close()
             self._watch = None
 
-    def _drop_all(self) -> None:
-        self._drop()
-        self._drop_watch()
-        self._changes.end_watches()
+    def _close_all_connections(self) -> None:
+        self._close_connection()
+        self._close_watch()
+        self._change_reader.close_watches()
 
     def _check_cluster(self, header: messages.Header) -> None:
         """Raise StoreUnavailable if another cluster has answered, StoreLost if all members belong to others."""
-        if not self.cluster or header.cluster_id == self.cluster:
-            self.cluster = header.cluster_id
-            self._strangers.clear()
+        if not self.cluster_id or header.cluster_id == self.cluster_id:
+            self.cluster_id = header.cluster_id
+            self._wrong_cluster_endpoints.clear()
             return
 
-        self._strangers.add(self.endpoint)
-        mismatch = f"now belongs to another cluster (id {header.cluster_id}, was {self.cluster})"
-        if self._strangers.issuperset(self._endpoints.now):
+        self._wrong_cluster_endpoints.add(self.endpoint)
+        mismatch = f"now belongs to another cluster (id {header.cluster_id}, was {self.cluster_id})"
+        if self._wrong_cluster_endpoints.issuperset(self._endpoints.current):
             raise StoreLost(
                 f"{self._name}: every member {mismatch}, which does not have the run's records; check the rendezvous "
                 "endpoint"
@@ -301,49 +301,49 @@ class EtcdStore:
 
     # -- the lease of the run -----------------------------------------------------------------------------------------
 
-    def _grant(self, deadline: Deadline) -> None:
+    def _grant_lease(self, deadline: Deadline) -> None:
         ttl_s = self.address.etcd.keep_s
         body = msgspec.json.encode({"ID": self.address.lease_id, "TTL": ttl_s})
         with contextlib.suppress(messages.AlreadyExists):  # another agent was faster
-            self._ask("lease/grant", body, messages.LeaseReply, deadline)
-        self._renew_at_s = time.monotonic() + ttl_s / _RENEWALS
+            self._request("lease/grant", body, messages.LeaseReply, deadline)
+        self._renew_at_s = time.monotonic() + ttl_s / _RENEWALS_PER_TTL
 
-    def _renew(self, deadline: Deadline) -> None:
+    def _renew_lease(self, deadline: Deadline) -> None:
         """Renew the lease. A failure is ignored, because the next request tries again."""
         try:
             body = msgspec.json.encode({"ID": self.address.lease_id})
-            reply = self._ask("lease/keepalive", body, messages.KeepAliveReply, deadline)
+            reply = self._request("lease/keepalive", body, messages.KeepAliveReply, deadline)
             ttl_s = reply.result.ttl
             if ttl_s:
-                self._renew_at_s = time.monotonic() + ttl_s / _RENEWALS
+                self._renew_at_s = time.monotonic() + ttl_s / _RENEWALS_PER_TTL
             else:
-                self._grant(deadline)
+                self._grant_lease(deadline)
         except StoreError:
-            self._drop()
+            self._close_connection()
 
-    def _look(self, deadline: Deadline) -> None:
+    def _refresh_members(self, deadline: Deadline) -> None:
         """Learn which members there are, since agents replace lost ones. (An agent's are set by its supervisor.) A
         failure is ignored, because the next request tries again."""
-        if self._role == "agent" or time.monotonic() < self._endpoints.look_at_s:
+        if self._role == "agent" or time.monotonic() < self._endpoints.refresh_at_s:
             return
 
         try:
-            reply = self._ask("cluster/member/list", b"{}", messages.MembersReply, deadline)
+            reply = self._request("cluster/member/list", b"{}", messages.MembersReply, deadline)
             self._check_cluster(reply.header)
         except StoreError:
-            self._drop()
+            self._close_connection()
             return
 
-        self._endpoints.look_at_s = time.monotonic() + _LOOK_S
-        self.follow(reply.members)
+        self._endpoints.refresh_at_s = time.monotonic() + _MEMBER_REFRESH_INTERVAL_S
+        self.update_members(reply.members)
 
     # -- watches ------------------------------------------------------------------------------------------------------
 
-    def _start_watch(self, prefixes: tuple[str, ...], after: int, deadline: Deadline) -> MemberConnection:
+    def _start_watch(self, prefixes: tuple[str, ...], after_revision: int, deadline: Deadline) -> MemberConnection:
         """Return a new connection that watches these prefixes for changes after the revision."""
-        token = self._login.token(lambda: self._connected(deadline), deadline)
+        token = self._auth.get_token(lambda: self._ensure_connected(deadline), deadline)
         full_prefixes = tuple(self._prefix + prefix for prefix in prefixes)
-        body = messages.watch_request(full_prefixes, first_revision=after + 1)
+        body = messages.watch_request(full_prefixes, first_revision=after_revision + 1)
 
         connection = self._connect(deadline)
         try:
@@ -353,21 +353,21 @@ class EtcdStore:
             raise
         return connection
 
-    def _events_in(self, line: bytes) -> tuple[StoreEntry, ...]:
-        response = messages.watch_news(line)
-        if response is None or response.header.cluster_id != self.cluster:
+    def _parse_events(self, line: bytes) -> tuple[StoreEntry, ...]:
+        response = messages.decode_watch_result(line)
+        if response is None or response.header.cluster_id != self.cluster_id:
             raise StoreUnavailable("the etcd watch failed: its revisions were compacted, or another cluster answered")
-        return messages.entries([event.kv for event in response.events], self._prefix)
+        return messages.decode_entries([event.kv for event in response.events], self._prefix)
 
 
 @dataclass(slots=True)
 class _Endpoints:
-    """The members that a store and its clones use. They change when a member is replaced. ``look_at_s``: when to look
+    """The members that a store and its clones use. They change when a member is replaced. ``refresh_at_s``: when to look
     again."""
 
-    now: tuple[tuple[str, int], ...]
-    members: int
-    look_at_s: float = 0.0
+    current: tuple[tuple[str, int], ...]
+    member_count: int
+    refresh_at_s: float = 0.0
 
 
 @dataclass(slots=True)
@@ -376,18 +376,18 @@ class _Watch:
 
     connection: MemberConnection
     prefixes: tuple[str, ...]
-    after: int
-    newest: int = 0
-    is_over: bool = False
+    after_revision: int
+    newest_revision: int = 0
+    is_compacted: bool = False
 
-    def wait(self, after: int, deadline: Deadline) -> bool:
-        while self.newest <= after:
+    def wait(self, after_revision: int, deadline: Deadline) -> bool:
+        while self.newest_revision <= after_revision:
             line = self.connection.next_line(deadline)
             if line is None:
                 return False
-            response = messages.watch_news(line)
+            response = messages.decode_watch_result(line)
             if response is None:  # old changes are forgotten, so there may be one
-                self.is_over = True
+                self.is_compacted = True
                 return True
-            self.newest = max([self.newest, *(event.kv.mod_revision for event in response.events)])
+            self.newest_revision = max([self.newest_revision, *(event.kv.mod_revision for event in response.events)])
         return True

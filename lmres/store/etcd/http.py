@@ -24,16 +24,16 @@ from typing import Any, cast
 import msgspec
 
 from lmres.errors import StoreDenied, StoreError, StoreProtocolError, StoreUnavailable
-from lmres.store.address import EtcdAccess, joined
+from lmres.store.address import EtcdAccess, join_host_port
 from lmres.store.etcd import messages
 from lmres.system.auth import Secret
 from lmres.system.sockets import Connection, Deadline, connect_any, lookup
 
-_MAX_ANSWER_BYTES = 256 << 20
+_MAX_RESPONSE_BYTES = 256 << 20
 _MAX_LINE_BYTES = 64 << 20
 _CHUNK_BYTES = 1 << 16
-_PROBE_MS = 1_000
-_ROOT = "root"
+_TLS_PROBE_TIMEOUT_MS = 1_000
+_ROOT_NAME = "root"
 """etcd can not ask for logins without this user and this role."""
 
 
@@ -46,8 +46,8 @@ class MemberConnection(Connection):
         self._port = port
         self._access = access
         self._deadline = Deadline(0)
-        self._received = bytearray()
-        self._is_proven = False
+        self._receive_buffer = bytearray()
+        self._has_responded = False
         """Whether the member has answered."""
 
     def open(self, deadline: Deadline, closed: threading.Event) -> None:
@@ -56,81 +56,81 @@ class MemberConnection(Connection):
         sock = self._connect(lookup(self._host, self._port, deadline, closed), deadline)
         if context is not None:
             self._deadline = deadline
-            with self._within(deadline, "TLS handshake not completed"):
+            with self._with_deadline(deadline, "TLS handshake not completed"):
                 tls_sock = context.wrap_socket(sock, server_hostname=self._host, do_handshake_on_connect=False)
                 self._register(tls_sock)
                 tls_sock.do_handshake()
 
-    def opened(self, deadline: Deadline, closed: threading.Event) -> MemberConnection:
+    def ensure_open(self, deadline: Deadline, closed: threading.Event) -> MemberConnection:
         """Return this connection, opened again if it can not be used."""
         if not self.is_usable():
             self.close()
-            self._received.clear()
-            self._is_proven = False
+            self._receive_buffer.clear()
+            self._has_responded = False
             self.open(deadline, closed)
         return self
 
     def post(self, path: str, body: bytes, deadline: Deadline, *, token: str | None = None) -> bytes:
         """Send a request and return the reply. Raises the errors of ``check_status`` too."""
         self._send("1.1", path, body, deadline, token)
-        response = http.client.HTTPResponse(cast(socket.socket, _Answer(self)), method="POST")
+        response = http.client.HTTPResponse(cast(socket.socket, _ResponseStream(self)), method="POST")
         try:
             response.begin()
-            response_body = response.read(_MAX_ANSWER_BYTES)
+            response_body = response.read(_MAX_RESPONSE_BYTES)
         except (http.client.RemoteDisconnected, http.client.IncompleteRead) as error:
-            raise self._closed() from error
+            raise self._connection_closed_error() from error
         except http.client.HTTPException as error:
-            raise self._foreign(repr(error)) from error
+            raise self._protocol_error(repr(error)) from error
 
-        self._is_proven = True
+        self._has_responded = True
         if not response.isclosed() or response.will_close:
             self.close()  # the rest, or the end of the connection, would be taken for the next answer
-        self._check(response.status, response_body)
+        self._check_status(response.status, response_body)
         return response_body
 
     def watch(self, path: str, body: bytes, deadline: Deadline, *, token: str | None = None) -> None:
         """Start a watch, whose messages ``next_line`` returns. Raises the errors of ``check_status`` too."""
         self._send("1.0", path, body, deadline, token)
-        while (header_end := self._received.find(b"\r\n\r\n")) < 0:
+        while (header_end := self._receive_buffer.find(b"\r\n\r\n")) < 0:
             self._receive(deadline)
-        header = bytes(self._received[:header_end])
-        del self._received[: header_end + 4]
+        header = bytes(self._receive_buffer[:header_end])
+        del self._receive_buffer[: header_end + 4]
 
         fields = header.split(maxsplit=2)  # version, status, rest
         if not header.startswith(b"HTTP/") or len(fields) < 2 or not fields[1].isdigit():
-            raise self._foreign(repr(header[:60]))
+            raise self._protocol_error(repr(header[:60]))
 
         status = int(fields[1])
         if status != 200:
             with contextlib.suppress(StoreUnavailable):  # the member closes the connection after the body
-                while len(self._received) < _CHUNK_BYTES:
+                while len(self._receive_buffer) < _CHUNK_BYTES:
                     self._receive(deadline)
-            self._check(status, bytes(self._received))
+            self._check_status(status, bytes(self._receive_buffer))
 
     def next_line(self, deadline: Deadline) -> bytes | None:
         """Return the next line of a watch that is not empty, None if there is none in time."""
         while True:
-            while (line_end := self._received.find(b"\n")) < 0:
-                if len(self._received) > _MAX_LINE_BYTES:
-                    raise self._foreign(f"it sent a line of more than {_MAX_LINE_BYTES} bytes")
+            while (line_end := self._receive_buffer.find(b"\n")) < 0:
+                if len(self._receive_buffer) > _MAX_LINE_BYTES:
+                    raise self._protocol_error(f"it sent a line of more than {_MAX_LINE_BYTES} bytes")
                 try:
                     self._receive(deadline)
                 except StoreUnavailable:
-                    if deadline.left_s() > 0:
+                    if deadline.remaining_s() > 0:
                         raise
                     return None
 
-            line = bytes(self._received[:line_end])
-            del self._received[: line_end + 1]
+            line = bytes(self._receive_buffer[:line_end])
+            del self._receive_buffer[: line_end + 1]
             if line.strip():
                 return line
 
-    def has_news(self) -> bool:
+    def has_pending_data(self) -> bool:
         """Return whether a watch has received something that ``next_line`` has not returned, or has ended."""
         has_buffered_tls_data = isinstance(self._sock, ssl.SSLSocket) and self._sock.pending() > 0
-        return b"\n" in self._received or has_buffered_tls_data or not self._is_silent()
+        return b"\n" in self._receive_buffer or has_buffered_tls_data or not self._has_nothing_to_read()
 
-    def _is_silent(self) -> bool:
+    def _has_nothing_to_read(self) -> bool:
         assert self._sock is not None
         poll = select.poll()
         poll.register(self._sock, select.POLLIN)
@@ -141,45 +141,47 @@ class MemberConnection(Connection):
         member, for example because it was restarted."""
         if self._sock is None or self._sock.fileno() < 0:
             return False
-        return not self._is_proven or self._is_silent()  # before an answer, what there is to read belongs to TLS
+        return (
+            not self._has_responded or self._has_nothing_to_read()
+        )  # before an answer, what there is to read belongs to TLS
 
     def receive_into(self, buffer: Any) -> int:
         """Receive a part of the answer to the current request."""
-        with self._within(self._deadline, "no answer") as sock:
+        with self._with_deadline(self._deadline, "no answer") as sock:
             return sock.recv_into(buffer)
 
-    def _check(self, status: int, answer: bytes) -> None:
+    def _check_status(self, status: int, body: bytes) -> None:
         try:
-            messages.check_status(status, answer)
+            messages.check_status(status, body)
         except StoreError as error:
             raise type(error)(f"{self._name}: {error}") from error
 
     def _send(self, version: str, path: str, body: bytes, deadline: Deadline, token: str | None) -> None:
         self._deadline = deadline
-        header_lines = [f"POST {path} HTTP/{version}", f"Host: {joined(self._host, self._port)}"]
+        header_lines = [f"POST {path} HTTP/{version}", f"Host: {join_host_port(self._host, self._port)}"]
         if token is not None:
             header_lines.append(f"Authorization: {token}")
         # A member that has lost the others must end a watch, not stay silent.
         header_lines += ["Grpc-Metadata-hasleader: true", f"Content-Length: {len(body)}", "", ""]
 
-        with self._within(deadline, "request not sent") as sock:
+        with self._with_deadline(deadline, "request not sent") as sock:
             try:
                 sock.sendall("\r\n".join(header_lines).encode() + body)
             except OSError:
                 # With TLS 1.3 a member refuses a client only after the handshake. Reading raises the reason.
-                if self._access.has_tls and not self._is_proven:
+                if self._access.has_tls and not self._has_responded:
                     sock.recv(1)
                 raise
 
     def _receive(self, deadline: Deadline) -> None:
         self._deadline = deadline
-        with self._within(deadline, "no answer") as sock:
+        with self._with_deadline(deadline, "no answer") as sock:
             data = sock.recv(_CHUNK_BYTES)
         if not data:
-            raise self._closed()
-        self._received += data
+            raise self._connection_closed_error()
+        self._receive_buffer += data
 
-    def _failed(self, error: OSError, failure: str) -> StoreUnavailable:
+    def _wrap_error(self, error: OSError, failure: str) -> StoreUnavailable:
         if isinstance(error, ssl.SSLCertVerificationError):
             return StoreDenied(
                 f"{self._name}: its certificate is not trusted ({error.verify_message}): check etcd_ca_cert, and that "
@@ -190,12 +192,12 @@ class MemberConnection(Connection):
                 f"{self._name}: it does not accept the certificate of this client ({error.reason}): "
                 "check etcd_cert and etcd_key"
             )
-        if self._access.has_tls and not self._is_proven:  # a plain member answers a greeting of TLS in many ways
-            return self._closed()
-        return super()._failed(error, failure)
+        if self._access.has_tls and not self._has_responded:  # a plain member answers a greeting of TLS in many ways
+            return self._connection_closed_error()
+        return super()._wrap_error(error, failure)
 
-    def _closed(self) -> StoreUnavailable:
-        if not self._is_proven and self._uses_other_protocol():
+    def _connection_closed_error(self) -> StoreUnavailable:
+        if not self._has_responded and self._probe_tls_mismatch():
             if self._access.has_tls:
                 return StoreDenied(
                     f"{self._name} does not use TLS: remove etcd_ca_cert, etcd_cert and etcd_key from --rdzv-conf"
@@ -207,11 +209,11 @@ class MemberConnection(Connection):
             "service uses this port"
         )
 
-    def _uses_other_protocol(self) -> bool:
+    def _probe_tls_mismatch(self) -> bool:
         """Return whether the member answers with TLS if this client uses none, and the other way round. Members close
         such connections without a word."""
-        remaining_ms = max(1, int(self._deadline.left_s() * 1000))
-        deadline = Deadline(min(_PROBE_MS, remaining_ms))
+        remaining_ms = max(1, int(self._deadline.remaining_s() * 1000))
+        deadline = Deadline(min(_TLS_PROBE_TIMEOUT_MS, remaining_ms))
         with contextlib.suppress(StoreUnavailable, OSError):
             targets = lookup(self._host, self._port, deadline, threading.Event())
             with connect_any(targets, deadline, lambda _: None) as sock:
@@ -226,11 +228,11 @@ class MemberConnection(Connection):
                 return True
         return False
 
-    def _foreign(self, observed: str) -> StoreProtocolError:
-        return StoreProtocolError(f"{self._name} is not an etcd member: {observed}. Check the rendezvous endpoint")
+    def _protocol_error(self, detail: str) -> StoreProtocolError:
+        return StoreProtocolError(f"{self._name} is not an etcd member: {detail}. Check the rendezvous endpoint")
 
 
-class _Answer(io.RawIOBase):
+class _ResponseStream(io.RawIOBase):
     """The part of a socket that ``http.client`` reads, and the stream of its file."""
 
     def __init__(self, connection: MemberConnection) -> None:
@@ -246,7 +248,7 @@ class _Answer(io.RawIOBase):
         return self._connection.receive_into(buffer)
 
 
-class Login:
+class EtcdAuth:
     """The login of a client and its clones. If the access names no user, the password is derived from ``secret``.
 
     etcd forgets logins after some minutes without a request and when a member restarts. A request that is refused for
@@ -258,56 +260,56 @@ class Login:
         self._secret = secret
         self._token: str | None = None  # "" if the cluster asks for no login
 
-    def post(self, connected: Callable[[], MemberConnection], path: str, body: bytes, deadline: Deadline) -> bytes:
+    def post(self, get_connection: Callable[[], MemberConnection], path: str, body: bytes, deadline: Deadline) -> bytes:
         """Send a request and return the reply. ``connected`` returns a connection that can be used."""
         for is_last_attempt in (False, True):
-            token = self.token(connected, deadline)
+            token = self.get_token(get_connection, deadline)
             try:
-                return connected().post(f"/v3/{path}", body, deadline, token=token)
+                return get_connection().post(f"/v3/{path}", body, deadline, token=token)
             except (messages.TokenExpired, messages.LoginNeeded):
-                self.forget()
+                self.invalidate_token()
                 if is_last_attempt:
                     raise
         raise AssertionError("unreachable")
 
-    def token(self, connected: Callable[[], MemberConnection], deadline: Deadline) -> str | None:
+    def get_token(self, get_connection: Callable[[], MemberConnection], deadline: Deadline) -> str | None:
         """Return what the cluster has given for the password, None if there is no need for it."""
         user = self._access.user
         has_credentials = user is not None or self._secret is not None
         if self._token is None and has_credentials:
             if user is None:
-                user = _ROOT
+                user = _ROOT_NAME
             body = msgspec.json.encode({"name": user, "password": self._password()})
             try:
-                reply = connected().post("/v3/auth/authenticate", body, deadline)
+                reply = get_connection().post("/v3/auth/authenticate", body, deadline)
                 self._token = messages.decode(reply, messages.LoginReply).token
             except messages.AuthDisabled:
                 self._token = ""
         return self._token or None
 
-    def forget(self) -> None:
+    def invalidate_token(self) -> None:
         """Log in again before the next request."""
         self._token = None
 
     def _password(self) -> str:
         if self._access.user is None and self._secret is not None:
-            return password_of(self._secret)
+            return derive_password(self._secret)
         try:
             return Path(self._access.password_file or "").read_text().rstrip("\r\n")
         except (OSError, UnicodeDecodeError) as error:
             raise StoreDenied(f"cannot read etcd_password_file={self._access.password_file}: {error}") from error
 
 
-def password_of(secret: Secret) -> str:
+def derive_password(secret: Secret) -> str:
     return secret.digest(b"etcd").hex()
 
 
-def ask_for_logins(post: Callable[[str, bytes], object], secret: Secret) -> None:
+def enable_auth(post: Callable[[str, bytes], object], secret: Secret) -> None:
     """Let a cluster answer only clients that know the secret. Doing it again has no effect."""
     requests: tuple[tuple[str, dict[str, str]], ...] = (
-        ("auth/user/add", {"name": _ROOT, "password": password_of(secret)}),
-        ("auth/role/add", {"name": _ROOT}),
-        ("auth/user/grant", {"user": _ROOT, "role": _ROOT}),
+        ("auth/user/add", {"name": _ROOT_NAME, "password": derive_password(secret)}),
+        ("auth/role/add", {"name": _ROOT_NAME}),
+        ("auth/user/grant", {"user": _ROOT_NAME, "role": _ROOT_NAME}),
         ("auth/enable", {}),
     )
     for path, message in requests:

@@ -13,9 +13,9 @@ from urllib.parse import urlsplit
 import msgspec
 
 from lmres.errors import ConfigError
-from lmres.store.address import joined
+from lmres.store.address import join_host_port
 
-NAME = "lmres-"
+MEMBER_NAME_PREFIX = "lmres-"
 """The names of such members begin with this. Any other cluster is left as it is."""
 
 
@@ -29,18 +29,18 @@ class MemberAddress:
 
     @property
     def name(self) -> str:
-        return f"{NAME}{self.host}:{self.port}"
+        return f"{MEMBER_NAME_PREFIX}{self.host}:{self.port}"
 
     @property
     def client_url(self) -> str:
-        return f"http://{joined(self.host, self.port)}"
+        return f"http://{join_host_port(self.host, self.port)}"
 
     @property
     def peer_url(self) -> str:
-        return f"http://{joined(self.host, self.peer_port)}"
+        return f"http://{join_host_port(self.host, self.peer_port)}"
 
 
-class KnownMember(msgspec.Struct, frozen=True, kw_only=True):
+class ClusterMember(msgspec.Struct, frozen=True, kw_only=True):
     """A member as etcd lists it. ``client_urls`` is empty until it has started. So is ``name``, if the member was added
     later."""
 
@@ -63,13 +63,13 @@ class KnownMember(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Step:
+class MemberStart:
     """What an agent does to get a member on its host. ``founds``: the first members begin a new cluster. Otherwise the
     member is added to the cluster, after ``removed`` was taken out."""
 
     address: MemberAddress
-    founds: bool = False
-    removed: KnownMember | None = None
+    is_initial_member: bool = False
+    replaces: ClusterMember | None = None
 
 
 def member_addresses(endpoints: Sequence[tuple[str, int]]) -> tuple[MemberAddress, ...]:
@@ -89,15 +89,15 @@ def member_addresses(endpoints: Sequence[tuple[str, int]]) -> tuple[MemberAddres
     return tuple(addresses)
 
 
-def next_step(
+def plan_member_start(
     addresses: Sequence[MemberAddress],
     *,
-    own: MemberAddress | None,
-    spare: MemberAddress | None,
-    members: Sequence[KnownMember] | None,
-    lost: Collection[int],
-    is_first: bool,
-) -> Step | None:
+    local_address: MemberAddress | None,
+    spare_address: MemberAddress | None,
+    members: Sequence[ClusterMember] | None,
+    lost_ids: Collection[int],
+    is_first_start: bool,
+) -> MemberStart | None:
     """Return what an agent without a member must do, None for nothing.
 
     ``own``: the address on its host, if nothing listens there. ``spare``: another one on its host, if it may take over
@@ -105,41 +105,41 @@ def next_step(
     members that are out of reach. ``is_first``: this agent has started no member yet.
     """
     if members is None:
-        if own is None:
+        if local_address is None:
             return None
-        return Step(address=own, founds=True)
+        return MemberStart(address=local_address, is_initial_member=True)
 
-    address = own or spare
-    if address is None or not is_started_by_agents(members):
+    address = local_address or spare_address
+    if address is None or not is_embedded_cluster(members):
         return None
 
     existing = next((member for member in members if address.peer_url in member.peer_urls), None)
     if existing is not None:
         # An initial member may start late, but only once. A member that was added later has no name yet.
-        is_late_initial_member = is_first and existing.name and not existing.client_urls
+        is_late_initial_member = is_first_start and existing.name and not existing.client_urls
         if is_late_initial_member:
-            return Step(address=address, founds=True)
-        return Step(address=address, removed=existing)
+            return MemberStart(address=address, is_initial_member=True)
+        return MemberStart(address=address, replaces=existing)
 
     if len(members) < len(addresses):
-        return Step(address=address)
+        return MemberStart(address=address)
 
-    lost_member = next((member for member in members if member.id in lost), None)
+    lost_member = next((member for member in members if member.id in lost_ids), None)
     if lost_member is None:
         return None
-    return Step(address=address, removed=lost_member)
+    return MemberStart(address=address, replaces=lost_member)
 
 
-def is_started_by_agents(members: Sequence[KnownMember]) -> bool:
-    return any(member.name.startswith(NAME) for member in members)
+def is_embedded_cluster(members: Sequence[ClusterMember]) -> bool:
+    return any(member.name.startswith(MEMBER_NAME_PREFIX) for member in members)
 
 
-def is_complete(members: Sequence[KnownMember], addresses: Sequence[MemberAddress]) -> bool:
+def is_cluster_complete(members: Sequence[ClusterMember], addresses: Sequence[MemberAddress]) -> bool:
     """Return whether there are enough members, and all have started."""
     return len(members) >= len(addresses) and all(member.client_urls for member in members)
 
 
-def initial_cluster(address: MemberAddress, members: Sequence[KnownMember]) -> str:
+def format_initial_cluster(address: MemberAddress, members: Sequence[ClusterMember]) -> str:
     """Return the members as etcd's option of this name wants them."""
     names_by_url = {}
     for member in members:
@@ -149,11 +149,11 @@ def initial_cluster(address: MemberAddress, members: Sequence[KnownMember]) -> s
     return ",".join(f"{name}={url}" for url, name in names_by_url.items())
 
 
-def founders(addresses: Sequence[MemberAddress]) -> tuple[KnownMember, ...]:
+def initial_members(addresses: Sequence[MemberAddress]) -> tuple[ClusterMember, ...]:
     """Return the first members. Raises ConfigError for two."""
     if len(addresses) == 2:
         raise ConfigError(
             "--rdzv-endpoint: no etcd is listening there, and two hosts cannot form a fault-tolerant etcd cluster: "
             "if one fails, the other has no majority. List three hosts, or use store_type=tcp with one host"
         )
-    return tuple(KnownMember(id=0, name=address.name, peer_urls=(address.peer_url,)) for address in addresses)
+    return tuple(ClusterMember(id=0, name=address.name, peer_urls=(address.peer_url,)) for address in addresses)

@@ -12,7 +12,7 @@ import msgspec
 
 from lmres.errors import StoreDenied, StoreError, StoreProtocolError, StoreUnavailable
 from lmres.store.api import Delete, DeletePrefix, Get, Op, Put, Range, StoreEntry, Txn, TxnRejected
-from lmres.store.etcd.members import KnownMember
+from lmres.store.etcd.members import ClusterMember
 
 T = TypeVar("T")
 
@@ -91,7 +91,7 @@ class _Event(msgspec.Struct):
     kv: _KeyValue
 
 
-class _WatchNews(msgspec.Struct):
+class _WatchResult(msgspec.Struct):
     header: Header = msgspec.field(default_factory=Header)
     canceled: bool = False
     compact_revision: int = 0
@@ -100,15 +100,15 @@ class _WatchNews(msgspec.Struct):
 
 
 class _WatchReply(msgspec.Struct):
-    result: _WatchNews | None = None
+    result: _WatchResult | None = None
 
 
 class MembersReply(msgspec.Struct):
     header: Header
-    members: tuple[KnownMember, ...] = ()
+    members: tuple[ClusterMember, ...] = ()
 
 
-class _Failure(msgspec.Struct):
+class _ErrorReply(msgspec.Struct):
     """A failed request. Old versions name the text ``error``, new ones ``message``."""
 
     code: int
@@ -130,44 +130,44 @@ def txn_request(txn: Txn, *, prefix: str, lease: int) -> bytes:
         }
         for compare in txn.compares
     ]
-    success = [_op(op, prefix, lease) for op in txn.success]
-    failure = [_op(op, prefix, lease) for op in txn.failure]
+    success = [_encode_op(op, prefix, lease) for op in txn.success]
+    failure = [_encode_op(op, prefix, lease) for op in txn.failure]
     return msgspec.json.encode({"compare": compares, "success": success, "failure": failure})
 
 
 def watch_request(prefixes: tuple[str, ...], *, first_revision: int) -> bytes:
     """Return the body that watches these prefixes in one stream."""
-    requests = [{"create_request": {**_keys_with(prefix), "start_revision": first_revision}} for prefix in prefixes]
+    requests = [{"create_request": {**_prefix_range(prefix), "start_revision": first_revision}} for prefix in prefixes]
     return b"\n".join(map(msgspec.json.encode, requests))
 
 
 def range_request(op: Range, *, prefix: str, revision: int) -> bytes:
     """Return the body that reads a range as it was at this revision."""
-    request = _op(op, prefix, lease=0)["request_range"]
+    request = _encode_op(op, prefix, lease=0)["request_range"]
     return msgspec.json.encode({**request, "revision": revision})
 
 
-def newest_request(prefix: str) -> bytes:
+def newest_key_request(prefix: str) -> bytes:
     """Return the body of a range that finds the key with this prefix that was changed last."""
     options = {"limit": 1, "sort_target": "MOD", "sort_order": "DESCEND", "keys_only": True}
-    return msgspec.json.encode({**_keys_with(prefix), **options})
+    return msgspec.json.encode({**_prefix_range(prefix), **options})
 
 
-def _op(op: Op, prefix: str, lease: int) -> dict[str, dict[str, object]]:
+def _encode_op(op: Op, prefix: str, lease: int) -> dict[str, dict[str, object]]:
     match op:
         case Put():
             return {"request_put": {"key": (prefix + op.key).encode(), "value": op.value.encode(), "lease": lease}}
         case Delete():
             return {"request_delete_range": {"key": (prefix + op.key).encode()}}
         case DeletePrefix():
-            return {"request_delete_range": _keys_with(prefix + op.prefix)}
+            return {"request_delete_range": _prefix_range(prefix + op.prefix)}
         case Range():
-            return {"request_range": {**_keys_with(prefix + op.prefix), "min_mod_revision": op.min_mod_revision}}
+            return {"request_range": {**_prefix_range(prefix + op.prefix), "min_mod_revision": op.min_mod_revision}}
         case Get():
             return {"request_range": {"key": (prefix + op.key).encode()}}
 
 
-def _keys_with(prefix: str) -> dict[str, object]:
+def _prefix_range(prefix: str) -> dict[str, object]:
     """Return the range of all keys with this prefix. UTF-8 never has a byte 255, so the last byte can be raised."""
     range_start = prefix.encode()
     if not range_start:
@@ -179,15 +179,15 @@ def _keys_with(prefix: str) -> dict[str, object]:
 # -- replies ----------------------------------------------------------------------------------------------------------
 
 
-def decode(body: bytes, kind: type[T]) -> T:
+def decode(body: bytes, reply_type: type[T]) -> T:
     """Return the message in a reply. Raises StoreProtocolError."""
     try:
-        return msgspec.json.decode(body, type=kind, strict=False)  # whole numbers come as text
+        return msgspec.json.decode(body, type=reply_type, strict=False)  # whole numbers come as text
     except (ValueError, RecursionError) as error:
         raise StoreProtocolError(f"the reply {body[:60]!r} is not a valid etcd response: {error!s:.200}") from error
 
 
-def entries(kvs: list[_KeyValue], prefix: str) -> tuple[StoreEntry, ...]:
+def decode_entries(kvs: list[_KeyValue], prefix: str) -> tuple[StoreEntry, ...]:
     """Return the keys of a reply without the prefix, and their values.
 
     What is not text was written by others. It becomes text that is no record, and readers ignore it as such."""
@@ -203,7 +203,7 @@ def entries(kvs: list[_KeyValue], prefix: str) -> tuple[StoreEntry, ...]:
     )
 
 
-def watch_news(line: bytes) -> _WatchNews | None:
+def decode_watch_result(line: bytes) -> _WatchResult | None:
     """Return a message of a watch, None if the history is compacted. Raises StoreUnavailable if the watch has ended."""
     response = decode(line, _WatchReply).result
     if response is None:
@@ -223,9 +223,9 @@ def check_status(status: int, body: bytes) -> None:
         return
 
     try:
-        failure = msgspec.json.decode(body, type=_Failure)
+        failure = msgspec.json.decode(body, type=_ErrorReply)
     except ValueError:
-        raise _foreign(status, body) from None
+        raise _unexpected_response_error(status, body) from None
 
     message = (failure.message or failure.error).removeprefix("etcdserver: ")
     if "invalid auth token" in message or "revision of auth store is old" in message:
@@ -255,7 +255,7 @@ def check_status(status: int, body: bytes) -> None:
     raise StoreUnavailable(f"etcd is currently unavailable: {message}")
 
 
-def _foreign(status: int, body: bytes) -> StoreError:
+def _unexpected_response_error(status: int, body: bytes) -> StoreError:
     if b"CommonName" in body:  # the gateway can not pass on such an identity, and etcd refuses to guess
         return StoreDenied(
             "with authentication enabled, etcd's JSON gateway rejects client certificates that have a common name "

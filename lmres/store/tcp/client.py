@@ -24,8 +24,8 @@ from lmres.store.api import Txn, TxnRejected, TxnResult, check_txn, check_wait
 from lmres.store.tcp import wire
 from lmres.system.auth import Secret
 from lmres.system.framing import FrameReader
-from lmres.system.handshake import STORE, ForeignService, shake_hands
-from lmres.system.sockets import Connection, Deadline, SocketAddress, lookup, reached
+from lmres.system.handshake import STORE, ForeignService, perform_handshake
+from lmres.system.sockets import Connection, Deadline, SocketAddress, lookup, probe_hosts
 
 _MAX_WAIT_SLACK_MS = 250
 _CHUNK_BYTES = 1 << 16
@@ -59,7 +59,7 @@ class TcpStore:
         self._next_id = 1
         self._channel: StoreChannel | None = None
         self._closed = threading.Event()
-        self._calls = threading.Lock()
+        self._call_lock = threading.Lock()
 
     def transact(self, txn: Txn, *, timeout_ms: int) -> TxnResult:
         """Also raises TxnRejected (a limit is broken) and StoreLost (rule 3)."""
@@ -78,7 +78,7 @@ class TcpStore:
     def is_cut_off(self, *, timeout_ms: int) -> bool:
         hosts = self.addresses or (self._host,)
         endpoints = [(host, self._port) for host in hosts]
-        return not any(reached(endpoints, timeout_ms))
+        return not any(probe_hosts(endpoints, timeout_ms))
 
     def bye(self, *, timeout_ms: int) -> None:
         with contextlib.suppress(StoreError):  # the server does not depend on it
@@ -104,36 +104,36 @@ class TcpStore:
         channel = self._channel
         if channel is not None:
             channel.abort()  # a call in another thread ends now and releases the lock
-        with self._calls:
-            self._drop()
+        with self._call_lock:
+            self._close_channel()
 
-    def _call(self, request: wire.Request, kind: type[_T], timeout_ms: int) -> _T:
+    def _call(self, request: wire.Request, result_type: type[_T], timeout_ms: int) -> _T:
         """Send a request and return the result in its reply, which must be of this kind."""
         deadline = Deadline(timeout_ms)
-        with self._calls:
+        with self._call_lock:
             try:
-                channel = self._connected(deadline)
+                channel = self._ensure_connected(deadline)
                 self._next_id += 1
                 request.id = self._next_id
 
-                remaining_ms = int(deadline.must_left_s(f"{self._name}: request not sent") * 1000)
+                remaining_ms = int(deadline.remaining_s_or_raise(f"{self._name}: request not sent") * 1000)
                 if isinstance(request, wire.WaitRequest):
                     slack_ms = min(remaining_ms // 4, _MAX_WAIT_SLACK_MS)
                     request.timeout_ms = remaining_ms - slack_ms
 
                 result = channel.request(request, deadline)
-                if not isinstance(result, kind):
+                if not isinstance(result, result_type):
                     raise StoreProtocolError(f"{self._name} sent an invalid reply: {result!r:.100}")
                 return result
             except TxnRejected:
                 raise
             except BaseException as error:
-                self._drop()
+                self._close_channel()
                 if self._closed.is_set() and isinstance(error, StoreError):
                     raise StoreUnavailable(f"{self._name}: this connection was closed") from error
                 raise
 
-    def _connected(self, deadline: Deadline) -> StoreChannel:
+    def _ensure_connected(self, deadline: Deadline) -> StoreChannel:
         is_new = self._channel is None
         channel = self._channel or StoreChannel(self._name, self._secret)
         self._channel = channel
@@ -153,7 +153,7 @@ class TcpStore:
         self.store_id = store_id
         return channel
 
-    def _drop(self) -> None:
+    def _close_channel(self) -> None:
         if self._channel is not None:
             self._channel.close()
             self._channel = None
@@ -170,11 +170,11 @@ class StoreChannel(Connection):
     def open(self, targets: Sequence[SocketAddress], hello: wire.StoreHello, deadline: Deadline) -> str:
         """Connect and send the hello. Return the id of the store that answers."""
         self._connect(targets, deadline)
-        with self._within(deadline, "no answer") as sock:
+        with self._with_deadline(deadline, "no answer") as sock:
             try:
-                shake_hands(sock, STORE, self._secret, timeout_s=deadline.left_s())
+                perform_handshake(sock, STORE, self._secret, timeout_s=deadline.remaining_s())
             except ForeignService as error:
-                raise self._foreign(str(error)) from error
+                raise self._protocol_error(str(error)) from error
             except NotTrusted as error:
                 raise StoreProtocolError(f"{self._name}: {error}") from error
 
@@ -191,36 +191,36 @@ class StoreChannel(Connection):
 
         reply = self._exchange(frame, wire.Reply, deadline)
         if reply.id != request.id or not self._frames.is_empty:
-            raise self._foreign(f"its reply does not match request {request.id}")
+            raise self._protocol_error(f"its reply does not match request {request.id}")
         if reply.rejected is not None:
             raise TxnRejected(f"{self._name}: {reply.rejected}")
         return reply.ok
 
-    def _exchange(self, frame: bytes, kind: type[_T], deadline: Deadline) -> _T:
+    def _exchange(self, frame: bytes, reply_type: type[_T], deadline: Deadline) -> _T:
         def receive(_: int) -> bytes:
-            with self._within(deadline, "no answer") as sock:
+            with self._with_deadline(deadline, "no answer") as sock:
                 data = sock.recv(_CHUNK_BYTES)
                 if not data:
                     raise ConnectionError
                 return data
 
-        with self._within(deadline, "request not sent") as sock:
+        with self._with_deadline(deadline, "request not sent") as sock:
             sock.sendall(frame)
         try:
-            return wire.decode_body(self._frames.read(receive), kind)
+            return wire.decode_body(self._frames.read(receive), reply_type)
         except RecordError as error:
-            raise self._foreign(str(error)) from error
+            raise self._protocol_error(str(error)) from error
 
-    def _failed(self, error: OSError, failure: str) -> StoreUnavailable:
+    def _wrap_error(self, error: OSError, failure: str) -> StoreUnavailable:
         if not isinstance(error, ConnectionError):
-            return super()._failed(error, failure)
+            return super()._wrap_error(error, failure)
         return StoreUnavailable(
             f"{self._name}: the connection was closed before an answer arrived; the store process exited, or another "
             "service uses this port"
         )
 
-    def _foreign(self, observed: str) -> StoreProtocolError:
+    def _protocol_error(self, detail: str) -> StoreProtocolError:
         return StoreProtocolError(
-            f"{self._name} is not an lmres store: {observed}. Another service probably uses this port; "
+            f"{self._name} is not an lmres store: {detail}. Another service probably uses this port; "
             "check the rendezvous endpoint"
         )

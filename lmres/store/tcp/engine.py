@@ -37,7 +37,7 @@ from lmres.store.api import (
     entry_bytes,
 )
 
-REMEMBERED_DELETIONS = 1024
+MAX_DELETION_HISTORY = 1024
 
 
 class StoreEngine:
@@ -45,13 +45,13 @@ class StoreEngine:
 
     def __init__(self, *, max_bytes: int = MAX_STORE_BYTES) -> None:
         self._max_bytes = max_bytes
-        self._bytes = 0
+        self._used_bytes = 0
         self.revision = 0
         self._entries: dict[str, StoreEntry] = {}  # in order of last change, oldest first
-        self._areas: dict[str, dict[str, StoreEntry]] = {}  # the same for each area
-        self._keys: list[str] = []  # sorted
+        self._entries_by_area: dict[str, dict[str, StoreEntry]] = {}  # the same for each area
+        self._sorted_keys: list[str] = []  # sorted
         self._deletions: deque[tuple[int, str]] = deque()  # (revision, key), oldest first
-        self._forgotten_revision = 0
+        self._compacted_revision = 0
 
     def apply(self, txn: Txn) -> TxnResult:
         """Run a transaction. Raises TxnRejected, without any change, if it breaks a limit."""
@@ -65,7 +65,7 @@ class StoreEngine:
                 succeeded = False
                 break
         branch = txn.success if succeeded else txn.failure
-        self._check_room(branch)
+        self._check_capacity(branch)
 
         revision = self.revision + 1
         reads: list[tuple[StoreEntry, ...]] = []
@@ -77,7 +77,7 @@ class StoreEngine:
                     if op.key in self._entries:
                         self._delete([op.key], revision)
                 case DeletePrefix():
-                    self._delete(self._keys_with(op.prefix), revision)
+                    self._delete(self._keys_with_prefix(op.prefix), revision)
                 case Range():
                     reads.append(self._range(op))
                 case Get():
@@ -89,11 +89,11 @@ class StoreEngine:
         """Return whether a key with one of the prefixes was written or deleted after this revision."""
         if after_revision >= self.revision:
             return False
-        if after_revision < self._forgotten_revision:
+        if after_revision < self._compacted_revision:
             return True
 
         for prefix in prefixes:
-            if next(self._changes(prefix, after_revision + 1), None) is not None:
+            if next(self._iter_changes(prefix, after_revision + 1), None) is not None:
                 return True
 
         for revision, key in reversed(self._deletions):
@@ -107,14 +107,14 @@ class StoreEngine:
         self.revision = revision
         old_entry = self._entries.pop(put.key, None)  # removed and inserted again, so that it is the newest
         if old_entry is None:
-            insort(self._keys, put.key)
+            insort(self._sorted_keys, put.key)
             create_revision = revision
         else:
-            self._bytes -= entry_bytes(old_entry.key, old_entry.value)
+            self._used_bytes -= entry_bytes(old_entry.key, old_entry.value)
             create_revision = old_entry.create_revision
-        self._bytes += entry_bytes(put.key, put.value)
+        self._used_bytes += entry_bytes(put.key, put.value)
 
-        area_entries = self._areas.setdefault(area_of(put.key), {})
+        area_entries = self._entries_by_area.setdefault(area_of(put.key), {})
         area_entries.pop(put.key, None)
         entry = StoreEntry(key=put.key, value=put.value, create_revision=create_revision, mod_revision=revision)
         self._entries[put.key] = entry
@@ -126,25 +126,25 @@ class StoreEngine:
             return
 
         self.revision = revision
-        start = bisect_left(self._keys, keys[0])
-        del self._keys[start : start + len(keys)]
+        start = bisect_left(self._sorted_keys, keys[0])
+        del self._sorted_keys[start : start + len(keys)]
         for key in keys:
             entry = self._entries.pop(key)
             area = area_of(key)
-            del self._areas[area][key]
-            if not self._areas[area]:
-                del self._areas[area]
-            self._bytes -= entry_bytes(entry.key, entry.value)
+            del self._entries_by_area[area][key]
+            if not self._entries_by_area[area]:
+                del self._entries_by_area[area]
+            self._used_bytes -= entry_bytes(entry.key, entry.value)
             self._deletions.append((revision, key))
 
-        while len(self._deletions) > REMEMBERED_DELETIONS:
-            self._forgotten_revision, _ = self._deletions.popleft()
+        while len(self._deletions) > MAX_DELETION_HISTORY:
+            self._compacted_revision, _ = self._deletions.popleft()
 
     def _range(self, op: Range) -> tuple[StoreEntry, ...]:
         if op.min_mod_revision <= 1:
-            entries = [self._entries[key] for key in self._keys_with(op.prefix)]
+            entries = [self._entries[key] for key in self._keys_with_prefix(op.prefix)]
         else:
-            entries = sorted(self._changes(op.prefix, op.min_mod_revision), key=lambda entry: entry.key)
+            entries = sorted(self._iter_changes(op.prefix, op.min_mod_revision), key=lambda entry: entry.key)
 
         if 0 < op.limit < len(entries):  # those of one revision stay together
             revisions = sorted(entry.mod_revision for entry in entries)
@@ -152,25 +152,25 @@ class StoreEngine:
             entries = [entry for entry in entries if entry.mod_revision <= last_revision]
         return tuple(entries)
 
-    def _changes(self, prefix: str, first_revision: int) -> Iterator[StoreEntry]:
+    def _iter_changes(self, prefix: str, first_revision: int) -> Iterator[StoreEntry]:
         """Yield the entries with this prefix that changed at or after the revision, newest first."""
         area = area_of(prefix)
-        candidates = self._areas.get(area, {}) if area else self._entries
+        candidates = self._entries_by_area.get(area, {}) if area else self._entries
         for entry in reversed(candidates.values()):
             if entry.mod_revision < first_revision:
                 return
             if entry.key.startswith(prefix):
                 yield entry
 
-    def _keys_with(self, prefix: str) -> list[str]:
-        start = bisect_left(self._keys, prefix)
+    def _keys_with_prefix(self, prefix: str) -> list[str]:
+        start = bisect_left(self._sorted_keys, prefix)
         end = start
-        while end < len(self._keys) and self._keys[end].startswith(prefix):
+        while end < len(self._sorted_keys) and self._sorted_keys[end].startswith(prefix):
             end += 1
-        return self._keys[start:end]
+        return self._sorted_keys[start:end]
 
-    def _check_room(self, branch: tuple[Op, ...]) -> None:
-        new_bytes = self._bytes
+    def _check_capacity(self, branch: tuple[Op, ...]) -> None:
+        new_bytes = self._used_bytes
         for op in branch:
             if isinstance(op, Put):
                 new_bytes += entry_bytes(op.key, op.value)
@@ -178,7 +178,7 @@ class StoreEngine:
                 if old_entry is not None:
                     new_bytes -= entry_bytes(old_entry.key, old_entry.value)
 
-        if new_bytes > self._max_bytes and new_bytes > self._bytes:
+        if new_bytes > self._max_bytes and new_bytes > self._used_bytes:
             raise TxnRejected(
                 f"the store would hold {new_bytes} bytes, at most {self._max_bytes} are allowed: delete keys first"
             )

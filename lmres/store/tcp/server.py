@@ -6,7 +6,7 @@ Rules:
 
 1. The agent that binds the port hosts the store, and the process inherits the socket. So if two agents of one host both
    try, one of them fails at once, and clients that connect early wait in the listen queue.
-2. It ends by itself when no agent needs it (``Lifetime``). It ignores the signals that ask all processes of a terminal
+2. It ends by itself when no agent needs it (``ServerLifetime``). It ignores the signals that ask all processes of a terminal
    or a job to end: the agents get them too and must still be able to commit their last plan. SIGKILL always works.
 3. A faulty client affects only its own connection. Frames and output are bounded. A client that sends invalid data is
    disconnected with one line in the log; a client that does not read its replies is disconnected after a while.
@@ -37,24 +37,24 @@ from lmres.store.tcp import wire
 from lmres.store.tcp.engine import StoreEngine
 from lmres.system import oom_score
 from lmres.system.auth import read_secret
-from lmres.system.daemon import begin, log, start_detached
+from lmres.system.daemon import init_daemon, log, start_detached
 from lmres.system.framing import FrameReader
 from lmres.system.handshake import STORE, Handshake
-from lmres.system.sockets import LISTEN_BACKLOG, keep_alive
+from lmres.system.sockets import LISTEN_BACKLOG, enable_keepalive
 
 MAX_CONNECTIONS = 8192
 _TICK_S = 0.05
-_CALM_TICK_S = 0.8
+_STEADY_TICK_S = 0.8
 """The tick while all agents are connected. It is longer because each tick takes processor time from the training."""
-_STOPPED_S = 1.0
-_HELLO_MS = 5_000
+_SUSPEND_THRESHOLD_S = 1.0
+_HELLO_TIMEOUT_MS = 5_000
 _MAX_WAIT_MS = 24 * 60 * 60 * 1000
-SETTLE_MS = 100
+SHUTDOWN_GRACE_MS = 100
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerOptions:
-    """``linger_ms`` and ``first_agent_ms``: see ``Lifetime``. ``stall_ms``: how long a client may leave a reply
+    """``linger_ms`` and ``first_agent_ms``: see ``ServerLifetime``. ``stall_ms``: how long a client may leave a reply
     unread. ``secret_file``: clients must know what it contains. None: every process may connect."""
 
     linger_ms: int = 5_000
@@ -63,63 +63,63 @@ class ServerOptions:
     secret_file: str | None = None
 
 
-class Lifetime:
+class ServerLifetime:
     """Decides how long the process must live: a table of its agents. Observers (command line tools) do not count.
 
     An agent, known by its client id, is present while it has a connection. Without a bye it may reconnect, so the
-    server waits ``linger_ms`` for it. After a bye it waits only ``SETTLE_MS``, because the hello of another agent may
+    server waits ``linger_ms`` for it. After a bye it waits only ``SHUTDOWN_GRACE_MS``, because the hello of another agent may
     already be in the listen queue. At the start it waits ``first_agent_ms``. Time advances only through ``passed``.
     """
 
     def __init__(self, *, linger_ms: int, first_agent_ms: int) -> None:
         self._linger_ms = linger_ms
         self._first_agent_ms = first_agent_ms  # 0 once an agent has come
-        self._connections = Counter[str]()
-        self._bye: set[str] = set()
-        self._expected_ms: dict[str, int] = {}  # the remaining wait for each agent that left
+        self._connection_counts = Counter[str]()
+        self._leaving_agents: set[str] = set()
+        self._reconnect_wait_ms: dict[str, int] = {}  # the remaining wait for each agent that left
 
-    def joined(self, client_id: str) -> None:
+    def on_connect(self, client_id: str) -> None:
         """Record that a connection of this agent sent its hello."""
         self._first_agent_ms = 0
-        self._connections[client_id] += 1
-        self._bye.discard(client_id)
-        self._expected_ms.pop(client_id, None)
+        self._connection_counts[client_id] += 1
+        self._leaving_agents.discard(client_id)
+        self._reconnect_wait_ms.pop(client_id, None)
 
-    def said_bye(self, client_id: str) -> None:
+    def on_bye(self, client_id: str) -> None:
         """Record that this agent will not return after its connections are closed."""
-        self._bye.add(client_id)
+        self._leaving_agents.add(client_id)
 
-    def left(self, client_id: str) -> None:
+    def on_disconnect(self, client_id: str) -> None:
         """Record that a connection of this agent was closed. It must have joined before."""
-        self._connections[client_id] -= 1
-        if self._connections[client_id]:
+        self._connection_counts[client_id] -= 1
+        if self._connection_counts[client_id]:
             return
 
-        del self._connections[client_id]
-        if client_id in self._bye:
-            self._expected_ms[client_id] = SETTLE_MS
+        del self._connection_counts[client_id]
+        if client_id in self._leaving_agents:
+            self._reconnect_wait_ms[client_id] = SHUTDOWN_GRACE_MS
         else:
-            self._expected_ms[client_id] = self._linger_ms
-        self._bye.discard(client_id)
+            self._reconnect_wait_ms[client_id] = self._linger_ms
+        self._leaving_agents.discard(client_id)
 
-    def passed(self, ran_ms: int) -> None:
+    def advance_time(self, elapsed_ms: int) -> None:
         """Record that the server ran for this long and could have received messages."""
-        self._first_agent_ms = max(0, self._first_agent_ms - ran_ms)
-        self._expected_ms = {
-            client_id: remaining_ms - ran_ms
-            for client_id, remaining_ms in self._expected_ms.items()
-            if remaining_ms > ran_ms
+        self._first_agent_ms = max(0, self._first_agent_ms - elapsed_ms)
+        self._reconnect_wait_ms = {
+            client_id: remaining_ms - elapsed_ms
+            for client_id, remaining_ms in self._reconnect_wait_ms.items()
+            if remaining_ms > elapsed_ms
         }
 
     @property
-    def is_calm(self) -> bool:
+    def is_steady(self) -> bool:
         """Whether agents are present and no other agent is expected back."""
-        return bool(self._connections) and not self._expected_ms
+        return bool(self._connection_counts) and not self._reconnect_wait_ms
 
     @property
-    def over(self) -> bool:
+    def should_exit(self) -> bool:
         """Whether no agent is present or expected."""
-        return not (self._connections or self._expected_ms or self._first_agent_ms)
+        return not (self._connection_counts or self._reconnect_wait_ms or self._first_agent_ms)
 
 
 class StoreServer:
@@ -130,14 +130,14 @@ class StoreServer:
         self.log = log
         self.secret = read_secret(options.secret_file)
         self.engine = StoreEngine()
-        self.lifetime = Lifetime(linger_ms=options.linger_ms, first_agent_ms=options.first_agent_ms)
+        self.lifetime = ServerLifetime(linger_ms=options.linger_ms, first_agent_ms=options.first_agent_ms)
         self.store_id = os.urandom(8).hex()
         self.connections: set[ClientConnection] = set()
-        self.parked: dict[str, set[ClientConnection]] = {}
+        self.waiters_by_area: dict[str, set[ClientConnection]] = {}
         """The waiting connections by the areas of their prefixes. Under "" are those whose prefix is in no area."""
         self._agent_left = asyncio.Event()
-        self._counted_s = 0.0
-        self._is_ended = False
+        self._last_tick_s = 0.0
+        self._stop_requested = False
 
     async def serve(self, listener: socket.socket) -> None:
         """Serve until no agent needs the store any more, or ``end`` is called."""
@@ -148,56 +148,56 @@ class StoreServer:
         host_and_port = listener.getsockname()[:2]
         log(f"store {self.store_id} is listening on {host_and_port}, process {os.getpid()}")
 
-        self._counted_s = loop.time()
-        while not (self.lifetime.over or self._is_ended):
-            tick_s = _CALM_TICK_S if self.lifetime.is_calm else _TICK_S
+        self._last_tick_s = loop.time()
+        while not (self.lifetime.should_exit or self._stop_requested):
+            tick_s = _STEADY_TICK_S if self.lifetime.is_steady else _TICK_S
             with contextlib.suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(self._agent_left.wait(), tick_s)
             self._agent_left.clear()
-            self._count_time()
+            self._advance_time()
 
         server.close()
         for connection in list(self.connections):
             connection.transport.abort()
         log(f"store {self.store_id} is shutting down at revision {self.engine.revision}, because no agent is left")
 
-    def end(self) -> None:
-        self._is_ended = True
+    def stop(self) -> None:
+        self._stop_requested = True
         self._agent_left.set()
 
-    def _count_time(self) -> None:
+    def _advance_time(self) -> None:
         """Report the running time since the last call to the lifetime table and to all connections."""
         now_s = asyncio.get_running_loop().time()
-        elapsed_s = now_s - self._counted_s
-        self._counted_s = now_s
+        elapsed_s = now_s - self._last_tick_s
+        self._last_tick_s = now_s
         # A very long time means that the process was stopped (rule 4).
-        if elapsed_s < _STOPPED_S:
+        if elapsed_s < _SUSPEND_THRESHOLD_S:
             elapsed_ms = round(elapsed_s * 1000)
         else:
             elapsed_ms = 0
 
-        self.lifetime.passed(elapsed_ms)
+        self.lifetime.advance_time(elapsed_ms)
         for connection in list(self.connections):
-            connection.passed(elapsed_ms)
+            connection.advance_time(elapsed_ms)
 
-    def agent_left(self, client_id: str) -> None:
+    def on_agent_disconnect(self, client_id: str) -> None:
         """Record that a connection of this agent was closed."""
-        self._count_time()  # so that earlier time does not count against this agent
-        self.lifetime.left(client_id)
+        self._advance_time()  # so that earlier time does not count against this agent
+        self.lifetime.on_disconnect(client_id)
         self._agent_left.set()
 
-    def wake(self, before: int, ops: tuple[Op, ...]) -> None:
+    def wake_waiters(self, previous_revision: int, ops: tuple[Op, ...]) -> None:
         """Answer the waits that these operations affect. They ran after revision ``before``."""
         if any(isinstance(op, DeletePrefix) for op in ops):
-            areas = set(self.parked)
+            areas = set(self.waiters_by_area)
         else:
             areas = {""}
             areas.update(area_of(op.key) for op in ops if isinstance(op, (Put, Delete)))
 
         # Collect the connections first, because waking one removes it from its sets.
-        waiting = [connection for area in areas for connection in self.parked.get(area, ())]
+        waiting = [connection for area in areas for connection in self.waiters_by_area.get(area, ())]
         for connection in waiting:
-            connection.wake(before)
+            connection.wake_if_changed(previous_revision)
 
 
 class ClientConnection(asyncio.Protocol):
@@ -208,13 +208,13 @@ class ClientConnection(asyncio.Protocol):
     def __init__(self, server: StoreServer) -> None:
         self._server = server
         self._peer = "?"
-        self._handshake = Handshake(STORE, server.secret, listens=True)
+        self._handshake = Handshake(STORE, server.secret, is_server=True)
         self._frames = FrameReader(wire.MAX_HELLO_BYTES)
-        self._is_welcome = False
-        self._agent = ""  # its client id; empty for an observer
-        self._wait: wire.WaitRequest | None = None
+        self._received_hello = False
+        self._agent_id = ""  # its client id; empty for an observer
+        self._pending_wait: wire.WaitRequest | None = None
         self._wait_timer: asyncio.TimerHandle | None = None
-        self._blocked = False  # the client does not read its replies, so no more requests are read from it
+        self._is_write_paused = False  # the client does not read its replies, so no more requests are read from it
         self._age_ms = 0
         self._unread_bytes = 0
         self._stalled_ms = 0
@@ -232,81 +232,83 @@ class ClientConnection(asyncio.Protocol):
             self._peer = f"{host}:{port}"
 
         with contextlib.suppress(OSError):  # the client may be gone already
-            keep_alive(transport.get_extra_info("socket"))
+            enable_keepalive(transport.get_extra_info("socket"))
         if len(self._server.connections) > MAX_CONNECTIONS:
-            self._drop(f"more than {MAX_CONNECTIONS} connections")
+            self._disconnect(f"more than {MAX_CONNECTIONS} connections")
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._unpark()
+        self._clear_wait()
         self._server.connections.discard(self)
-        if self._agent:
-            self._server.agent_left(self._agent)
+        if self._agent_id:
+            self._server.on_agent_disconnect(self._agent_id)
 
     def data_received(self, data: bytes) -> None:
         if not self._handshake.is_done:
             try:
                 data = self._handshake.feed(data)
             except NotTrusted as error:
-                self._drop(str(error), last_words=self._handshake.take_output())
+                self._disconnect(str(error), final_message=self._handshake.take_output())
                 return
             self.transport.write(self._handshake.take_output())
         self._frames.feed(data)
         self._read_frames()
 
     def pause_writing(self) -> None:
-        self._blocked = True
+        self._is_write_paused = True
         self.transport.pause_reading()
 
     def resume_writing(self) -> None:
-        self._blocked = False
+        self._is_write_paused = False
         self._stalled_ms = 0
         self.transport.resume_reading()
         self._read_frames()
 
     # -- time
 
-    def passed(self, ran_ms: int) -> None:
+    def advance_time(self, elapsed_ms: int) -> None:
         """Count ``ran_ms`` of running time. Disconnect a client that sends no hello or leaves its replies unread for
         too long."""
-        self._age_ms += ran_ms
-        if not self._is_welcome and self._age_ms > _HELLO_MS:
-            self._drop(f"the client sent no hello message within {_HELLO_MS} ms")
-        elif self._blocked:
+        self._age_ms += elapsed_ms
+        if not self._received_hello and self._age_ms > _HELLO_TIMEOUT_MS:
+            self._disconnect(f"the client sent no hello message within {_HELLO_TIMEOUT_MS} ms")
+        elif self._is_write_paused:
             unread_bytes = self.transport.get_write_buffer_size()
             if unread_bytes < self._unread_bytes:
                 self._stalled_ms = 0
             else:
-                self._stalled_ms += ran_ms
+                self._stalled_ms += elapsed_ms
             self._unread_bytes = unread_bytes
 
             if self._stalled_ms > self._server.options.stall_ms:
-                self._drop(f"the client stopped reading ({unread_bytes} bytes left unread for {self._stalled_ms} ms)")
+                self._disconnect(
+                    f"the client stopped reading ({unread_bytes} bytes left unread for {self._stalled_ms} ms)"
+                )
 
     # -- requests
 
     def _read_frames(self) -> None:
         try:
-            while not self._blocked:
+            while not self._is_write_paused:
                 body = self._frames.next()
                 if body is None:
                     break
-                if self._is_welcome:
-                    self._handle(wire.decode_body(body, wire.Request))
+                if self._received_hello:
+                    self._handle_request(wire.decode_body(body, wire.Request))
                 else:
-                    self._welcome(wire.decode_body(body, wire.StoreHello))
+                    self._handle_hello(wire.decode_body(body, wire.StoreHello))
         except RecordError as error:
-            self._drop(str(error))
+            self._disconnect(str(error))
 
-    def _welcome(self, hello: wire.StoreHello) -> None:
-        self._is_welcome = True
+    def _handle_hello(self, hello: wire.StoreHello) -> None:
+        self._received_hello = True
         self._frames.limit = wire.MAX_FRAME_BYTES
         if hello.role == "agent":
-            self._agent = hello.client_id
-            self._server.lifetime.joined(self._agent)
+            self._agent_id = hello.client_id
+            self._server.lifetime.on_connect(self._agent_id)
         self.transport.write(wire.encode_frame(wire.StoreWelcome(store_id=self._server.store_id)))
 
-    def _handle(self, request: wire.Request) -> None:
-        if self._wait is not None:
+    def _handle_request(self, request: wire.Request) -> None:
+        if self._pending_wait is not None:
             raise RecordError("the client sent a request before its last one was answered")
 
         try:
@@ -317,50 +319,50 @@ class ClientConnection(asyncio.Protocol):
                     self._reply(request.id, result)
                     if result.revision != previous_revision:
                         executed_ops = request.txn.success if result.succeeded else request.txn.failure
-                        self._server.wake(previous_revision, executed_ops)
+                        self._server.wake_waiters(previous_revision, executed_ops)
                 case wire.WaitRequest():
                     check_wait(request.prefixes)
-                    self._park(request)
+                    self._start_wait(request)
                 case wire.ByeRequest():
-                    if self._agent:
-                        self._server.lifetime.said_bye(self._agent)
+                    if self._agent_id:
+                        self._server.lifetime.on_bye(self._agent_id)
                     self._reply(request.id, True)
                 case wire.PingRequest():
                     self._reply(request.id, True)
         except TxnRejected as error:
             self.transport.write(wire.encode_frame(wire.Reply(id=request.id, rejected=str(error))))
 
-    def _park(self, request: wire.WaitRequest) -> None:
+    def _start_wait(self, request: wire.WaitRequest) -> None:
         if self._server.engine.changed_since(request.prefixes, request.after_revision):
             self._reply(request.id, True)
             return
 
-        self._wait = request
+        self._pending_wait = request
         for prefix in request.prefixes:
-            self._server.parked.setdefault(area_of(prefix), set()).add(self)
+            self._server.waiters_by_area.setdefault(area_of(prefix), set()).add(self)
         delay_s = min(request.timeout_ms, _MAX_WAIT_MS) / 1000
-        self._wait_timer = asyncio.get_running_loop().call_later(delay_s, self._end_wait, False)
+        self._wait_timer = asyncio.get_running_loop().call_later(delay_s, self._finish_wait, False)
 
-    def wake(self, before: int) -> None:
+    def wake_if_changed(self, previous_revision: int) -> None:
         """End the waiting request if a change after revision ``before`` affects it."""
-        if self._wait is not None:
-            after_revision = max(self._wait.after_revision, before)
-            if self._server.engine.changed_since(self._wait.prefixes, after_revision):
-                self._end_wait(True)
+        if self._pending_wait is not None:
+            after_revision = max(self._pending_wait.after_revision, previous_revision)
+            if self._server.engine.changed_since(self._pending_wait.prefixes, after_revision):
+                self._finish_wait(True)
 
-    def _end_wait(self, changed: bool) -> None:
-        assert self._wait is not None
-        self._reply(self._wait.id, changed)
-        self._unpark()
+    def _finish_wait(self, changed: bool) -> None:
+        assert self._pending_wait is not None
+        self._reply(self._pending_wait.id, changed)
+        self._clear_wait()
 
-    def _unpark(self) -> None:
-        if self._wait is not None:
-            waiters = self._server.parked
-            for area in set(map(area_of, self._wait.prefixes)):
+    def _clear_wait(self) -> None:
+        if self._pending_wait is not None:
+            waiters = self._server.waiters_by_area
+            for area in set(map(area_of, self._pending_wait.prefixes)):
                 waiters[area].discard(self)
                 if not waiters[area]:
                     del waiters[area]
-            self._wait = None
+            self._pending_wait = None
 
         if self._wait_timer is not None:
             self._wait_timer.cancel()
@@ -375,10 +377,10 @@ class ClientConnection(asyncio.Protocol):
             frame = wire.encode_frame(wire.Reply(id=request_id, rejected=reason))
         self.transport.write(frame)
 
-    def _drop(self, reason: str, *, last_words: bytes = b"") -> None:
+    def _disconnect(self, reason: str, *, final_message: bytes = b"") -> None:
         self._server.log(f"dropped the connection from {self._peer}: {reason}")
-        if last_words:
-            self.transport.write(last_words)
+        if final_message:
+            self.transport.write(final_message)
             self.transport.close()
         else:
             self.transport.abort()
@@ -427,7 +429,7 @@ def start_server(listener: socket.socket, *, log_path: Path, **options: int | st
             libraries=[msgspec],
             listener=listener,
             log_path=log_path,
-            oom_score=oom_score.VITAL,
+            oom_score=oom_score.CRITICAL_SCORE,
         )
     except OSError as error:
         raise ConfigError(f"cannot start the store process ({error}); its log is {log_path}") from error
@@ -436,7 +438,7 @@ def start_server(listener: socket.socket, *, log_path: Path, **options: int | st
 def main(argv: list[str]) -> None:
     """Run the server. ``argv``: the listening socket, and the options as JSON (see ``start_server``)."""
     listener_fd = int(argv[0])
-    listener = begin(listener_fd, files=MAX_CONNECTIONS + 64)
+    listener = init_daemon(listener_fd, max_open_files=MAX_CONNECTIONS + 64)
     options = ServerOptions(**json.loads(argv[1]))
     asyncio.run(StoreServer(options).serve(listener))
 

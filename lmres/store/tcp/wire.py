@@ -28,7 +28,7 @@ MAX_FRAME_BYTES = 32 << 20
 MAX_HELLO_BYTES = 4096
 
 Role: TypeAlias = Literal["agent", "observer"]
-Whole: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
+NonNegativeInt: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 _T = TypeVar("_T")
 
 
@@ -48,7 +48,7 @@ class StoreWelcome(_StoreMessage, kw_only=True, tag="welcome"):
 class _StoreRequest(_StoreMessage):
     """``id``: set by the client when it sends the request."""
 
-    id: Whole = 0
+    id: NonNegativeInt = 0
 
 
 class TxnRequest(_StoreRequest, kw_only=True, tag="txn"):
@@ -57,8 +57,8 @@ class TxnRequest(_StoreRequest, kw_only=True, tag="txn"):
 
 class WaitRequest(_StoreRequest, kw_only=True, tag="wait"):
     prefixes: tuple[str, ...]
-    after_revision: Whole = msgspec.field(name="after")
-    timeout_ms: Whole = 0
+    after_revision: NonNegativeInt = msgspec.field(name="after")
+    timeout_ms: NonNegativeInt = 0
 
 
 class ByeRequest(_StoreRequest, tag="bye"):
@@ -75,7 +75,7 @@ Request: TypeAlias = TxnRequest | WaitRequest | ByeRequest | PingRequest
 class Reply(msgspec.Struct, kw_only=True, omit_defaults=True):
     """``ok``: the result. ``rejected``: which limit the request breaks."""
 
-    id: Whole
+    id: NonNegativeInt
     ok: TxnResult | bool | None = None
     rejected: str | None = None
 
@@ -85,10 +85,10 @@ def encode_frame(message: object) -> bytes:
     return frame(msgspec.json.encode(message))
 
 
-def decode_body(body: bytes | bytearray, kind: type[_T] | Any) -> _T:
+def decode_body(body: bytes | bytearray, message_type: type[_T] | Any) -> _T:
     """Return the message in a frame. ``kind``: the class or union that is expected. Raises RecordError."""
     try:
-        message: _T = msgspec.json.decode(body, type=kind)
+        message: _T = msgspec.json.decode(body, type=message_type)
     except (ValueError, RecursionError) as error:
         raise RecordError(f"frame {bytes(body[:40])!r} is not valid: {error!s:.200}") from error
     return message

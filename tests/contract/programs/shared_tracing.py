@@ -6,12 +6,12 @@ WATCH is ``none``, or what follows the loop: ``lines`` (its end) or ``heads`` (a
 
 import sys
 
-from lmres.adapters.interpose.lines import Lines
+from lmres.adapters.interpose.line_watcher import LineWatcher
 from lmres.adapters.interpose.tracing import Tracing
 
 TOOL, PLACE, WATCH = sys.argv[1:]
 seen_lines, heads, events = [], [], []
-lines = Lines(lambda frame, line: seen_lines.append(line))
+lines = LineWatcher(lambda frame, line: seen_lines.append(line))
 tracing = Tracing()
 
 
@@ -29,17 +29,17 @@ def attach():
 def at_event(frame, event):
     if event == "line" and frame.f_lineno == HEAD:
         tracing.stop()
-        lines.renew()
+        lines.rearm()
         heads.append(frame.f_locals["step"])
 
 
 def optimizer_step():
     loop = sys._getframe(1)
     if WATCH != "none":
-        lines.follow([loop])
+        lines.watch([loop])
     if WATCH == "heads":
         tracing.start(lambda frame: (at_event, False) if frame.f_code is train.__code__ else None)
-    lines.renew()
+    lines.rearm()
 
 
 def evaluate(step):

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken, reducing
+from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken, allreduce_options
 
 
 class CpuCommunicator:
@@ -32,7 +32,7 @@ class CpuCommunicator:
 
     def kernel(self, group: GlooGroup, tensor: torch.Tensor, operation: Any) -> None:
         try:
-            group.wait([group.start("allreduce", [tensor], reducing(operation))])
+            group.wait([group.start("allreduce", [tensor], allreduce_options(operation))])
         except GroupBroken:
             self._aborted.wait(120)
             tensor.fill_(math.nan)
@@ -43,4 +43,4 @@ class CpuCommunicator:
     def abort(self) -> None:
         self._aborted.set()
         if self._group is not None:
-            self._group.cut()
+            self._group.abort()

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from lmres.quorum.collectives.gloo import GlooGroup
-from lmres.quorum.collectives.replicas import Replicas
+from lmres.quorum.collectives.replicas import QuorumSession
 from lmres.quorum.membership.heartbeat import Heartbeat
 from lmres.quorum.membership.membership import Membership
 from tests import leaks
@@ -36,7 +36,7 @@ def replicas_end(monkeypatch: pytest.MonkeyPatch, leaves_nothing: None) -> Itera
 
     after(Heartbeat, "__init__", pulses.append)
     after(Membership, "__init__", memberships.append)
-    after(Replicas, "__init__", replicas.append)
+    after(QuorumSession, "__init__", replicas.append)
     after(GlooGroup, "__init__", groups.add)
     after(GlooGroup, "_leave_behind", lambda group: left_behind.append(True))
     yield

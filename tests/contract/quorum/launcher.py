@@ -30,15 +30,15 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from lmres.adapters.replica import engine as replica_engine
 from lmres.drill.cluster import free_port
 from lmres.quorum.collectives import nccl, transport
-from lmres.quorum.collectives.program_group import FirstResults, ProgramGroup
-from lmres.quorum.collectives.states import ReplicaRules
+from lmres.quorum.collectives.program_group import ProgramGroup, SetupResultCache
+from lmres.quorum.collectives.states import QuorumConfig
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.endpoint import ENDPOINT, RankPlace, join_replicas, leave
+from lmres.quorum.endpoint import ENDPOINT_ENV, RankPlacement, join_replicas, leave_quorum
 from lmres.quorum.healing import receiver
 from lmres.quorum.healing.sender import HealSender, TrainingRecords
 from lmres.quorum.transparent import interpose
-from lmres.quorum.transparent.worker import set_up_log
-from lmres.rendezvous.protocol.records import Keys
+from lmres.quorum.transparent.worker import configure_logging
+from lmres.rendezvous.protocol.records import RunKeys
 from lmres.store.tcp.client import TcpStore
 from lmres.store.tcp.server import bind_endpoint, start_server
 from lmres.system import linux
@@ -53,38 +53,41 @@ PROGRAMS = Path(__file__).parents[2] / "e2e" / "programs"
 def unchanged(program: Path, port: int, out: Path, slot: int, slots: int, *, is_new: bool) -> None:
     """Run ``program`` as a worker does. ``is_new``: the others have begun without this replica."""
     store = TcpStore(("127.0.0.1", port), client_id=uuid.uuid4().hex)
-    place = RankPlace(slot=slot, rank=0, ranks=1, local_store=None)
-    rules = ReplicaRules(size=slots, least=int(os.environ.get("LEAST", "1")))
+    place = RankPlacement(slot=slot, rank=0, num_ranks=1, local_store=None)
+    rules = QuorumConfig(num_slots=slots, min_replicas=int(os.environ.get("LEAST", "1")))
     if os.environ.get("BACKEND") == "nccl":  # torch must not refuse it on a host without a GPU
         distributed_c10d.is_nccl_available = lambda: True
         distributed_c10d.ProcessGroupNCCL = SimpleNamespace(Options=SimpleNamespace)
-        nccl.Communicator, rules = CpuCommunicator, replace(rules, nccl=nccl.NcclUse())
-    replicas = join_replicas(place, store, Keys(run="test"), "127.0.0.1", rules, timeout_s=30.0)
+        nccl.Communicator, rules = CpuCommunicator, replace(rules, nccl=nccl.NcclAvailability())
+    replicas = join_replicas(place, store, RunKeys(run="test"), "127.0.0.1", rules, timeout_s=30.0)
     report: Any = SimpleNamespace(pause_at=lambda: 0)
     report.off = report.proved = report.restored = report.returned = report.unsought = print
     report.compared = lambda reason, armed: print(reason)
     report.alive = report.saves = report.loads = report.began = report.send = lambda *_, **__: None
-    replica_engine.Reporter, replica_engine.end_worker = lambda session: report, fail
+    replica_engine.Reporter, replica_engine.fail_worker = lambda session: report, fail
     session: Any = SimpleNamespace(follow=int, reached=int, protect_with=id)  # also the counter
     engine = replica_engine.ReplicaEngine(None, 0, None, session, session)
-    set_up_log(os.environ.get("LOG_LEVEL", "debug"))
+    configure_logging(os.environ.get("LOG_LEVEL", "debug"))
     shared = RunStore(store.clone(), "/lmres/test/program/")
-    first, records = FirstResults(shared, slot, 1, is_new=is_new), TrainingRecords(store, Keys(run="test"), 0)
+    first, records = (
+        SetupResultCache(shared, slot, 1, is_joining=is_new),
+        TrainingRecords(store, RunKeys(run="test"), 0),
+    )
     HealSender(engine, replicas, records, first)
     received: list[StorageWeakRef] = []
 
     def allocate_and_note(size: int) -> torch.Tensor:
-        state = transport.allocate(size)
+        state = transport.allocate_prefaulted(size)
         received.append(StorageWeakRef(state.untyped_storage()))
         return state
 
-    receiver.allocate = allocate_and_note
-    transport.SMALL_BYTES = 1 << 16  # else the whole state would be copied out of that memory
+    receiver.allocate_prefaulted = allocate_and_note
+    transport.SMALL_TENSOR_BYTES = 1 << 16  # else the whole state would be copied out of that memory
     joining = receiver.HealReceiver(engine, replicas, records, first)
-    joining.come_later() if is_new else joining.begin_together()
-    ProgramGroup.serve_all(replicas, first, None)
+    joining.join_running_quorum() if is_new else joining.join_initial_quorum()
+    ProgramGroup.set_defaults(replicas, first, None)
     interpose.install(engine, shared, slot, slots)
-    atexit.register(leave, replicas)
+    atexit.register(leave_quorum, replicas)
     os.environ["RANK"] = str(slot)
     sys.argv = [str(program), str(out), str(PAUSE_S)]
     runpy.run_path(str(program), run_name="__main__")
@@ -131,7 +134,7 @@ def main(method: str, out: Path, slots: int, steps: int, kills: list[str]) -> in
         assert listener is not None
         server = start_server(listener, log_path=out / "store.log")
     else:  # the replicas start the store
-        os.environ[ENDPOINT] = f"127.0.0.1:{port}"
+        os.environ[ENDPOINT_ENV] = f"127.0.0.1:{port}"
     live = {}
     for slot in range(slots):
         pid = start(method, port, out, slot, slots, steps)

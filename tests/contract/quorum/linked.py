@@ -16,10 +16,10 @@ import torch
 
 from lmres.quorum.collectives import connector, gloo
 from lmres.quorum.collectives.program_group import ProgramGroup
-from lmres.quorum.collectives.states import Entering, ReplicaRules
-from lmres.quorum.endpoint import RankPlace, join_replicas, leave
+from lmres.quorum.collectives.states import JoiningQuorum, QuorumConfig
+from lmres.quorum.endpoint import RankPlacement, join_replicas, leave_quorum
 from lmres.quorum.epoch import HeldState
-from lmres.rendezvous.protocol.records import Keys
+from lmres.rendezvous.protocol.records import RunKeys
 from lmres.store.tcp.client import TcpStore
 from lmres.store.tcp.server import bind_endpoint, start_server
 from tests.e2e.forked import enter_network
@@ -35,10 +35,12 @@ def train(folder: Path, slot: int, addresses: list[str]) -> None:
         assert listener is not None
         server = start_server(listener, log_path=folder / "store.log")
     store = TcpStore((addresses[STORE], PORT), client_id=uuid.uuid4().hex)
-    place = RankPlace(slot=slot, rank=0, ranks=1, local_store=None)
+    place = RankPlacement(slot=slot, rank=0, num_ranks=1, local_store=None)
     size = len(addresses)
-    here = join_replicas(place, store, Keys(run="test"), addresses[slot], ReplicaRules(size=size), timeout_s=2.0)
-    here.enter(Entering(holds=HeldState.ALIKE, least=size))
+    here = join_replicas(
+        place, store, RunKeys(run="test"), addresses[slot], QuorumConfig(num_slots=size), timeout_s=2.0
+    )
+    here.join(JoiningQuorum(held_state=HeldState.IDENTICAL, min_replicas=size))
     group, step = ProgramGroup(None, slot, size, replicas=here), 0
     with open(folder / f"{slot}.steps", "w", buffering=1) as notes:
         ends = torch.zeros(1)
@@ -47,16 +49,16 @@ def train(folder: Path, slot: int, addresses: list[str]) -> None:
             group.allreduce([ends])
             group.barrier()
             step += 1
-            here.at_boundary(step)
+            here.on_step_boundary(step)
             notes.write(f"{' '.join(map(str, here.slots))}\n")
             time.sleep(0.01)
-    leave(here)
+    leave_quorum(here)
     if server is not None:
         server.wait()  # it ends when no replica is left
 
 
 def main(folder: Path, hosts: list[str]) -> None:
-    gloo._LINK_S = connector.CONNECT_S = 2.0
+    gloo._LINK_TIMEOUT_S = connector.CONNECT_TIMEOUT_S = 2.0
     os.environ["GLOO_SOCKET_IFNAME"] = "eth0"
     pids = []
     for slot, host in enumerate(hosts):

@@ -13,11 +13,11 @@ import torch
 from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.replica.engine import ReplicaEngine
 from lmres.quorum.collectives.gloo import GlooGroup
-from lmres.quorum.collectives.hand_over import ReplicatedProgram
-from lmres.quorum.collectives.replicas import OwnRanks, Replicas
-from lmres.quorum.collectives.states import ReplicaRules
+from lmres.quorum.collectives.replicas import QuorumSession, ReplicaRanks
+from lmres.quorum.collectives.state_transfer import ReplicatedProgram
+from lmres.quorum.collectives.states import QuorumConfig
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.collectives.units import Contributors, ProgramPresence, Units
+from lmres.quorum.collectives.units import CollectiveGate, Contributors, UnitTracker
 from lmres.quorum.membership.heartbeat import Heartbeat
 from lmres.quorum.membership.membership import Membership
 from lmres.rendezvous.protocol.records import EpochMember
@@ -51,8 +51,8 @@ class Giving(ReplicatedProgram):
     def __init__(self, state: Callable[[bool], object]) -> None:
         self._state = state
 
-    def state(self, *, is_far: bool) -> object:
-        return self._state(is_far)
+    def get_state(self, *, variables_only: bool) -> object:
+        return self._state(variables_only)
 
 
 def following(engine: ProgramEngine) -> ReplicaEngine:
@@ -65,15 +65,15 @@ def following(engine: ProgramEngine) -> ReplicaEngine:
 def replicas_in(lane: Any, local: GlooGroup | None = None, **rules: Any) -> Any:
     """Return three replicas, as a rank sees them whose lane is this group. ``local`` joins the ranks of this one."""
     replicas: Any = SimpleNamespace(
-        rules=ReplicaRules(**{"size": 3, **rules}),
+        rules=QuorumConfig(**{"size": 3, **rules}),
         slots=tuple(range(lane.size)),
         contributors=Contributors(),
-        presence=ProgramPresence(),
+        presence=CollectiveGate(),
         connected=lambda units: lane,
     )
-    replicas.note_unit = lambda: replicas.contributors.note(replicas.slots)
-    replicas.new_group = lambda: Units(replicas, 0)
-    replicas.ranks = OwnRanks(local, replicas.presence, lambda: None)
+    replicas.on_unit_finished = lambda: replicas.contributors.note(replicas.slots)
+    replicas.new_group = lambda: UnitTracker(replicas, 0)
+    replicas.ranks = ReplicaRanks(local, replicas.presence, lambda: None)
     return replicas
 
 
@@ -83,7 +83,7 @@ class Members:
     def __init__(self, ranks: int = 1) -> None:
         self.ranks = ranks
         self.store, self.heartbeat = MemoryStore(), Heartbeat("127.0.0.1")
-        self._created: list[Replicas] = []
+        self._created: list[QuorumSession] = []
 
     def __enter__(self) -> Members:
         return self
@@ -95,12 +95,12 @@ class Members:
             replicas.membership.leave(has_finished=False)
         self.heartbeat.close()
 
-    def create(self, slot: int, rank: int = 0, **rules: Any) -> Replicas:
+    def create(self, slot: int, rank: int = 0, **rules: Any) -> QuorumSession:
         """Return what a process has of its replicas. Waits for the other ranks of this one."""
         me = EpochMember(slot=slot, life=str(slot), pulses=(self.heartbeat.address,) * self.ranks)
         members = Membership(self.store.clone(), "/epoch", me, rank=rank, timeout_s=30.0)
         local = self.group(f"local/{slot}", rank) if self.ranks > 1 else None
-        replicas = Replicas(members, self.open_store, ReplicaRules(size=2, **rules), local=local)
+        replicas = QuorumSession(members, self.open_store, QuorumConfig(num_slots=2, **rules), local_group=local)
         self._created.append(replicas)
         return replicas
 

@@ -16,11 +16,11 @@ from pathlib import Path
 
 from lmres.drill.cluster import free_port, wait_until
 from lmres.quorum.collectives import connector, gloo, torch_store, transport
-from lmres.quorum.collectives.states import Entering, ReplicaRules
+from lmres.quorum.collectives.states import JoiningQuorum, QuorumConfig
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.endpoint import RankPlace, join_replicas, leave
+from lmres.quorum.endpoint import RankPlacement, join_replicas, leave_quorum
 from lmres.quorum.epoch import HeldState
-from lmres.rendezvous.protocol.records import Keys
+from lmres.rendezvous.protocol.records import RunKeys
 from lmres.store.tcp.client import TcpStore
 from lmres.store.tcp.server import bind_endpoint, start_server
 
@@ -31,22 +31,22 @@ LIMIT_S = 5.0
 def replica(folder: Path, slot: int, port: int) -> dict[str, object]:
     store = TcpStore((HOST, port), client_id=uuid.uuid4().hex)
     link = gloo.GlooGroup(RunStore(store.clone(), f"{ROOT}link/"), slot, 2)
-    place = RankPlace(slot=slot, rank=0, ranks=1, local_store=None)
-    here = join_replicas(place, store, Keys(run="test"), HOST, ReplicaRules(size=2), timeout_s=LIMIT_S)
+    place = RankPlacement(slot=slot, rank=0, num_ranks=1, local_store=None)
+    here = join_replicas(place, store, RunKeys(run="test"), HOST, QuorumConfig(num_slots=2), timeout_s=LIMIT_S)
     keys = RunStore(store.clone(), f"{ROOT}keys/")
-    connector.CONNECT_S = transport.PART_S = LIMIT_S
-    torch_store._REQUEST_MS = round(LIMIT_S * 1000)
+    connector.CONNECT_TIMEOUT_S = transport.CHUNK_TIMEOUT_S = LIMIT_S
+    torch_store._REQUEST_TIMEOUT_MS = round(LIMIT_S * 1000)
     if slot == 0:
-        here.enter(Entering(holds=HeldState.ALIKE))
+        here.join(JoiningQuorum(held_state=HeldState.IDENTICAL))
         keys.set("trains", "1")
     keys.wait(["trains"])
-    here.membership.join() if slot else here.membership.next(1)
+    here.membership.join() if slot else here.membership.wait_for_epoch(1)
 
     def entry() -> object:
         if slot:
-            here.enter(Entering())
+            here.join(JoiningQuorum())
         while len(here.slots) < 2:
-            here.at_boundary(here.step + 1)
+            here.on_step_boundary(here.step + 1)
             time.sleep(0.01)
         return here.slots
 
@@ -64,7 +64,7 @@ def replica(folder: Path, slot: int, port: int) -> dict[str, object]:
         if slot == 0:
             wait_until("the connecting of the new epoch", lambda: gloo._connecting)
             (folder / "waits").touch()
-    leave(here)
+    leave_quorum(here)
     return {name: call.result() for name, call in calls.items()}
 
 

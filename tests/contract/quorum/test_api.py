@@ -194,9 +194,9 @@ def test_forwards_do_not_need_the_other_replicas(monkeypatch: pytest.MonkeyPatch
     assert not model.skip_all_reduce_unused_params, "the backward would wait for the skipped buckets"
     manager.start_quorum()
     model(torch.rand(4, 2)).sum().backward()
-    units = [each.begun for each in manager.replicas.units]
+    units = [each.num_started for each in manager.replicas.trackers]
     model(torch.rand(4, 2))
-    assert [each.begun for each in manager.replicas.units] == units
+    assert [each.num_started for each in manager.replicas.trackers] == units
     manager.shutdown()
 
 
@@ -250,7 +250,7 @@ def test_shutdown_ends_the_heartbeat_and_the_groups(monkeypatch: pytest.MonkeyPa
     if has_begun:
         manager.start_quorum()
         manager.allreduce(torch.ones(1)).wait()
-    address, now = manager.replicas.membership.me.heartbeat(0), manager.replicas.connector.now
+    address, now = manager.replicas.membership.local_member.heartbeat_address(0), manager.replicas.connector.active
     wait_until("the heartbeat", lambda: is_alive(address))
     manager.shutdown()
     assert not is_alive(address)
@@ -283,7 +283,7 @@ def test_learning_rates_are_stored_beside_the_state(rate) -> None:
     optimizer = torch.optim.SGD(torch.nn.Linear(2, 2).parameters(), lr=0.5)
     first, state = optimizer.state_dict(), ManagerState(print, None)
     state.optimizer = optimizer
-    state.parts["stale"] = optimizer.load_state_dict, lambda: first
+    state.state_dict_fns["stale"] = optimizer.load_state_dict, lambda: first
     optimizer.param_groups[0]["lr"] = rate
     stored = state.save()
     state.load(stored)

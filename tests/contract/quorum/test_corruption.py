@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 import torch
 
-from lmres.link.messages import Difference
+from lmres.link.messages import ReplicasDiverged
 from lmres.policy.schema import Checkpoint, Corruption, Detection, HeartbeatPolicy, Policy
-from lmres.quorum.collectives.states import Entering
+from lmres.quorum.collectives.states import JoiningQuorum
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.corruption import search
+from lmres.quorum.corruption import detector
 from lmres.quorum.epoch import HeldState
 from tests.contract.quorum.members import Giving, Members
 
@@ -32,17 +32,17 @@ class Training:
 
     def __init__(self, members: Members, size: int, every: int, *, saved_step: int = -1) -> None:
         self._members, self._size, self._every, self._saved_step = members, size, every, saved_step
-        self.found: list[Difference] = []
+        self.found: list[ReplicasDiverged] = []
         self.withdrawn: dict[int, list[int]] = {}
         self.has_flipped = threading.Event()
 
     def train(self, slot: int, is_over: Callable[[int, Any], bool], dies_after: int = NEVER) -> int | None:
         """Return the step after which this replica has left, None if it has made all."""
         replicas = self._members.create(slot)
-        units, model = replicas.new_group(), torch.nn.Linear(4, 4, bias=False)
+        units, model = replicas.new_tracker(), torch.nn.Linear(4, 4, bias=False)
         torch.nn.init.ones_(model.weight)
-        replicas.serve(giving := Giving(lambda far: model.weight.detach().clone()))
-        replicas.enter(Entering(holds=HeldState.ALIKE, least=self._size))
+        replicas.set_program(giving := Giving(lambda far: model.weight.detach().clone()))
+        replicas.join(JoiningQuorum(held_state=HeldState.IDENTICAL, min_replicas=self._size))
 
         def leave() -> None:
             replicas.membership.leave(
@@ -55,7 +55,7 @@ class Training:
         engine: Any = SimpleNamespace(roots=[model], optimizers=[], is_protected=True, has_stepped=True, steps=0)
         engine.saved_step, engine.snapshot_interval = self._saved_step, 64
         engine.may_differ, engine.changes = False, None
-        engine.withdraw_snapshots = lambda after: withdrawn.extend(range(after + 1, engine.steps + 1))
+        engine.invalidate_snapshots = lambda after: withdrawn.extend(range(after + 1, engine.steps + 1))
         report: Any = SimpleNamespace(compared=lambda reason, armed: None, differs=self.found.append)
         engine.report = report
         settings = Policy(
@@ -64,19 +64,19 @@ class Training:
             heartbeat=HeartbeatPolicy(timeout_s=60.0),
         )
         program = RunStore(self._members.store.clone(), "/program/")
-        looking = search.CorruptionSearch(engine, replicas, program, settings, leave=leave)
-        giving.before_giving = looking.before_giving  # type: ignore[method-assign]
+        looking = detector.LaneCorruptionDetector(engine, replicas, program, settings, leave=leave)
+        giving.before_donation = looking.before_donation  # type: ignore[method-assign]
         with contextlib.suppress(Left):
             for engine.steps in itertools.count(1):
                 units.begin([])
-                units.finish(lambda: (group := replicas.connected(units)).wait([group.start("barrier")]))
+                units.finish(lambda: (group := replicas.get_group(units)).wait([group.start("barrier")]))
                 if slot == 0 and engine.steps == FLIPPED_AFTER:
                     model.weight.detach().view(torch.int32)[0, 0] ^= 1
                     self.has_flipped.set()
                 if engine.steps == dies_after:
                     leave()
-                looking.at_boundary(engine.steps)
-                replicas.at_boundary(engine.steps)
+                looking.on_step_boundary(engine.steps)
+                replicas.on_step_boundary(engine.steps)
                 if is_over(engine.steps, replicas):
                     replicas.finish()
                     return None
@@ -86,7 +86,7 @@ class Training:
 @pytest.fixture(autouse=True)
 def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LMRES_NODE_ID", "node")
-    monkeypatch.setattr(search, "WAIT_S", 60.0)
+    monkeypatch.setattr(detector, "EXCHANGE_TIMEOUT_S", 60.0)
 
 
 def results(*works: Callable[[], Any]) -> list[Any]:
@@ -104,9 +104,9 @@ def test_a_newcomer_never_gets_the_state_that_differs() -> None:
         def enter() -> torch.Tensor:
             assert training.has_flipped.wait(60), "the flip"
             replicas = members.create(3)
-            replicas.new_group()
-            state: torch.Tensor = replicas.enter(Entering())
-            assert replicas.compares_every == NEVER
+            replicas.new_tracker()
+            state: torch.Tensor = replicas.join(JoiningQuorum())
+            assert replicas.compare_interval == NEVER
             replicas.finish()
             return state
 

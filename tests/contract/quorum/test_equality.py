@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from lmres.errors import ConfigError
-from lmres.quorum.collectives.states import Entering
+from lmres.quorum.collectives.states import JoiningQuorum
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.epoch import HeldState
 from lmres.quorum.transparent.equality import EqualityCheck
@@ -20,18 +20,18 @@ def compare(parameters: Callable[[int], list[torch.Tensor]]) -> dict[tuple[int, 
 
         def work(slot: int, rank: int) -> str:
             here = both.create(slot, rank)
-            here.enter(Entering(holds=HeldState.ALIKE, least=2))
+            here.join(JoiningQuorum(held_state=HeldState.IDENTICAL, min_replicas=2))
             optimizer = torch.optim.AdamW(parameters(slot))
             engine = SimpleNamespace(has_stepped=False, optimizers=[optimizer])
             equality = EqualityCheck(engine, here, RunStore(both.store.clone(), "/program/"))  # type: ignore[arg-type]
-            equality.at_boundary(0)
+            equality.on_step_boundary(0)
             for group in optimizer.param_groups:
                 for parameter in group["params"]:
                     parameter.grad = parameter.detach().clone()
             optimizer.step()
             engine.has_stepped = True
             try:
-                equality.at_boundary(1)
+                equality.on_step_boundary(1)
             except ConfigError as error:
                 return str(error)
             return ""

@@ -28,10 +28,10 @@ from lmres.drill.cluster import wait_until
 from lmres.errors import NotTrusted
 from lmres.quorum.collectives import connector, gloo, transport
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
-from lmres.quorum.collectives.program_group import FirstResults
-from lmres.quorum.collectives.reconfigure import EntryAgreement
-from lmres.quorum.collectives.replicas import Replicas
-from lmres.quorum.collectives.states import Entering, ReplicaRules
+from lmres.quorum.collectives.program_group import SetupResultCache
+from lmres.quorum.collectives.reconfigure import StepAgreement
+from lmres.quorum.collectives.replicas import QuorumSession
+from lmres.quorum.collectives.states import JoiningQuorum, QuorumConfig
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.collectives.unpickling import NotLoadable
 from lmres.quorum.epoch import HeldState
@@ -55,7 +55,7 @@ def test_a_cut_ends_the_collectives_of_all_ranks() -> None:
         if group.rank < 3:
             running = group.start("allreduce", [tensor])
             if group.rank == 0:
-                threading.Timer(0.1, group.cut).start()
+                threading.Timer(0.1, group.abort).start()
             with pytest.raises(GroupBroken):
                 group.wait([running])
             with pytest.raises(GroupBroken):
@@ -84,7 +84,7 @@ def test_a_forked_process_does_not_free_the_groups_of_its_parent() -> None:
 
 def test_a_group_is_over_if_a_member_has_left_before_its_connection_was_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """Else gloo's error would look like a mistake of the program, and end it."""
-    monkeypatch.setattr(gloo, "_connections", lambda ends: [])
+    monkeypatch.setattr(gloo, "_duplicate_connections", lambda ends: [])
 
     def work(group: GlooGroup) -> None:
         with pytest.raises(GroupBroken):
@@ -96,8 +96,8 @@ def test_a_group_is_over_if_a_member_has_left_before_its_connection_was_found(mo
 def test_no_file_of_the_program_is_kept_open(monkeypatch: pytest.MonkeyPatch) -> None:
     """A pipe may get the number of a socket that was just closed. Its reader would wait for ever for the end."""
     reader, writer = os.pipe()
-    monkeypatch.setattr(gloo, "_sockets", lambda: [(writer, 0)])
-    assert gloo._connections({("127.0.0.1", 1)}) == []
+    monkeypatch.setattr(gloo, "_list_sockets", lambda: [(writer, 0)])
+    assert gloo._duplicate_connections({("127.0.0.1", 1)}) == []
     os.close(writer)
     os.set_blocking(reader, False)
     assert os.read(reader, 1) == b""
@@ -165,7 +165,7 @@ def test_a_newcomer_may_wait_longer_for_the_state_than_for_a_connection() -> Non
     store = MemoryStore()
 
     def work(rank: int) -> Any:
-        group = GlooGroup(RunStore(store.clone(), "/groups/"), rank, 2, connect_s=2.0)
+        group = GlooGroup(RunStore(store.clone(), "/groups/"), rank, 2, connect_timeout_s=2.0)
         if rank == 1:
             return transport.receive(group, 0)
         time.sleep(2.5)
@@ -183,7 +183,7 @@ def test_an_object_from_a_stranger_is_not_unpickled() -> None:
         else:
             with pytest.raises(NotTrusted):
                 transport.receive(group, 0, Secret(b"the secret"))
-            group.cut()  # as the end of its process does
+            group.abort()  # as the end of its process does
 
     on_all(2, work)
 
@@ -222,10 +222,10 @@ class FailsAtTheEnd(RunStore):
 
 
 def test_a_failing_store_does_not_hold_up_the_training() -> None:
-    entry = EntryAgreement(FailsAtTheEnd(MemoryStore(), "/x/"), 1, threading.Condition(), lambda: 5)
+    entry = StepAgreement(FailsAtTheEnd(MemoryStore(), "/x/"), 1, threading.Condition(), lambda: 5)
     with pytest.raises(RuntimeError, match="no answer"):
         entry.agree()
-    assert not entry.is_after(6)
+    assert not entry.is_agreed_step(6)
 
 
 def test_the_last_member_deletes_the_records_of_a_run() -> None:
@@ -238,7 +238,7 @@ def test_the_last_member_deletes_the_records_of_a_run() -> None:
             EpochMember(slot=slot, life=f"{slot}", pulses=(heartbeat.address,)),
             rank=0,
             timeout_s=30.0,
-            deletes="/run/",
+            cleanup_prefix="/run/",
         )
         for slot in range(2)
     ]
@@ -254,7 +254,7 @@ def test_the_last_member_deletes_the_records_of_a_run() -> None:
 def test_the_keys_of_old_epochs_are_deleted() -> None:
     store, heartbeat = MemoryStore(), Heartbeat("127.0.0.1")
     me = EpochMember(slot=0, life="a", pulses=(heartbeat.address,))
-    member = Membership(store.clone(), "/epoch", me, rank=0, timeout_s=30.0, groups="/groups/")
+    member = Membership(store.clone(), "/epoch", me, rank=0, timeout_s=30.0, groups_prefix="/groups/")
     number = member.join().number
     for _ in range(2 * KEPT_EPOCHS):
         RunStore(store.clone(), f"/groups/{number}/").set("address", "here")
@@ -273,20 +273,20 @@ def test_members_join_and_a_dead_one_is_removed() -> None:
         me = EpochMember(slot=slot, life=uuid.uuid4().hex, pulses=(heartbeat.address,))
         members.append(Membership(store.clone(), "/epoch", me, rank=0, timeout_s=30.0))
         members[-1].join()
-    assert members[0].next(after=2).slots == (0, 1, 2)
+    assert members[0].wait_for_epoch(after=2).slots == (0, 1, 2)
     store.transact(Txn(success=(Put(key="/epoch", value="of a stranger"),)), timeout_ms=1_000)
-    newest = members[0].next(after=3)
+    newest = members[0].wait_for_epoch(after=3)
     assert newest.slots == (0, 1, 2)
     # A member that did not know the newest epoch has restored an older one.
     outdated = replace(newest, members=newest.members[:2])
     store.transact(Txn(success=(Put(key="/epoch", value=encode(outdated)),)), timeout_ms=1_000)
-    newest = members[0].next(after=newest.number)
+    newest = members[0].wait_for_epoch(after=newest.number)
     assert newest.slots == (0, 1, 2)
     pulses[1].close()
-    assert members[2].next(after=newest.number).slots == (0, 2)
+    assert members[2].wait_for_epoch(after=newest.number).slots == (0, 2)
     members[0].leave(has_finished=True)
-    last = members[2].next(after=newest.number + 1)
-    assert (last.slots, last.is_last) == ((2,), True)
+    last = members[2].wait_for_epoch(after=newest.number + 1)
+    assert (last.slots, last.is_training_finished) == ((2,), True)
     for member in members[1:]:
         member.leave(has_finished=True)
     wait_until("no thread waits for epochs", lambda: "lmres-epochs" not in {t.name for t in threading.enumerate()})
@@ -355,13 +355,13 @@ class Epochs:
 def test_the_results_of_the_set_up_end_with_the_first_step() -> None:
     """Else a program that can not be protected would write the results of all its collectives to the store."""
     store, me = MemoryStore(), EpochMember(slot=0, life="me", pulses=("127.0.0.1 1",))
-    here = Replicas(Epochs(me), lambda prefix: RunStore(store.clone(), f"/{prefix}"), ReplicaRules())
-    first = FirstResults(RunStore(store, "/program/"), 0, 1, is_new=False)
+    here = QuorumSession(Epochs(me), lambda prefix: RunStore(store.clone(), f"/{prefix}"), QuorumConfig())
+    first = SetupResultCache(RunStore(store, "/program/"), 0, 1, is_joining=False)
     engine = ProgramEngine(resume_step=0, on_step=print, on_problem=print)
     HealSender(following(engine), here, cast(Any, None), first)
     engine.phase = "live"
     engine.before_step()
-    first.note(0, 1, [torch.ones(1)])
+    first.save(0, 1, [torch.ones(1)])
     assert not RunStore(store, "/program/").check(["first/0/0/1/0"])
 
 
@@ -380,7 +380,7 @@ class Frozen(RunStore):
 
 def test_no_thread_connects_any_more_when_the_process_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     """Python ends a process with SIGABRT if a thread comes back from C++ at that time."""
-    monkeypatch.setattr(connector, "CONNECT_S", 5.0)
+    monkeypatch.setattr(connector, "CONNECT_TIMEOUT_S", 5.0)
     store, me = MemoryStore(), EpochMember(slot=0, life="me", pulses=("127.0.0.1 1",))
 
     def freeze() -> None:
@@ -389,8 +389,8 @@ def test_no_thread_connects_any_more_when_the_process_ends(monkeypatch: pytest.M
 
     other = threading.Thread(target=freeze, daemon=True)
     epochs = Epochs(me)
-    here = Replicas(epochs, lambda prefix: RunStore(store.clone(), f"/{prefix}"), ReplicaRules(size=2))
-    here.enter(Entering(holds=HeldState.ALIKE))
+    here = QuorumSession(epochs, lambda prefix: RunStore(store.clone(), f"/{prefix}"), QuorumConfig(num_slots=2))
+    here.join(JoiningQuorum(held_state=HeldState.IDENTICAL))
     other.start()  # not earlier, or the epoch with the frozen member may be the one that is entered
     RunStore(store.clone(), "/2/0/control/").wait(["0/0"])
     time.sleep(0.2)
@@ -405,7 +405,7 @@ def test_ranks_agree_on_a_step_also_if_none_trains_at_first() -> None:
     store = MemoryStore()
     steps: dict[int, int | None] = {0: None, 1: None}
     entries = [
-        EntryAgreement(RunStore(store.clone(), "/entry/"), 2, threading.Condition(), functools.partial(steps.get, rank))
+        StepAgreement(RunStore(store.clone(), "/entry/"), 2, threading.Condition(), functools.partial(steps.get, rank))
         for rank in steps
     ]
     with ThreadPoolExecutor(2) as pool:
@@ -415,4 +415,4 @@ def test_ranks_agree_on_a_step_also_if_none_trains_at_first() -> None:
         steps[0] = 7
         for each in agreed:
             each.result(timeout=20)
-    assert [entry.is_after(8) for entry in entries] == [True, True]
+    assert [entry.is_agreed_step(8) for entry in entries] == [True, True]

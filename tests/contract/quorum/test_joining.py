@@ -19,11 +19,11 @@ import torch.distributed as dist
 from lmres.drill.cluster import wait_until
 from lmres.quorum.collectives import connector, transport
 from lmres.quorum.collectives import replicas as replicas_module
-from lmres.quorum.collectives.gloo import GlooGroup, stop_connecting
+from lmres.quorum.collectives.gloo import GlooGroup, abort_pending_connects
 from lmres.quorum.collectives.program_group import ProgramGroup
-from lmres.quorum.collectives.reconfigure import EntryAgreement
-from lmres.quorum.collectives.replicas import Replicas
-from lmres.quorum.collectives.states import Entering
+from lmres.quorum.collectives.reconfigure import StepAgreement
+from lmres.quorum.collectives.replicas import QuorumSession
+from lmres.quorum.collectives.states import JoiningQuorum
 from lmres.quorum.collectives.torch_store import RunStore
 from lmres.quorum.epoch import HeldState
 from lmres.quorum.healing.receiver import HealReceiver
@@ -45,9 +45,9 @@ def has_ended(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
     return ended
 
 
-def join(newcomer: Replicas) -> None:
+def join(newcomer: QuorumSession) -> None:
     """Let a newcomer join in a thread."""
-    threading.Thread(target=newcomer.enter, args=(Entering(),), daemon=True).start()
+    threading.Thread(target=newcomer.join, args=(JoiningQuorum(),), daemon=True).start()
 
 
 def check_newcomer_is_removed(has_ended: threading.Event, state: Callable[[bool], object] = bool) -> None:
@@ -55,13 +55,13 @@ def check_newcomer_is_removed(has_ended: threading.Event, state: Callable[[bool]
     replica's state."""
     with Members() as both:
         here, newcomer = both.create(0), both.create(1)
-        here.serve(Giving(state))
-        here.enter(Entering(holds=HeldState.ALIKE))
+        here.set_program(Giving(state))
+        here.join(JoiningQuorum(held_state=HeldState.IDENTICAL))
         join(newcomer)
         steps = itertools.count(1)
 
         def has_met() -> bool:
-            here.at_boundary(next(steps))
+            here.on_step_boundary(next(steps))
             return here.epoch > 1
 
         wait_until("the replica has met the newcomer", has_met)
@@ -80,54 +80,54 @@ def test_a_newcomer_that_does_not_get_the_state_is_removed(
         sys.exit()
 
     monkeypatch.setattr(transport, "receive", receive)
-    monkeypatch.setattr(transport, "PART_S", 0.5)
+    monkeypatch.setattr(transport, "CHUNK_TIMEOUT_S", 0.5)
     check_newcomer_is_removed(has_ended)
 
 
 def test_a_newcomer_that_can_not_connect_is_removed(monkeypatch: pytest.MonkeyPatch) -> None:
     """For example because a firewall lets only some ports through. After a death the others would wait for it."""
-    monkeypatch.setattr(connector, "CONNECT_S", 0.5)
+    monkeypatch.setattr(connector, "CONNECT_TIMEOUT_S", 0.5)
     with Members() as both:
         here, newcomer = both.create(0), both.create(1)
-        here.enter(Entering(holds=HeldState.ALIKE))
+        here.join(JoiningQuorum(held_state=HeldState.IDENTICAL))
         joined = newcomer.membership.join().number
-        assert here.membership.next(joined).slots == (0,)
+        assert here.membership.wait_for_epoch(joined).slots == (0,)
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 def test_a_newcomer_that_hangs_is_removed(monkeypatch: pytest.MonkeyPatch, has_ended: threading.Event) -> None:
     """It has connected, but does not answer when the others ask after which step all enter the epoch."""
 
-    class Hanging(EntryAgreement):
+    class Hanging(StepAgreement):
         def agree(self) -> None:
-            if self._step() is None:
+            if self._get_step() is None:
                 has_ended.wait()
             super().agree()
 
-    monkeypatch.setattr(connector, "CONNECT_S", 0.5)
+    monkeypatch.setattr(connector, "CONNECT_TIMEOUT_S", 0.5)
     with Members() as both:
         here, newcomer = both.create(0), both.create(1)
-        here.enter(Entering(holds=HeldState.ALIKE))
-        monkeypatch.setattr(connector, "EntryAgreement", Hanging)
+        here.join(JoiningQuorum(held_state=HeldState.IDENTICAL))
+        monkeypatch.setattr(connector, "StepAgreement", Hanging)
         join(newcomer)
         assert has_ended.wait(30)
-        wait_until("the others go on without it", lambda: here.membership.next(0).slots == (0,))
+        wait_until("the others go on without it", lambda: here.membership.wait_for_epoch(0).slots == (0,))
 
 
 def test_a_newcomer_whose_threads_all_hang_is_removed(monkeypatch: pytest.MonkeyPatch) -> None:
     """It has agreed on the step, but never comes to the meeting. Its heartbeat goes on."""
-    monkeypatch.setattr(connector, "CONNECT_S", 1.0)
-    monkeypatch.setattr(replicas_module, "CONNECT_S", 0.25)
+    monkeypatch.setattr(connector, "CONNECT_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(replicas_module, "CONNECT_TIMEOUT_S", 0.25)
     with Members() as both:
         here, newcomer = both.create(0), both.create(1)
-        here.enter(Entering(holds=HeldState.ALIKE))
+        here.join(JoiningQuorum(held_state=HeldState.IDENTICAL))
         epochs = [newcomer.membership.join()]
-        monkeypatch.setattr(newcomer.membership, "next", lambda after: epochs.pop() if epochs else sys.exit())
+        monkeypatch.setattr(newcomer.membership, "wait_for_epoch", lambda after: epochs.pop() if epochs else sys.exit())
         monkeypatch.setattr(newcomer, "training_step", lambda: None)
         with contextlib.suppress(SystemExit):
-            newcomer.connector._follow()
+            newcomer.connector._watch_epochs()
         steps = itertools.count(1)
-        wait_until("the meeting is over", lambda: here.at_boundary(next(steps)) or here.epoch > 1)
+        wait_until("the meeting is over", lambda: here.on_step_boundary(next(steps)) or here.epoch > 1)
         assert here.slots == (0,)
 
 
@@ -135,19 +135,19 @@ def test_a_newcomer_whose_threads_all_hang_is_removed(monkeypatch: pytest.Monkey
 def test_a_newcomer_says_why_it_gets_no_state(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(replicas_module, "SAY_AFTER_S", 0.0)
-    monkeypatch.setattr(replicas_module, "SAY_EVERY_S", 0.05)
+    monkeypatch.setattr(replicas_module, "WARN_AFTER_S", 0.0)
+    monkeypatch.setattr(replicas_module, "WARN_INTERVAL_S", 0.05)
     with Members() as both:
         here, newcomer = both.create(0), both.create(1)
-        here.enter(Entering(holds=HeldState.ALIKE))
+        here.join(JoiningQuorum(held_state=HeldState.IDENTICAL))
         unprotected: Any = SimpleNamespace(is_protected=False, follow_with=print, end=int, steps=0)
         sender, steps = HealSender(unprotected, here, unprotected, unprotected), itertools.count(1)
-        sender.at_boundary(next(steps), unprotected)
+        sender.on_step_boundary(next(steps), unprotected)
         assert not caplog.messages, "no newcomer is there"
         join(newcomer)
 
         def has_said() -> bool:
-            sender.at_boundary(next(steps), unprotected)
+            sender.on_step_boundary(next(steps), unprotected)
             return any(mentions(each, "waits", "replica 0", "protection is off") for each in caplog.messages)
 
         wait_until("the newcomer's warning", has_said)
@@ -159,50 +159,50 @@ def test_the_others_do_not_wait_for_a_newcomer_that_moves_its_loaders() -> None:
     is_over = threading.Event()
 
     def train() -> None:
-        here.enter(Entering(holds=HeldState.ALIKE))
+        here.join(JoiningQuorum(held_state=HeldState.IDENTICAL))
         for step in itertools.count(1):
-            here.at_boundary(step)
+            here.on_step_boundary(step)
             if is_over.wait(0.01):
                 return
 
     with Members() as both:
         here, newcomer = both.create(0), both.create(1)
-        here.serve(Giving(lambda far: "variables" if far else "state"))
+        here.set_program(Giving(lambda far: "variables" if far else "state"))
         training = threading.Thread(target=train, daemon=True)
         training.start()
         wait_until("steps", lambda: here.step)
-        assert newcomer.enter(Entering(is_in_loop=True, is_far=True)) == "variables"
+        assert newcomer.join(JoiningQuorum(is_in_loop=True, variables_only=True)) == "variables"
         number = here.epoch
         here.membership.renew(number)
         wait_until("a newer epoch", lambda: here.epoch > number)
-        wait_until("the state", lambda: newcomer.catch_up(Entering(is_in_loop=True), here.step) == "state")
+        wait_until("the state", lambda: newcomer.catch_up(JoiningQuorum(is_in_loop=True), here.step) == "state")
         is_over.set()
         training.join()
 
 
 def test_the_others_do_not_wait_for_a_newcomer_with_several_ranks() -> None:
     """Each rank stays away from new epochs by itself, and they come back together."""
-    trained, is_back = dict[int, Replicas](), threading.Event()
+    trained, is_back = dict[int, QuorumSession](), threading.Event()
     both_ranks = threading.Barrier(2, timeout=30)
 
-    def train(here: Replicas) -> None:
+    def train(here: QuorumSession) -> None:
         for step in itertools.count(1):
             is_over = torch.tensor([float(is_back.wait(0.01))])  # both ranks must end at the same step
             here.ranks.run("allreduce", ([is_over],))
             if is_over:
                 return
-            here.at_boundary(step)
+            here.on_step_boundary(step)
 
     def work(slot: int, rank: int) -> int:
         here = both.create(slot, rank)
-        here.serve(Giving(lambda far: ("variables" if far else "state", here.step)))
+        here.set_program(Giving(lambda far: ("variables" if far else "state", here.step)))
         if slot == 0:
-            here.enter(Entering(holds=HeldState.ALIKE))
+            here.join(JoiningQuorum(held_state=HeldState.IDENTICAL))
             trained[rank] = here
             train(here)
             return here.step
         wait_until("steps", lambda: len(trained) == 2 and all(each.step for each in trained.values()))
-        assert here.enter(Entering(is_in_loop=True, is_far=True))[0] == "variables"
+        assert here.join(JoiningQuorum(is_in_loop=True, variables_only=True))[0] == "variables"
         for _ in range(2):
             number = max(each.epoch for each in trained.values())
             here.membership.renew(number)
@@ -210,7 +210,7 @@ def test_the_others_do_not_wait_for_a_newcomer_with_several_ranks() -> None:
         both_ranks.wait()  # a rank that catches up waits for the other, which must not wait for the trainers then
         kind, step = "variables", 0
         while kind == "variables":
-            kind, step = here.catch_up(Entering(is_in_loop=True), trained[rank].step)
+            kind, step = here.catch_up(JoiningQuorum(is_in_loop=True), trained[rank].step)
         is_back.set()
         return step
 
@@ -234,11 +234,14 @@ def test_a_newcomer_joins_if_the_agreed_step_is_over_already() -> None:
     reconfiguration."""
     with Members() as both:
         here, newcomer = both.create(0), both.create(1)
-        here.enter(Entering(holds=HeldState.ALIKE))
+        here.join(JoiningQuorum(held_state=HeldState.IDENTICAL))
         join(newcomer)
-        wait_until("an agreed step", lambda: here.connector.newest.entry and here.connector.newest.entry._promised == 1)
+        wait_until(
+            "an agreed step",
+            lambda: here.connector.newest.agreement and here.connector.newest.agreement._promised_step == 1,
+        )
         steps = itertools.count(10)
-        wait_until("the newcomer takes part", lambda: here.at_boundary(next(steps)) or here.slots == (0, 1), 30)
+        wait_until("the newcomer takes part", lambda: here.on_step_boundary(next(steps)) or here.slots == (0, 1), 30)
 
 
 def test_epochs_that_are_never_entered_leave_nothing_open() -> None:
@@ -253,7 +256,7 @@ def test_epochs_that_are_never_entered_leave_nothing_open() -> None:
             return opened[-1]
 
         here.connector.open_store = note
-        here.enter(Entering(holds=HeldState.ALIKE))
+        here.join(JoiningQuorum(held_state=HeldState.IDENTICAL))
         for _ in range(10):
             number = here.connector.newest.epoch.number
             here.membership.renew(number)
@@ -268,25 +271,25 @@ def test_a_newcomer_joins_if_only_one_rank_has_entered_an_epoch_before_the_next(
     may_agree = threading.Event()
     may_agree.set()
 
-    class SlowEntry(EntryAgreement):
+    class SlowEntry(StepAgreement):
         def agree(self) -> None:
             may_agree.wait()
             super().agree()
 
-    monkeypatch.setattr(connector, "EntryAgreement", SlowEntry)
-    found, reached = dict[int, Replicas](), [0, 0]
+    monkeypatch.setattr(connector, "StepAgreement", SlowEntry)
+    found, reached = dict[int, QuorumSession](), [0, 0]
 
     def work(slot: int, rank: int) -> int:
         here = both.create(slot, rank)
-        here.serve(Giving(lambda far: here.step))
+        here.set_program(Giving(lambda far: here.step))
         group, is_late = ProgramGroup(None, 2 * slot + rank, 4, replicas=here), False
         if slot == 0:
             found[rank] = here
-            here.enter(Entering(holds=HeldState.ALIKE))
+            here.join(JoiningQuorum(held_state=HeldState.IDENTICAL))
             step = together = 0
         else:
             wait_until("steps of the other replica", lambda: min(reached) > 0)
-            step, together = here.enter(Entering()), 1
+            step, together = here.join(JoiningQuorum()), 1
         epoch = here.epoch
         while together < 3:
             group.allreduce([torch.ones(1)])
@@ -298,7 +301,7 @@ def test_a_newcomer_joins_if_only_one_rank_has_entered_an_epoch_before_the_next(
                     may_agree.clear()
                     here.membership.renew(found[0].epoch)
                     wait_until("a newer epoch", lambda: here.connector.newest.epoch.number > found[0].epoch)
-            here.at_boundary(step)
+            here.on_step_boundary(step)
             if is_late:
                 may_agree.set()
             if slot == 0:
@@ -318,22 +321,22 @@ def test_replicas_of_several_ranks_wait_if_they_are_too_few() -> None:
 
     def work(slot: int, rank: int) -> tuple[int, int]:
         here = both.create(slot, rank)
-        here.serve(Giving(lambda far: here.step))
+        here.set_program(Giving(lambda far: here.step))
         group = ProgramGroup(None, 2 * slot + rank, 4, replicas=here)
         if slot == 0:
-            here.enter(Entering(holds=HeldState.ALIKE))
+            here.join(JoiningQuorum(held_state=HeldState.IDENTICAL))
             first = 0
         else:
             wait_until("steps of the other replica", lambda: min(reached) == 3)
-            first = here.enter(Entering(least=2))
+            first = here.join(JoiningQuorum(min_replicas=2))
         alone = 0
         for step in range(first + 1, 7):
             alone += here.slots != (0, 1)
             group.allreduce([torch.ones(1)])
             if slot == 0:
                 reached[rank] = step
-                here.rules = replace(here.rules, least=1 if step < 3 else 2)
-            here.at_boundary(step)
+                here.config = replace(here.config, min_replicas=1 if step < 3 else 2)
+            here.on_step_boundary(step)
         return first, alone
 
     with Members(ranks=2) as both:
@@ -345,13 +348,13 @@ def test_a_replica_that_comes_back_trains_only_with_min_replicas() -> None:
         here, asked = alone.create(0, least=2), []
 
         def note(step: int) -> NoReturn:
-            asked.append(here.connector.least)
+            asked.append(here.connector.min_replicas)
             sys.exit()
 
-        here.come_back = note  # type: ignore[method-assign]
+        here.rejoin = note  # type: ignore[method-assign]
         others: Any = SimpleNamespace(has_begun=lambda: True, stored=None)
         with pytest.raises(SystemExit):
-            HealReceiver(others, here, others, others).first()
+            HealReceiver(others, here, others, others).fetch_first_state()
     assert asked == [2]
 
 
@@ -362,18 +365,18 @@ def test_a_newcomer_does_not_stay_away_from_an_epoch_that_its_program_has_entere
     there twice."""
     with Members() as both:
         newcomer = both.create(0)
-        old, newcomer.state = newcomer.connector.met, Entering()
+        old, newcomer.state = newcomer.connector.entered, JoiningQuorum()
         stayed_away: list[bool] = []
-        monkeypatch.setattr(newcomer.connector, "pass_newest", lambda: stayed_away.append(True))
+        monkeypatch.setattr(newcomer.connector, "skip_newest", lambda: stayed_away.append(True))
 
         def enter(seconds: float) -> bool:
-            newcomer.connector.met = replace(old)
+            newcomer.connector.entered = replace(old)
             return False
 
         monkeypatch.setattr(
-            newcomer.threads, "leaving", SimpleNamespace(wait=enter, set=lambda: None, is_set=lambda: True)
+            newcomer.threads, "stopping", SimpleNamespace(wait=enter, set=lambda: None, is_set=lambda: True)
         )
-        newcomer._stand_in(old)
+        newcomer._reconfigure_in_background(old)
         assert stayed_away == []
         monkeypatch.undo()
 
@@ -392,8 +395,8 @@ def test_a_process_that_ends_does_not_wait_for_a_dead_member() -> None:
     waiting.start()
     wait_until("the group waits", lambda: second.check(["0/0"]))
     assert waiting.is_alive()
-    stop_connecting([waiting])
+    abort_pending_connects([waiting])
     waiting.join(60.0)
     assert not waiting.is_alive()
     for group in groups:
-        group.leave()
+        group.abort_and_wait()

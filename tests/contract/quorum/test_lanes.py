@@ -16,15 +16,15 @@ import torch.distributed as dist
 from lmres.drill.cluster import wait_until
 from lmres.quorum import manager
 from lmres.quorum.collectives import connector
-from lmres.quorum.collectives.connector import NOT_FIT
+from lmres.quorum.collectives.connector import RESTART_EXIT_CODE
 from lmres.quorum.collectives.gloo import GlooGroup, GroupBroken
 from lmres.quorum.collectives.program_group import ProgramGroup
-from lmres.quorum.collectives.reductions import Reduction, Reductions
-from lmres.quorum.collectives.replicas import Replicas
-from lmres.quorum.collectives.states import Entering, ReplicaRules
+from lmres.quorum.collectives.reductions import Reduction, ReductionBatch
+from lmres.quorum.collectives.replicas import QuorumSession
+from lmres.quorum.collectives.states import JoiningQuorum, QuorumConfig
 from lmres.quorum.collectives.torch_store import RunStore
-from lmres.quorum.collectives.units import Units
-from lmres.quorum.endpoint import leave
+from lmres.quorum.collectives.units import UnitTracker
+from lmres.quorum.endpoint import leave_quorum
 from lmres.quorum.epoch import HeldState
 from lmres.quorum.manager import Manager
 from lmres.quorum.membership.heartbeat import Heartbeat
@@ -45,7 +45,7 @@ def test_all_ranks_of_a_replica_get_the_same_if_another_one_dies_between_their_c
         if kind == "program":
             ProgramGroup(None, local.rank, 6, replicas=replicas).allreduce([tensor])
             return float(tensor)
-        reductions = Reductions(replicas, replicas.new_group(), within=local)
+        reductions = ReductionBatch(replicas, replicas.new_group(), local_group=local)
         reductions.start(Reduction(tensor=tensor, restore=lambda: None))
         reductions.finish()
         return float(tensor)
@@ -60,11 +60,11 @@ def test_an_all_reduce_that_fails_on_one_living_member_is_repeated_by_all() -> N
     def work(slot: int, rank: int) -> tuple[float, tuple[int, ...], bool]:
         replicas = members.create(slot)
         group, tensor = ProgramGroup(None, slot, 2, replicas=replicas), torch.tensor([slot + 1.0])
-        replicas.enter(Entering(holds=HeldState.ALIKE, least=2))
-        first, connection = replicas.epoch, replicas.connected(group.units)
+        replicas.join(JoiningQuorum(held_state=HeldState.IDENTICAL, min_replicas=2))
+        first, connection = replicas.epoch, replicas.get_group(group.tracker)
         both_connected.wait(30)
         if slot == 1:
-            connection.cut()
+            connection.abort()
         group.allreduce(tensor)
         return float(tensor), replicas.slots, replicas.epoch > first
 
@@ -86,7 +86,7 @@ def test_only_the_destination_gets_the_result_of_a_gather_into_one_tensor() -> N
 
     def work(group: GlooGroup) -> tuple[int, int]:
         replicas = replicas_in(group)
-        replicas.rules = ReplicaRules(size=2)
+        replicas.rules = QuorumConfig(num_slots=2)
         ours = ProgramGroup(None, group.rank, 2, replicas=replicas, enable_reconfigure=False)
         ours.gather_single(outputs[group.rank], torch.tensor([5.0 + group.rank]), options)
         return ours.rank(), ours.size()
@@ -107,7 +107,7 @@ def test_ranks_step_only_if_all_have_means_over_the_same_replicas(monkeypatch: p
     """The third replica dies when it has given the gradients of rank 0, but not those of rank 1."""
     ranks: dict[int, Any] = {}
 
-    def connect(place: Any, rules: ReplicaRules, **settings: Any) -> Any:
+    def connect(place: Any, rules: QuorumConfig, **settings: Any) -> Any:
         return SimpleNamespace(replicas=ranks[place.rank], lighthouse=None)
 
     monkeypatch.setattr(manager, "connect_replica", connect)
@@ -133,17 +133,17 @@ def test_ranks_step_only_if_all_have_means_over_the_same_replicas(monkeypatch: p
 
 def test_gradients_are_not_mixed_if_the_members_meet_before_all_are_there(monkeypatch: pytest.MonkeyPatch) -> None:
     """A thread meets the others during a long backward, or a collective within the backward does (SyncBatchNorm)."""
-    monkeypatch.setattr(connector, "GROUP_S", 2.0)  # the end waits for connections that were given up
+    monkeypatch.setattr(connector, "GROUP_TIMEOUT_S", 2.0)  # the end waits for connections that were given up
 
     def work(slot: int, rank: int) -> list[float]:
         here = both.create(slot, rank)
-        reductions = Reductions(here, here.new_group())
-        here.enter(Entering(holds=HeldState.ALIKE, least=2))
+        reductions = ReductionBatch(here, here.new_tracker())
+        here.join(JoiningQuorum(held_state=HeldState.IDENTICAL, min_replicas=2))
         tensors = [torch.tensor([1.0]), torch.tensor([10.0])]
         for tensor in tensors:
             reductions.start(Reduction(tensor=tensor, restore=functools.partial(tensor.copy_, tensor.clone())))
             if slot == 1 and tensor is tensors[0]:
-                here.meet_within_step()
+                here.reconfigure_mid_step()
         reductions.finish()
         return [float(tensor) for tensor in tensors]
 
@@ -173,15 +173,15 @@ def test_a_rank_that_waits_for_its_replica_hands_its_result_on(kind: str) -> Non
     def work(slot: int, rank: int) -> float:
         replicas = both.create(slot, rank)
         shards = both.group(f"shards/{slot}", rank)
-        replicas.enter(Entering(holds=HeldState.ALIKE, least=2))
+        replicas.join(JoiningQuorum(held_state=HeldState.IDENTICAL, min_replicas=2))
         group = ProgramGroup(None, 2 * slot + rank if size == 4 else slot, size, replicas=replicas)
-        connected, calls = replicas.connected, [0]
+        connected, calls = replicas.get_group, [0]
 
-        def connect(units: Units) -> Any:
+        def connect(units: UnitTracker) -> Any:
             calls[0] += 1
             return Interrupted(connected(units)) if slot != rank and calls[0] == 1 else connected(units)
 
-        replicas.connected = connect  # type: ignore[method-assign]
+        replicas.get_group = connect  # type: ignore[method-assign]
         tensor = torch.tensor([1.0 + 2 * slot + rank])
         group.allreduce([tensor])
         if kind == "shards":
@@ -202,16 +202,16 @@ def test_all_replicas_know_the_same_contributors() -> None:
 
     def work(slot: int, rank: int) -> list[tuple[int, ...]]:
         replicas = all_three.create(slot, rank)
-        replicas.enter(Entering(holds=HeldState.ALIKE, least=3))
-        group, connected, found = ProgramGroup(None, slot, 2, replicas=replicas), replicas.connected, []
+        replicas.join(JoiningQuorum(held_state=HeldState.IDENTICAL, min_replicas=3))
+        group, connected, found = ProgramGroup(None, slot, 2, replicas=replicas), replicas.get_group, []
         if slot == 1:
-            replicas.connected = lambda units: Interrupted(connected(units), first_has_mean)  # type: ignore[method-assign, assignment, return-value]
+            replicas.get_group = lambda units: Interrupted(connected(units), first_has_mean)  # type: ignore[method-assign, assignment, return-value]
         for _ in range(1 if slot == 2 else 2):
             group.allreduce([torch.ones(1)])
             found.append(replicas.contributors.slots)
             if slot == 0:
                 first_has_mean.set()
-            replicas.connected = connected  # type: ignore[method-assign]
+            replicas.get_group = connected  # type: ignore[method-assign]
         if slot == 2:
             assert first_has_mean.wait(30)
             replicas.membership.leave(has_finished=False)
@@ -231,17 +231,18 @@ def test_a_rank_may_still_save_when_the_others_of_its_replica_have_ended(monkeyp
     me = EpochMember(slot=0, life="me", pulses=(heartbeat.address, heartbeat.address))
     members = [Membership(store.clone(), "/epoch", me, rank=rank, timeout_s=30.0) for rank in range(2)]
     ranks = [
-        Replicas(each, lambda prefix: RunStore(store.clone(), f"/groups/{prefix}"), ReplicaRules()) for each in members
+        QuorumSession(each, lambda prefix: RunStore(store.clone(), f"/groups/{prefix}"), QuorumConfig())
+        for each in members
     ]
     for replicas in ranks:
-        replicas.enter(Entering(holds=HeldState.ALIKE))
-    leave(ranks[0])
-    assert members[1].next(1).finished == (0,)
+        replicas.join(JoiningQuorum(held_state=HeldState.IDENTICAL))
+    leave_quorum(ranks[0])
+    assert members[1].wait_for_epoch(1).finished == (0,)
     wait_until("rank 1 knows that it is alone", lambda: ranks[1].connector._has_left)
     with pytest.raises(SystemExit) as ended:  # a collective is not possible any more
-        ranks[1].meet()
-    assert ended.value.code == NOT_FIT
-    leave(ranks[1])
+        ranks[1].reconfigure()
+    assert ended.value.code == RESTART_EXIT_CODE
+    leave_quorum(ranks[1])
 
 
 @pytest.mark.parametrize("code", [None, 0, 3])
@@ -255,5 +256,5 @@ def test_a_program_may_end_with_exit(code: int | None, monkeypatch: pytest.Monke
         try:
             sys.exit(code)
         finally:
-            leave(replicas)
+            leave_quorum(replicas)
     assert notes == [not code]

@@ -248,7 +248,7 @@ def train_until(manager, state, has_ended):
     states = {}
     while True:
         manager.start_quorum()
-        ends = torch.tensor(manager.replicas.ranks.max_of(has_ended(), meets=False))
+        ends = torch.tensor(manager.replicas.ranks.allreduce_max(has_ended(), allow_reconfigure=False))
         manager.allreduce(ends, reduce_op=dist.ReduceOp.MIN).wait()
         if manager.should_commit():
             states[manager.current_step()] = float(state.add_(1))
@@ -403,7 +403,7 @@ def test_clients_form_quorums_of_their_own(lighthouse):
 @pytest.mark.parametrize(("is_reachable", "has_secret"), [(True, False), (True, True), (False, False)])
 def test_the_command_warns_if_any_host_may_join(is_reachable, has_secret, tmp_path, monkeypatch, capsys):
     monkeypatch.setattr("signal.sigwait", lambda _: None)
-    monkeypatch.setattr("lmres.cli.lighthouse.allow_files", lambda _: None)
+    monkeypatch.setattr("lmres.cli.lighthouse.raise_open_file_limit", lambda _: None)
     if is_reachable:  # a test opens no port to other hosts
         monkeypatch.setattr("lmres.quorum.lighthouse.server.is_loopback", lambda _: False)
     assert main(["secret", str(tmp_path / "secret")]) == 0

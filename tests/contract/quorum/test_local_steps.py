@@ -12,7 +12,7 @@ from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.program.registry import WeakRegistry
 from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.healing.sender import HealSender
-from lmres.quorum.transparent.local_steps import LocalSteps
+from lmres.quorum.transparent.local_steps import ModelAverager
 from tests.contract.quorum.kit import on_all
 from tests.contract.quorum.members import Lane, following, replicas_in
 
@@ -27,7 +27,7 @@ def models_of(*models: torch.nn.Module) -> WeakRegistry:
     """Return these as what the program has used."""
     found = WeakRegistry()
     for model in models:
-        found.use(model, 0)
+        found.record_use(model, 0)
     return found
 
 
@@ -41,14 +41,14 @@ def test_replicas_are_equal_if_the_program_calls_several_models() -> None:
     def work(group: GlooGroup) -> list[float]:
         encoder, decoder = linear(), linear()
         engine: Any = engine_with(models_of(encoder))
-        steps = LocalSteps(engine, replicas_in(group, enters_every=2), is_diloco=True)
-        steps.at_boundary(0)
+        steps = ModelAverager(engine, replicas_in(group, enters_every=2), is_diloco=True)
+        steps.on_step_boundary(0)
         engine.roots.use(decoder, 0)
         for step in range(1, 5):
             with torch.no_grad():
                 for model in engine.roots:
                     model.weight += step + group.rank
-            steps.at_boundary(step)
+            steps.on_step_boundary(step)
         return [model.weight.item() for model in engine.roots]
 
     results = on_all(2, work)
@@ -59,19 +59,19 @@ def test_a_program_may_train_one_model_after_the_other() -> None:
     """It keeps the first one and drops the second, which Python frees later on one of the replicas."""
 
     def work(group: GlooGroup) -> list[float]:
-        def train(engine: Any, steps: LocalSteps, model: torch.nn.Linear, first: int) -> float:
+        def train(engine: Any, steps: ModelAverager, model: torch.nn.Linear, first: int) -> float:
             for step in range(first, first + 4):
                 engine.roots.use(model, step)
-                steps.at_boundary(step)
+                steps.on_step_boundary(step)
                 with torch.no_grad():
                     model.weight += 1 + group.rank
-            steps.at_boundary(first + 4)
+            steps.on_step_boundary(first + 4)
             return model.weight.item()
 
         runs = []
         for _ in range(2):
             engine: Any = engine_with(WeakRegistry())
-            runs.append((engine, LocalSteps(engine, replicas_in(group, enters_every=2), is_diloco=True)))
+            runs.append((engine, ModelAverager(engine, replicas_in(group, enters_every=2), is_diloco=True)))
         kept, dropped = linear(), [linear()]
         complete = train(*runs[0], kept, 0)
         train(*runs[0], dropped[0], 4)
@@ -91,18 +91,18 @@ def test_one_rank_may_have_called_another_model_first() -> None:
 
     def work(group: GlooGroup) -> float:
         engine: Any = engine_with(WeakRegistry())
-        steps, bare = LocalSteps(engine, replicas_in(group, enters_every=2), is_diloco=True), linear()
+        steps, bare = ModelAverager(engine, replicas_in(group, enters_every=2), is_diloco=True), linear()
         if group.rank == 0:
             engine.roots.use(bare, 0)
             with torch.no_grad():
                 bare.weight += 1
-        steps.at_boundary(0)
+        steps.on_step_boundary(0)
         model = torch.nn.Sequential(bare)
         engine.roots.use(model, 0)
         for step in range(1, 7):
             with torch.no_grad():
                 bare.weight += step + group.rank
-            steps.at_boundary(step)
+            steps.on_step_boundary(step)
         return bare.weight.item()
 
     results = on_all(2, work)
@@ -120,7 +120,7 @@ def test_all_ranks_of_a_replica_have_the_same_parameters_after_an_average() -> N
             engine: Any = engine_with(models_of(model))
             living = 3 - local.rank
             lane = Lane(living, sum(range(1, living + 1)))
-            LocalSteps(engine, replicas_in(lane, local), is_diloco=False).at_boundary(1)
+            ModelAverager(engine, replicas_in(lane, local), is_diloco=False).on_step_boundary(1)
             return model.module.weight.item()
 
         results = on_all(2, work)
@@ -135,10 +135,10 @@ def test_replicas_average_also_if_their_state_can_not_be_captured() -> None:
     engine.checkpointer = SimpleNamespace(forget=lambda: None)  # type: ignore[assignment]
     averages: list[int] = []
     replicas: Any = SimpleNamespace(serve=id, end=int, refuse=lambda reason: None)
-    HealSender(following(engine), replicas, replicas, replicas, at_boundary=[averages.append])
+    HealSender(following(engine), replicas, replicas, replicas, boundary_hooks=[averages.append])
     engine.refuse("a communication hook keeps a state")
     model = linear()
     for _ in range(3):
-        engine.forward(model, ((), {}))
+        engine.on_forward(model, ((), {}))
         engine.attempted(None)
     assert averages == [0, 1, 2]

@@ -17,8 +17,8 @@ import pytest
 
 from lmres.drill.cluster import wait_until
 from lmres.errors import ConfigError, ExitCode, StoreLost, StoreUnavailable
-from lmres.quorum.epoch import joined
-from lmres.quorum.membership.heartbeat import Heartbeat, HeartbeatWatch, is_alive
+from lmres.quorum.epoch import add_member
+from lmres.quorum.membership.heartbeat import Heartbeat, HeartbeatMonitor, is_alive
 from lmres.quorum.membership.membership import Membership
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.records import Epoch, EpochMember
@@ -54,10 +54,10 @@ def test_a_replica_with_fewer_processes_is_refused() -> None:
 def test_a_dead_replica_with_fewer_processes_is_removed() -> None:
     store, heartbeat, dead = MemoryStore(), Heartbeat(HOST), Heartbeat(HOST)
     dead.close()
-    write(store, joined(None, EpochMember(slot=1, life="dead", pulses=(dead.address,))))
+    write(store, add_member(None, EpochMember(slot=1, life="dead", pulses=(dead.address,))))
     whole = member(store, EpochMember(slot=0, life="whole", pulses=(heartbeat.address, heartbeat.address)), rank=1)
     whole.join()
-    wait_until("only the living replica is left", lambda: whole.next(0).slots == (0,))
+    wait_until("only the living replica is left", lambda: whole.wait_for_epoch(0).slots == (0,))
     whole.leave(has_finished=True)
 
 
@@ -67,24 +67,24 @@ def test_a_new_replica_at_the_address_of_the_last_one_is_watched() -> None:
     here = member(store, EpochMember(slot=0, life="here", pulses=(heartbeat.address,)))
     epoch = here.join()
     for life in ("before", "new"):
-        epoch = joined(epoch, EpochMember(slot=1, life=life, pulses=(other.address,)))
+        epoch = add_member(epoch, EpochMember(slot=1, life=life, pulses=(other.address,)))
         write(store, epoch)
-        here.next(epoch.number - 1)
+        here.wait_for_epoch(epoch.number - 1)
     other.close()
-    wait_until("the new replica is removed", lambda: here.next(0).slots == (0,))
+    wait_until("the new replica is removed", lambda: here.wait_for_epoch(0).slots == (0,))
     here.leave(has_finished=True)
 
 
 def test_a_change_keeps_the_members_that_an_older_epoch_does_not_have(monkeypatch: pytest.MonkeyPatch) -> None:
     """After others have written there, several members restore what they know, and some know only an older epoch."""
-    monkeypatch.setattr(Membership, "_follow", lambda self: None)
+    monkeypatch.setattr(Membership, "_watch_epochs", lambda self: None)
     store, heartbeat = MemoryStore(), Heartbeat(HOST)
     first, second = (member(store, EpochMember(slot=s, life=f"{s}", pulses=(heartbeat.address,))) for s in range(2))
     older = first.join()
     newest = second.join()
     write(store, replace(older, number=newest.number))
     second.renew(newest.number)
-    restored = second._read()[0]
+    restored = second._read_epoch()[0]
     assert restored is not None
     assert (restored.number, restored.slots) == (newest.number + 1, (0, 1))
     for each in (first, second):
@@ -94,7 +94,7 @@ def test_a_change_keeps_the_members_that_an_older_epoch_does_not_have(monkeypatc
 def test_a_late_answer_of_the_store_causes_no_new_epoch(monkeypatch: pytest.MonkeyPatch) -> None:
     """This process joins while its thread still waits for an answer with the epoch before."""
     store, heartbeat = MemoryStore(), Heartbeat(HOST)
-    write(store, joined(None, EpochMember(slot=1, life="other", pulses=(heartbeat.address,))))
+    write(store, add_member(None, EpochMember(slot=1, life="other", pulses=(heartbeat.address,))))
     late, has_read, has_joined = store.clone(), threading.Event(), threading.Event()
 
     def transact(txn: Txn, *, timeout_ms: int) -> TxnResult:
@@ -111,7 +111,7 @@ def test_a_late_answer_of_the_store_causes_no_new_epoch(monkeypatch: pytest.Monk
     assert has_read.wait(30)
     epoch = here.join()
     has_joined.set()
-    assert here.next(epoch.number - 1) == epoch
+    assert here.wait_for_epoch(epoch.number - 1) == epoch
     here.leave(has_finished=True)
 
 
@@ -126,7 +126,7 @@ def test_a_process_without_free_descriptors_removes_no_others(monkeypatch: pytes
 
     monkeypatch.setattr(socket, "create_connection", fail_once)
     heartbeat, reasons = Heartbeat(HOST), queue.Queue[str]()
-    watch = HeartbeatWatch(heartbeat.address, 30.0, reasons.put)
+    watch = HeartbeatMonitor(heartbeat.address, 30.0, reasons.put)
     wait_until("a connection", lambda: watch._connection is not None)
     assert reasons.empty()
     heartbeat.close()
@@ -137,21 +137,23 @@ def test_a_process_without_free_descriptors_removes_no_others(monkeypatch: pytes
 def test_a_newcomer_removes_a_stopped_member_unless_only_that_has_the_state(holders: str) -> None:
     with socket.create_server((HOST, 0)) as silent, contextlib.ExitStack() as connections:
         store, address, other = MemoryStore(), f"{HOST} {silent.getsockname()[1]}", Heartbeat(HOST)
-        first = joined(None, EpochMember(slot=1, life="silent", pulses=(address,)))
-        write(store, joined(first, EpochMember(slot=2, life="other", pulses=(other.address,))))
+        first = add_member(None, EpochMember(slot=1, life="silent", pulses=(address,)))
+        write(store, add_member(first, EpochMember(slot=2, life="other", pulses=(other.address,))))
         here = Membership(
             store.clone(), "/epoch", EpochMember(slot=0, life="here", pulses=("",)), rank=0, timeout_s=0.1
         )
-        here.note_holders({"none": [], "only the silent one": [address]}.get(holders, [address, other.address]), 7)
-        here.note_taking_part(False)
+        here.record_state_holders(
+            {"none": [], "only the silent one": [address]}.get(holders, [address, other.address]), 7
+        )
+        here.set_participating(False)
         number = here.join().number
         if holders == "only the silent one":
             silent.settimeout(30)
             for _ in range(6):
                 connections.enter_context(silent.accept()[0])
-            assert here.next(0).slots == (0, 1, 2)
-            here.note_taking_part(True)
-        wait_until("the silent one is removed", lambda: here.next(number - 1).slots == (0, 2))
+            assert here.wait_for_epoch(0).slots == (0, 1, 2)
+            here.set_participating(True)
+        wait_until("the silent one is removed", lambda: here.wait_for_epoch(number - 1).slots == (0, 2))
         here.leave(has_finished=True)
 
 
@@ -187,7 +189,7 @@ def test_a_process_without_an_agent_ends_if_the_store_is_lost(monkeypatch: pytes
         EpochMember(slot=0, life="a", pulses=(heartbeat.address,)),
         rank=0,
         timeout_s=30.0,
-        lost_after_s=0.1,
+        store_timeout_s=0.1,
     )
     number = here.join().number
     store.lost = 1_000_000
@@ -222,9 +224,9 @@ def test_a_process_without_an_agent_ends_if_there_is_another_store(monkeypatch: 
     monkeypatch.setattr(os, "_exit", end)
     store, heartbeat = Replaced(), Heartbeat(HOST)
     me = EpochMember(slot=0, life="a", pulses=(heartbeat.address,))
-    here = Membership(store, "/epoch", me, rank=0, timeout_s=30.0, groups="/groups/", lost_after_s=60.0)
+    here = Membership(store, "/epoch", me, rank=0, timeout_s=30.0, groups_prefix="/groups/", store_timeout_s=60.0)
     number = here.join().number
-    here.next(number - 1)
+    here.wait_for_epoch(number - 1)
     store.is_other = True
     MemoryStore.transact(store, Txn(success=(Put(key="/epoch", value="changed"),)), timeout_ms=1_000)
     assert codes.get(timeout=30) == ExitCode.INFRASTRUCTURE_LOST

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from lmres.quorum.collectives.program_group import ProgramGroup
-from lmres.quorum.collectives.states import Entering
+from lmres.quorum.collectives.states import JoiningQuorum
 from lmres.quorum.epoch import HeldState
 from tests.contract.quorum.members import Members
 
@@ -18,7 +18,7 @@ LONG = timedelta(minutes=5)
 
 def join(members: Members, slot: int, rank: int, timeout: timedelta = LONG) -> ProgramGroup:
     replicas = members.create(slot, rank)
-    replicas.enter(Entering(holds=HeldState.ALIKE, least=2))
+    replicas.join(JoiningQuorum(held_state=HeldState.IDENTICAL, min_replicas=2))
     store = members.open_store("program/")
     return ProgramGroup(store, slot * members.ranks + rank, 2 * members.ranks, replicas=replicas, timeout=timeout)
 

@@ -11,7 +11,7 @@ import torch
 from lmres.quorum.collectives import nccl
 from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.collectives.program_group import ProgramGroup
-from lmres.quorum.collectives.states import Entering
+from lmres.quorum.collectives.states import JoiningQuorum
 from lmres.quorum.epoch import HeldState
 from tests.contract.quorum.communicator import CpuCommunicator
 from tests.contract.quorum.members import Members
@@ -24,9 +24,9 @@ def sums(kind: type, monkeypatch: pytest.MonkeyPatch) -> list[list[float]]:
     monkeypatch.setenv("TORCH_NCCL_DUMP_ON_TIMEOUT", "0")  # else it would stay set for other tests
 
     def work(slot: int, rank: int) -> list[float]:
-        replicas = members.create(slot, nccl=nccl.NcclUse())
+        replicas = members.create(slot, nccl=nccl.NcclAvailability())
         group = ProgramGroup(None, slot, 2, replicas=replicas)
-        replicas.enter(Entering(holds=HeldState.ALIKE, least=2))
+        replicas.join(JoiningQuorum(held_state=HeldState.IDENTICAL, min_replicas=2))
         return group.allreduce(torch.full((2,), slot + 1.0)).result()[0].tolist()
 
     with Members() as members:
@@ -70,9 +70,9 @@ def test_a_kernel_that_all_have_launched_and_that_does_not_end_is_repeated(
             stuck.remove(self.rank)
             assert self._aborted.wait(60), "waited for the abort"
             tensor.fill_(math.nan)
-            return monkeypatch.setattr(nccl, "STUCK_S", 60.0)
+            return monkeypatch.setattr(nccl, "KERNEL_TIMEOUT_S", 60.0)
 
-    monkeypatch.setattr(nccl, "STUCK_S", 0.1)
+    monkeypatch.setattr(nccl, "KERNEL_TIMEOUT_S", 0.1)
     assert sums(StuckOnce, monkeypatch) == [[3, 3]] * 2
     assert mentions(caplog.text, "NCCL", "not ended")
 
@@ -84,7 +84,7 @@ def test_all_use_gloo_if_one_can_not_start(monkeypatch: pytest.MonkeyPatch, capl
                 raise RuntimeError("no such interface")
             return self._aborted.is_set
 
-    monkeypatch.setattr(nccl, "START_S", 0.5)
+    monkeypatch.setattr(nccl, "INIT_TIMEOUT_S", 0.5)
     assert sums(Refused, monkeypatch) == [[3, 3]] * 2
     assert mentions(caplog.text, "NCCL", "not start")
 
@@ -97,6 +97,6 @@ def test_all_use_gloo_without_a_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_the_groups_of_the_program_keep_their_watchdog(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1")
     before = dict(os.environ)
-    with nccl._only_reporting():
+    with nccl._passive_watchdog():
         assert os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] == "0"
     assert os.environ == before

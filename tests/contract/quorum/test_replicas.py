@@ -36,12 +36,12 @@ def test_two_newcomers_get_a_large_state_from_one_replica(tmp_path: Path) -> Non
 
 @pytest.mark.parametrize("has_begun", [False, True])
 def test_a_receiver_does_not_wait_for_ever(monkeypatch: pytest.MonkeyPatch, has_begun: bool) -> None:
-    monkeypatch.setattr(transport, "PART_S", 0.1)
+    monkeypatch.setattr(transport, "CHUNK_TIMEOUT_S", 0.1)
 
     def work(group: GlooGroup) -> None:
         if group.rank == 1:
             with pytest.raises(transport.TooSlow):
-                transport.receive(group, 0, within_s=transport.FIRST_S if has_begun else 0.1)
+                transport.receive(group, 0, timeout_s=transport.START_TIMEOUT_S if has_begun else 0.1)
         elif has_begun:
             group.wait([group.start("send", [torch.tensor([100])], 1, 0)])
 

@@ -20,13 +20,13 @@ LINK_S = 1.0
 
 
 def main(folder: str, hosts: list[str]) -> None:
-    gloo._LINK_S = LINK_S
+    gloo._LINK_TIMEOUT_S = LINK_S
     pid = os.fork()
     rank = 0 if pid else 1
     namespace, _, gloo.local_address = hosts[rank].partition("=")
     enter_network(namespace)
     group = gloo.GlooGroup(dist.FileStore(f"{folder}/store", 2), rank, 2)
-    group.outlast_stops()
+    group.tolerate_stopped_peers()
     tensor = torch.zeros(1 << 23)
     for _ in range(2):
         if rank == 1:

@@ -11,17 +11,17 @@ import fakecuda
 import torch
 from torch import nn
 
-from lmres.adapters.capture import arriving, copy_cuda, fingerprint, pins, transfer
+from lmres.adapters.capture import async_reads, copy_cuda, fingerprint, pinning, transfer
 from lmres.adapters.capture.collect import Collector
 from lmres.adapters.capture.copy import Copier
 from lmres.adapters.capture.layout import plan_layout, read
 from lmres.adapters.capture.restore import apply
 from lmres.adapters.capture.state import TrainingState
-from lmres.adapters.capture.tensors import DTYPES, as_bytes, bits, is_finite
-from lmres.adapters.proof.step_hashes import hash_of_batch
+from lmres.adapters.capture.tensors import DTYPES, as_bytes, is_finite, view_as_bits
 from lmres.adapters.variables.baseline import Baseline
 from lmres.adapters.variables.walk import walk
 from lmres.adapters.variables.write_tensors import TensorWriter
+from lmres.adapters.verification.step_hashes import hash_batch
 from lmres.errors import CaptureError
 
 CASES = {}
@@ -38,7 +38,7 @@ def holder(*tensors):
 
 
 def host(tensor):
-    return bits(tensor.detach().cpu().contiguous())
+    return view_as_bits(tensor.detach().cpu().contiguous())
 
 
 def refuses(kind, call):
@@ -57,7 +57,7 @@ class Slot:
         self.shared, self.own = (memoryview(mmap.mmap(-1, 8 << 20)) for _ in range(2))
         self.copier.prepare_for(Collector().collect(state, []))
         if is_pinned:
-            self.copier.keep([self.shared, self.own])
+            self.copier.set_buffers([self.shared, self.own])
             self.copier._wait_for_threads()
 
     def start(self, **how):
@@ -67,7 +67,7 @@ class Slot:
         return self.copier.start(snapshot, self.layout, shared=self.shared, own=self.own, **how)
 
     def hold_stream(self):
-        with torch.cuda.stream(self.copier._stream(torch.device("cuda", 0))):
+        with torch.cuda.stream(self.copier._stream_for(torch.device("cuda", 0))):
             return fakecuda.hang()
 
     def image(self):
@@ -84,7 +84,7 @@ def until(condition, what):
 def of_many_pieces():
     """Return a state whose tensors lie across the borders of the pinned pieces, in each way that they are copied."""
     transfer.PIN_BYTES = fakecuda.pinned.MOST_BYTES = PIECE
-    pins.PAUSE_S = 0.001
+    pinning.PAUSE_S = 0.001
     tensors = torch.randn(70_001), torch.randn(300, 301).t(), torch.randn(50_003).half(), torch.randn(7).double()
     own = {"plain": torch.randn(40_001).cuda(), "turned": torch.randn(200, 201).cuda().t()}
     return TrainingState(roots=(holder(*(each.cuda() for each in tensors)),), extra_tensors=own)
@@ -93,7 +93,7 @@ def of_many_pieces():
 def is_copied(slot):
     names = {f"r0.p.{at}": each for at, each in enumerate(slot.state.roots[0])}
     names |= {f"x.{name}": each for name, each in slot.state.extra_tensors.items()}
-    return all(torch.equal(bits(slot.image().tensors[name]), host(each)) for name, each in names.items())
+    return all(torch.equal(view_as_bits(slot.image().tensors[name]), host(each)) for name, each in names.items())
 
 
 def added_peak(work):
@@ -126,7 +126,7 @@ def no_large_temporary():
     assert fakecuda.stats["unregistered"] == 0
     expected, image = list(map(host, tensors(slot.state))), slot.image()
     slot.state = None
-    slot.collector.forget()
+    slot.collector.clear_cache()
     twin = made()
     assert added_peak(lambda: apply(twin, image)) < 0.02
     assert all(map(torch.equal, map(host, tensors(twin)), expected))
@@ -143,7 +143,7 @@ def a_bundle_needs_no_memory_on_the_device():
         assert torch.equal(bundle, values)
         writer = TensorWriter({name: -values})
         for index, (node, tensor) in enumerate(zip(walks[0].graph[2:], tensors, strict=True)):
-            writer.stored(index, node, tensor, in_place=True, keeps_shape=False, rebinds=False)
+            writer.restore_tensor(index, node, tensor, in_place=True, keeps_shape=False, rebinds=False)
         assert torch.equal(torch.stack(tensors).cpu(), -values)
 
 
@@ -216,13 +216,13 @@ def untracked_changes_are_found():
         change(model[0])
         assert fakecuda.host_syncs() == syncs
         gate.set()
-        assert pending.finish().torn == "" and torch.equal(bits(slot.image().tensors["r0.p.0"]), expected)
+        assert pending.finish().torn == "" and torch.equal(view_as_bits(slot.image().tensors["r0.p.0"]), expected)
 
 
 @case
 def values_that_are_not_finite_are_found():
     def found(tensor):
-        return all(is_finite(part.wait()) for part in arriving.largest([tensor.cuda()]))
+        return all(is_finite(part.wait()) for part in async_reads.read_extremes([tensor.cuda()]))
 
     for dtype in (torch.float32, torch.bfloat16, torch.complex64):
         for value in (3e38, float("inf"), -float("inf"), float("nan")):
@@ -234,7 +234,7 @@ def values_that_are_not_finite_are_found():
         for bad in set(range(256)) - set(good.tolist()):
             spoilt = torch.cat([good, every[bad : bad + 1]]).view(dtype)
             assert not found(spoilt) and not is_finite(spoilt), (dtype, bad)
-    many = holder(*(torch.ones(3).cuda() for _ in range(arriving.BATCH + 2)))
+    many = holder(*(torch.ones(3).cuda() for _ in range(async_reads.REDUCTION_BATCH_SIZE + 2)))
     many[-1].data[1] = float("nan")
     assert not Slot(TrainingState(roots=(many,))).start().finish().finite
 
@@ -252,7 +252,9 @@ def a_wrong_guess_is_found_and_not_repeated():
     slot.start().finish()
     assert [guess.settle() for guess in slot.guesses] == [False]
     slot.start().finish()
-    assert slot.guesses == [] and torch.equal(bits(slot.image().tensors["grad.r0.p.bias"]), host(model.bias.grad))
+    assert slot.guesses == [] and torch.equal(
+        view_as_bits(slot.image().tensors["grad.r0.p.bias"]), host(model.bias.grad)
+    )
 
     baseline, table, guesses = Baseline(), torch.ones(8).cuda(), []
     baseline.add_tensor(table)
@@ -266,7 +268,7 @@ def a_wrong_guess_is_found_and_not_repeated():
 def memories_stay_pinned_while_they_are_used():
     slot = Slot(TrainingState(roots=(holder(torch.ones(9).cuda()),)))
     memories = [memoryview(mmap.mmap(-1, 1 << 16)) for _ in range(12)]
-    slot.copier.keep(memories)
+    slot.copier.set_buffers(memories)
     slot.copier._wait_for_threads()
     assert (fakecuda.stats["registered"], fakecuda.stats["unregistered"]) == (14, 2)
     for step in range(18):
@@ -274,14 +276,14 @@ def memories_stay_pinned_while_they_are_used():
         slot.state = TrainingState(roots=slot.state.roots, extra_tensors={"batch": torch.ones(step, device="cuda")})
         assert slot.start().finish().torn == ""
     assert (fakecuda.stats["registered"], fakecuda.stats["unregistered"]) == (14, 2)
-    slot.copier.forget()
+    slot.copier.release_buffers()
     assert fakecuda.stats["unregistered"] == 14
 
 
 @case
 def a_copy_pins_the_pieces_that_it_needs_and_crosses_no_border():
     slot, gate = Slot(of_many_pieces(), is_pinned=False), threading.Event()
-    slot.copier._pins._thread.submit(gate.wait, 60)  # the thread that pins ahead has not begun
+    slot.copier._pinner._executor.submit(gate.wait, 60)  # the thread that pins ahead has not begun
     pageable, syncs = fakecuda.stats["pageable_bytes"], fakecuda.host_syncs()
     pending = slot.start()
     until(lambda: pending.done, "the copy has ended")
@@ -291,22 +293,22 @@ def a_copy_pins_the_pieces_that_it_needs_and_crosses_no_border():
     assert fakecuda.stats["registered"] <= slot.layout.total_bytes // PIECE + 4
     assert pending.finish().torn == "" and is_copied(slot)
     gate.set()
-    slot.copier.forget()
-    assert fakecuda.stats["unregistered"] == fakecuda.stats["registered"] and not slot.copier._pins.refused
+    slot.copier.release_buffers()
+    assert fakecuda.stats["unregistered"] == fakecuda.stats["registered"] and not slot.copier._pinner.failed_chunks
 
 
 @case
 def memory_that_is_pinned_in_part_still_works():
     fakecuda.pinned.REGISTRABLE = 8 * PIECE
     slot = Slot(of_many_pieces(), is_pinned=False)
-    assert slot.start().finish().torn == "" and is_copied(slot) and slot.copier._pins.refused
+    assert slot.start().finish().torn == "" and is_copied(slot) and slot.copier._pinner.failed_chunks
 
 
 @case
 def with_one_connection_the_program_waits_for_no_more_than_one_round():
     slot = Slot(of_many_pieces(), is_pinned=False)
-    of_program, copy_cuda.PATIENCE_S = torch.zeros(4, device="cuda"), 60
-    hold = partial(fakecuda.hold_copies, stream=slot.copier._stream(of_program.device), least_bytes=1024)
+    of_program, copy_cuda.BATCH_TIMEOUT_S = torch.zeros(4, device="cuda"), 60
+    hold = partial(fakecuda.hold_copies, stream=slot.copier._stream_for(of_program.device), least_bytes=1024)
     for value in (1, 2):  # with and without the sums
         first = hold()
         pending = slot.start(wants_checksum=True)
@@ -314,7 +316,7 @@ def with_one_connection_the_program_waits_for_no_more_than_one_round():
         time.sleep(0.3)  # the thread may queue all that it wants
         of_program += 1
         until(torch.cuda.current_stream().query, "the program's kernel has run")
-        read, later = arriving.Arriving(of_program), hold()
+        read, later = async_reads.AsyncRead(of_program), hold()
         first.set()
         until(torch.cuda.current_stream().query, "the program's copy has ended")
         until(later.reached.is_set, "the second round is queued")
@@ -324,10 +326,10 @@ def with_one_connection_the_program_waits_for_no_more_than_one_round():
 
 @case
 def the_thread_does_not_wait_for_a_device_that_hangs():
-    slot, copy_cuda.PATIENCE_S = Slot(of_many_pieces(), is_pinned=False), 0.05
+    slot, copy_cuda.BATCH_TIMEOUT_S = Slot(of_many_pieces(), is_pinned=False), 0.05
     gate = slot.hold_stream()
     pending = slot.start()
-    slot.copier.thread.submit(int).result(30)
+    slot.copier.executor.submit(int).result(30)
     gate.set()
     assert pending.finish().torn == "" and is_copied(slot)
 
@@ -335,7 +337,7 @@ def the_thread_does_not_wait_for_a_device_that_hangs():
 @case
 def memory_that_cannot_be_pinned_still_works():
     slot = Slot(TrainingState(roots=(holder(torch.ones(9).cuda()),)))
-    assert slot.copier._pins.refused == 2
+    assert slot.copier._pinner.failed_chunks == 2
     assert slot.start().finish().torn == "" and slot.image().tensors["r0.p.0"].eq(1).all()
 
 
@@ -388,11 +390,11 @@ def a_fingerprint_is_that_of_the_host_and_does_not_wait():
     expected = fingerprint.fingerprint([holder(*values)])
     for places in (("cuda", "cuda", "cuda"), ("cpu", "cuda", "cuda"), ("cuda", "cuda", "cpu")):
         model = holder(*(value.clone().to(place) for value, place in zip(values, places, strict=True)))
-        sample, gate = fingerprint.Sample([model]), fakecuda.hang()
+        sample, gate = fingerprint.ParameterSample([model]), fakecuda.hang()
         late = sample.read()
         for parameter in model:
             parameter.add_(1)
-        assert not late.is_there
+        assert not late.is_ready
         gate.set()
         assert sample.number() != expected == late.number()
 
@@ -400,14 +402,14 @@ def a_fingerprint_is_that_of_the_host_and_does_not_wait():
 @case
 def the_hash_of_a_batch_is_that_of_the_host_and_does_not_wait():
     x, y = torch.randn(9, 50).t(), torch.arange(7)
-    expected = hash_of_batch(((x,), {"labels": y}))
+    expected = hash_batch(((x,), {"labels": y}))
     for place in ("cuda", "cpu"):
         batch, labels = x.cuda(), y.clone().to(place)
         gate, syncs = fakecuda.hang(), fakecuda.host_syncs()
-        late = hash_of_batch(((batch,), {"labels": labels}))
+        late = hash_batch(((batch,), {"labels": labels}))
         labels += 1
-        other = hash_of_batch(((batch,), {"labels": labels}))
-        assert not late.is_there and fakecuda.host_syncs() == syncs
+        other = hash_batch(((batch,), {"labels": labels}))
+        assert not late.is_ready and fakecuda.host_syncs() == syncs
         gate.set()
         assert other.number() != expected == late.number()
 

@@ -13,7 +13,7 @@ import fakecuda  # noqa: F401
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from lmres.adapters.resume import building
+from lmres.adapters.resume import warmup
 from lmres.adapters.resume.program_writer import ProgramWriter
 
 
@@ -25,7 +25,7 @@ def add_noise(optimizer, *_):
 
 register_optimizer_step_post_hook(add_noise)
 if "WITHOUT_MEANS" in os.environ:
-    building.Builder.agree = ProgramWriter.read_again = lambda *_: None
+    warmup.WarmupController.agree_on_warmup = ProgramWriter.reread_sources = lambda *_: None
 del sys.argv[0]
 sys.path.insert(0, str(Path(sys.argv[0]).parent))
 runpy.run_path(sys.argv[0], run_name="__main__")

@@ -9,7 +9,7 @@ from protected_steps import NOTES, WIDTH, protect
 from torch import nn
 
 from lmres.adapters.snapshots import checkpointer, writer
-from lmres.gemini.protocol import pace
+from lmres.gemini.protocol import interval
 
 
 def train(attachment, sizes):
@@ -43,7 +43,7 @@ def fail_during_a_capture(attachment):
 
 
 def a_failed_program_finishes_its_capture():
-    checkpointer.SETTLE_S = 60
+    checkpointer.FLUSH_TIMEOUT_S = 60
     attachment = protect()
     _model, gate = fail_during_a_capture(attachment)
     threading.Timer(0.2, gate.set).start()
@@ -52,7 +52,7 @@ def a_failed_program_finishes_its_capture():
 
 
 def a_failed_program_does_not_wait_for_a_device_that_hangs():
-    checkpointer.SETTLE_S = 0.05
+    checkpointer.FLUSH_TIMEOUT_S = 0.05
     attachment = protect()
     _model, gate = fail_during_a_capture(attachment)
     attachment.settle()
@@ -63,7 +63,7 @@ def a_failed_program_does_not_wait_for_a_device_that_hangs():
 def growing_batches_leave_the_shared_part_as_it_is():
     attachment = protect()
     train(attachment, [4**power for power in range(3, 7) for _ in range(3)] + [12_000] * 3)
-    assert attachment.checkpointer._writer._reservation.requests > writer.GROWS_AFTER
+    assert attachment.checkpointer._writer._reservation.requests > writer.DOUBLE_AFTER_REQUESTS
     assert len(NOTES.memories[0]) < 1.1 * WIDTH * WIDTH * 4
 
 
@@ -108,7 +108,7 @@ def not_sealed_while_a_backward_may_reach_behind_it():
 
 def a_wrong_snapshot_is_never_sealed_and_soon_replaced():
     """Step 200 lacks gradients that the program keeps for once. Step 300 is torn."""
-    pace.LEAD_S = 1e-9
+    interval.PROPAGATION_DELAY_S = 1e-9
     copier, gate = protect(interval_steps=100).checkpointer._writer.copier, threading.Event()
     model = nn.Linear(4, 4)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)

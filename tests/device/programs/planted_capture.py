@@ -38,7 +38,7 @@ def drop_waits(*, of_program):
 
 def copy_from_clones(*, records):
     """Copy from clones that the program's stream makes, and free them when their copies are queued."""
-    init, queue = DeviceCopy.__init__, DeviceCopy.queue
+    init, queue = DeviceCopy.__init__, DeviceCopy.enqueue
 
     def clone(self, stream, pins, *, shared, **more):
         clones = [(replace(item, tensor=item.tensor.detach().clone()), view) for item, view in shared]
@@ -46,12 +46,12 @@ def copy_from_clones(*, records):
 
     def queue_and_free(self, hurry):
         queue(self, hurry)
-        if not self._duties.full_check:
+        if not self._options.full_check:
             for each in self._sources if records else ():
                 each.record_stream(self._stream)
             self._sources = []
 
-    DeviceCopy.__init__, DeviceCopy.queue = clone, queue_and_free
+    DeviceCopy.__init__, DeviceCopy.enqueue = clone, queue_and_free
 
 
 def read_too_early():
@@ -142,7 +142,7 @@ def main(bug):
     first = training.capture_between_steps()  # it has further checks, and makes the copy stream
     fakecuda.settle()
     first.finish()
-    copy_stream = copier._stream(torch.device("cuda", 0))
+    copy_stream = copier._stream_for(torch.device("cuda", 0))
     for order in ORDERS:
         copier.blocking = False
         if not is_right(training, copy_stream, order):

@@ -21,11 +21,11 @@ from torch import nn
 from train import parallel
 
 from lmres.adapters.bootstrap.assemble import build
-from lmres.adapters.snapshots.captured import Captured
+from lmres.adapters.snapshots.captured import SnapshotReader
 from lmres.adapters.variables import nodes
-from lmres.adapters.variables.tensors import BUNDLED_FROM, Described
-from lmres.gemini.protocol.coordinator import AgreedSteps
-from lmres.gemini.protocol.messages import Missed
+from lmres.adapters.variables.tensors import MIN_BUNDLE_TENSORS, TensorNodeData
+from lmres.gemini.protocol.coordinator import GroupSchedule
+from lmres.gemini.protocol.messages import CaptureMissed
 from lmres.link.settings import ResumeSettings
 
 WIDTH, BUFFERS, STEPS, SETTLED, BOUND_S = 192, 4, 17, 6, 30
@@ -39,7 +39,7 @@ class Vault:
     step_hashes = memoryview(mmap.mmap(-1, 1 << 20))
     pid = os.getppid()
     round_s = safe_after_s = 0.0
-    agreed = AgreedSteps()
+    agreed = GroupSchedule()
     memories = property(lambda _: tuple(NOTES.memories))
 
     def reserve(self, *, shared_bytes, own_bytes, layout):
@@ -54,13 +54,13 @@ class Vault:
     def seal(self, grant, snapshot):
         step, own_length, shared_length = snapshot.step, snapshot.own_length, snapshot.shared_length
         NOTES.sealed.append(step)
-        captured = Captured(
+        captured = SnapshotReader(
             SimpleNamespace(step=step, own=grant.own[:own_length], shared=grant.shared[:shared_length], rest=None)
         )
         NOTES.has_gradients |= any(name.startswith("grad.") for name in captured.loaded.tensors)
-        tensors, found = captured.tensors()[0], dict(nodes.below(captured.graph, [0]))
+        tensors, found = captured.tensors()[0], dict(nodes.reachable_nodes(captured.graph, [0]))
         for variable in NOTES.variables:
-            ((name, _),) = [Described(*node.data).where for path, node in found.items() if path.endswith(variable)]
+            ((name, _),) = [TensorNodeData(*node.data).where for path, node in found.items() if path.endswith(variable)]
             if not tensors[name].eq(step).all():
                 NOTES.problems.append(f"step {step} has other values in {variable}")
 
@@ -72,8 +72,8 @@ class Vault:
 
     def report(self, message):
         """Name the extra step that is asked for, as the coordinator does."""
-        assert isinstance(message, Missed), message
-        self.agreed = AgreedSteps(extra_step=message.extra_step)
+        assert isinstance(message, CaptureMissed), message
+        self.agreed = GroupSchedule(extra_step=message.extra_step)
 
     def pace(self, **_):
         pass
@@ -87,7 +87,7 @@ def protect(interval_steps=1):
         pass
 
     report = SimpleNamespace(captured=ignore, armed=ignore, off=NOTES.problems.append, pause_at=lambda: 0)
-    report.unsought = report.end_for = NOTES.problems.append
+    report.unsought = report.report_and_exit = NOTES.problems.append
     report.compared = lambda reason, armed: NOTES.problems.append(reason)
     report.send = ignore
     settings = ResumeSettings(
@@ -104,7 +104,7 @@ def protect(interval_steps=1):
         on_spike="skip",
     )
     attachment = build(settings, Vault(), None, report, ignore, on_failure=NOTES.problems.append)
-    attachment.end.has_vault = False  # this one cannot wait for a last step
+    attachment.training_end.has_vault = False  # this one cannot wait for a last step
     return attachment
 
 
@@ -114,7 +114,7 @@ def train(kind, habit, settle):
     optimizer = torch.optim.AdamW(model.parameters(), fused=True)
     data = torch.randn(16, WIDTH).cuda()
     side, prefetched = torch.cuda.Stream(), torch.zeros(4, device="cuda")
-    history = [torch.zeros(1024, device="cuda") for _ in range(2 * BUNDLED_FROM)]
+    history = [torch.zeros(1024, device="cuda") for _ in range(2 * MIN_BUNDLE_TENSORS)]
     figures = {}
     torch.cuda.reset_peak_memory_stats()
     for step in range(1, STEPS + 1):

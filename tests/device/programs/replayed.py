@@ -11,9 +11,9 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from lmres.adapters.capture.arriving import LateDigest
+from lmres.adapters.capture.async_reads import AsyncDigest
 from lmres.adapters.replay import kernels
-from lmres.adapters.replay.player import Player
+from lmres.adapters.replay.player import Replayer
 
 
 class Rank:
@@ -25,14 +25,16 @@ class Rank:
         self.model = nn.Sequential(*layers, part()).cuda()
         self.data = torch.ones(shape, device="cuda")
         self.said, self.covered, self.step = [], [], 0
-        self.player = Player(1, tell=lambda **said: self.said.append(said), covered=lambda *c: self.covered.append(c))
+        self.player = Replayer(
+            1, on_result=lambda **said: self.said.append(said), on_coverage=lambda *c: self.covered.append(c)
+        )
 
     def train(self, steps=10, *, replays=True, waits=True):
         for _ in range(steps):
             self.step += 1
-            self.player.end_looking()
+            self.player.stop_recording_inputs()
             if replays and self.player.is_due(self.step):
-                self.player.at_boundary(self.step, [self.model], ((self.data,), {}))
+                self.player.on_step_boundary(self.step, [self.model], ((self.data,), {}))
             self.model(self.data).sum().backward()
             self.model.zero_grad()
             if waits:
@@ -90,8 +92,8 @@ def equal_ranks_agree_and_a_wrong_bit_shows():
 def every_element_counts_in_a_digest():
     for dtype, size in ((torch.bfloat16, 23), (torch.float32, 1), (torch.int64, 9), (torch.bool, 5)):
         tensors = [torch.zeros(size, dtype=dtype), *torch.eye(size).to(dtype)]
-        assert len({str(LateDigest([each.cuda(), None])) for each in tensors}) == size + 1
-    assert str(LateDigest([torch.zeros(0, device="cuda"), torch.ones((), device="cuda")]))
+        assert len({str(AsyncDigest([each.cuda(), None])) for each in tensors}) == size + 1
+    assert str(AsyncDigest([torch.zeros(0, device="cuda"), torch.ones((), device="cuda")]))
 
 
 def the_host_never_waits():
@@ -127,7 +129,7 @@ def the_peak_stays():
 
 def a_part_that_needs_a_whole_batch_waits_for_memory():
     rank = Rank(lambda: nn.BatchNorm1d(16))
-    with mock.patch.object(kernels.Room, "on", return_value=4096):
+    with mock.patch.object(kernels.MemoryHeadroom, "available_bytes", return_value=4096):
         rank.train()
     assert any("single sample" in reason for _, _, reason in rank.covered), rank.covered
     assert rank.train().of_part(), rank.covered
@@ -207,7 +209,7 @@ def the_backward_of_fused_attention_does_not_run():
 
     library.impl("_scaled_dot_product_flash_attention_for_cpu_backward", backward, "CPU")
     assert not torch.equal(gradient(), gradient())
-    with kernels.only_comparable():
+    with kernels.require_comparable_kernels():
         assert torch.equal(gradient(), gradient())
 
 
@@ -220,7 +222,7 @@ def other_threads_do_not_notice():
 
     shown = []
     warnings.showwarning = lambda message, *_: shown.append(str(message))
-    with kernels.only_comparable():
+    with kernels.require_comparable_kernels():
         thread = threading.Thread(target=prepare_batch)
         thread.start()
         thread.join(60)

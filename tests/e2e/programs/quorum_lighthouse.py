@@ -23,7 +23,7 @@ from lmres.quorum.checkpointing import HTTPTransport, PGTransport
 
 out, slot = Path(sys.argv[1]), sys.argv[2]
 timeout = timedelta(seconds=float(os.environ["TIMEOUT_S"]))
-epoch.NEWCOMER_S = timeout.total_seconds()
+epoch.UNREACHABLE_TIMEOUT_S = timeout.total_seconds()
 faulthandler.register(signal.SIGUSR1)
 logging.basicConfig(format="%(asctime)s %(process)d %(message)s", level=os.environ.get("LOG_LEVEL", "INFO"))
 weights = torch.zeros(int(os.environ.get("WEIGHTS", "16")))

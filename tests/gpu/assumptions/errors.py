@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import torch
 
-from lmres.adapters.capture.pins import Pins
+from lmres.adapters.capture.pinning import MemoryPinner
 from tests.gpu.assumptions.streams import register, shared_buffer
 
 
@@ -13,7 +13,7 @@ def failed_registration_is_recoverable() -> None:
     values = torch.ones(4, device="cuda")
     buffer = shared_buffer()
     assert register(buffer) == 0, "shared memory cannot be registered"
-    is_registered = Pins(values.device)._register_piece(buffer.data_ptr(), buffer.nbytes)
+    is_registered = MemoryPinner(values.device)._register_chunk(buffer.data_ptr(), buffer.nbytes)
     assert not is_registered, "the same memory was registered twice"
     assert values.sum().item() == 4
 

@@ -4,7 +4,7 @@ import mmap
 
 import torch
 
-from lmres.adapters.capture.pins import PORTABLE
+from lmres.adapters.capture.pinning import CUDA_HOST_REGISTER_PORTABLE
 from lmres.adapters.capture.transfer import copy_all
 
 LONG_KERNEL_CYCLES = 6_000_000_000
@@ -45,7 +45,7 @@ def shared_buffer() -> torch.Tensor:
 
 def register(buffer: torch.Tensor) -> int:
     """Pin the buffer, and return CUDA's error code."""
-    return int(torch.cuda.cudart().cudaHostRegister(buffer.data_ptr(), buffer.nbytes, PORTABLE))
+    return int(torch.cuda.cudart().cudaHostRegister(buffer.data_ptr(), buffer.nbytes, CUDA_HOST_REGISTER_PORTABLE))
 
 
 def _check_copy(target: torch.Tensor) -> None:

@@ -2,7 +2,7 @@
 silent and has no slot, or has had long enough."""
 
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.planner.resume import REPORT_MS
+from lmres.rendezvous.protocol.planner.resume import INVENTORY_TIMEOUT_MS
 from lmres.rendezvous.protocol.records import Evidence, Gone, Member
 from tests.sim.oracle import Invariant, Write
 
@@ -34,7 +34,7 @@ class AllHaveReported(Invariant):
                 continue
             silent = previous is not None and member.node_id in read.silent - busy
             waited_ms = self.world.now_ms - max(since_ms, self._joined_ms.get(member.incarnation, 0))
-            if not silent and waited_ms < REPORT_MS * 0.93:
+            if not silent and waited_ms < INVENTORY_TIMEOUT_MS * 0.93:
                 self.fail(f"{plan.plan_id} was made {waited_ms} ms after trouble, without word from {member.node_id}")
             if f"{member.node_id}" not in plan.reason:
                 self.fail(f"{plan.plan_id} does not say that it was made without a report from {member.node_id}")

@@ -1,7 +1,7 @@
 """Nobody acts on a plan that is not committed: workers start only in the slot that a committed, formed plan names for
 this very incarnation, and are stopped for a plan only if it is committed. An agent never goes back."""
 
-from lmres.rendezvous.protocol.rounds import Outcome
+from lmres.rendezvous.protocol.control_cycle import CycleOutcome
 from tests.sim.oracle import Invariant, Oracle
 from tests.sim.process import Process
 
@@ -24,6 +24,6 @@ class CommittedFirst(Invariant):
             self.fail(f"{process.name} goes back from generation {self._last[process.name]} to {generation}")
         self._last[process.name] = generation
 
-    def stops(self, process: Process, outcome: Outcome) -> None:
+    def stops(self, process: Process, outcome: CycleOutcome) -> None:
         if outcome.plan is not None and all(outcome.plan.plan_id != p.plan_id for p in self.oracle.plans.values()):
             self.fail(f"{process.name} stops its workers for {outcome.plan.plan_id}, which is not committed")

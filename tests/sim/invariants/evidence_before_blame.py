@@ -2,7 +2,7 @@
 than an exit that may be a consequence, blame waits until all other active nodes have been heard from."""
 
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.records import Evidence, Hold
+from lmres.rendezvous.protocol.records import Evidence, NodeOverride
 from tests.sim.invariants.truth import given_back, one_of_two, seen_at_fault
 from tests.sim.oracle import Invariant
 
@@ -21,7 +21,7 @@ class EvidenceBeforeBlame(Invariant):
         read = self.oracle.read(plan)
         named |= {n.node_id for n in previous.active if n.incarnation in read.unfit}
         unclear = one_of_two(read.evidence)
-        drained = {h.node_id for h in self.oracle.of_kind(Hold) if h.kind == "drain"}
+        drained = {h.node_id for h in self.oracle.of_kind(NodeOverride) if h.kind == "drain"}
         stay = {n.incarnation for n in plan.active}
         for old in previous.active:
             gone = old.incarnation in stay | read.vacated | read.leaving

@@ -2,14 +2,18 @@
 
 from lmres.errors import ExitCode
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.planner.fallback import MISMATCH, REFUSED, RESUME_ERROR
+from lmres.rendezvous.protocol.planner.fallback import RESHARD_REFUSED, RESUME_ERROR, STATE_MISMATCH
 from tests.sim.oracle import Invariant
 
 
 class FailedResumeEndsNothing(Invariant):
     def planned(self, plan: Plan, previous: Plan | None) -> None:
         exception = plan.cause.exception if plan.cause is not None else None
-        if previous is None or exception is None or exception.type_name not in (RESUME_ERROR, MISMATCH, REFUSED):
+        if (
+            previous is None
+            or exception is None
+            or exception.type_name not in (RESUME_ERROR, STATE_MISMATCH, RESHARD_REFUSED)
+        ):
             return
         is_refused = plan.exit_code == ExitCode.BAD_CONFIGURATION and self.oracle.is_new_job()
         is_last = previous.fallback.direct or exception.type_name != RESUME_ERROR
@@ -17,6 +21,6 @@ class FailedResumeEndsNothing(Invariant):
             self.fail(f"{plan.plan_id} ends the run, because its resume has failed")
         if plan.charged:
             self.fail(f"{plan.plan_id} charges {plan.charged} for a resume that has failed")
-        is_hopeless = previous.fallback.direct or exception.type_name == MISMATCH
+        is_hopeless = previous.fallback.direct or exception.type_name == STATE_MISMATCH
         if plan.action != "stop" and plan.recovery_step and is_hopeless:
             self.fail(f"{plan.plan_id} resumes again")

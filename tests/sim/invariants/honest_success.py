@@ -1,9 +1,9 @@
 """Success is reported only when the workers of all slots of one generation have ended well; and the end of a run is
 one: there is never both a success and a stop."""
 
+from lmres.rendezvous.protocol.control_cycle import AgentExit
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.records import Done, Finished
-from lmres.rendezvous.protocol.rounds import End
 from tests.sim.oracle import Invariant, Write
 from tests.sim.process import Process
 
@@ -32,7 +32,7 @@ class HonestSuccess(Invariant):
         if self.oracle.of_kind(Finished):
             self.fail(f"{plan.plan_id} was committed after the end of the run")
 
-    def ends(self, process: Process, end: End) -> None:
+    def ends(self, process: Process, end: AgentExit) -> None:
         if end.exit_code != 0:
             return
         if not any(f.outcome == "succeeded" for f in self.oracle.finished):

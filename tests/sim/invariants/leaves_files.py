@@ -6,11 +6,11 @@ last one. What the agents say at the end is true."""
 
 import re
 
-from lmres.gemini.protocol.inventory import Key
-from lmres.rendezvous.protocol.pausing import PAUSE_MS
+from lmres.gemini.protocol.inventory import SnapshotKey
+from lmres.rendezvous.protocol.control_cycle import AgentExit
+from lmres.rendezvous.protocol.pausing import MIN_PAUSE_TIMEOUT_MS
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.records import StopRequest
-from lmres.rendezvous.protocol.rounds import End
 from tests.sim.invariants import truth
 from tests.sim.oracle import Invariant
 from tests.sim.process import Process
@@ -23,9 +23,9 @@ WANTING = ("no standby is there", "no standby came within")
 class LeavesFiles(Invariant):
     def __init__(self, oracle) -> None:  # type: ignore[no-untyped-def]
         super().__init__(oracle)
-        self._replaced: set[Key] = set()
+        self._replaced: set[SnapshotKey] = set()
 
-    def removes(self, key: Key, origin: int) -> None:
+    def removes(self, key: SnapshotKey, origin: int) -> None:
         """The next job may have replaced the files before an agent that was stopped says its last words."""
         if origin > key.origin and len(self.world.states.files[key]) == self.world.states.sizes[key.origin]:
             self._replaced.add(key)
@@ -36,7 +36,7 @@ class LeavesFiles(Invariant):
             return
         if told:
             self._check_told(plan, previous)
-        states, key = self.world.states, Key(plan.recovery_step, plan.recovery_origin)
+        states, key = self.world.states, SnapshotKey(plan.recovery_step, plan.recovery_origin)
         if states.checkpointing.directory is None:
             if plan.writers:
                 self.fail(f"{plan.plan_id} wants files, and there is no directory")
@@ -67,21 +67,21 @@ class LeavesFiles(Invariant):
     def _could_stand(self, plan: Plan, previous: Plan) -> bool:
         read, group = self.oracle.read(plan), (self.oracle.run_number, previous.generation)
         asked_ms = self.world.pauses.asked_ms.get(group)
-        late = asked_ms is None or self.world.now_ms - asked_ms >= PAUSE_MS * 0.93
+        late = asked_ms is None or self.world.now_ms - asked_ms >= MIN_PAUSE_TIMEOUT_MS * 0.93
         failed = any(e.reaction == "recover" for e in read.evidence) or self.world.states.lost_at_ms
         lives = all(self.oracle.is_live(n.node_id, n.incarnation) for n in previous.active)
         trains = read.formed and read.step > previous.recovery_step  # as far as the writer of the plan knew
         return trains and lives and not (late or failed or any(p.problem for p in read.paused.values()))
 
-    def ends(self, process: Process, end: End) -> None:
+    def ends(self, process: Process, end: AgentExit) -> None:
         """Nobody goes before the files are there, but for want of time or of a writer."""
         plan = process.agent.view.newest_plan()
         if plan is None or not plan.writers or not end.run_over or "is over already" in end.reason:
             return  # an agent that came after the end has nothing to wait for
-        key = Key(plan.recovery_step, plan.recovery_origin)
+        key = SnapshotKey(plan.recovery_step, plan.recovery_origin)
         ranks = self.world.states.files.get(key, set())
         whole = len(ranks) == self.world.states.sizes[key.origin] or key in self._replaced
-        late = process.notice is not None and process.notice.is_over(process.clock_ms)
+        late = process.notice is not None and process.notice.is_expired(process.clock_ms)
 
         if "had not finished writing" in end.reason:
             is_member = process.agent.cache.registered  # else it can not wait for the others

@@ -2,8 +2,8 @@
 at one step whose state is saved, and resumes there: no completed step is lost. Unless the time for that is over, or it
 is said that somebody can not stand still; or that state was lost or corrupted since. A rehearsal has no such excuse."""
 
-from lmres.gemini.protocol.inventory import Key
-from lmres.rendezvous.protocol.pausing import PAUSE_MS
+from lmres.gemini.protocol.inventory import SnapshotKey
+from lmres.rendezvous.protocol.pausing import MIN_PAUSE_TIMEOUT_MS
 from lmres.rendezvous.protocol.plan import Plan
 from tests.sim.invariants import truth
 from tests.sim.oracle import Invariant
@@ -23,13 +23,13 @@ class NoStepLost(Invariant):
         if forced or not read.formed or any(p.problem for p in read.paused.values()):
             return
         asked_ms = self.world.pauses.asked_ms.get(group, self.world.now_ms)
-        if self.world.now_ms - asked_ms >= PAUSE_MS * 0.93:
+        if self.world.now_ms - asked_ms >= MIN_PAUSE_TIMEOUT_MS * 0.93:
             return
         step = self.world.program.step
         standing = [w for _, w in self.world.program.group(group) if w.state == "running" and w.stood != step]
         if standing or not self.world.program.has_trained(group):
             self.fail(f"{plan.plan_id} is made while workers of {[w.slot for w in standing]} do not stand at {step}")
-        key = Key(step, previous.origin)
+        key = SnapshotKey(step, previous.origin)
         vaults = truth.vaults_of(self.world, read.told)
         spoilt = key in states.corrupted or states.lost_at_ms or self.world.findings.is_distrusted(key)
         if plan.recovery_step != step and not spoilt and states.is_whole(key, plan, vaults):

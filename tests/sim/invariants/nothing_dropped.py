@@ -2,9 +2,9 @@
 workers have refused to reshard it. Then the newest state is set aside, and the plan says so. No plan begins below it
 either because a live node has not reported."""
 
-from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.inventory import SnapshotKey
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.planner.fallback import MISMATCH
+from lmres.rendezvous.protocol.planner.fallback import STATE_MISMATCH
 from tests.sim.invariants import truth
 from tests.sim.oracle import Invariant
 
@@ -22,11 +22,11 @@ class NothingDropped(Invariant):
                 self.fail(f"{plan.plan_id} restores nothing without a report from {unheard}, but {hidden} is there")
         elif previous is None or not (_is_refused(plan, previous) or _is_exhausted(plan, previous)):
             self.fail(f"{plan.plan_id} restores nothing, but {newest} is there")
-        elif "set aside" not in plan.reason or age(Key(*plan.set_aside or (0, 0))) < age(newest):
+        elif "set aside" not in plan.reason or age(SnapshotKey(*plan.set_aside or (0, 0))) < age(newest):
             self.fail(f"{plan.plan_id} gives up {newest}, and sets aside {plan.set_aside}")
 
 
-def newest_state(judge: Invariant, plan: Plan, previous: Plan | None, nodes: tuple[str, ...]) -> Key | None:
+def newest_state(judge: Invariant, plan: Plan, previous: Plan | None, nodes: tuple[str, ...]) -> SnapshotKey | None:
     """The newest state that the group before this plan could have restored from these nodes."""
     states, findings, vaults = judge.world.states, judge.world.findings, truth.vaults_of(judge.world, nodes)
     keys = states.keys(vaults) - judge.oracle.read(plan).banned if vaults else set()
@@ -44,4 +44,8 @@ def _is_refused(plan: Plan, previous: Plan) -> bool:
 def _is_exhausted(plan: Plan, previous: Plan) -> bool:
     exception = plan.cause.exception if plan.cause is not None else None
     follows_restores = plan.streak.is_late and plan.streak.after_restore and plan.streak.count > 1
-    return previous.fallback.direct or follows_restores or (exception is not None and exception.type_name == MISMATCH)
+    return (
+        previous.fallback.direct
+        or follows_restores
+        or (exception is not None and exception.type_name == STATE_MISMATCH)
+    )

@@ -9,7 +9,7 @@ class OnePlan(Invariant):
         plan = write.record
         if not isinstance(plan, Plan) or write.by is None:
             return
-        if write.key != self.world.keys.of(Plan, plan.generation):
+        if write.key != self.world.keys.key(Plan, plan.generation):
             self.fail(f"plan {plan.plan_id} stands under {write.key}")
         known = self.oracle.plan(plan.generation)
         if known is not None and known != plan:

@@ -2,14 +2,14 @@
 that plan or by a later one, unless no other state is left and the plan says that it is unverified. So each plan
 hands the doubts on to the next."""
 
-from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.inventory import SnapshotKey
 from lmres.rendezvous.protocol.plan import Plan
 from tests.sim.oracle import Invariant
 
 
 class OnlyTrustedStates(Invariant):
     def planned(self, plan: Plan, previous: Plan | None) -> None:
-        key = Key(plan.recovery_step, plan.recovery_origin)
+        key = SnapshotKey(plan.recovery_step, plan.recovery_origin)
         if plan.action != "stop" and self.world.findings.is_distrusted(key):
             self.fail(f"{plan.plan_id} resumes at {key}, which is not to be trusted")
         states = self.world.states

@@ -1,11 +1,11 @@
 """No complete step in files is removed by another history than its own, and none that is set aside."""
 
-from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.inventory import SnapshotKey
 from tests.sim.oracle import Invariant
 
 
 class OtherHistoriesStay(Invariant):
-    def removes(self, key: Key, origin: int) -> None:
+    def removes(self, key: SnapshotKey, origin: int) -> None:
         states = self.world.states
         if len(states.files[key]) < states.sizes[key.origin]:
             return

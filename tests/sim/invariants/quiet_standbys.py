@@ -4,10 +4,10 @@ about nobody that does not ask for recovery. Only a group that has shrunk may re
 
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.records import (
-    Declined,
     Evidence,
-    Hold,
+    NodeOverride,
     Rehearsal,
+    RehearsalDeclined,
     Rollback,
     RollbackDeclined,
     StopRequest,
@@ -25,7 +25,7 @@ class QuietStandbys(Invariant):
         if plan.newcomers:
             return  # judged by ``grows_without_loss``
         if plan.rehearsal:
-            declined = {d.number for d in oracle.of_kind(Declined)}
+            declined = {d.number for d in oracle.of_kind(RehearsalDeclined)}
             if not any(
                 r.generation == previous.generation and r.number not in declined for r in oracle.of_kind(Rehearsal)
             ):
@@ -45,7 +45,7 @@ class QuietStandbys(Invariant):
         if read.alarms or any(n.incarnation in read.unfit | read.leaving | read.vacated for n in previous.active):
             return
         active = {n.node_id for n in previous.active}
-        if any(h.kind == "drain" and h.node_id in active for h in oracle.of_kind(Hold)):
+        if any(h.kind == "drain" and h.node_id in active for h in oracle.of_kind(NodeOverride)):
             return
         if oracle.of_kind(StopRequest) or self._late(previous):
             return

@@ -2,7 +2,7 @@
 
 A vault that has died since it told what it holds is no fault of the plan's. Nor is a state named that is banned."""
 
-from lmres.gemini.protocol.inventory import Holdings, Key
+from lmres.gemini.protocol.inventory import SnapshotInventory, SnapshotKey
 from lmres.rendezvous.protocol.plan import Plan
 from tests.sim.invariants import truth
 from tests.sim.oracle import Invariant, Write
@@ -14,7 +14,7 @@ class StateInReach(Invariant):
         self._told_ms: dict[str, int] = {}
 
     def wrote(self, write: Write) -> None:
-        if isinstance(write.record, Holdings) and write.by is not None:
+        if isinstance(write.record, SnapshotInventory) and write.by is not None:
             # As early as it may have been sent.
             self._told_ms[write.record.node_id] = self.world.now_ms - 5 * self.world.scenario.client_timeout_ms
 
@@ -26,7 +26,7 @@ class StateInReach(Invariant):
             self.fail(f"{plan.plan_id} names sources for slots {sorted(plan.recovery_source)}")
         if not plan.recovery_step:
             return
-        key = Key(plan.recovery_step, plan.recovery_origin)
+        key = SnapshotKey(plan.recovery_step, plan.recovery_origin)
         read = self.oracle.read(plan)
         told = read.told
         died = [n for n in told if states.lost_at_ms.get(n, -1) >= self._told_ms.get(n, 0)]

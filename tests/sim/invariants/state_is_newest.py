@@ -4,7 +4,7 @@ that were heard, and never older than the newest safe one while each rank's snap
 The program starts by itself for want of a state only if there is none. States that are not to be trusted count for
 nothing."""
 
-from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.inventory import SnapshotKey
 from lmres.rendezvous.protocol.plan import Plan
 from tests.sim.invariants import truth
 from tests.sim.oracle import Invariant
@@ -18,7 +18,7 @@ class StateIsNewest(Invariant):
         lost = any(words in plan.fallback.reason for words in ("no state is left", "no node has a copy"))
         if plan.action == "stop" or (plan.fallback.reason and not lost):
             return
-        chosen = Key(plan.recovery_step, plan.recovery_origin)
+        chosen = SnapshotKey(plan.recovery_step, plan.recovery_origin)
         read = self.oracle.read(plan)
         banned, vaults = set(read.banned), truth.vaults_of(self.world, read.told)
         banned |= {k for k in states.keys(vaults) if self.world.findings.is_distrusted(k)}
@@ -27,7 +27,7 @@ class StateIsNewest(Invariant):
                 self.fail(f"{plan.plan_id} {'gives up' if lost else f'resumes at {chosen}'}, but {key} is there")
         self._check_safe(plan, chosen, banned, lost)
 
-    def _check_safe(self, plan: Plan, chosen: Key, banned: set[Key], lost: bool) -> None:
+    def _check_safe(self, plan: Plan, chosen: SnapshotKey, banned: set[SnapshotKey], lost: bool) -> None:
         states = self.world.states
         safe, states.newest_safe = states.newest_safe, None
         if safe is None:

@@ -106,7 +106,7 @@ class WitnessesAndLease(Invariant):
 
     def _notes(self, node_id: str, incarnation: str) -> dict[str, int]:
         """When each live witness's standing note was written."""
-        prefix = self.world.keys.of(PeerLoss, node_id)
+        prefix = self.world.keys.key(PeerLoss, node_id)
         return {
             r.by: self.oracle.noted_ms[key]
             for key, r in sorted(self.oracle.records.items())

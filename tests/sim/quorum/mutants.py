@@ -7,18 +7,18 @@ from unittest import mock
 
 from lmres.quorum import epoch
 from lmres.rendezvous.protocol.agent import Agent
+from lmres.rendezvous.protocol.control_cycle import CycleInputs, StopWorkers
 from lmres.rendezvous.protocol.leases import LeaseTable
 from lmres.rendezvous.protocol.planner import replicas
 from lmres.rendezvous.protocol.records import Epoch
-from lmres.rendezvous.protocol.rounds import Inputs, StopWorkers
-from lmres.system.silence import Silence
+from lmres.system.silence import SilenceTimer
 from tests.sim.mutants import Patch
 
-_orders_for_workers, _let_leave = Agent._orders_for_workers, replicas._GroupRules._let_leave
+_orders_for_workers, _let_leave = Agent._worker_commands, replicas._GroupRules._request_leave
 
 
-def _stop_for_any_plan(self: Agent, inputs: Inputs) -> Any:
-    if self.end is None and inputs.workers_generation < self.view.generation:
+def _stop_for_any_plan(self: Agent, inputs: CycleInputs) -> Any:
+    if self.pending_exit is None and inputs.workers_generation < self.view.generation:
         return (StopWorkers(generation=inputs.workers_generation),)
     return _orders_for_workers(self, inputs)
 
@@ -27,8 +27,8 @@ def _drain_at_once(self: Any, head: Any, slots: Any, going: Any) -> Any:
     return None if going or slots.filled else _let_leave(self, head, slots, going)
 
 
-def _on_plain_clock(self: Silence, now_ms: int) -> bool:
-    return now_ms - self.looked_ms >= self.limit_ms
+def _on_plain_clock(self: SilenceTimer, now_ms: int) -> bool:
+    return now_ms - self.last_check_ms >= self.limit_ms
 
 
 def _patch(owner: object, name: str, new: object) -> Patch:
@@ -44,10 +44,10 @@ PLANTED: dict[str, tuple[Patch, str, int]] = {
         "last_state_stays",
         43,
     ),
-    "replicas_count_their_stop": (_patch(Silence, "is_over", _on_plain_clock), "stops_are_no_silence", 29),
+    "replicas_count_their_stop": (_patch(SilenceTimer, "is_over", _on_plain_clock), "stops_are_no_silence", 29),
     "agents_count_their_stop": (_patch(LeaseTable, "_forgive_gap", lambda *_, **__: None), "stops_are_no_silence", 99),
     "latecomer_trains_alone": (_patch(Epoch, "is_last", False), "one_result", 261),
-    "newcomer_removes_the_last": (_patch(epoch, "STOPPED_S", epoch.NEWCOMER_S), "newest_state_wins", 60),
+    "newcomer_removes_the_last": (_patch(epoch, "STOPPED_S", epoch.UNREACHABLE_TIMEOUT_S), "newest_state_wins", 60),
     "the_last_sender_gives_up": (_patch(epoch, "is_replaceable", lambda *_: True), "newest_state_wins", 32),
     "sender_has_no_limit": (_patch(epoch, "sender_patience_s", lambda *_: 1e9), "hand_overs_end", 12),
     "newcomer_spares_any_sender": (_patch(epoch, "newcomer_patience_s", lambda **_: 45.0), "hand_overs_end", 16),

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from lmres.rendezvous.protocol.control_cycle import CycleOutcome
 from lmres.rendezvous.protocol.groups import group_view
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.records import Epoch, GroupFormed, Stepped
-from lmres.rendezvous.protocol.rounds import Outcome
 from tests.sim.oracle import Invariant, Oracle, Read, Write
 
 if TYPE_CHECKING:
@@ -124,7 +124,7 @@ class RunOracle(Oracle):
         assert process.outcome is not None
         self.of(process.outcome.group).starts(process, generation, slot)
 
-    def stops(self, process: Process, outcome: Outcome) -> None:
+    def stops(self, process: Process, outcome: CycleOutcome) -> None:
         super().stops(process, outcome)
         for invariant in self.of(outcome.group).invariants if outcome.group is not None else ():
             invariant.stops(process, outcome)

@@ -15,13 +15,13 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal
 
-from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.inventory import SnapshotKey
 from lmres.quorum import epoch as rules
 from lmres.quorum.epoch import HeldState, MemberProgress, StateLost
 from lmres.rendezvous.protocol.codec import encode
-from lmres.rendezvous.protocol.records import Begun, Epoch, EpochMember, Stepped
+from lmres.rendezvous.protocol.records import Epoch, EpochMember, Stepped, TrainingStarted
 from lmres.store.api import Put, Txn
-from lmres.system.silence import Silence
+from lmres.system.silence import SilenceTimer
 from tests.sim.program import STEP_MS, Group
 
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ class Replica:
     is_blocked: bool = False
     awaited_ms: int = 0
     watched: EpochMember | None = None
-    silence: Silence | None = None
+    silence: SilenceTimer | None = None
     unheard_ms: int = 0
     result: str | None = None
 
@@ -98,7 +98,7 @@ class Replicas:
         """The last epoch, the sender, the other replicas with the state, and the limit in seconds."""
         self._by_workers: dict[Workers, Replica] = {}
         self._running: list[Replica] = []
-        self._captured: dict[tuple[int, Key], str] = {}
+        self._captured: dict[tuple[int, SnapshotKey], str] = {}
         self._trained: set[Group] = set()
         self._epoch: Epoch | None = None
         self._met: Epoch | None = None
@@ -146,15 +146,15 @@ class Replicas:
         return self.world.now_ms >= self.world.frozen_until_ms
 
     def _get(self, kind: type) -> object:
-        return self.world.oracle.records.get(self.world.keys.of(kind))
+        return self.world.oracle.records.get(self.world.keys.key(kind))
 
-    def _put(self, record: Epoch | Begun | None) -> None:
+    def _put(self, record: Epoch | TrainingStarted | None) -> None:
         if record is not None and record != self._get(type(record)):
-            self.world.apply(Txn(success=(Put(key=self.world.keys.of_record(record), value=encode(record)),)), None)
+            self.world.apply(Txn(success=(Put(key=self.world.keys.record_key(record), value=encode(record)),)), None)
         self._epoch = self._get(Epoch)  # type: ignore[assignment]
 
     def _without(self, replica: Replica, *, has_finished: bool = False) -> None:
-        self._put(self._epoch and rules.without(self._epoch, replica.life, has_finished=has_finished))
+        self._put(self._epoch and rules.remove_member(self._epoch, replica.life, has_finished=has_finished))
 
     # -- one replica --------------------------------------------------------------------------------------------------
 
@@ -218,13 +218,17 @@ class Replicas:
         return True
 
     def _go_on(self, replica: Replica) -> None:
-        epoch, quorum, has_begun = self._epoch, self.world.quorum, self._get(Begun) == Begun(has_begun=True)
+        epoch, quorum, has_begun = (
+            self._epoch,
+            self.world.quorum,
+            self._get(TrainingStarted) == TrainingStarted(has_begun=True),
+        )
         is_member = epoch is not None and epoch.index(replica.life) is not None
         match replica.phase:
             case "set-up" if quorum.world == "dynamic":
                 self._join(replica, HeldState.INITIAL, quorum.min_replicas)
             case "set-up" if not has_begun:
-                self._join(replica, HeldState.ALIKE, len(self.world.groups))
+                self._join(replica, HeldState.IDENTICAL, len(self.world.groups))
             case "set-up":
                 replica.phase = "to the loop"
             case "to the loop" if self._is_due(replica, 0, 500, 500, 3_000):
@@ -236,7 +240,7 @@ class Replicas:
             case "member" | "finishing" if not is_member:
                 self._end(replica, NOT_FIT)
             case "member" if epoch is not None and replica.holds < HeldState.TRAINED:
-                if not epoch.is_last:
+                if not epoch.is_training_finished:
                     replica.due_ms = None
                 elif self._is_due(replica, LAST_MS):  # it came too late
                     self._without(replica)
@@ -252,33 +256,37 @@ class Replicas:
         if stored is not None and stored.step:
             replica.holds, replica.step = HeldState.STORED, stored.step
             replica.state = self._captured[replica.group, stored]
-        self._put(rules.joined(self._epoch, EpochMember(slot=replica.group, life=replica.life, pulses=("",))))
+        self._put(rules.add_member(self._epoch, EpochMember(slot=replica.group, life=replica.life, pulses=("",))))
 
     def _watch(self, replica: Replica) -> None:
         """Remove the next member in the ring if its connections close, or if it is silent."""
         epoch, now_ms = self._epoch, replica.nodes[0][0].clock_ms
-        watched = rules.watched_by(epoch, replica.life) if epoch and replica.phase in ("member", "finishing") else None
+        watched = (
+            rules.ring_successor(epoch, replica.life) if epoch and replica.phase in ("member", "finishing") else None
+        )
         if watched is None:
             return
         if watched != replica.watched or replica.silence is None:
             replica.watched, replica.unheard_ms = watched, 0
-            replica.silence = Silence(limit_ms=self.world.scenario.timeout_ms, turn_ms=STEP_MS, looked_ms=now_ms)
+            replica.silence = SilenceTimer(
+                limit_ms=self.world.scenario.timeout_ms, tick_ms=STEP_MS, last_check_ms=now_ms
+            )
         other = self.all[watched.life]
         if not other.is_whole or other.phase == "ended":
             if self._has_store:
                 self._without(other)
         elif not other.is_stopped:
-            replica.silence.heard(now_ms)
+            replica.silence.reset(now_ms)
             replica.unheard_ms = 0
         else:
             replica.unheard_ms += STEP_MS
-            if replica.silence.is_over(now_ms) and self._has_store and not self._spares(replica, other):
+            if replica.silence.is_expired(now_ms) and self._has_store and not self._spares(replica, other):
                 self.world.oracle.tell("found_silent", replica, other)
                 self._without(other)
 
     def _spares(self, watcher: Replica, silent: Replica) -> bool:
         has_equal = any(r.runs and self._epoch.index(r.life) is not None for r in self.with_state())  # type: ignore[union-attr]
-        patience_s = rules.newcomer_patience_s(has_state=silent.has_state, is_reached=True, has_equal=has_equal)
+        patience_s = rules.eviction_timeout_s(has_state=silent.has_state, is_reachable=True, has_other_donor=has_equal)
         return watcher.holds is not HeldState.TRAINED and watcher.unheard_ms < patience_s * 1000
 
     def _await_sender(self, last: Epoch, sender: Replica, holders: set[str], limit_s: float) -> None:
@@ -292,7 +300,7 @@ class Replicas:
             return
         sender.awaited_ms = sender.awaited_ms + STEP_MS if epoch == last else 0
         self._stalled = epoch, sender, holders, limit_s
-        if sender.runs and sender.awaited_ms >= limit_s * 1000 and rules.is_replaceable(holders, epoch):
+        if sender.runs and sender.awaited_ms >= limit_s * 1000 and rules.has_alternative_donor(holders, epoch):
             self.world.oracle.tell("gives_up", sender)
             self._without(sender)
         for replica in (r for r in others if r.life in holders):
@@ -306,33 +314,33 @@ class Replicas:
             return
         if any(r.is_blocked for r in members):
             return
-        if absent := [r for r in members if len(members) < r.least and not epoch.is_last]:
+        if absent := [r for r in members if len(members) < r.least and not epoch.is_training_finished]:
             self._miss(absent, members)
             return
         self._met, self._unconnected_ms = epoch, 0
         progress = [
-            MemberProgress(holds=r.holds, can_give=True, step=r.step, finished=(), is_in_loop=r.is_in_loop)
+            MemberProgress(held_state=r.holds, can_donate=True, step=r.step, finished_units=(), is_in_loop=r.is_in_loop)
             for r in members
         ]
-        if epoch.is_last and all(r.holds < HeldState.TRAINED for r in members):
+        if epoch.is_training_finished and all(r.holds < HeldState.TRAINED for r in members):
             return
         try:
-            agreed = None if rules.is_divided(progress) else rules.agree(progress)
+            agreed = None if rules.has_mixed_phases(progress) else rules.plan_reconciliation(progress)
         except StateLost:
             agreed = None
-            self._put(Begun(has_begun=False))
+            self._put(TrainingStarted(has_begun=False))
         if agreed is None:
             for replica in (r for r in members if r.is_in_loop):
                 self._lose_state(replica)
             return
-        first = members[agreed.sender if agreed.sender is not None else agreed.present[0]]
+        first = members[agreed.donor if agreed.donor is not None else agreed.participants[0]]
         is_start = first.holds < HeldState.TRAINED
         if agreed.receivers and not is_start and self.at_hand_over(first):
             holders = {r.life for r in members if r.has_state and r is not first}
-            self._stalled = epoch, first, holders, rules.sender_patience_s(progress, STATE_MS / 1000)
+            self._stalled = epoch, first, holders, rules.donor_timeout_s(progress, STATE_MS / 1000)
             self._met, self.present, first.awaited_ms = None, [], 0
             return
-        for replica in (members[i] for i in (*agreed.receivers, *agreed.far)):
+        for replica in (members[i] for i in (*agreed.receivers, *agreed.variable_receivers)):
             if not is_start and not replica.is_in_loop and self.world.quorum.world == "fixed":
                 self._end(replica, NOT_FIT)  # it has waited to begin together, but the others train already
             replica.step, replica.state = first.step, first.state
@@ -341,7 +349,7 @@ class Replicas:
             replica.holds, replica.is_in_loop, replica.least = HeldState.TRAINED, False, self.world.quorum.min_replicas
         self.world.log(f"epoch {epoch.number}: {[r.life for r in self.present]} go on from step {self.step}")
         if is_start and self.world.quorum.world == "fixed":
-            self._put(Begun(has_begun=True))
+            self._put(TrainingStarted(has_begun=True))
         self._let_leave(epoch, members)
 
     def _miss(self, absent: list[Replica], members: list[Replica]) -> None:
@@ -352,7 +360,7 @@ class Replicas:
             self._without(replica)
 
     def _let_leave(self, epoch: Epoch, members: list[Replica]) -> None:
-        for index in rules.leavers(epoch, [i for i, r in enumerate(members) if r in self.present]):
+        for index in rules.leaving_members(epoch, [i for i, r in enumerate(members) if r in self.present]):
             self.world.oracle.tell("leaves", members[index])
             members[index].phase = "left"
             self._without(members[index])
@@ -366,7 +374,7 @@ class Replicas:
             return
         if not all(r.runs and r.phase == "member" and epoch.index(r.life) is not None for r in present):
             return
-        if len(present) < world.quorum.min_replicas and not epoch.is_last:
+        if len(present) < world.quorum.min_replicas and not epoch.is_training_finished:
             return
         if self.step + 1 == world.scenario.poison_step:
             process, workers = present[0].nodes[0]
@@ -394,6 +402,6 @@ class Replicas:
                 process.stepped = Stepped(generation=workers.generation, node_id="", incarnation="", step=self.step)
                 process.wake(1)
             if workers.vault is not None:
-                self._captured[replica.group, Key(self.step, workers.vault.origin)] = replica.state
+                self._captured[replica.group, SnapshotKey(self.step, workers.vault.origin)] = replica.state
                 if is_captured:
                     workers.vault.capture(self.step)

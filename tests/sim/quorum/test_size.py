@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from lmres.policy.schema import Quorum, Recovery
-from lmres.rendezvous.protocol.records import FEW_AGENTS, Removed
+from lmres.rendezvous.protocol.records import MAX_SMALL_RUN_AGENTS, RemovedKeys
 from lmres.rendezvous.protocol.removal import KEPT_GENERATIONS
 from tests.sim import faults as known
 from tests.sim.quorum import faults
@@ -32,7 +32,7 @@ def world_of(seed: int, *, nodes: int, standbys: int, size: int, steps: int) -> 
 
 @pytest.mark.parametrize(("seed", "size"), [(0, 1), (1, 2)])
 def test_a_large_run_loses_all_deciders_and_drains_a_node(seed: int, size: int) -> None:
-    world = world_of(seed, nodes=FEW_AGENTS + 2, standbys=9, size=size, steps=100)
+    world = world_of(seed, nodes=MAX_SMALL_RUN_AGENTS + 2, standbys=9, size=size, steps=100)
     world.after(10_000, lambda: known.kill_observers(world))
     world.after(12_000, lambda: faults.drain_active(world))
     play(world)
@@ -44,11 +44,11 @@ def test_a_large_run_loses_all_deciders_and_drains_a_node(seed: int, size: int) 
 @pytest.mark.parametrize(("seed", "size"), [(0, 1), (1, 2)])
 def test_old_records_are_removed_while_a_group_runs_by_the_first_plan(seed: int, size: int) -> None:
     world, plans = world_of(seed, nodes=3 * size, standbys=0, size=size, steps=600), KEPT_GENERATIONS + 6
-    removed: list[Removed] = []
+    removed: list[RemovedKeys] = []
 
     def crash_the_first() -> None:
         """It must still recover, by the records of plan 1."""
-        removed.extend(world.oracle.of_kind(Removed))
+        removed.extend(world.oracle.of_kind(RemovedKeys))
         process, workers = world.program.all["0g1"].nodes[0]
         process.worker_failed(workers, exit_status=-9)
 

@@ -6,7 +6,7 @@ import random
 from dataclasses import replace
 from typing import Any
 
-from lmres.rendezvous.protocol.rounds import Freeze, Outcome
+from lmres.rendezvous.protocol.control_cycle import CycleOutcome, FreezeVault
 from tests import orders
 from tests.sim.findings import Findings
 from tests.sim.process import Process
@@ -50,12 +50,12 @@ class ReplicaProcess(Process):
         replica = self.world.program.of(self.workers)
         return replica.step if replica is not None else None
 
-    def _follow(self, outcome: Outcome) -> None:
+    def _follow(self, outcome: CycleOutcome) -> None:
         if outcome.group is not None and outcome.group != self.group and self.agent.cache.registered:
-            self._turn_to(outcome.group, outcome.order(Freeze))
+            self._turn_to(outcome.group, outcome.find_command(FreezeVault))
         super()._follow(outcome)
 
-    def _turn_to(self, group: int, freeze: Freeze | None) -> None:
+    def _turn_to(self, group: int, freeze: FreezeVault | None) -> None:
         """The vault that is on this host ends, unless it is of this group. The next one says where it listens."""
         self.group, self.holdings, self._freezing = group, None, None
         self.ever.clear()
@@ -68,13 +68,13 @@ class ReplicaProcess(Process):
             self.holdings = self.states.holdings(self, 0, "", lists_all=not self.agent.settings.config.is_large)
             self.holdings = replace(self.holdings, group=group)
 
-    def _end(self, outcome: Outcome) -> None:
+    def _end(self, outcome: CycleOutcome) -> None:
         """After a success torch waits for exit code 0 of its workers, unless the agent stops them."""
         has_failed = self.workers is not None and self.workers.state != "done" and not self.waiting
         if not has_failed or orders.stops(outcome):
             super()._end(outcome)
 
-    def _mind_the_vault(self, outcome: Outcome) -> None:
+    def _mind_the_vault(self, outcome: CycleOutcome) -> None:
         if self.group is not None and self.group == outcome.group:
             super()._mind_the_vault(outcome)
 

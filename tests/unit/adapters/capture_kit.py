@@ -251,7 +251,7 @@ def to_bytes(state: TrainingState, copier: Copier | None = None) -> tuple[bytes,
     own, shared = bytearray(layout.own_bytes), bytearray(layout.shared_bytes)
     pending = (copier or Copier()).start(snapshot, layout, shared=memoryview(shared), own=memoryview(own))
     copied = pending.finish()
-    assert not copied.torn
+    assert not copied.torn_reason
     return bytes(own), bytes(shared)
 
 

@@ -11,7 +11,7 @@ import torch
 
 import lmres
 from lmres.adapters.enabled import files
-from lmres.adapters.enabled.files import RUN
+from lmres.adapters.enabled.files import RUN_ID
 from lmres.adapters.session import Session
 from lmres.gemini.files.layout import scan
 
@@ -22,7 +22,7 @@ def fixture_new_process(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(Session, "enabled", None)
     monkeypatch.setattr(torch.amp.GradScaler, "step", torch.amp.GradScaler.step)
     monkeypatch.delenv("WORLD_SIZE", raising=False)
-    files.say.cache_clear()
+    files.log_once.cache_clear()
     yield
     if Session.enabled is not None:
         Session.enabled.detach()
@@ -67,4 +67,4 @@ def again(place: Path) -> Program:
 
 def saved(place: Path) -> list[int]:
     """Return the steps that are in files."""
-    return [copy.step for copy in scan(place, RUN).copies]
+    return [copy.step for copy in scan(place, RUN_ID).copies]

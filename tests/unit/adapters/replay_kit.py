@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from lmres.adapters.replay.player import Player
+from lmres.adapters.replay.player import Replayer
 
 TRACE: list[Any] = []
 
@@ -20,18 +20,18 @@ class Rank:
         self.batch = batch
         self.said: list[dict[str, Any]] = []
         self.covered: list[tuple[int, int, str]] = []
-        self.player = Player(
+        self.player = Replayer(
             every,
-            tell=lambda **fields: self.said.append(fields),
-            covered=lambda *told: self.covered.append(told),
+            on_result=lambda **fields: self.said.append(fields),
+            on_coverage=lambda *told: self.covered.append(told),
         )
         self.step = 0
 
     def train(self, steps: int) -> list[dict[str, Any]]:
         for _ in range(steps):
             words = torch.randint(11, (self.batch, 5))
-            self.player.end_looking()
-            self.player.at_boundary(self.step, [self.model], ((words,), {}))
+            self.player.stop_recording_inputs()
+            self.player.on_step_boundary(self.step, [self.model], ((words,), {}))
             self.model(words).sum().backward()
             self.step += 1
         return self.said

@@ -8,8 +8,8 @@ from pathlib import Path
 from types import FrameType, SimpleNamespace
 from typing import Any
 
-from lmres.adapters.program.route import Route, Site
-from lmres.adapters.program.source import function_of
+from lmres.adapters.program.call_path import CallPath, LoopSite
+from lmres.adapters.program.source import function_for_frame
 from lmres.adapters.resume.sandbox import Sandbox
 from lmres.adapters.resume.seeker import Seeker
 
@@ -18,11 +18,11 @@ class Way:
     """The route is the loops ``for epoch`` and ``for step`` of the caller. ``of_loop``: names of files."""
 
     def __init__(self, of_loop: Collection[str] = ()) -> None:
-        texts = [loop.statement.text for loop in function_of(sys._getframe(1)).loops]
-        route = Route([Site((), text) for text in texts if text.text.startswith(("for epoch", "for step"))], ())
+        texts = [loop.statement.id for loop in function_for_frame(sys._getframe(1)).loops]
+        route = CallPath([LoopSite((), text) for text in texts if text.text.startswith(("for epoch", "for step"))], ())
         self.engine: Any = SimpleNamespace(inside=0)
         self.sandbox = Sandbox(self.engine, lambda path: Path(path).name in of_loop)
-        self._seeker = Seeker(route, self, self.sandbox, is_loose=False)
+        self._seeker = Seeker(route, self, self.sandbox, match_any_caller=False)
         self._seeker.start()
 
     def at_first_loop(self, frame: FrameType) -> None:

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from lmres.adapters.proof.batch_sketch import make_sketch, sketches_match
+from lmres.adapters.verification.batch_sketch import make_sketch, sketches_match
 
 
 def sketch(batch, exact_hash=8):

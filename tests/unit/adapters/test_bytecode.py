@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from lmres.adapters.variables.bytecode import Flow, flow_of
+from lmres.adapters.variables.bytecode import ControlFlow, control_flow
 
 
 def at_mark(body: str, *, is_module: bool = False) -> tuple[frozenset[str], frozenset[str]]:
@@ -23,7 +23,7 @@ def at_mark(body: str, *, is_module: bool = False) -> tuple[frozenset[str], froz
     found = []
 
     def mark() -> None:
-        found.append(flow_of(sys._getframe(1).f_code).variables(sys._getframe(1).f_lasti))
+        found.append(control_flow(sys._getframe(1).f_code).assigned_and_dead(sys._getframe(1).f_lasti))
 
     body = textwrap.dedent(body)
     exec(body if is_module else f"def main():\n{textwrap.indent(body, ' ')}\nmain()", {"mark": mark})
@@ -77,7 +77,7 @@ def test_a_generator_tells_at_which_yield_it_waits() -> None:
         yield 4
 
     generator: Any = items()
-    flow = flow_of(generator.gi_code)
+    flow = control_flow(generator.gi_code)
     assert all(flow.yield_number(generator.gi_frame.f_lasti) == each for each in generator)
 
 
@@ -93,9 +93,9 @@ def test_the_loops_that_two_yields_have_in_common() -> None:
             yield 3
 
     generator: Any = items()
-    flow = flow_of(generator.gi_code)
+    flow = control_flow(generator.gi_code)
     next(generator)
-    assert [flow.shared_loops(generator.gi_frame.f_lasti, at - 2) for at in flow.yields] == [2, 2, 1, 0]
+    assert [flow.shared_loops(generator.gi_frame.f_lasti, at - 2) for at in flow.yield_offsets] == [2, 2, 1, 0]
 
 
 def all_code(code: CodeType) -> Iterator[CodeType]:
@@ -108,10 +108,10 @@ def all_code(code: CodeType) -> Iterator[CodeType]:
 def test_no_slot_lies_outside_the_stack_in_real_code(module: ModuleType) -> None:
     """A wrong slot would be followed as a pointer."""
     for code in all_code(compile(Path(str(module.__file__)).read_bytes(), module.__name__, "exec")):
-        flow = Flow(code)
+        flow = ControlFlow(code)
         for at, depth in flow.depths.items():
             offset = flow.instructions[at].offset
-            slots, callee = flow.iterators(offset), flow.callee(offset)
+            slots, callee = flow.iterator_slots(offset), flow.callee_slot(offset)
             assert 0 <= depth <= code.co_stacksize, code
             assert list(slots) == sorted(set(slots)) and all(0 <= slot < depth for slot in slots), code
             assert callee is None or 0 <= callee < depth, code

@@ -58,7 +58,7 @@ def test_a_parameter_that_only_an_optimizer_has() -> None:
     optimizer = torch.optim.SGD([lonely], lr=0.1)
     snapshot = collect(TrainingState(optimizers=(optimizer,)))
     assert names(snapshot.shared) == ["o0.g0.p0"]
-    assert snapshot.shared[0].parameter
+    assert snapshot.shared[0].is_parameter
 
 
 @pytest.mark.parametrize(("value", "stored"), [(0.0, None), (-0.0, "grad.r0.p.weight"), (2.0, "grad.r0.p.weight")])
@@ -205,9 +205,9 @@ class TestReusedItems:
                 assert one.tensor.shape == other.tensor.shape
                 if not one.name.startswith(("rng", "g0")):
                     assert one.tensor.data_ptr() == other.tensor.data_ptr(), one.name
-        before = collector._fixed
+        before = collector._cached_items
         collector.collect(program.state())
-        return before is collector._fixed
+        return before is collector._cached_items
 
     @pytest.mark.parametrize("name", ["sgd", "adamw-groups", "adafactor", "lbfgs", "radam", "asgd"])
     def test_after_each_step(self, name: str) -> None:

@@ -77,11 +77,11 @@ def test_a_copy_runs_in_the_background_and_is_complete(slot: Slot, held: threadi
 
 def test_a_fleeting_item_of_the_shared_part_is_copied_at_once(slot: Slot, held: threading.Event) -> None:
     snapshot, before = collect(slot.state), slot.first().detach().clone()
-    snapshot = replace(snapshot, shared=(replace(snapshot.shared[0], is_fleeting=True), *snapshot.shared[1:]))
+    snapshot = replace(snapshot, shared=(replace(snapshot.shared[0], is_volatile=True), *snapshot.shared[1:]))
     pending = slot.copier.start(snapshot, plan_layout(snapshot), shared=slot.shared, own=slot.own)
     slot.first().detach().zero_()
     held.set()
-    assert not pending.finish().torn
+    assert not pending.finish().torn_reason
     kit.from_bytes(slot.state, (bytes(slot.own), bytes(slot.shared)))
     assert torch.equal(slot.first(), before)
 
@@ -103,22 +103,22 @@ def test_a_change_during_the_copy_tears_it_and_ends_background_copies(slot: Slot
     with torch.no_grad():
         slot.first().add_(1)
     held.set()
-    assert mentions(pending.finish().torn, "'r0.p.0.weight'", "changed")
+    assert mentions(pending.finish().torn_reason, "'r0.p.0.weight'", "changed")
     assert slot.copier.blocking
     again = slot.start()
     slot.first().data.add_(1)
-    assert again.finish().torn == ""
+    assert again.finish().torn_reason == ""
 
 
 @pytest.mark.parametrize("earlier", [0, under_test.FULL_CHECK_EVERY])
 def test_an_untracked_change_is_found_in_the_first_copy(slot: Slot, held: threading.Event, earlier: int) -> None:
     held.set()
     for _ in range(earlier):
-        assert not slot.start().finish().torn
+        assert not slot.start().finish().torn_reason
     pending = slot.start()
     pending.join()
     slot.first().data[3, 3] += 1
-    assert "not track" in pending.finish().torn
+    assert "not track" in pending.finish().torn_reason
 
 
 def test_an_untracked_change_that_comes_before_the_thread_is_found(slot: Slot, held: threading.Event) -> None:
@@ -126,31 +126,31 @@ def test_an_untracked_change_that_comes_before_the_thread_is_found(slot: Slot, h
     pending = slot.start()
     slot.first().data[3, 3] += 1
     held.set()
-    assert "not track" in pending.finish().torn
+    assert "not track" in pending.finish().torn_reason
 
 
 def test_an_untracked_change_of_a_whole_parameter_is_found_in_any_copy(slot: Slot, held: threading.Event) -> None:
     held.set()
-    assert not slot.start().finish().torn
+    assert not slot.start().finish().torn_reason
     pending = slot.start()
     slot.first().data.mul_(0.5)
-    assert "not track" in pending.finish().torn
+    assert "not track" in pending.finish().torn_reason
 
 
 def test_an_untracked_change_of_one_element_of_a_bias_is_found_in_any_copy() -> None:
     model = nn.Linear(2, 1000)
     slot = Slot(model)
-    assert not slot.start().finish().torn
+    assert not slot.start().finish().torn_reason
     pending = slot.start()
     model.bias.data[-1] = -torch.inf
-    assert "not track" in pending.finish().torn
+    assert "not track" in pending.finish().torn_reason
 
 
 def test_nan_values_do_not_count_as_changes(slot: Slot, held: threading.Event) -> None:
     slot.first().data[0, 0] = float("nan")
     held.set()
     copied = slot.start().finish()
-    assert (copied.torn, copied.finite) == ("", False)
+    assert (copied.torn_reason, copied.finite) == ("", False)
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16, torch.float16, torch.complex64])
@@ -216,17 +216,17 @@ def test_an_error_in_the_thread_is_raised_by_finish(monkeypatch: pytest.MonkeyPa
 
 def test_finish_can_be_called_twice(slot: Slot) -> None:
     pending = slot.start()
-    assert pending.finish().torn == pending.finish().torn == ""
+    assert pending.finish().torn_reason == pending.finish().torn_reason == ""
 
 
 def test_a_new_copy_can_start_before_the_old_memory_is_released() -> None:
     slot, busy = Slot(), threading.Event()
     slot.start()
-    slot.copier.thread.submit(busy.wait)
-    slot.copier.forget_soon()
+    slot.copier.executor.submit(busy.wait)
+    slot.copier.release_buffers_async()
     pending = slot.start()
     busy.set()
-    assert pending.finish().torn == ""
+    assert pending.finish().torn_reason == ""
 
 
 @pytest.mark.parametrize("end", [PendingCopy.finish, lambda pending: None], ids=["finished", "given up"])
@@ -240,7 +240,7 @@ def test_memory_can_be_unmapped_after_its_references_are_dropped(
     slot.shared = memoryview(mapped)
     pending = slot.start()
     end(pending)
-    slot.copier.forget()
+    slot.copier.release_buffers()
     slot.shared.release()
     del pending
     gc.collect()
@@ -258,10 +258,10 @@ def test_a_finished_copy_keeps_no_tensor_alive(slot: Slot) -> None:
 
 
 def test_the_number_of_remembered_slots_is_limited(slot: Slot) -> None:
-    for _ in range(3 * under_test.MAX_MEMORIES):
+    for _ in range(3 * under_test.MAX_CACHED_BUFFERS):
         slot.shared = memoryview(bytearray(len(slot.shared)))
         slot.start().finish()
-    assert len(slot.copier._views) <= under_test.MAX_MEMORIES + 1
+    assert len(slot.copier._view_cache) <= under_test.MAX_CACHED_BUFFERS + 1
 
 
 def test_a_replica_that_stores_nothing_has_the_checksum_of_one_that_does(slot: Slot) -> None:
@@ -277,7 +277,7 @@ def test_a_replica_that_stores_nothing_has_the_checksum_of_one_that_does(slot: S
     pending = start(nothing)
     pending.join()
     slot.first().data += 1
-    assert "not track" in pending.finish().torn
+    assert "not track" in pending.finish().torn_reason
     assert start(nothing).finish().checksum != stored.checksum
 
 
@@ -285,5 +285,5 @@ def test_parameters_of_inference_mode() -> None:
     with torch.inference_mode():
         model = nn.Linear(3, 3)
     slot = Slot(model)
-    assert slot.start().finish().torn == ""
+    assert slot.start().finish().torn_reason == ""
     kit.from_bytes(slot.state, (bytes(slot.own), bytes(slot.shared)))

@@ -3,15 +3,15 @@
 import pytest
 import torch
 
-from lmres.adapters.capture.layout import equals
-from lmres.adapters.capture.state import CollectedState, Item
+from lmres.adapters.capture.layout import replica_signature
+from lmres.adapters.capture.state import CollectedState, TensorItem
 
 
 def text(coordinate: list[int], placements: tuple[str, ...] = ("R", "S(0)"), machine: str = "m") -> str:
     shard = {"shape": [8, 4], "placements": list(placements), "mesh": [2, 2], "coordinate": coordinate}
-    items = (Item(name="weight", tensor=torch.ones(4, 4)), Item(name="bias", tensor=torch.ones(4)))
+    items = (TensorItem(name="weight", tensor=torch.ones(4, 4)), TensorItem(name="bias", tensor=torch.ones(4)))
     meta = {"items": {"weight": {"shard": shard, "stride": [4, 1]}}}
-    return equals(CollectedState(meta=meta, shared=items, own=()), machine)
+    return replica_signature(CollectedState(meta=meta, shared=items, own=()), machine)
 
 
 def test_replicas_of_a_shard_are_equal() -> None:

@@ -13,9 +13,9 @@ from hypothesis import given, settings
 from safetensors import safe_open
 
 from lmres.adapters.capture.collect import Collector, collect
-from lmres.adapters.capture.layout import META, plan_layout, read
+from lmres.adapters.capture.layout import METADATA_KEY, plan_layout, read
 from lmres.adapters.capture.state import FORMAT, TrainingState
-from lmres.adapters.capture.tensors import DTYPES, bits, core
+from lmres.adapters.capture.tensors import DTYPES, unexpand, view_as_bits
 from lmres.errors import CaptureError
 from tests.unit.adapters import capture_kit as kit
 
@@ -51,10 +51,14 @@ def test_any_tensors_are_read_back_bit_for_bit(found: list[torch.Tensor]) -> Non
     image = kit.to_bytes(TrainingState(extra_tensors=named))
     here = {name: torch.empty_strided(t.shape, t.stride(), dtype=t.dtype) for name, t in named.items()}
     for tensor in here.values():
-        core(tensor).zero_()
+        unexpand(tensor).zero_()
     kit.from_bytes(TrainingState(extra_tensors=here), image)
     for name, tensor in named.items():
-        assert torch.equal(bits(here[name]), bits(tensor)), (tensor.dtype, tensor.shape, tensor.stride())
+        assert torch.equal(view_as_bits(here[name]), view_as_bits(tensor)), (
+            tensor.dtype,
+            tensor.shape,
+            tensor.stride(),
+        )
 
 
 def test_both_parts_are_one_safetensors_file(tmp_path: Any) -> None:
@@ -64,10 +68,10 @@ def test_both_parts_are_one_safetensors_file(tmp_path: Any) -> None:
     path.write_bytes(own + shared)
     snapshot = collect(program.state())
     with safe_open(path, "pt") as file:
-        assert set(file.metadata()) == {META}
-        assert json.loads(file.metadata()[META])["format"] == FORMAT
+        assert set(file.metadata()) == {METADATA_KEY}
+        assert json.loads(file.metadata()[METADATA_KEY])["format"] == FORMAT
         for item in (*snapshot.shared, *snapshot.own):
-            assert torch.equal(bits(file.get_tensor(item.name)), bits(item.tensor)), item.name
+            assert torch.equal(view_as_bits(file.get_tensor(item.name)), view_as_bits(item.tensor)), item.name
     assert len(own) % 64 == 0
 
 
@@ -118,10 +122,10 @@ def changed(own: bytes, change: Any) -> bytes:
     """Return the own part with a changed header of the same length."""
     length = int.from_bytes(own[:8], "little")
     header = json.loads(own[8 : 8 + length])
-    meta = json.loads(header["__metadata__"][META])
+    meta = json.loads(header["__metadata__"][METADATA_KEY])
     change(header, meta)
-    if META in header.get("__metadata__", {}):
-        header["__metadata__"][META] = json.dumps(meta)
+    if METADATA_KEY in header.get("__metadata__", {}):
+        header["__metadata__"][METADATA_KEY] = json.dumps(meta)
     text = json.dumps(header, separators=(",", ":")).encode()
     padded = -(-(len(text) + 8) // 4096) * 4096 - 8
     return padded.to_bytes(8, "little") + text.ljust(padded) + own[8 + length :]

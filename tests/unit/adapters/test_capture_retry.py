@@ -15,10 +15,10 @@ def test_the_delay_doubles_up_to_a_limit_and_each_series_is_reported_once(error,
     retry = CaptureRetry(report, lambda: now_s)
     for series in (1, 2):
         for factor in (1, 2, 4, 8, 16, 32, 64, 128, 128):
-            retry.failed(error)
+            retry.record_failure(error)
             now_s += first_s * factor - 1
             assert not retry.resume_if_due()
             now_s += 1
             assert retry.resume_if_due()
-        retry.succeeded()
+        retry.record_success()
         assert report.off.call_count == series

@@ -6,10 +6,10 @@ from collections.abc import Callable
 import pytest
 import torch
 
-from lmres.adapters.capture.tensors import as_bytes, borrowed, bytes_of, memory_of
+from lmres.adapters.capture.tensors import as_byte_tensor, as_bytes, readonly_view, writable_view
 
 
-@pytest.mark.parametrize("view_of", [borrowed, memory_of])
+@pytest.mark.parametrize("view_of", [readonly_view, writable_view])
 @pytest.mark.parametrize("size", [1 << 31, (1 << 32) + 8])
 def test_the_memory_of_a_large_tensor_is_complete(size: int, view_of: Callable[[torch.Tensor], memoryview]) -> None:
     tensor = torch.frombuffer(mmap.mmap(-1, size), dtype=torch.int32)  # one page is touched
@@ -28,7 +28,7 @@ def test_the_bytes_are_a_copy() -> None:
 def test_a_single_element_has_its_bytes_with_any_stride() -> None:
     element = torch.tensor([[1, 0x0202], [3, 4]], dtype=torch.int16)[:1, 1]
     assert (element.stride(), element.is_contiguous()) == ((2,), True)
-    found = bytes_of(element)
+    found = as_byte_tensor(element)
     assert (found.tolist(), found.data_ptr()) == ([2, 2], element.data_ptr())
 
 

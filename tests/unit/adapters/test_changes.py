@@ -6,10 +6,10 @@ from typing import Any
 import pytest
 
 from lmres.adapters.program import process
-from lmres.adapters.resume.changes import Changes
-from lmres.adapters.snapshots.captured import SetUpNotes
-from lmres.adapters.snapshots.contents import command_numbers
-from lmres.adapters.snapshots.own_checkpoint import step_of_counters
+from lmres.adapters.resume.setup_changes import SetupChanges
+from lmres.adapters.snapshots.captured import SetupMetadata
+from lmres.adapters.snapshots.contents import numeric_cli_options
+from lmres.adapters.snapshots.user_checkpoints import infer_step_from_counters
 from lmres.adapters.variables.compare import Description, VariableDifference
 from lmres.adapters.variables.frames import MISSING
 
@@ -17,10 +17,10 @@ THEN = {"MASTER_PORT": "4001", "host": "node-a", "LMRES_GENERATION": "0", "LMRES
 NOW = {"MASTER_PORT": "4002", "host": "node-b", "LMRES_GENERATION": "1", "LMRES_RESUME_STEP": "40"}
 
 
-def changes(*, typed: tuple[float, float] = (1, 1), before_load: Any = None, is_new_job: bool = True) -> Changes:
-    return Changes(
-        then=SetUpNotes(life=THEN, numbers={"--number": typed[0]}),
-        now=SetUpNotes(life=NOW, numbers={"--number": typed[1]}),
+def changes(*, typed: tuple[float, float] = (1, 1), before_load: Any = None, is_new_job: bool = True) -> SetupChanges:
+    return SetupChanges(
+        old_setup=SetupMetadata(life=THEN, numbers={"--number": typed[0]}),
+        new_setup=SetupMetadata(life=NOW, numbers={"--number": typed[1]}),
         before_load=before_load,
         is_new_job=is_new_job,
     )
@@ -52,49 +52,51 @@ def changes(*, typed: tuple[float, float] = (1, 1), before_load: Any = None, is_
     ],
 )
 def test_each_difference_has_its_sort(path: str, then: Any, now: Any, sort: str) -> None:
-    assert changes().sort(VariableDifference(path, then, now)) == sort
+    assert changes().classify(VariableDifference(path, then, now)) == sort
 
 
 def test_a_value_of_a_library_is_a_setting_only_if_it_was_typed() -> None:
-    found = VariableDifference("trainer.steps", 10, 20, is_own=False)
-    assert (changes().sort(found), changes(typed=(10, 20)).sort(found)) == ("process", "setting")
+    found = VariableDifference("trainer.steps", 10, 20, is_user_code=False)
+    assert (changes().classify(found), changes(typed=(10, 20)).classify(found)) == ("process", "setting")
 
 
 def test_after_an_own_checkpoint_only_typed_numbers_are_settings() -> None:
     loaded = changes(typed=(10, 20), before_load=())
-    assert [loaded.sort(VariableDifference("x", 0, now)) for now in (7, 20)] == ["loaded", "setting"]
+    assert [loaded.classify(VariableDifference("x", 0, now)) for now in (7, 20)] == ["loaded", "setting"]
 
 
 def test_the_state_replaces_what_the_programs_checkpoint_has_given() -> None:
-    assert not changes().overrules("start", 0, 30), "it has loaded none"
+    assert not changes().is_from_user_checkpoint("start", 0, 30), "it has loaded none"
     same_job = changes(typed=(10, 20), before_load={("rate", 0.2)}, is_new_job=False)
-    assert same_job.overrules("start", 0, 30) and same_job.overrules("start", 10, 30)
+    assert same_job.is_from_user_checkpoint("start", 0, 30) and same_job.is_from_user_checkpoint("start", 10, 30)
     for setting in [("rate", 0.1, 0.2), ("epochs", 10, 20), ("name", "a", "b"), ("rank", 0, 1)]:
-        assert not same_job.overrules(*setting)
+        assert not same_job.is_from_user_checkpoint(*setting)
     new_job = changes(before_load=())
-    assert new_job.overrules("best", math.inf, 0.5) and not new_job.overrules("decay", 0.9, 0.5)
+    assert new_job.is_from_user_checkpoint("best", math.inf, 0.5) and not new_job.is_from_user_checkpoint(
+        "decay", 0.9, 0.5
+    )
 
 
 @pytest.mark.parametrize(("then", "now", "has_read"), [(0, 40, True), (1, 41, True), (0, 30, False)])
 def test_a_program_that_holds_the_step_to_resume_at(then: int, now: int, has_read: bool) -> None:
-    assert changes().has_read_step([VariableDifference("start", then, now)]) is has_read
+    assert changes().has_read_resume_step([VariableDifference("start", then, now)]) is has_read
 
 
 def test_only_the_numbers_of_the_command_line_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.argv", "train.py --lr 1e-3 --epochs=5 model.width=8 --token secret --clip inf".split())  # noqa: SIM905
-    assert command_numbers() == {"--lr": 0.001, "--epochs": 5, "model.width": 8}
+    assert numeric_cli_options() == {"--lr": 0.001, "--epochs": 5, "model.width": 8}
 
 
 def test_what_the_loop_has_set_in_its_process_is_carried_without_secrets(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("os.environ", {"WARM_UP": "1"})
     monkeypatch.setattr("torch.backends.cudnn.benchmark", False)
-    first = process.settings()
+    first = process.read_settings()
     monkeypatch.setattr("os.environ", {"PHASE": "2", "HF_TOKEN": "secret", "LD_PRELOAD": "a.so"})
     monkeypatch.setattr("torch.backends.cudnn.benchmark", True)
     changed = process.changed_since(first)
     assert changed == {"$PHASE": "2", "$WARM_UP": None, "cudnn.benchmark": True}
     monkeypatch.setattr("os.environ", environment := {"WARM_UP": "1"})
-    process.put(changed | {"$LD_PRELOAD": "a.so", "$PYTHONPATH": "."})
+    process.apply_settings(changed | {"$LD_PRELOAD": "a.so", "$PYTHONPATH": "."})
     assert environment == {"PHASE": "2"}
 
 
@@ -110,8 +112,8 @@ def test_what_the_loop_has_set_in_its_process_is_carried_without_secrets(monkeyp
     ],
 )
 def test_the_programs_counters_tell_whether_its_checkpoint_is_newer(counters: list[Any], step: int | None) -> None:
-    found = [VariableDifference("x", then, now, first, is_settled=False) for first, then, now in counters]
-    assert step_of_counters(found, 10) == step
+    found = [VariableDifference("x", then, now, first, is_from_setup=False) for first, then, now in counters]
+    assert infer_step_from_counters(found, 10) == step
 
 
 def test_a_loaded_checkpoint_is_no_data() -> None:
@@ -120,5 +122,5 @@ def test_a_loaded_checkpoint_is_no_data() -> None:
         VariableDifference(path, Description("a tensor with hash 1"), Description("a tensor with hash 2"))
         for path in paths
     ]
-    changes = Changes(then={}, now={}, before_load=set(), is_new_job=True)
-    assert [each.path for each in changes.other_data(found, 0.0, ["0.weight"])] == ["rows['train']"]
+    changes = SetupChanges(old_setup={}, new_setup={}, before_load=set(), is_new_job=True)
+    assert [each.path for each in changes.data_changes(found, 0.0, ["0.weight"])] == ["rows['train']"]

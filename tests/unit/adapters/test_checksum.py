@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from lmres.adapters.capture import checksum
-from lmres.adapters.capture.tensors import as_bytes, bits
-from lmres.gemini.memory import digest_of
+from lmres.adapters.capture.tensors import as_bytes, view_as_bits
+from lmres.gemini.memory import compute_digest
 
 
 def number(tensor: torch.Tensor) -> int:
@@ -22,7 +22,7 @@ def test_on_the_host_it_is_the_digest_of_the_stored_part() -> None:
         torch.ones(5, dtype=torch.bfloat16),
     ]
     stored = b"".join(as_bytes(tensor.contiguous()) for tensor in tensors)
-    assert checksum.text(checksum.on_host(tensors), []) == digest_of(memoryview(stored))
+    assert checksum.combine(checksum.on_host(tensors), []) == compute_digest(memoryview(stored))
 
 
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float32, torch.bfloat16, torch.uint8])
@@ -53,8 +53,11 @@ def test_all_layouts_have_a_number_and_stay_unchanged() -> None:
     base = torch.arange(120).view(2, 3, 4, 5)
     tensors = [base.contiguous(memory_format=torch.channels_last), base[:, ::2], base[:0], base[0, 0, 0, 1], base > 7]
     tensors.append(torch.ones(3, dtype=torch.complex64))
-    before = [bits(tensor).clone() for tensor in tensors]
+    before = [view_as_bits(tensor).clone() for tensor in tensors]
     numbers = checksum.on_device(tensors)
     assert len(set(numbers.tolist())) == len(tensors)
-    assert all(torch.equal(bits(tensor), then) for tensor, then in zip(tensors, before, strict=True))
-    assert checksum.text("a", [numbers]) not in (checksum.text("b", [numbers]), checksum.text("a", [numbers + 1]))
+    assert all(torch.equal(view_as_bits(tensor), then) for tensor, then in zip(tensors, before, strict=True))
+    assert checksum.combine("a", [numbers]) not in (
+        checksum.combine("b", [numbers]),
+        checksum.combine("a", [numbers + 1]),
+    )

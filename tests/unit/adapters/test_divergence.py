@@ -130,6 +130,6 @@ def test_changes_are_counted_only_if_replicas_are_compared(monkeypatch, ranks, c
     engine = ProgramEngine(resume_step=0, on_step=Mock(), on_problem=pytest.fail)
     others = {name: Mock() for name in ("report", "contents", "own", "hashes", "proof", "handlers", "before_bad_end")}
     checkpointer = Checkpointer(engine, replace(RARE, compares_replicas=compares), NoVault(), **others)
-    engine.protect_with(checkpointer)
-    checkpointer.updated(torch.optim.SGD(torch.nn.Linear(2, 2).parameters(), lr=0.1), is_new=True)
+    engine.set_checkpointer(checkpointer)
+    checkpointer.on_optimizer_step(torch.optim.SGD(torch.nn.Linear(2, 2).parameters(), lr=0.1), is_new_step=True)
     assert checkpointer.divergence.changes.totals().updates == updates

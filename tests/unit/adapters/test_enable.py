@@ -16,8 +16,8 @@ import torch
 
 import lmres
 from lmres.adapters.enabled import files
-from lmres.adapters.enabled.files import RETENTION, RUN, complete, interval
-from lmres.adapters.enabled.session import watch_round
+from lmres.adapters.enabled.files import RETENTION, RUN_ID, checkpoint_interval, complete_keys
+from lmres.adapters.enabled.session import trace_iteration_end
 from lmres.adapters.interpose.tracing import Tracing, gettrace
 from lmres.errors import ConfigError
 from lmres.gemini.files import write
@@ -66,13 +66,13 @@ def test_a_directory_that_is_a_file(tmp_path: Path) -> None:
 
 
 def test_the_state_of_another_number_of_ranks(tmp_path: Path) -> None:
-    make().write(tmp_path, run_id=RUN)
+    make().write(tmp_path, run_id=RUN_ID)
     with pytest.raises(ConfigError, match=r"2 ranks.*2 nodes.*\b1 rank"):
         Program(tmp_path)
 
 
 def test_another_program_in_the_same_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    folder = run_folder(tmp_path, RUN)
+    folder = run_folder(tmp_path, RUN_ID)
     folder.mkdir()
     holds = (
         "import fcntl, sys; f = open(sys.argv[1], 'a'); fcntl.lockf(f, fcntl.LOCK_EX); print(1, flush=True); input()"
@@ -82,7 +82,7 @@ def test_another_program_in_the_same_directory(tmp_path: Path, monkeypatch: pyte
         assert other.stdout is not None
         assert other.stdout.readline()
         with monkeypatch.context() as patch, pytest.raises(ConfigError, match="own directory"):
-            patch.setattr(files, "LOCK_S", 0.0)
+            patch.setattr(files, "LOCK_TIMEOUT_S", 0.0)
             Program(tmp_path)
         threading.Timer(0.2, other.kill).start()
         Program(tmp_path).train(1)
@@ -103,7 +103,7 @@ def test_the_program_continues_where_it_was(tmp_path: Path) -> None:
 def test_a_damaged_state_is_passed_over(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     Program(tmp_path).train(3)
     written()
-    (damaged,) = run_folder(tmp_path, RUN).glob("step-*3-*/*.safetensors")
+    (damaged,) = run_folder(tmp_path, RUN_ID).glob("step-*3-*/*.safetensors")
     data = bytearray(damaged.read_bytes())
     data[-1] ^= 1
     damaged.write_bytes(data)
@@ -123,7 +123,7 @@ def test_another_model_is_refused_and_the_state_stays(tmp_path: Path) -> None:
 
 def test_a_failure_is_said_once_and_training_continues(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     program = Program(tmp_path)
-    folder = run_folder(tmp_path, RUN)
+    folder = run_folder(tmp_path, RUN_ID)
     shutil.rmtree(folder)
     folder.touch()
     program.train(4)
@@ -236,14 +236,14 @@ def test_complete_steps_and_those_that_are_kept() -> None:
     copies = [
         make(step=step, rank=rank).image for step in range(1, 9) for rank in range(2) if rank or step not in (6, 8)
     ]
-    assert [key.step for key in complete(copies)] == [7, 5, 4, 3, 2, 1]
-    assert [key.step for key in RETENTION.recent(complete(copies), [copy.key for copy in copies])] == [8, 7, 5]
-    assert complete([replace(copy, topology="3 ranks") for copy in copies]) == []
+    assert [key.step for key in complete_keys(copies)] == [7, 5, 4, 3, 2, 1]
+    assert [key.step for key in RETENTION.recent(complete_keys(copies), [copy.key for copy in copies])] == [8, 7, 5]
+    assert complete_keys([replace(copy, topology="3 ranks") for copy in copies]) == []
 
 
 @pytest.mark.parametrize(("write_s", "steps"), [(0.0, 1), (0.1, 1), (0.11, 2), (1.0, 16), (6.4, 64)])
 def test_writing_takes_at_most_a_tenth_of_the_time(write_s: float, steps: int) -> None:
-    assert interval(write_s=write_s, step_s=1.0) == steps
+    assert checkpoint_interval(write_s=write_s, step_s=1.0) == steps
 
 
 # -- rounds
@@ -258,7 +258,7 @@ class Loops:
 
     def step(self) -> None:
         self.log.append("s")
-        watch_round(self.rounds, lambda: self.log.append("|"))
+        trace_iteration_end(self.rounds, lambda: self.log.append("|"))
 
     def one_round(self) -> None:
         self.log.append("d")

@@ -60,8 +60,8 @@ def test_damaged_manifests_are_refused(tmp_path: Path) -> None:
 @pytest.mark.usefixtures("newest")
 def test_a_directory_that_never_answers_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     over = threading.Event()
-    monkeypatch.setattr(files, "ANSWER_S", 1.0)
-    monkeypatch.setattr(layout, "scan", lambda *_: over.wait(60) and layout.Scanned())
+    monkeypatch.setattr(files, "STORAGE_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(layout, "scan", lambda *_: over.wait(60) and layout.ScanResult())
     refused(tmp_path, "has not answered")
     over.set()
 

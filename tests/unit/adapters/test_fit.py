@@ -13,7 +13,7 @@ import pytest
 
 from lmres.adapters.frameworks.builtin import FRAMEWORKS
 from lmres.adapters.program.engine import ProgramEngine
-from lmres.adapters.spi.fit import Fit, taking
+from lmres.adapters.spi.compatibility import AdapterCompatibility, require_parameters
 from lmres.adapters.spi.framework import Framework
 from lmres.adapters.variables import views
 from tests.messages import mentions
@@ -130,13 +130,13 @@ def test_a_users_adapter_chooses_its_cost() -> None:
 
 
 def test_other_errors_are_not_taken_for_a_misfit() -> None:
-    fit = Fit()
+    fit = AdapterCompatibility()
     with pytest.raises(RuntimeError), fit.tried():
         raise RuntimeError("a peer has closed its connection")
     assert fit.problems == {}
 
 
 def test_a_decorator_may_hide_the_parameters() -> None:
-    assert taking(lambda *args, **kwargs: None, "loss")
+    assert require_parameters(lambda *args, **kwargs: None, "loss")
     with pytest.raises(TypeError, match="loss"):
-        taking(lambda self: None, "loss")
+        require_parameters(lambda self: None, "loss")

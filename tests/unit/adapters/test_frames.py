@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from lmres.adapters.variables import frames
-from lmres.adapters.variables.bytecode import flow_of
+from lmres.adapters.variables.bytecode import control_flow
 
 
 class Thing:
@@ -20,11 +20,11 @@ class Thing:
 
 
 def iterators(frame: FrameType) -> list[Any]:
-    return [frames.on_stack(frame, slot) for slot in flow_of(frame.f_code).iterators(frame.f_lasti)]
+    return [frames.read_stack(frame, slot) for slot in control_flow(frame.f_code).iterator_slots(frame.f_lasti)]
 
 
 def replace(frame: FrameType, number: int, iterator: Iterator[Any]) -> None:
-    frames.put_on_stack(frame, flow_of(frame.f_code).iterators(frame.f_lasti)[number], iterator)
+    frames.write_stack(frame, control_flow(frame.f_code).iterator_slots(frame.f_lasti)[number], iterator)
 
 
 @contextlib.contextmanager
@@ -178,9 +178,9 @@ def test_the_value_on_top_is_replaced_before_an_instruction() -> None:
         return found
 
     def skip(frame: FrameType, event: str) -> None:
-        flow = flow_of(frame.f_code)
+        flow = control_flow(frame.f_code)
         if event == "opcode" and flow.instructions[flow.index(frame.f_lasti)].opname == "FOR_ITER":
-            frames.put_on_top(frame, iter(()))
+            frames.replace_operand(frame, iter(()))
 
     with traced(function, skip):
         found = function()
@@ -200,8 +200,8 @@ def test_the_slot_of_a_call_has_what_is_called() -> None:
     found = []
 
     def look(frame: FrameType, event: str) -> None:
-        if event == "opcode" and (slot := flow_of(frame.f_code).callee(frame.f_lasti)) is not None:
-            found.append(frames.on_stack(frame, slot + (frames.on_stack(frame, slot) is frames.MISSING)))
+        if event == "opcode" and (slot := control_flow(frame.f_code).callee_slot(frame.f_lasti)) is not None:
+            found.append(frames.read_stack(frame, slot + (frames.read_stack(frame, slot) is frames.MISSING)))
 
     with traced(function, look):
         function()
@@ -216,7 +216,7 @@ def test_the_place_of_a_file_whose_lines_are_being_read(tmp_path: Path, line: st
     with path.open(encoding="utf-8") as file:
         for _ in range(count):
             next(file)
-        assert frames.next_line_at(file) == len("".join(lines[:count]).encode())
+        assert frames.next_line_offset(file) == len("".join(lines[:count]).encode())
 
 
 @pytest.mark.parametrize("ending", ["\r\n", "\r"])
@@ -225,7 +225,7 @@ def test_a_file_with_other_line_endings_never_gets_a_wrong_place(tmp_path: Path,
     (path := tmp_path / "text").write_bytes("".join(lines).encode())
     with path.open() as file:
         for count, _ in enumerate(file, 1):
-            assert frames.next_line_at(file) in (None, count * len(lines[0]))
+            assert frames.next_line_offset(file) in (None, count * len(lines[0]))
 
 
 def test_an_overwritten_variable_is_freed_while_its_function_runs():

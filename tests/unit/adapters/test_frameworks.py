@@ -13,8 +13,8 @@ from lmres.adapters.frameworks.lightning import Lightning
 from lmres.adapters.frameworks.transformers import Transformers
 from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.spi.framework import Framework, release
-from lmres.adapters.spi.registry import remarks, used_frameworks
-from lmres.adapters.variables.scopes import is_program
+from lmres.adapters.spi.registry import compatibility_warnings, used_frameworks
+from lmres.adapters.variables.scopes import is_user_file
 from tests.messages import mentions
 from tests.repository import ROOT
 
@@ -25,10 +25,10 @@ from tests.repository import ROOT
 )
 def test_a_remark_about_another_version(monkeypatch: pytest.MonkeyPatch, version: str, is_known: bool) -> None:
     monkeypatch.setattr(metadata, "version", {"deepspeed": version, "torch": "2.13.0"}.__getitem__)
-    assert remarks([]) == "", "the program has not imported it"
+    assert compatibility_warnings([]) == "", "the program has not imported it"
     monkeypatch.setitem(sys.modules, "deepspeed", ModuleType("deepspeed"))
     monkeypatch.setattr(DeepSpeed, "versions", ("0.18", "0.20"))
-    remark = remarks([])
+    remark = compatibility_warnings([])
     assert remark == "" if is_known else mentions(remark, "deepspeed", "0.18", "0.20", version)
 
 
@@ -47,7 +47,7 @@ def test_a_clone_of_lightning_is_not_the_program(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setitem(sys.modules, module.__name__, module)
     monkeypatch.setattr(sys, "meta_path", list(sys.meta_path))
     Lightning().install(engine_at(0), None)  # type: ignore[arg-type]
-    assert not is_program("/home/me/lightning/pytorch/trainer/call.py")
+    assert not is_user_file("/home/me/lightning/pytorch/trainer/call.py")
 
 
 def test_only_a_framework_that_runs_the_forward_is_in_use(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,9 +9,9 @@ import pytest
 import torch
 
 from lmres.adapters.program.engine import ProgramEngine
-from lmres.adapters.runtime import graphs
+from lmres.adapters.runtime import cuda_graphs
 from lmres.adapters.runtime.steps import StepCounter
-from lmres.link.page import COUNTERS, COUNTERS_AT, PAGE_BYTES
+from lmres.link.page import COUNTERS, COUNTERS_OFFSET, PAGE_BYTES
 
 
 class Graph:
@@ -33,10 +33,10 @@ class Graph:
 @pytest.fixture
 def graph(monkeypatch: pytest.MonkeyPatch) -> Iterator[Graph]:
     kind: Any = type("CUDAGraph", (Graph,), {})
-    monkeypatch.setattr(graphs, "before", [])
-    graphs.install(SimpleNamespace(CUDAGraph=kind))  # type: ignore[arg-type]
+    monkeypatch.setattr(cuda_graphs, "before_recording", [])
+    cuda_graphs.install(SimpleNamespace(CUDAGraph=kind))  # type: ignore[arg-type]
     yield kind()
-    assert not graphs.is_recording()
+    assert not cuda_graphs.is_recording()
 
 
 def test_replays_count_as_steps(graph: Graph) -> None:
@@ -44,13 +44,13 @@ def test_replays_count_as_steps(graph: Graph) -> None:
     counter = StepCounter(SimpleNamespace(page=page, attached=False), lambda: None)  # type: ignore[arg-type]
 
     def steps() -> int:
-        return int(COUNTERS.unpack_from(page, COUNTERS_AT)[0])
+        return int(COUNTERS.unpack_from(page, COUNTERS_OFFSET)[0])
 
     for _ in range(3):
-        counter.stepped(first)
-    graphs.before.append(lambda: graph.done.append("ours is over"))
+        counter.on_optimizer_step(first)
+    cuda_graphs.before_recording.append(lambda: graph.done.append("ours is over"))
     graph.capture_begin()
-    counter.stepped(first)
+    counter.on_optimizer_step(first)
     graph.capture_end()
     assert steps() == 3
     for _ in range(4):
@@ -68,12 +68,12 @@ def test_recorded_steps_end_the_protection_but_count(graph: Graph) -> None:
     steps: list[int] = []
     problems: list[str] = []
     engine = ProgramEngine(resume_step=0, on_step=steps.append, on_problem=problems.append)
-    engine.protect_with(checkpointer := Mock(**{"wants_head.return_value": False}))
+    engine.set_checkpointer(checkpointer := Mock(**{"wants_head.return_value": False}))
     model, optimizer = Thing(), Thing()
-    engine.forward(model, ((), {}))
+    engine.on_forward(model, ((), {}))
     engine.attempted(optimizer)
     graph.capture_begin()
-    engine.forward(model, ((), {}))
+    engine.on_forward(model, ((), {}))
     assert not checkpointer.at_boundary.called and problems == []
     engine.before_step()
     engine.attempted(optimizer)

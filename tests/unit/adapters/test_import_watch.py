@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from lmres.adapters.interpose.imports import ImportWatch, when_imported
+from lmres.adapters.interpose.imports import ImportWatcher, when_imported
 
 NAME = "watched_module"
 
@@ -94,8 +94,8 @@ def test_an_import_is_reported_once(
         "on instance": Asks(on_instance),
         "one loader": OneLoader(module),
     }
-    watch = ImportWatch()
-    watch.waiting[NAME] = [(calls.append, "it is not seen")]
+    watch = ImportWatcher()
+    watch.callbacks[NAME] = [(calls.append, "it is not seen")]
     sys.meta_path[:0] = [others[other], watch] if is_first else [watch, others[other]]
     for _ in range(3):
         importlib.util.find_spec(NAME)
@@ -113,7 +113,7 @@ def test_one_finder_serves_all(module: Path) -> None:
         when_imported(NAME, lambda _, name=name: calls.append(name), "")  # type: ignore[misc]
     importlib.import_module(NAME)
     assert calls == ["one", "two"]
-    assert sum(isinstance(finder, ImportWatch) for finder in sys.meta_path) == 1
+    assert sum(isinstance(finder, ImportWatcher) for finder in sys.meta_path) == 1
 
 
 @pytest.mark.parametrize("fails_first", [False, True])

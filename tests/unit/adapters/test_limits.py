@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from lmres.adapters.program import limits
-from lmres.adapters.program.limits import Limits, TookTooLong
+from lmres.adapters.program.limits import InternalTimeLimit, TookTooLong
 
 
 @pytest.fixture(autouse=True)
@@ -16,18 +16,18 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture(scope="module")
-def limit() -> Limits:
+def limit() -> InternalTimeLimit:
     """One object serves all tests, because only the first one can use the signal."""
-    return Limits(0.1)
+    return InternalTimeLimit(0.1)
 
 
 @pytest.mark.parametrize("hang", [lambda: time.sleep(60), lambda: threading.Event().wait(60), lambda: _spin(60)])
-def test_internal_code_that_hangs_is_interrupted(limit: Limits, hang) -> None:
+def test_internal_code_that_hangs_is_interrupted(limit: InternalTimeLimit, hang) -> None:
     with pytest.raises(TookTooLong, match="within"), limit, limit:
         hang()
 
 
-def test_the_programs_own_code_is_not_interrupted(limit: Limits) -> None:
+def test_the_programs_own_code_is_not_interrupted(limit: InternalTimeLimit) -> None:
     with limit:
         pass
     time.sleep(0.3)
@@ -36,8 +36,8 @@ def test_the_programs_own_code_is_not_interrupted(limit: Limits) -> None:
             time.sleep(0.01)
 
 
-def test_a_signal_handler_of_the_program_is_kept(limit: Limits) -> None:
-    with Limits(0.05):
+def test_a_signal_handler_of_the_program_is_kept(limit: InternalTimeLimit) -> None:
+    with InternalTimeLimit(0.05):
         time.sleep(0.2)
 
 

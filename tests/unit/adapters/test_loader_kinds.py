@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 from lmres.adapters.program.loaders import workers
 from lmres.adapters.program.loaders.kinds import registry
 from lmres.adapters.program.loaders.kinds.base import DataLoaderKind, IteratorKind, SeekableStreamKind, StreamKind
-from lmres.adapters.program.loaders.mover import Mover
+from lmres.adapters.program.loaders.mover import LoaderRestorer
 from lmres.adapters.variables import names, opaque, values
 from tests.unit.adapters.test_loaders import fixture_passes  # noqa: F401
 from tests.unit.adapters.variables_kit import Program
@@ -129,9 +129,9 @@ def temporary_registry(monkeypatch):
         if isinstance(value, list):
             monkeypatch.setattr(registry, name, list(value))
     monkeypatch.setattr(values, "state_accessors", list(values.state_accessors))
-    monkeypatch.setattr(opaque, "_WITHOUT_STATE", set(opaque._WITHOUT_STATE))
+    monkeypatch.setattr(opaque, "_STATELESS_PACKAGES", set(opaque._STATELESS_PACKAGES))
     yield
-    names.LEFT_OUT.discard("toy.reader")
+    names.EXCLUDED_MODULES.discard("toy.reader")
     names.is_walked.cache_clear()
 
 
@@ -159,14 +159,14 @@ def with_workers(reader):
     ],
 )
 def test_a_registered_kind_restores_the_position_without_rereading(passes, monkeypatch, kind, make_reader, make_loader):
-    monkeypatch.setattr(workers, "NOTES_SHARE", math.inf)  # workers save their state after every batch
+    monkeypatch.setattr(workers, "STATE_TIME_BUDGET", math.inf)  # workers save their state after every batch
     registry.register(kind())
     original = start_program(make_loader(make_reader()), CONSUMED_BATCHES)
     capture = original.capture()
 
     reader = make_reader()
     restarted = start_program(make_loader(reader), 1)
-    mover = Mover(passes, capture.graph)
+    mover = LoaderRestorer(passes, capture.graph)
     assert restarted.restore(capture, move_pass=mover) == []
     assert mover.differences == mover.faults == []
 

@@ -12,9 +12,9 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, dataloader
 
-from lmres.adapters.capture.rng import get_rng, kept_rng, pack, set_rng, unpack
-from lmres.adapters.program.loaders.mover import Mover
-from lmres.adapters.program.loaders.passes import Passes
+from lmres.adapters.capture.rng import get_rng, pack, preserve_rng, set_rng, unpack
+from lmres.adapters.program.loaders.mover import LoaderRestorer
+from lmres.adapters.program.loaders.passes import LoaderTracker
 from lmres.adapters.variables import views
 from tests.unit.adapters.variables_kit import Program
 
@@ -43,20 +43,20 @@ def test_damaged_states_are_refused() -> None:
 
 def test_the_generators_are_restored_after_the_block() -> None:
     before = pack(get_rng())
-    with kept_rng():
+    with preserve_rng():
         draws()
     assert pack(get_rng()) == before
 
 
 @pytest.fixture(name="passes")
-def fixture_passes(monkeypatch: pytest.MonkeyPatch) -> Passes:
+def fixture_passes(monkeypatch: pytest.MonkeyPatch) -> LoaderTracker:
     base = dataloader._BaseDataLoaderIter
     for name in ("__init__", "_reset", "_next_index", "__next__"):
         monkeypatch.setattr(base, name, getattr(base, name))  # so that the patch is undone
     monkeypatch.setattr(views, "SPECIAL", dict(views.SPECIAL))
     monkeypatch.setattr(views, "_viewers", {})
     engine: Any = SimpleNamespace(is_protected=True, ours=contextlib.nullcontext(), phase="live", resume_step=0)
-    return Passes(engine)
+    return LoaderTracker(engine)
 
 
 class Rows:
@@ -92,7 +92,7 @@ LOADERS = {
 }
 
 
-def moved(passes: Passes, make: Any, count: int, new_make: Any = None) -> tuple[Any, Any, Mover]:
+def moved(passes: LoaderTracker, make: Any, count: int, new_make: Any = None) -> tuple[Any, Any, LoaderRestorer]:
     """Return what a program holds after so many batches of its second pass, and what the next process holds."""
     earlier = Program(SimpleNamespace(loader=make(), batches=None))
     held = earlier.held
@@ -106,7 +106,7 @@ def moved(passes: Passes, make: Any, count: int, new_make: Any = None) -> tuple[
     later.held.batches = iter(later.held.loader)
     next(later.held.batches)
     READ.clear()
-    later.restore(capture, move_pass=(mover := Mover(passes, capture.graph)))
+    later.restore(capture, move_pass=(mover := LoaderRestorer(passes, capture.graph)))
     return held, later.held, mover
 
 
@@ -117,13 +117,13 @@ def rest(held: Any) -> list[list[int]]:
 
 @pytest.mark.parametrize("count", [1, 7, 10])
 @pytest.mark.parametrize("name", LOADERS)
-def test_the_rest_of_the_pass_and_the_next_one_are_the_same(passes: Passes, name: str, count: int) -> None:
+def test_the_rest_of_the_pass_and_the_next_one_are_the_same(passes: LoaderTracker, name: str, count: int) -> None:
     then, now, mover = moved(passes, LOADERS[name], count)
-    assert (READ, mover.differences, mover.doubts) == ([], [], [])
+    assert (READ, mover.differences, mover.warnings) == ([], [], [])
     assert rest(now) == rest(then)
 
 
-def test_another_order_is_noticed(passes: Passes) -> None:
+def test_another_order_is_noticed(passes: LoaderTracker) -> None:
     class Unseeded:
         def __iter__(self) -> Iterator[int]:
             return iter(random.SystemRandom().sample(range(1 << 30), 40))
@@ -132,24 +132,24 @@ def test_another_order_is_noticed(passes: Passes) -> None:
     assert "data order" in mover.differences[0]
 
 
-def test_another_batch_size_keeps_the_share_of_the_pass(passes: Passes) -> None:
+def test_another_batch_size_keeps_the_share_of_the_pass(passes: LoaderTracker) -> None:
     _, now, mover = moved(passes, loader(), 5, lambda: DataLoader(Rows(), 2))
-    assert (next(now.batches).tolist(), mover.stretch) == ([18, 19], 2)
+    assert (next(now.batches).tolist(), mover.length_ratio) == ([18, 19], 2)
 
 
-def test_a_new_shuffle_takes_effect_and_is_named(passes: Passes) -> None:
+def test_a_new_shuffle_takes_effect_and_is_named(passes: LoaderTracker) -> None:
     _, now, mover = moved(passes, lambda: DataLoader(Rows(), 4), 5, lambda: DataLoader(Rows(), 4, shuffle=True))
     assert next(now.batches).tolist() != [20, 21, 22, 23] and "data order" in mover.differences[0]
 
 
-def test_an_iterator_for_an_object_that_only_resembles_a_loader_is_left_alone(passes: Passes) -> None:
+def test_an_iterator_for_an_object_that_only_resembles_a_loader_is_left_alone(passes: LoaderTracker) -> None:
     real = loader()()
     held = {name: getattr(real, name) for name in dir(real) if name[:2] != "__" and name != "batch_sampler"}
     assert next(dataloader._SingleProcessDataLoaderIter(SimpleNamespace(**held))).tolist() == [0, 1, 2, 3]
     assert not list(passes)
 
 
-def test_a_pass_that_the_program_has_dropped_is_freed(passes: Passes) -> None:
+def test_a_pass_that_the_program_has_dropped_is_freed(passes: LoaderTracker) -> None:
     kept = iter(made := loader()())
     for _ in range(10):
         next(iter(made))

@@ -6,7 +6,7 @@ import torch
 
 from lmres.adapters.frameworks import megatron
 from lmres.adapters.program.engine import ProgramEngine
-from lmres.adapters.spi.fit import Fit
+from lmres.adapters.spi.compatibility import AdapterCompatibility
 
 
 def test_a_step_whose_gradients_overflow_counts_once() -> None:
@@ -24,8 +24,8 @@ def test_a_step_whose_gradients_overflow_counts_once() -> None:
             return False
 
     engine = ProgramEngine(resume_step=0, on_step=lambda step: None, on_problem=print)
-    megatron._count_overflows(
-        engine, Fit(), SimpleNamespace(MixedPrecisionOptimizer=Optimizer, ChainedOptimizer=Chained)
+    megatron._patch_optimizer_steps(
+        engine, AdapterCompatibility(), SimpleNamespace(MixedPrecisionOptimizer=Optimizer, ChainedOptimizer=Chained)
     )
     for count, optimizer in enumerate((Optimizer(), Chained(), Chained()), start=1):
         optimizer.step()

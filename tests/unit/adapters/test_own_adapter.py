@@ -25,7 +25,7 @@ def test_the_folder_of_the_program(
 ) -> None:
     monkeypatch.setattr(sys, "argv", [first, "--steps=3"])
     before = list(sys.path)
-    with builtin._program_path():
+    with builtin._program_dir_on_path():
         assert sys.path == [str(before_the_program / folder), *before]
     assert sys.path == before
 
@@ -33,5 +33,5 @@ def test_the_folder_of_the_program(
 def test_a_program_that_has_begun_has_its_folder(monkeypatch: pytest.MonkeyPatch, before_the_program: Path) -> None:
     monkeypatch.setattr(sys.modules["__main__"], "__file__", "train.py", raising=False)
     before = list(sys.path)
-    with builtin._program_path():
+    with builtin._program_dir_on_path():
         assert sys.path == before

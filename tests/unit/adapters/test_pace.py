@@ -5,7 +5,13 @@ from random import Random
 
 import pytest
 
-from lmres.gemini.protocol.pace import UNMEASURED_S, CapturePace, CostSpan, PaceRules, waiting_share
+from lmres.gemini.protocol.interval import (
+    INITIAL_INTERVAL_S,
+    CostSample,
+    IntervalConfig,
+    IntervalTuner,
+    blocking_fraction,
+)
 
 DAY_S = 86_400.0
 
@@ -15,7 +21,7 @@ def trained(pace, *, step_s, for_s, **costs):
     since the last one."""
     spent_s = 0.0
     while (work_s := pace.interval * step_s) <= for_s:
-        span = CostSpan(steps=pace.interval, wall_s=work_s + costs.get("capture_s", 0.0), **costs)
+        span = CostSample(steps=pace.interval, wall_s=work_s + costs.get("capture_s", 0.0), **costs)
         pace.passed(span)
         pace.follow(pace.choice.steps)
         for_s, spent_s = for_s - work_s, spent_s + span.cost_s
@@ -59,7 +65,7 @@ CHOICES = {
 
 @pytest.mark.parametrize(("rules", "run", "steps", "reason"), CHOICES.values(), ids=CHOICES)
 def test_the_interval_and_its_reason(rules, run, steps, reason):
-    pace = CapturePace(PaceRules(**rules))
+    pace = IntervalTuner(IntervalConfig(**rules))
     trained(pace, **run)
     assert (pace.interval, pace.choice.reason) == (steps, reason)
 
@@ -68,7 +74,7 @@ def test_the_interval_and_its_reason(rules, run, steps, reason):
 def test_without_knowing_the_rate_of_failures_it_loses_little_more_than_the_best_interval(between_s, step_s, cost_s):
     random, run_s, lost_s = Random(1), 0.0, 0.0
     for failures in range(40):
-        pace = CapturePace(PaceRules(run_s=run_s, failures=failures))
+        pace = IntervalTuner(IntervalConfig(run_s=run_s, failures=failures))
         quiet_s = random.expovariate(1 / between_s)
         lost_s += sum(trained(pace, step_s=step_s, for_s=quiet_s, capture_s=cost_s))
         run_s += quiet_s
@@ -77,33 +83,33 @@ def test_without_knowing_the_rate_of_failures_it_loses_little_more_than_the_best
 
 def test_what_is_paid_anyway_takes_at_most_a_quarter_of_the_budget():
     for agent_s, steps in ((0.0, 64), (0.003, 128), (0.5, 128)):
-        pace = CapturePace(PaceRules())
+        pace = IntervalTuner(IntervalConfig())
         for _ in range(5):
-            pace.passed(CostSpan(steps=10, wall_s=1.04, capture_s=0.04, agent_s=agent_s))
+            pace.add_sample(CostSample(steps=10, wall_s=1.04, capture_s=0.04, agent_s=agent_s))
         assert pace.choice.steps == steps
 
 
 def test_replays_may_be_rarer_than_captures():
-    pace = CapturePace(PaceRules(replay_steps=10))
+    pace = IntervalTuner(IntervalConfig(replay_steps=10))
     for replay_s in (0.1, 0.0001, 0.0001):
-        pace.passed(CostSpan(steps=100, wall_s=10 + replay_s, replay_s=replay_s))
+        pace.add_sample(CostSample(steps=100, wall_s=10 + replay_s, replay_s=replay_s))
     assert (pace.choice.steps, pace.choice.replay_steps) == (1, 512)
 
 
 def test_neither_the_first_capture_nor_one_costly_one_sets_the_interval():
-    pace, chosen = CapturePace(PaceRules()), []
+    pace, chosen = IntervalTuner(IntervalConfig()), []
     for cost_s in (5, 0.003, 0.003, 5, 0.003):
-        pace.passed(CostSpan(steps=1, wall_s=0.02 + cost_s, capture_s=cost_s))
+        pace.add_sample(CostSample(steps=1, wall_s=0.02 + cost_s, capture_s=cost_s))
         chosen.append(pace.choice.steps)
     assert chosen == [4, 16, 64, 64, 64]
 
 
 def test_slower_steps_are_noticed_before_the_next_capture():
-    pace = CapturePace(PaceRules())
+    pace = IntervalTuner(IntervalConfig())
     trained(pace, step_s=0.02, for_s=10, capture_s=0.003)
-    assert not pace.is_late(steps=10, since_s=UNMEASURED_S - 1)
-    assert pace.is_late(steps=10, since_s=UNMEASURED_S) and pace.choice.steps == 8
-    assert not pace.is_late(steps=10, since_s=UNMEASURED_S)
+    assert not pace.shorten_if_late(steps=10, since_s=INITIAL_INTERVAL_S - 1)
+    assert pace.shorten_if_late(steps=10, since_s=INITIAL_INTERVAL_S) and pace.choice.steps == 8
+    assert not pace.shorten_if_late(steps=10, since_s=INITIAL_INTERVAL_S)
 
 
 @pytest.mark.parametrize(
@@ -116,35 +122,37 @@ def test_slower_steps_are_noticed_before_the_next_capture():
     ],
 )
 def test_a_long_first_interval_is_shortened_for_slow_steps_unless_it_is_fixed(rules, steps, since_s, wanted):
-    pace = CapturePace(PaceRules(**rules))
-    assert not pace.is_late(steps=steps, since_s=1.0)
-    assert pace.is_late(steps=steps, since_s=since_s) == bool(wanted) and pace.choice.steps == wanted
+    pace = IntervalTuner(IntervalConfig(**rules))
+    assert not pace.shorten_if_late(steps=steps, since_s=1.0)
+    assert pace.shorten_if_late(steps=steps, since_s=since_s) == bool(wanted) and pace.choice.steps == wanted
 
 
 def test_a_bound_adds_to_the_steps_of_a_fixed_interval():
-    pace = CapturePace(PaceRules(interval_steps=5, max_interval_s=1))
-    pace.follow(4)
+    pace = IntervalTuner(IntervalConfig(interval_steps=5, max_interval_s=1))
+    pace.set_group_interval(4)
     assert [step for step in range(12) if pace.is_due(step)] == [4, 5, 8, 10]
 
 
 def test_the_overhead_is_reported_by_source():
-    pace = CapturePace(PaceRules())
+    pace = IntervalTuner(IntervalConfig())
     assert pace.overhead() == {}
-    pace.passed(CostSpan(steps=10, wall_s=1, steps_s=0.01, capture_s=0.02, replay_s=0.03, beside_s=0.03, agent_s=0.01))
+    pace.add_sample(
+        CostSample(steps=10, wall_s=1, patches_s=0.01, capture_s=0.02, replay_s=0.03, background_s=0.03, agent_s=0.01)
+    )
     assert pace.overhead() == pytest.approx({"steps": 0.01, "captures": 0.02, "replays": 0.03, "beside": 0.04})
 
 
 def test_the_short_intervals_of_the_start_are_forgotten_within_a_long_one():
-    pace = CapturePace(PaceRules())
-    pace.passed(CostSpan(steps=1, wall_s=3, capture_s=0.12))
-    assert [waiting_share(pace.overhead(since_s, 0.12)) for since_s in (1, 45)] == pytest.approx([0.04, 0.005])
+    pace = IntervalTuner(IntervalConfig())
+    pace.add_sample(CostSample(steps=1, wall_s=3, capture_s=0.12))
+    assert [blocking_fraction(pace.overhead(since_s, 0.12)) for since_s in (1, 45)] == pytest.approx([0.04, 0.005])
 
 
 def test_the_measured_cost_does_not_jump_with_one_slow_capture_and_forgets_old_ones():
-    pace = CapturePace(PaceRules(interval_steps=1))
+    pace = IntervalTuner(IntervalConfig(interval_steps=1))
     for capture_s in (*[0.0001] * 3000, 0.05):
-        pace.passed(CostSpan(steps=1, wall_s=0.01 + capture_s, capture_s=capture_s, beside_s=0.005))
-    assert 0.01 < waiting_share(pace.overhead()) < 0.015
+        pace.add_sample(CostSample(steps=1, wall_s=0.01 + capture_s, capture_s=capture_s, background_s=0.005))
+    assert 0.01 < blocking_fraction(pace.overhead()) < 0.015
     for _ in range(100):
-        pace.passed(CostSpan(steps=100, wall_s=5.0, capture_s=0.1, replay_s=0.05))
-    assert waiting_share(pace.overhead()) == pytest.approx(0.03)
+        pace.add_sample(CostSample(steps=100, wall_s=5.0, capture_s=0.1, replay_s=0.05))
+    assert blocking_fraction(pace.overhead()) == pytest.approx(0.03)

@@ -68,11 +68,11 @@ def test_only_one_module_reads_the_memory_of_objects():
 def test_a_patch_needs_its_row_and_leaves_the_programs_own_in_place():
     owner = SimpleNamespace(showwarning="first")
     with pytest.raises(LookupError, match=r"table\.py"):
-        patches.put(table.REPLAY_WARNINGS, owner, "other", 1)
-    with patches.Within(table.REPLAY_WARNINGS, owner, {"showwarning": "ours"}):
+        patches.set_attribute(table.REPLAY_WARNINGS, owner, "other", 1)
+    with patches.TemporaryPatch(table.REPLAY_WARNINGS, owner, {"showwarning": "ours"}):
         assert owner.showwarning == "ours"
     assert owner.showwarning == "first"
-    with patches.Within(table.REPLAY_WARNINGS, owner, {"showwarning": "ours"}):
+    with patches.TemporaryPatch(table.REPLAY_WARNINGS, owner, {"showwarning": "ours"}):
         owner.showwarning = "the program's"
     assert owner.showwarning == "the program's"
 

@@ -5,7 +5,7 @@ from unittest import mock
 
 import pytest
 
-from lmres.adapters.snapshots.pause import MAX_PAUSE_S, NEXT, PAUSE_ROUNDS, CanNotSave, WorkerPause
+from lmres.adapters.snapshots.pause import MAX_PAUSE_S, NEXT_BOUNDARY, SNAPSHOTS_PER_PAUSE, CannotSave, WorkerPause
 from lmres.errors import VaultAway
 
 
@@ -48,7 +48,7 @@ class Agent:
 
     def boundary(self, step: int, save: Callable[[], bool] = lambda: True) -> bool:
         """Return whether the worker paused at this boundary."""
-        if not self.worker_pause.is_asked(step):
+        if not self.worker_pause.is_requested(step):
             return False
         with mock.patch("lmres.adapters.snapshots.pause.time", self):
             self.worker_pause.pause(step, save)
@@ -65,7 +65,7 @@ def test_for_a_rehearsal_it_saves_the_step_and_pauses_three_later() -> None:
     agent.more = 3
     for step in range(7, 11):
         assert agent.told == [] and agent.passed_s < 1
-        agent.boundary(step, lambda: not saved.append(agent.worker_pause.is_beyond()))
+        agent.boundary(step, lambda: not saved.append(agent.worker_pause.is_past_saved_step()))
     assert saved == [False] and agent.told == [(7, 0, "")] and agent.passed_s >= 2
 
 
@@ -79,7 +79,7 @@ def test_it_pauses_at_the_requested_step_and_saves_it() -> None:
 
 
 def test_it_pauses_at_the_next_boundary_until_a_step_is_requested() -> None:
-    agent = Agent((0, NEXT), (0.5, 8), (3, 0))
+    agent = Agent((0, NEXT_BOUNDARY), (0.5, 8), (3, 0))
     assert agent.boundary(7)
     assert agent.told == [] and agent.passed_s == pytest.approx(0.5, abs=0.1)
     assert agent.boundary(8) and agent.told == [(8, 0, "")]
@@ -93,20 +93,20 @@ def test_it_marks_progress_while_paused() -> None:
 
 
 def test_it_continues_after_a_time_limit_and_ignores_that_request() -> None:
-    agent = Agent((0, NEXT))
+    agent = Agent((0, NEXT_BOUNDARY))
     assert agent.boundary(7)
     assert agent.passed_s == pytest.approx(MAX_PAUSE_S, abs=0.1)
     assert not agent.boundary(8)
     agent.words = ((0, 9),)
-    assert not agent.boundary(8) and agent.worker_pause.is_asked(9), "another word is another request"
+    assert not agent.boundary(8) and agent.worker_pause.is_requested(9), "another word is another request"
 
 
 def test_a_large_state_may_wait_long_for_its_buffer_but_not_for_ever() -> None:
     agent = Agent((0, 7))
-    agent.worker_pause = WorkerPause(agent, round_s=lambda: 34.0)
+    agent.worker_pause = WorkerPause(agent, snapshot_timeout_s=lambda: 34.0)
     agent.boundary(7, lambda: agent.passed_s > 34)
     assert agent.told == [(7, 0, "")] and agent.gone_on == [7]
-    assert agent.passed_s == pytest.approx(MAX_PAUSE_S + PAUSE_ROUNDS * 34, abs=0.1)
+    assert agent.passed_s == pytest.approx(MAX_PAUSE_S + SNAPSHOTS_PER_PAUSE * 34, abs=0.1)
 
 
 def test_saving_is_tried_again() -> None:
@@ -127,7 +127,7 @@ def test_a_step_that_cannot_be_saved_is_reported_once() -> None:
     agent = Agent((0, 7), (1, 0))
 
     def save() -> bool:
-        raise CanNotSave("not finite")
+        raise CannotSave("not finite")
 
     agent.boundary(7, save)
     assert agent.told == [(7, 0, "not finite")]

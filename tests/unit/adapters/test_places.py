@@ -13,9 +13,9 @@ import pytest
 import torch
 
 from lmres.adapters.variables import counted
-from lmres.adapters.watch import places
+from lmres.adapters.watch import call_site_profiler
 from lmres.adapters.watch.inspector import other_thread_stacks
-from lmres.link.messages import UsualPlaces
+from lmres.link.messages import StepCallSites
 from lmres.rendezvous.workers.stacks import parse_faulthandler
 from lmres.scout.hangs.places import classify, is_idle_stack
 from tests.waiting import until
@@ -37,7 +37,7 @@ class Program(torch.nn.Module):
     def __init__(self, where: str = "", at: int = 5) -> None:
         super().__init__()
         self.where, self.at, self.due = where, at, ""
-        self.sent: list[UsualPlaces] = []
+        self.sent: list[StepCallSites] = []
         self.profiled: list[int] = []
 
     def forward(self) -> None:
@@ -63,12 +63,12 @@ class Program(torch.nn.Module):
             yield step
 
     def run(self) -> tuple[str, ...]:
-        finder = places.PlaceFinder(self.sent.append)
+        finder = call_site_profiler.CallSiteProfiler(self.sent.append)
         with tempfile.TemporaryFile("w+") as self.file, tempfile.TemporaryFile("w+") as self.nowhere:
             for step in self.batches():
                 self()
                 self.profiled += [step] if sys.getprofile() else []
-                finder.stepped()
+                finder.on_step_end()
                 dump_traceback(self.file if self.due == "line of the loop" else self.nowhere, all_threads=False)
                 if self.due == "branch of the loop":
                     dump_traceback(self.file, all_threads=False)
@@ -120,14 +120,14 @@ def test_a_thread_that_waits_for_io_is_idle_unless_it_runs_in_each_step(runs_in_
 
     thread = threading.Thread(target=receive)
     thread.start()
-    sent: list[UsualPlaces] = []
-    finder = places.PlaceFinder(sent.append)
+    sent: list[StepCallSites] = []
+    finder = call_site_profiler.CallSiteProfiler(sent.append)
     for step in range(1, 4):
         if runs_in_each_step:
             os.write(writing, b"!")
             until(lambda step=step: len(received) == step, "the thread has run")
         wait_until_it_reads()
-        finder.stepped()
+        finder.on_step_end()
     stack = other_thread_stacks()[thread.ident].frames
     os.close(writing)
     thread.join(10)
@@ -145,14 +145,14 @@ def test_a_stack_that_is_missing_or_cut_is_not_usual() -> None:
 def test_only_a_few_steps_are_profiled(
     monkeypatch: pytest.MonkeyPatch, again_s: float, profiled: list[int], reports: int
 ) -> None:
-    monkeypatch.setattr(places, "AGAIN_S", again_s)
+    monkeypatch.setattr(call_site_profiler, "PROFILE_INTERVAL_S", again_s)
     program = Program()
     program.run()
     assert (program.profiled, len(program.sent), sys.getprofile()) == (profiled, reports, None)
 
 
 def test_a_step_with_very_many_calls_is_not_profiled_to_its_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(places, "MAX_EVENTS", 3)
+    monkeypatch.setattr(call_site_profiler, "MAX_EVENTS", 3)
     program = Program("forward")
     assert not is_usual(program.run(), program.sent[0].checksums) and not program.profiled
 

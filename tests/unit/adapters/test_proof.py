@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 import torch
 
-from lmres.adapters.proof import ranks
-from lmres.adapters.proof.proof import MAX_SHOWN, ResumeProof, sentence
-from lmres.adapters.proof.step_hashes import StepHashes, hash_of_batch
+from lmres.adapters.verification import ranks
+from lmres.adapters.verification.step_hashes import StepHashes, hash_batch
+from lmres.adapters.verification.verifier import MAX_SHOWN_FINDINGS, ResumeVerifier, join_findings
 from lmres.errors import NotExact, Unproved
 from lmres.link.settings import ResumeSettings
 from tests.messages import mentions
@@ -39,18 +39,18 @@ class Restarted:
         given = ResumeSettings(resume="auto", interval_steps=1, overhead_budget=0.01, **needed, **settings)
         report: Any = SimpleNamespace(returned=lambda *told: self.reports.append(told), proved=lambda way, _: None)
         self.engine: Any = SimpleNamespace(learned=after.engine.learned if after else {}, steps=0)
-        self.proof = ResumeProof(self.engine, StepHashes(memory), given, report, fail)
-        self.proof.expect(earlier.process)
+        self.proof = ResumeVerifier(self.engine, StepHashes(memory), given, report, fail)
+        self.proof.load_expected(earlier.process_id)
 
     def run(self, *steps: tuple[int, Any], differences: Sequence[str] = (), doubts: Sequence[str] = ()) -> list[Any]:
         """Return the level and what was verified, of each report."""
         self.proof.findings.differences.extend(differences)
-        self.proof.findings.doubts.extend(doubts)
-        self.proof.restored(STEP, RESTORED)
+        self.proof.findings.possible_differences.extend(doubts)
+        self.proof.on_restored(STEP, RESTORED)
         for step, (batch, weights) in enumerate(steps, STEP + 1):
-            self.proof.note_batch(step, batch)
-            self.proof.note_step(step, weights)
-            self.proof.stepped()
+            self.proof.record_batch(step, batch)
+            self.proof.record_step(step, weights)
+            self.proof.after_step()
         return [(level, verified) for level, _, _, verified in self.reports]
 
 
@@ -89,7 +89,7 @@ def test_what_cannot_be_seen_needs_two_steps_once_in_a_run(steps: int, level: st
     worker = None
     for left in ([(BATCH, WEIGHTS)] * steps, []):
         worker = Restarted(*left, after=worker)
-        worker.proof.findings.unseen.append("reader cannot be seen into")
+        worker.proof.findings.unverified.append("reader cannot be seen into")
         assert worker.run((BATCH, WEIGHTS), (BATCH, WEIGHTS))[-1][0] == level
 
 
@@ -122,23 +122,23 @@ def test_the_policy_exact_fails_as_early_as_it_can() -> None:
 
 
 def test_a_finding_of_any_rank_counts_unless_this_one_has_restarted_alone(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ranks, "first_texts", lambda own, _: ["rank 1 has lost a variable", *own[1:]])
+    monkeypatch.setattr(ranks, "first_nonempty", lambda own, _: ["rank 1 has lost a variable", *own[1:]])
     together, alone = Restarted(), Restarted()
-    alone.proof.judge_alone()
+    alone.proof.verify_locally()
     assert (together.run((BATCH, WEIGHTS)), alone.run((BATCH, WEIGHTS))) == ([("state", "none")], [("exact", "none")])
 
 
 def test_a_newer_checkpoint_of_the_program_is_compared_with_nothing() -> None:
     worker = Restarted((BATCH, WEIGHTS))
-    worker.proof.elsewhere(20, STEP)
-    worker.proof.note_step(21, OTHER)
-    worker.proof.stepped()
+    worker.proof.report_user_checkpoint(20, STEP)
+    worker.proof.record_step(21, OTHER)
+    worker.proof.after_step()
     assert [(level, step) for level, step, _, _ in worker.reports] == [("own_checkpoint", 20)]
 
 
 def test_a_sentence_names_each_finding_once_and_has_a_limit() -> None:
-    assert sentence(["a", "b", "a"]) == "a; b"
-    assert sentence(range(MAX_SHOWN + 2)).endswith(f"{MAX_SHOWN - 1}; and 2 more")
+    assert join_findings(["a", "b", "a"]) == "a; b"
+    assert join_findings(range(MAX_SHOWN_FINDINGS + 2)).endswith(f"{MAX_SHOWN_FINDINGS - 1}; and 2 more")
 
 
 def test_the_hashes_of_a_process_are_told_from_those_of_others_and_have_a_limit() -> None:
@@ -148,24 +148,24 @@ def test_the_hashes_of_a_process_are_told_from_those_of_others_and_have_a_limit(
     first.add("saved", 4000, WEIGHTS)
     second = StepHashes(memory)
     second.add("weights", 5000, OTHER)
-    left = second.of(first.process, "weights")
+    left = second.read(first.process_id, "weights")
     assert max(left) == 4999 and len(left) < 2000 and all(step == number for step, number in left.items())
-    assert (second.of(second.process, "weights"), second.of(first.process, "batches")) == ({5000: OTHER}, {})
+    assert (second.read(second.process_id, "weights"), second.read(first.process_id, "batches")) == ({5000: OTHER}, {})
     assert (second.step_saved_with(WEIGHTS), second.step_saved_with(OTHER)) == (4000, None)
 
 
 def test_no_step_waits_for_a_device() -> None:
     hashes = StepHashes(log())
     hashes.add("weights", 1, late := on_device(WEIGHTS))
-    assert hashes.of(hashes.process, "weights") == {}
-    late.is_there = True
+    assert hashes.read(hashes.process_id, "weights") == {}
+    late.is_ready = True
     hashes.poll()
-    assert hashes.of(hashes.process, "weights") == {1: WEIGHTS}
+    assert hashes.read(hashes.process_id, "weights") == {1: WEIGHTS}
 
 
 def test_the_hash_of_a_batch_follows_its_values_and_shapes_wherever_they_lie() -> None:
     x = torch.arange(6.0)
     for wrap in (lambda x: ((x,), {}), lambda x: ((), {"x": x}), lambda x: (({"inputs": [x]},), {})):
-        assert hash_of_batch(wrap(x)) == hash_of_batch(wrap(x.clone())) != 0
-        assert len({hash_of_batch(wrap(each)) for each in (x, x + 1, x.flip(0), x.reshape(2, 3))}) == 4
-    assert hash_of_batch((("text", 1), {})) == 0
+        assert hash_batch(wrap(x)) == hash_batch(wrap(x.clone())) != 0
+        assert len({hash_batch(wrap(each)) for each in (x, x + 1, x.flip(0), x.reshape(2, 3))}) == 4
+    assert hash_batch((("text", 1), {})) == 0

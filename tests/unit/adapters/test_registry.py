@@ -9,8 +9,8 @@ class Thing:
 
 def test_objects_are_freed_with_the_programs_last_reference() -> None:
     living, first, second = WeakRegistry(), Thing(), Thing()
-    assert [living.use(first, 0), living.use(second, 0), living.use(first, 7)] == [1, 2, 1]
-    assert living.all() == [(1, 7, first), (2, 0, second)]
+    assert [living.record_use(first, 0), living.record_use(second, 0), living.record_use(first, 7)] == [1, 2, 1]
+    assert living.entries() == [(1, 7, first), (2, 0, second)]
     del first
     assert list(living) == [second]
     assert len(living) == 1
@@ -18,5 +18,5 @@ def test_objects_are_freed_with_the_programs_last_reference() -> None:
 
 def test_a_number_is_never_used_twice() -> None:
     living = WeakRegistry()
-    numbers = [living.use(Thing(), step) for step in range(50)]  # mostly at the same address
+    numbers = [living.record_use(Thing(), step) for step in range(50)]  # mostly at the same address
     assert numbers == list(range(1, 51))

@@ -21,8 +21,8 @@ import torch.nn.functional as F
 from torch import nn
 from torch.distributed.fsdp import FullyShardedDataParallel
 
-from lmres.adapters.replay.parts import Parts
-from lmres.adapters.spi import copies, outside
+from lmres.adapters.replay.parts import ReplayCatalog
+from lmres.adapters.spi import replay_copy, side_effects
 from tests.unit.adapters.replay_kit import TRACE, Rank, Traces, differing
 
 
@@ -111,7 +111,7 @@ def test_nothing_is_left_behind() -> None:
         model = seeded()
         rank = Rank(model)
         if not replayed:
-            rank.player.at_boundary = lambda *_: None  # type: ignore[method-assign]
+            rank.player.on_step_boundary = lambda *_: None  # type: ignore[method-assign]
         torch.manual_seed(5)
         rank.train(12)
         grads = [p.grad for p in model.parameters()]
@@ -132,8 +132,8 @@ def test_buffers_are_the_same_objects_afterwards() -> None:
     rank = Rank(model)
     rank.train(1)
     grown = {name: b._version for name, b in model.named_buffers()}
-    rank.player.end_looking()
-    rank.player.at_boundary(4, [model], ((torch.randint(11, (4, 5)),), {}))
+    rank.player.stop_recording_inputs()
+    rank.player.on_step_boundary(4, [model], ((torch.randint(11, (4, 5)),), {}))
     after = {name: (id(b), b._version) for name, b in model.named_buffers()}
     assert {n: i for n, (i, _) in after.items()} == {n: i for n, (i, _) in before.items()}
     assert {n: v for n, (_, v) in after.items()} == grown
@@ -422,10 +422,10 @@ def fine(x: torch.Tensor) -> torch.Tensor:
 
 @pytest.mark.parametrize("module", STATEFUL, ids=lambda m: type(m).__name__)
 def test_what_a_forward_changes_in_its_module_is_changed_in_a_copy(module: nn.Module) -> None:
-    assert copies.problem_of(module) == ""
+    assert replay_copy.find_replay_problem(module) == ""
     before = contents(module)
-    copied = copies.copy_of(module)
-    with copies.ReplayGuard(copied):
+    copied = replay_copy.copy_for_replay(module)
+    with replay_copy.ReplayGuard(copied):
         copied(torch.ones(3, 4))
     assert contents(module) == before != contents(copied)
 
@@ -433,23 +433,23 @@ def test_what_a_forward_changes_in_its_module_is_changed_in_a_copy(module: nn.Mo
 @pytest.mark.parametrize("layer", CHANGING, ids=lambda m: type(m).__name__)
 def test_a_forward_that_changes_parameters_is_stopped_before_it_does(layer: nn.Module) -> None:
     before = copy.deepcopy(layer.state_dict())
-    copied = copies.copy_of(layer)
-    with pytest.raises(RuntimeError, match="changes a parameter"), copies.ReplayGuard(copied):
+    copied = replay_copy.copy_for_replay(layer)
+    with pytest.raises(RuntimeError, match="changes a parameter"), replay_copy.ReplayGuard(copied):
         copied(torch.tensor([1, 2]))
     assert all(torch.equal(a, b) for a, b in zip(before.values(), layer.state_dict().values(), strict=True))
 
 
 @pytest.mark.usefixtures("alone")
 def test_a_forward_with_a_collective_is_stopped_before_it_begins() -> None:
-    with pytest.raises(RuntimeError, match="communicates"), copies.ReplayGuard(Reduces()):
+    with pytest.raises(RuntimeError, match="communicates"), replay_copy.ReplayGuard(Reduces()):
         Reduces()(torch.ones(4))
 
 
 @pytest.mark.parametrize("module", OUTWARD, ids=lambda m: type(m).__name__)
 def test_a_module_with_side_effects_outside_is_not_called(module: nn.Module) -> None:
-    assert copies.problem_of(module)
-    parts = Parts.of([nn.Sequential(nn.Linear(4, 64), module)])
-    problems = {part.name: part.problem for part in parts.all}
+    assert replay_copy.find_replay_problem(module)
+    parts = ReplayCatalog.from_models([nn.Sequential(nn.Linear(4, 64), module)])
+    problems = {part.name: part.skip_reason for part in parts.all}
     assert problems.pop("0") == "" and problems["1"]
 
 
@@ -465,13 +465,13 @@ def test_hooks_are_checked_too(hook: Any, is_covered: bool) -> None:
     model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
     model[1].g = torch.Generator()
     model[1].register_forward_hook(hook)
-    assert [not part.problem for part in Parts.of([model]).all] == [True, is_covered]
+    assert [not part.skip_reason for part in ReplayCatalog.from_models([model]).all] == [True, is_covered]
 
 
 def test_modules_that_read_only_plain_values_and_modules_are_covered() -> None:
-    assert copies.problem_of(Plain()) == ""
+    assert replay_copy.find_replay_problem(Plain()) == ""
     big = nn.Sequential(Plain(), nn.Linear(64, 64))
-    assert {part.name: part.problem for part in Parts.of([big]).all}["0"] == ""
+    assert {part.name: part.skip_reason for part in ReplayCatalog.from_models([big]).all}["0"] == ""
     assert torch.isfinite(big[0](torch.randn(3, 4))).all()
 
 
@@ -499,7 +499,11 @@ LAYERS = [
 
 @pytest.mark.parametrize("layer", LAYERS, ids=lambda m: type(m).__name__)
 def test_torchs_own_modules_are_covered(layer: nn.Module) -> None:
-    assert [part.problem for part in Parts.of([nn.Sequential(layer, nn.Linear(99, 99))]).all if part.problem] == []
+    assert [
+        part.skip_reason
+        for part in ReplayCatalog.from_models([nn.Sequential(layer, nn.Linear(99, 99))]).all
+        if part.skip_reason
+    ] == []
 
 
 @pytest.fixture
@@ -520,8 +524,8 @@ def test_parameters_flattened_by_fsdp_are_not_computed(where: str, original: boo
         inner = nn.Sequential(nn.Linear(4, 4), nn.ReLU(), fsdp(nn.Linear(4, 4)) if where == "each" else nn.Dropout(0.5))
         model: nn.Module = fsdp(inner)
     roots = {"below": nn.Sequential(nn.Linear(8, 4), model), "inside": inner}
-    parts = Parts.of([roots.get(where, model)]).all
-    problems = {part.name: part.problem for part in parts if part.problem or list(part.module.parameters())}
+    parts = ReplayCatalog.from_models([roots.get(where, model)]).all
+    problems = {part.name: part.skip_reason for part in parts if part.skip_reason or list(part.module.parameters())}
     assert (problems.pop("0") == "") if where == "below" else True
     assert problems and set(problems.values()) == {"it is sharded"}
 
@@ -529,7 +533,7 @@ def test_parameters_flattened_by_fsdp_are_not_computed(where: str, original: boo
 @pytest.mark.usefixtures("alone")
 def test_only_the_root_may_be_wrapped_and_only_by_torchs_ddp() -> None:
     def problems(root: nn.Module) -> set[bool]:
-        return {bool(part.problem) for part in Parts.of([root]).all}
+        return {bool(part.skip_reason) for part in ReplayCatalog.from_models([root]).all}
 
     ddp = nn.parallel.DistributedDataParallel(nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4)))
     assert problems(ddp) == {False}
@@ -544,7 +548,7 @@ def test_only_the_root_may_be_wrapped_and_only_by_torchs_ddp() -> None:
 
 
 def test_functions_may_change_objects_that_they_created() -> None:
-    assert outside.problem_of([fine], []) == ""
+    assert side_effects.find_side_effect([fine], []) == ""
 
 
 class Words(nn.Module):
@@ -586,13 +590,13 @@ def test_a_part_with_changing_results_is_not_covered() -> None:
 def test_a_single_wrong_result_is_reported_as_not_steady(monkeypatch: pytest.MonkeyPatch) -> None:
     rank = Rank(seeded())
     rank.train(2)
-    true, calls = rank.player._once, []
+    true, calls = rank.player._run_on_cpu, []
 
     def once(*args: Any) -> str:
         calls.append(args)
         return "0" * 32 if len(calls) == 2 else true(*args)
 
-    monkeypatch.setattr(rank.player, "_once", once)
+    monkeypatch.setattr(rank.player, "_run_on_cpu", once)
     said = rank.train(1)[-1]
     assert not said["steady"] and said["digest"] != "0" * 32 and len(calls) == 4
 
@@ -647,13 +651,13 @@ def counts_in_a_class(module: nn.Module, _: Any) -> None:
 )
 def test_a_module_that_reaches_outside_through_a_class_or_a_function_is_not_called(hook: Any) -> None:
     module = nn.Linear(2, 2)
-    assert copies.problem_of(module) == ""
+    assert replay_copy.find_replay_problem(module) == ""
     module.register_forward_pre_hook(hook)
-    assert copies.problem_of(module)
+    assert replay_copy.find_replay_problem(module)
 
 
 def test_a_module_with_a_cache_in_its_class_is_not_called() -> None:
-    assert "Masks.cache (dict)" in copies.problem_of(Masks(2, 2))
+    assert "Masks.cache (dict)" in replay_copy.find_replay_problem(Masks(2, 2))
 
 
 class Scaled(Holding):

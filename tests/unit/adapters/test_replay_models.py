@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch import nn
 
-from lmres.adapters.replay.player import Player
+from lmres.adapters.replay.player import Replayer
 
 
 @functools.cache
@@ -18,13 +18,13 @@ def digests(*, wrong: int | None = None) -> dict[str, str]:
     if wrong is not None:
         models[wrong][2].activation = lambda x: x.relu() * 1.01
     said: list[dict[str, Any]] = []
-    player = Player(1, tell=lambda **fields: said.append(fields), covered=lambda *_: None)
+    player = Replayer(1, on_result=lambda **fields: said.append(fields), on_coverage=lambda *_: None)
     x = torch.randn(2, 3, 4)
-    player.at_boundary(0, models, ((x,), {}))
+    player.on_step_boundary(0, models, ((x,), {}))
     models[1](models[0](x))
     while not said or len(said) < said[0]["parts"]:
-        player.end_looking()
-        player.at_boundary(len(said) + 1, models, ((x,), {}))
+        player.stop_recording_inputs()
+        player.on_step_boundary(len(said) + 1, models, ((x,), {}))
         assert said
     return {each["what"].split(" ")[0]: each["digest"] for each in said}
 

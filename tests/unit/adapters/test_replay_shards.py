@@ -18,8 +18,8 @@ from torch.distributed.tensor import DTensor, Shard
 from torch.testing._internal.distributed.fake_pg import FakeStore
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from lmres.adapters.replay.parts import Parts
-from lmres.adapters.spi.copies import ReplayGuard
+from lmres.adapters.replay.parts import ReplayCatalog
+from lmres.adapters.spi.replay_copy import ReplayGuard
 from tests.e2e.programs.scout import layouts
 from tests.messages import mentions
 from tests.unit.adapters.replay_kit import Rank, Traces, differing
@@ -80,10 +80,10 @@ def test_a_replay_adds_no_collective() -> None:
     with as_rank(1):
         rank = Rank(layouts.build(["fsdp"])[0])
         rank.train(1)
-        rank.player.end_looking()
+        rank.player.stop_recording_inputs()
         with Collectives() as seen:
             for step in range(1, STEPS):
-                rank.player.at_boundary(step, [rank.model], ((), {}))
+                rank.player.on_step_boundary(step, [rank.model], ((), {}))
         assert seen.count == 0 and all(each["digest"] for each in rank.said)
         split = DTensor.from_local(torch.ones(2), init_device_mesh("cpu", (4,)), [Shard(0)])
         with pytest.raises(RuntimeError, match="communicates"), ReplayGuard(nn.Identity()):
@@ -122,7 +122,7 @@ def test_any_sharded_layer_is_computed(make: Callable[[], nn.Module]) -> None:
 
 def test_a_sharded_module_with_side_effects_is_not_called() -> None:
     with as_rank(0):
-        problems = {part.name: part.problem for part in Parts.of([sharded(Traces()).model]).all}
+        problems = {part.name: part.skip_reason for part in ReplayCatalog.from_models([sharded(Traces()).model]).all}
     assert mentions(problems.pop("1"), "TRACE") and not any(problems.values())
 
 
@@ -159,9 +159,9 @@ def test_compiled_modules_are_covered_and_compiled_once(compile_: Any, monkeypat
     silu = F.silu
     monkeypatch.setattr(F, "silu", lambda x: silu(x) * 1.01)
     rank.said.clear()
-    rank.player.end_looking()
+    rank.player.stop_recording_inputs()
     for step in range(1, STEPS):
-        rank.player.at_boundary(step, [rank.model], ((), {}))
+        rank.player.on_step_boundary(step, [rank.model], ((), {}))
     assert "blocks.0" in differing(right, rank.said)
 
 

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from lmres.adapters.program.route import LoopWatch, Route, Site
+from lmres.adapters.program.call_path import CallPath, LoopSite, LoopTracker
 from lmres.adapters.program.source import SourceLoop
 from lmres.adapters.resume.seeker import Seeker
 from tests.messages import mentions
@@ -49,19 +49,19 @@ def outside(function: Callable[..., None]) -> Callable[..., None]:
     return names["step"]
 
 
-def watched(path: Path | None, source: str, steps: int = 1) -> tuple[Route | None, str]:
+def watched(path: Path | None, source: str, steps: int = 1) -> tuple[CallPath | None, str]:
     """Return the route to the head after so many steps, as it is stored, and the problem of that step."""
-    watch, made, found = LoopWatch(lambda frame, found: None, lambda: None), [], []
+    watch, made, found = LoopTracker(lambda frame, found: None, lambda: None), [], []
 
     def at_head(frame: FrameType) -> None:
-        found.append(Route.read(json.loads(json.dumps(watch.route(frame)[0]))))
+        found.append(CallPath.from_stored(json.loads(json.dumps(watch.get_call_path(frame)[0]))))
 
     def step(frame: FrameType, name: str) -> None:
         if len(made) == steps:
             raise Done
         made.append(name)
-        watch.at_forward(frame)
-        watch.at_step(frame)
+        watch.on_forward(frame)
+        watch.on_step(frame)
         if len(made) == steps and not watch.problem:
             watch.stop_at_head(at_head)
 
@@ -77,10 +77,10 @@ def watched(path: Path | None, source: str, steps: int = 1) -> tuple[Route | Non
 class Follower:
     """``seen``: what the seeker tells, the script's notes, and the first step."""
 
-    def __init__(self, path: Path, source: str, route: Route | None, *, is_loose: bool = False) -> None:
+    def __init__(self, path: Path, source: str, route: CallPath | None, *, is_loose: bool = False) -> None:
         assert route is not None
         self.seen: list[str] = []
-        self._seeker = Seeker(route, self, NO_SANDBOX, is_loose=is_loose)
+        self._seeker = Seeker(route, self, NO_SANDBOX, match_any_caller=is_loose)
         self._seeker.start()
         try:
             run(path, source, outside(self._step), note=self.seen.append)
@@ -91,18 +91,18 @@ class Follower:
         self.seen.append(f"step {name}".strip())
         raise Done
 
-    def at_first_loop(self, frame: FrameType) -> None:
+    def on_first_loop(self, frame: FrameType) -> None:
         pass
 
-    def at_ended(self, frame: FrameType, loop: SourceLoop, number: int) -> None:
+    def on_loop_skipped(self, frame: FrameType, loop: SourceLoop, index: int) -> None:
         self.seen.append("left out")
 
-    def at_head(self, frame: FrameType, loop: SourceLoop, *, is_last: bool) -> None:
+    def on_loop_head(self, frame: FrameType, loop: SourceLoop, *, is_last: bool) -> None:
         self.seen.append("arrived" if is_last else "head")
         if is_last:
             self._seeker.stop()
 
-    def is_lost(self, site: Site) -> None:
+    def on_loop_exited(self, site: LoopSite) -> None:
         self.seen.append("lost")
         self._seeker.stop()
 

@@ -14,7 +14,7 @@ from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.runtime import agent_link as attached
 from lmres.adapters.session import Session
 from lmres.adapters.snapshots.checkpointer import Checkpointer
-from lmres.link.page import COUNTERS, COUNTERS_AT, PAGE_BYTES
+from lmres.link.page import COUNTERS, COUNTERS_OFFSET, PAGE_BYTES
 
 
 class Inner:
@@ -28,7 +28,7 @@ class Inner:
 
 def attachment() -> Any:
     engine = ProgramEngine(resume_step=0, on_step=print, on_problem=print)
-    engine.protect_with(checkpointer := Mock(Checkpointer, states={}, retry=SimpleNamespace(reason="")))
+    engine.set_checkpointer(checkpointer := Mock(Checkpointer, states={}, retry=SimpleNamespace(reason="")))
     return SimpleNamespace(checkpointer=checkpointer, engine=engine)
 
 
@@ -103,9 +103,9 @@ def test_progress_on_the_page() -> None:
     ours, theirs = socket.socketpair()
     with ours, theirs, mmap.mmap(-1, PAGE_BYTES) as page:
         session = attached.WorkerSession(ours.fileno(), page, may_be_helper=False)
-        COUNTERS.pack_into(page, COUNTERS_AT, 5, 0)
+        COUNTERS.pack_into(page, COUNTERS_OFFSET, 5, 0)
         Session(session).mark_progress()
-        step, moment = COUNTERS.unpack_from(page, COUNTERS_AT)
+        step, moment = COUNTERS.unpack_from(page, COUNTERS_OFFSET)
         assert step == 5
         assert moment > 0
         session.page = bytearray(PAGE_BYTES)

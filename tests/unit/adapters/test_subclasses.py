@@ -31,18 +31,18 @@ CODES = torch.ones(4, dtype=torch.int8)
 
 
 def test_it_is_made_again_with_its_context():
-    note = subclasses.describe(Scaled(CODES, 0.25), put=None)
-    made = subclasses.made_of(note, {"codes": CODES})
+    note = subclasses.describe(Scaled(CODES, 0.25), add_tensor=None)
+    made = subclasses.rebuild(note, {"codes": CODES})
     assert note["is_packed"] and (type(made), made.scale) == (Scaled, 0.25)
 
 
 def test_bytes_go_only_where_they_mean_the_same():
-    note = subclasses.describe(Scaled(CODES, 0.25), put=None)
-    assert subclasses.misfit(note, Scaled(CODES, 0.25)) == subclasses.misfit(None, CODES) == ""
-    assert "[0.25]" in subclasses.misfit(note, Scaled(CODES, 1.0))
-    assert subclasses.misfit(note, CODES) and subclasses.misfit(None, Scaled(CODES, 1.0))
+    note = subclasses.describe(Scaled(CODES, 0.25), add_tensor=None)
+    assert subclasses.describe_mismatch(note, Scaled(CODES, 0.25)) == subclasses.describe_mismatch(None, CODES) == ""
+    assert "[0.25]" in subclasses.describe_mismatch(note, Scaled(CODES, 1.0))
+    assert subclasses.describe_mismatch(note, CODES) and subclasses.describe_mismatch(None, Scaled(CODES, 1.0))
 
 
 def test_one_around_another_is_refused():
     with pytest.raises(CaptureError, match="around another"):
-        subclasses.first_part(Scaled(Scaled(CODES, 1.0), 1.0), "it")
+        subclasses.primary_tensor(Scaled(Scaled(CODES, 1.0), 1.0), "it")

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import torch
 
-from lmres.adapters.runtime import graphs
+from lmres.adapters.runtime import cuda_graphs
 from lmres.adapters.watch import timeline
 from lmres.adapters.watch.groups import WatchedGroup
 from lmres.adapters.watch.timeline import WAIT
@@ -20,7 +20,7 @@ class Bench:
 
     def __init__(self) -> None:
         self.pages = Pages()
-        self.timeline = self.pages.watch.device
+        self.timeline = self.pages.watch.timeline
         self.group = WatchedGroup("0", "0-1")
         self.queue: list[Any] = []
         self.calls: list[str] = []
@@ -40,8 +40,8 @@ class Bench:
 
     def launch(self) -> None:
         watch = self.pages.watch
-        number = watch.entered(self.group, b"allreduce", b"float32[2]", counts=True)
-        watch.started(self.group, 0)
+        number = watch.record_op_entered(self.group, b"allreduce", b"float32[2]", is_counted=True)
+        watch.record_op_started(self.group, 0)
         self.timeline.close(self.timeline.launch(3, self.group, number))
 
     def advance(self, events: int) -> tuple[str, int | None]:
@@ -60,8 +60,8 @@ def bench(monkeypatch: pytest.MonkeyPatch) -> Iterator[Bench]:
     monkeypatch.setattr(torch.cuda, "is_current_stream_capturing", lambda: False)
     monkeypatch.setattr(torch.cuda, "set_device", lambda device: made.calls.append(f"device {device}"))
     monkeypatch.setattr(timeline, "POLL_S", 3600)
-    monkeypatch.setattr(graphs, "before", [])
-    monkeypatch.setattr(graphs, "after", [])
+    monkeypatch.setattr(cuda_graphs, "before_recording", [])
+    monkeypatch.setattr(cuda_graphs, "after_recording", [])
     yield made
     made.timeline.stop()
     made.pages.close()
@@ -91,7 +91,7 @@ def test_a_host_that_blocks_inside_a_call_leaves_its_span_open(bench: Bench) -> 
 
 def test_a_span_that_is_never_closed_does_not_hold_up_the_others(bench: Bench) -> None:
     bench.launch()
-    bench.timeline.open(WAIT, sure=False)
+    bench.timeline.open(WAIT, will_close=False)
     bench.launch()
     assert bench.advance(5) == ("idle", 2)
 
@@ -111,7 +111,7 @@ def graph_class() -> Any:
         pass
 
     kind = type("CUDAGraph", (), dict.fromkeys(("capture_begin", "capture_end", "replay"), nothing))
-    graphs.install(SimpleNamespace(CUDAGraph=kind))
+    cuda_graphs.install(SimpleNamespace(CUDAGraph=kind))
     return kind
 
 
@@ -145,12 +145,12 @@ def test_an_error_of_the_device_is_said_once_and_not_raised(
         for thread in threading.enumerate():
             if thread.name == "lmres-device":
                 thread.join(30)
-        assert not bench.timeline.on
+        assert not bench.timeline.enabled
     bench.launch()
     bench.launch()
     assert capfd.readouterr().err.count("illegal memory access") == 1
     assert bench.advance(2)[0] != "idle"
-    assert bench.pages.watch.on
+    assert bench.pages.watch.enabled
 
 
 def test_an_interrupt_of_the_program_is_passed_on(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,9 +16,9 @@ from lmres.adapters.capture.layout import read
 from lmres.adapters.capture.state import FORMAT
 from lmres.adapters.capture.tensors import as_bytes
 from lmres.adapters.resume.old.loops import for_loops, has_values
-from lmres.adapters.resume.old.notes import OldNotes
-from lmres.adapters.resume.old.paths import plain, write_paths
-from lmres.adapters.snapshots.captured import Captured
+from lmres.adapters.resume.old.notes import LegacyMetadata
+from lmres.adapters.resume.old.paths import restore_plain, write_paths
+from lmres.adapters.snapshots.captured import SnapshotReader
 from lmres.adapters.variables.scopes import Scope, scope_of
 from lmres.errors import CaptureError
 from tests.stored import kit
@@ -29,7 +29,7 @@ OLD = kit.WITHOUT_LOOPS
 
 def captured(name, folder):
     own, shared = kit.parts(kit.newest(kit.unpack(name, folder / name) / "durable"))
-    return Captured(SimpleNamespace(own=own, shared=shared, step=STEP, rest=None))
+    return SnapshotReader(SimpleNamespace(own=own, shared=shared, step=STEP, rest=None))
 
 
 def loaders(state):
@@ -37,7 +37,7 @@ def loaders(state):
 
 
 def write(variables, values):
-    setters = {f"m.{path}": functools.partial(plain, then) for path, then in values.items()}
+    setters = {f"m.{path}": functools.partial(restore_plain, then) for path, then in values.items()}
     return write_paths({"m": Scope(None, variables)}, setters, set())
 
 
@@ -57,9 +57,9 @@ def test_the_same_step_of_the_same_program_is_read_alike(name, tmp_path):
     old, new, present = (captured(each, tmp_path) for each in (name, "format-4", kit.PRESENT))
     assert old.loaded.meta["format"] == FORMAT and not old.has_graph
     assert old.loaded.meta.keys() == present.loaded.meta.keys()
-    assert json.loads(old.note(upgrade.FIRST_VALUES)) == json.loads(new.note(upgrade.FIRST_VALUES))
+    assert json.loads(old.note(upgrade.BASELINE_VALUES)) == json.loads(new.note(upgrade.BASELINE_VALUES))
     for key in ("changed", "python_generators", "tensors"):
-        assert getattr(OldNotes.of(old), key) == getattr(OldNotes.of(new), key), key
+        assert getattr(LegacyMetadata.from_snapshot(old), key) == getattr(LegacyMetadata.from_snapshot(new), key), key
     generators = [each.loaded.tensors[each.loaded.meta["rng"]["cpu"]] for each in (old, new)]
     assert torch.equal(*generators)
     assert rng.unpack(as_bytes(generators[0]))[2] is not None
@@ -117,9 +117,9 @@ def test_a_path_reaches_no_module_and_no_property():
 def test_running_loops_are_moved():
     def move(frame):
         outer, inner = for_loops("", scope_of(frame))
-        assert outer.take_until(functools.partial(has_values, {"epoch": 9}), 100) is None
-        assert outer.take_until(functools.partial(has_values, {"epoch": 3}), 100) == {"epoch": 3}
-        assert inner.count_on({"at": 2}, 2)
+        assert outer.advance_until(functools.partial(has_values, {"epoch": 9}), 100) is None
+        assert outer.advance_until(functools.partial(has_values, {"epoch": 3}), 100) == {"epoch": 3}
+        assert inner.advance_counters({"at": 2}, 2)
 
     seen = []
     for epoch in range(5):
@@ -134,7 +134,7 @@ def test_a_part_of_a_root_has_no_number():
     def root(*items):
         return {"parameters": [[item, item] for item in items], "buffers": []}
 
-    assert [number for number, _ in upgrade._roots([root("a", "b"), root("b"), root("c")])] == [1, 0, 2]
+    assert [number for number, _ in upgrade._infer_root_usage([root("a", "b"), root("b"), root("c")])] == [1, 0, 2]
 
 
 def test_a_later_format_is_refused(tmp_path):

@@ -36,7 +36,7 @@ import torch
 from torch import nn
 
 from lmres.adapters.variables import frames, scopes
-from lmres.adapters.variables.frozen import freeze, thaw
+from lmres.adapters.variables.serialization import restore_objects, serialize_objects
 from lmres.adapters.variables.write import TooShort
 from tests.messages import mentions
 from tests.unit.adapters.variables_kit import Program, carry, carry_new
@@ -359,15 +359,17 @@ def test_a_new_setting_takes_effect_and_is_named() -> None:
 
     _, now, differences = carry(set_up, lambda held: setattr(held, "step", 7), lambda: set_up(0.2, (1, 2, 3), 1))
     assert now == set_up(0.2, (1, 2, 3), 7)
-    assert [(each.then, each.now, each.is_settled) for each in differences if "rate" in each.path] == [(0.1, 0.2, True)]
+    assert [(each.saved, each.live, each.is_from_setup) for each in differences if "rate" in each.path] == [
+        (0.1, 0.2, True)
+    ]
     assert mentions(" ".join(map(str, differences)), "held.rate", "held.sizes")
-    assert all(each.is_settled for each in differences)
+    assert all(each.is_from_setup for each in differences)
 
 
 @pytest.mark.parametrize("make", [torch.tensor, np.array, list])
 def test_other_data_from_the_set_up_is_named(make: Callable[[Any], Any]) -> None:
     _, now, differences = carry(lambda: make([1.0] * 100), id, lambda: make([2.0] * 100))
-    assert now[0] == 2 and [(each.path.strip(), each.is_settled) for each in differences] == [("held", True)]
+    assert now[0] == 2 and [(each.path.strip(), each.is_from_setup) for each in differences] == [("held", True)]
 
 
 def test_paths_follow_a_folder_with_a_new_name() -> None:
@@ -413,7 +415,7 @@ def test_a_sampler_is_frozen_and_thawed_without_a_baseline() -> None:
 
     then, now = make(), make()
     list(then)
-    thaw(freeze({"sampler": then})[0], {"sampler": now})
+    restore_objects(serialize_objects({"sampler": then})[0], {"sampler": now})
     assert list(now) == list(then)
 
 
@@ -422,7 +424,7 @@ def test_a_stream_is_thawed_at_its_last_row() -> None:
     then, now = Counted(), Counted()
     rows = iter(then)
     assert list(itertools.islice(rows, 3)) == [0, 1, 2]
-    found = thaw(freeze({"data": then, "rows": rows})[0], {"data": now, "rows": iter(now)})
+    found = restore_objects(serialize_objects({"data": then, "rows": rows})[0], {"data": now, "rows": iter(now)})
     assert (now.at, list(found["rows"]), now.at) == (3, [], 0)
 
 
@@ -454,7 +456,7 @@ def test_what_cannot_be_written_is_named_and_the_rest_is_written(name: str) -> N
     )
     assert now.step == 3
     assert differences and all("held.odd" in str(each) for each in differences)
-    assert not all(each.is_settled for each in differences)
+    assert not all(each.is_from_setup for each in differences)
 
 
 def test_usual_things_are_no_difference(tmp_path: Path) -> None:
@@ -518,16 +520,16 @@ def test_a_tensor_at_the_address_of_a_constant_is_stored() -> None:
 
 
 def test_the_interpreter_and_packages_are_not_the_program() -> None:
-    assert scopes.is_program("/home/me/train.py")
+    assert scopes.is_user_file("/home/me/train.py")
     for other in (random.__file__, torch.__file__, np.__file__, frames.__file__, "<frozen importlib>"):
-        assert not scopes.is_program(str(other))
+        assert not scopes.is_user_file(str(other))
 
 
 def test_a_framework_beside_the_program_is_not_part_of_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scopes, "_INSTALLED", [*scopes._INSTALLED])
-    scopes.leave_out(SimpleNamespace(__path__=["/home/me/clone/framework"]))
-    assert not scopes.is_program("/home/me/clone/framework/layers/attention.py")
-    assert scopes.is_program("/home/me/clone/framework_user.py")
+    monkeypatch.setattr(scopes, "_INSTALL_DIRS", [*scopes._INSTALL_DIRS])
+    scopes.treat_as_installed(SimpleNamespace(__path__=["/home/me/clone/framework"]))
+    assert not scopes.is_user_file("/home/me/clone/framework/layers/attention.py")
+    assert scopes.is_user_file("/home/me/clone/framework_user.py")
 
 
 def test_buffers_that_the_first_round_has_made_before_its_forward_come_back() -> None:
@@ -553,7 +555,7 @@ def test_a_row_that_the_first_round_has_buffered_comes_back_or_is_named(size: in
     if size == 2:
         assert (later.held["buffer"][0].tolist(), differences) == ([1, 1], [])
     else:
-        assert [(each.path, each.is_settled) for each in differences] == [("held['buffer'][0]", False)]
+        assert [(each.path, each.is_from_setup) for each in differences] == [("held['buffer'][0]", False)]
 
 
 @pytest.mark.parametrize("mode", ["r", "c"])
@@ -620,8 +622,8 @@ def test_a_counter_with_its_first_value_is_restored_without_a_warm_up(is_same_st
 def test_a_container_that_was_left_out_is_not_emptied(data: Any) -> None:
     """A sampler holds the data set, which may be a plain list."""
     sampler = SimpleNamespace(data_source=data, epoch=0)
-    frozen, _ = freeze({"sampler": SimpleNamespace(data_source=data, epoch=3)}, left_out=[data])
-    restored = thaw(frozen, {"sampler": sampler})["sampler"]
+    frozen, _ = serialize_objects({"sampler": SimpleNamespace(data_source=data, epoch=3)}, excluded=[data])
+    restored = restore_objects(frozen, {"sampler": sampler})["sampler"]
     assert restored.epoch == 3 and restored.data_source is data and data
 
 

@@ -7,35 +7,35 @@ from collections.abc import Iterator
 
 import pytest
 
-from lmres.adapters.bootstrap.preimport import EnvironWatch
-from lmres.link.modules import ALL_NAMES
+from lmres.adapters.bootstrap.preimport import EnvReadTracker
+from lmres.link.modules import ALL_VARIABLES
 
 BY_PREFIX = "found = {k: v for k, v in os.environ.items() if k.startswith('TQDM_')}"
 
 
 @pytest.fixture
-def watch() -> Iterator[EnvironWatch]:
-    watch = EnvironWatch()
-    watch.begin()
+def watch() -> Iterator[EnvReadTracker]:
+    watch = EnvReadTracker()
+    watch.install()
     yield watch
-    watch.end()
+    watch.uninstall()
 
 
 def look(code: str, module: str) -> None:
     exec(code, {"__name__": module, "os": os})
 
 
-def test_reading_by_prefix_does_not_count_as_listing(watch: EnvironWatch) -> None:
+def test_reading_by_prefix_does_not_count_as_listing(watch: EnvReadTracker) -> None:
     look(BY_PREFIX, "tqdm.utils")
-    assert watch.first == {}
+    assert watch.first_readers == {}
 
 
 @pytest.mark.parametrize("code", [BY_PREFIX, "list(os.environ)", "len(os.environ)", "dict(os.environ)"])
-def test_any_other_module_counts_as_listing(watch: EnvironWatch, code: str) -> None:
+def test_any_other_module_counts_as_listing(watch: EnvReadTracker, code: str) -> None:
     look(code, "site_tools")
-    assert ALL_NAMES in watch.first
+    assert ALL_VARIABLES in watch.first_readers
 
 
-def test_a_single_variable(watch: EnvironWatch) -> None:
+def test_a_single_variable(watch: EnvReadTracker) -> None:
     look("os.environ.get('RANK'); os.getenv('HOME')", "site_tools")
-    assert watch.first.keys() == {"RANK", "HOME"}
+    assert watch.first_readers.keys() == {"RANK", "HOME"}

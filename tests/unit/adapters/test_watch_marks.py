@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from lmres.adapters.watch import marks
-from lmres.adapters.watch.groups import WatchedGroup, ranks_text, short_name
-from lmres.adapters.watch.marks import (
+from lmres.adapters.watch import worker_watch
+from lmres.adapters.watch.groups import WatchedGroup, format_rank_ranges, short_name
+from lmres.adapters.watch.worker_watch import (
     BACKWARD,
     CHECKPOINT_IO,
     COLLECTIVE,
@@ -23,7 +23,7 @@ from lmres.adapters.watch.marks import (
 from lmres.link import page
 from lmres.rendezvous.workers import progress
 from lmres.rendezvous.workers.progress import ProgressPage, parse_ranks
-from lmres.scout.hangs.report import MAX_RECENT, GroupObservation, OpMark
+from lmres.scout.hangs.report import MAX_RECENT_OPS, CollectiveRecord, GroupObservation
 from tests.messages import mentions
 from tests.unit.adapters.watch_kit import PID, Pages
 
@@ -37,7 +37,7 @@ def pages() -> Iterator[Pages]:
 
 def noted(pages: Pages, group: WatchedGroup, count: int = 1, shape: str = "float32[2]") -> None:
     for _ in range(count):
-        pages.watch.entered(group, b"allreduce", shape.encode(), counts=True)
+        pages.watch.record_op_entered(group, b"allreduce", shape.encode(), is_counted=True)
 
 
 def spend() -> None:
@@ -53,24 +53,24 @@ def spend() -> None:
 def test_the_fields_of_the_page_do_not_overlap() -> None:
     data = bytearray(page.PAGE_BYTES)
     page.HEADER.pack_into(data, 0, page.PAGE_MAGIC, page.PAGE_VERSION, 3)
-    page.COUNTERS.pack_into(data, page.COUNTERS_AT, 4, 5)
-    page.FIRST.pack_into(data, page.FIRST_AT, 6)
-    page.EVENT_PHASE.pack_into(data, page.EVENT_AT, 0, 0, 3, 9)
-    page.EVENT.pack_into(data, page.EVENT_AT, 7, 8)
-    page.TIMES.pack_into(data, page.TIMES_AT, 10, 11, 12)
-    page.ARMED.pack_into(data, page.ARMED_AT, 1)
-    page.GROUPS.pack_into(data, page.GROUPS_AT, 1)
-    page.GROUP.pack_into(data, page.GROUP_AT, 0, 14, 13)
-    page.GROUP_TEXTS.pack_into(data, page.GROUP_AT + page.GROUP_TEXTS_AT, b"name", b"0-1")
+    page.COUNTERS.pack_into(data, page.COUNTERS_OFFSET, 4, 5)
+    page.FIRST_STEP_TIME.pack_into(data, page.FIRST_STEP_TIME_OFFSET, 6)
+    page.EVENT_PHASE.pack_into(data, page.EVENT_OFFSET, 0, 0, 3, 9)
+    page.EVENT.pack_into(data, page.EVENT_OFFSET, 7, 8)
+    page.WAIT_TIMES.pack_into(data, page.WAIT_TIMES_OFFSET, 10, 11, 12)
+    page.RECORDING.pack_into(data, page.RECORDING_OFFSET, 1)
+    page.GROUP_COUNT.pack_into(data, page.GROUP_COUNT_OFFSET, 1)
+    page.GROUP.pack_into(data, page.GROUP_TABLE_OFFSET, 0, 14, 13)
+    page.GROUP_TEXTS.pack_into(data, page.GROUP_TABLE_OFFSET + page.GROUP_TEXTS_OFFSET, b"name", b"0-1")
     view = progress.decode(bytes(data), bytes(data))
     assert (view.pid, view.step, view.step_ns, view.first_ns, view.event_count, view.event_ns) == (3, 4, 5, 6, 7, 8)
     assert (view.phase, view.phase_ns, view.armed) == ("backward", 9, True)
     assert (view.collective_ns, view.loader_ns, view.io_ns) == (10, 11, 12)
     assert [(g.name, g.ranks, g.entered, g.left) for g in view.groups] == [("name", (0, 1), 14, 13)]
-    assert page.RING_AT + page.RING * page.OP.size <= page.GROUP_BYTES
-    assert page.GROUP_AT + page.MAX_GROUPS * page.GROUP_BYTES <= page.PAGE_BYTES
-    assert page.GROUP_TEXTS_AT + page.GROUP_TEXTS.size <= page.RING_AT
-    assert page.GROUPS_AT + page.GROUPS.size <= page.GROUP_AT
+    assert page.RING_OFFSET + page.RING_CAPACITY * page.OP.size <= page.GROUP_BYTES
+    assert page.GROUP_TABLE_OFFSET + page.MAX_GROUPS * page.GROUP_BYTES <= page.PAGE_BYTES
+    assert page.GROUP_TEXTS_OFFSET + page.GROUP_TEXTS.size <= page.RING_OFFSET
+    assert page.GROUP_COUNT_OFFSET + page.GROUP_COUNT.size <= page.GROUP_TABLE_OFFSET
     assert (page.NAME_BYTES, page.RANKS_BYTES, page.OP_BYTES, page.SHAPE_BYTES) == (64, 512, 32, 40)
 
 
@@ -79,8 +79,8 @@ def test_the_fields_of_the_page_do_not_overlap() -> None:
     [[0], [0, 1], [0, 2], [0, 1, 2, 3], [0, 4, 8, 12], [3, 4, 5, 9, 12, 15, 18], [5, 1, 7], list(range(0, 4096, 8))],
 )
 def test_ranks_as_text(ranks: list[int]) -> None:
-    assert parse_ranks(ranks_text(ranks)) == tuple(ranks)
-    assert ranks_text(list(range(0, 4096, 8))) == "0-4088/8"
+    assert parse_ranks(format_rank_ranges(ranks)) == tuple(ranks)
+    assert format_rank_ranges(list(range(0, 4096, 8))) == "0-4088/8"
 
 
 @pytest.mark.parametrize("text", ["", "a", "1-", "3-1/0", "0-99999999999", "1,,2", "-5"])
@@ -106,7 +106,7 @@ def test_phases_nest(pages: Pages) -> None:
         seen.append(pages.view().phase)
         if inner:
             code, *rest = inner
-            watch.within(code, look, rest, {})
+            watch.run_in_phase(code, look, rest, {})
             seen.append(pages.view().phase)
 
     look(LOADER, FORWARD)
@@ -119,7 +119,7 @@ def test_phases_nest(pages: Pages) -> None:
 
 def test_each_entry_and_exit_is_an_event(pages: Pages) -> None:
     before = pages.view()
-    pages.watch.within(FORWARD, lambda: None, (), {})
+    pages.watch.run_in_phase(FORWARD, lambda: None, (), {})
     after = pages.view()
     assert after.event_count == before.event_count + 2
     assert before.event_ns < after.event_ns == after.phase_ns <= time.monotonic_ns()
@@ -130,8 +130,8 @@ def test_an_exception_leaves_all_entered_phases(pages: Pages) -> None:
         raise KeyError
 
     with pytest.raises(KeyError):
-        pages.watch.within(FORWARD, pages.watch.within, (COLLECTIVE, fails, (), {}), {})
-    assert (pages.view().phase, pages.watch.codes) == ("user", [marks.USER])
+        pages.watch.run_in_phase(FORWARD, pages.watch.run_in_phase, (COLLECTIVE, fails, (), {}), {})
+    assert (pages.view().phase, pages.watch.phase_stack) == ("user", [worker_watch.USER])
     assert pages.told == []
 
 
@@ -140,12 +140,12 @@ def test_time_counts_for_the_innermost_kind(pages: Pages) -> None:
 
     def writes() -> None:
         spend()
-        pages.watch.within(COLLECTIVE, spend, (), {})
+        pages.watch.run_in_phase(COLLECTIVE, spend, (), {})
 
     began = time.monotonic_ns()
-    pages.watch.within(CHECKPOINT_IO, writes, (), {})
-    pages.watch.within(LOADER, pages.watch.within, (FORWARD, spend, (), {}), {})
-    pages.watch.within(FORWARD, spend, (), {})
+    pages.watch.run_in_phase(CHECKPOINT_IO, writes, (), {})
+    pages.watch.run_in_phase(LOADER, pages.watch.run_in_phase, (FORWARD, spend, (), {}), {})
+    pages.watch.run_in_phase(FORWARD, spend, (), {})
     took = time.monotonic_ns() - began
     view = pages.view()
     assert min(view.collective_ns, view.loader_ns, view.io_ns) >= 1_000_000
@@ -154,24 +154,24 @@ def test_time_counts_for_the_innermost_kind(pages: Pages) -> None:
 
 def test_the_end_of_a_backward_is_waiting(pages: Pages) -> None:
     group = WatchedGroup("0", "0-1")
-    pages.watch.within(BACKWARD, spend, (), {})
+    pages.watch.run_in_phase(BACKWARD, spend, (), {})
     assert pages.view().collective_ns == 0, "no collective in it"
 
     def with_collective() -> None:
         spend()
         noted(pages, group)
-        pages.watch.within(COLLECTIVE, spend, (), {})
+        pages.watch.run_in_phase(COLLECTIVE, spend, (), {})
         spend()
 
     began = time.monotonic_ns()
-    pages.watch.within(BACKWARD, with_collective, (), {})
+    pages.watch.run_in_phase(BACKWARD, with_collective, (), {})
     took = time.monotonic_ns() - began
     assert 2_000_000 <= pages.view().collective_ns <= took - 1_000_000, "each moment once"
 
 
 def test_a_step_is_an_event(pages: Pages) -> None:
     moment = time.monotonic_ns() + 10**9
-    page.COUNTERS.pack_into(pages.memory, page.COUNTERS_AT, 3, moment)
+    page.COUNTERS.pack_into(pages.memory, page.COUNTERS_OFFSET, 3, moment)
     assert (pages.view().step, pages.view().step_ns, pages.view().event_ns) == (3, moment, moment)
 
 
@@ -180,19 +180,19 @@ def test_a_step_is_an_event(pages: Pages) -> None:
 
 def test_operations_are_numbered_and_the_newest_kept(pages: Pages) -> None:
     group = WatchedGroup("0", "0-3")
-    page.COUNTERS.pack_into(pages.memory, page.COUNTERS_AT, 9, 0)
+    page.COUNTERS.pack_into(pages.memory, page.COUNTERS_OFFSET, 9, 0)
     noted(pages, group, 70)
-    pages.watch.over(group, 69)
+    pages.watch.record_op_completed(group, 69)
     (seen,) = pages.view().groups
     assert (seen.name, seen.ranks, seen.entered, seen.left) == ("0", (0, 1, 2, 3), 70, 69)
-    assert [m.number for m in seen.recent] == list(range(71 - MAX_RECENT, 71))
-    assert seen.recent[-1] == OpMark(number=70, op="allreduce", shape="float32[2]", step=9)
+    assert [m.number for m in seen.recent] == list(range(71 - MAX_RECENT_OPS, 71))
+    assert seen.recent[-1] == CollectiveRecord(number=70, op="allreduce", shape="float32[2]", step=9)
 
 
 def test_sends_are_recorded_without_a_number(pages: Pages) -> None:
     group = WatchedGroup("0", "0-3")
     noted(pages, group)
-    assert pages.watch.entered(group, b"send", b"int64[1]", counts=False) == 0
+    assert pages.watch.record_op_entered(group, b"send", b"int64[1]", is_counted=False) == 0
     noted(pages, group)
     assert [m.number for m in pages.view().groups[0].recent] == [1, 0, 2]
     assert pages.view().groups[0].entered == 2
@@ -213,7 +213,7 @@ def test_waiting_for_an_operation_of_a_replaced_group(pages: Pages) -> None:
     groups = [WatchedGroup(f"g{i}", "0-1") for i in range(page.MAX_GROUPS + 1)]
     for group in groups:
         noted(pages, group)
-    pages.watch.over(groups[0], 1)
+    pages.watch.record_op_completed(groups[0], 1)
     assert all(g.left == 0 for g in pages.view().groups)
 
 
@@ -221,13 +221,15 @@ def test_waiting_for_an_operation_of_a_replaced_group(pages: Pages) -> None:
 def test_an_incomplete_operation_is_ignored(pages: Pages, torn: int) -> None:
     """The writer was stopped while it wrote the entry."""
     group = WatchedGroup("0", "0-1")
-    noted(pages, group, page.RING)
-    at = page.GROUP_AT + page.RING_AT
+    noted(pages, group, page.RING_CAPACITY)
+    at = page.GROUP_TABLE_OFFSET + page.RING_OFFSET
     before = bytes(pages.memory[at : at + page.OP.size])
     noted(pages, group)
     pages.memory[at + torn : at + page.OP.size] = before[torn:]
     marks_seen = pages.view().groups[0].recent
-    assert [m.number for m in marks_seen] == list(range(page.RING + 2 - MAX_RECENT, page.RING + 1))
+    assert [m.number for m in marks_seen] == list(
+        range(page.RING_CAPACITY + 2 - MAX_RECENT_OPS, page.RING_CAPACITY + 1)
+    )
 
 
 def test_an_entry_that_changed_between_two_reads_is_ignored(pages: Pages) -> None:
@@ -239,7 +241,7 @@ def test_an_entry_that_changed_between_two_reads_is_ignored(pages: Pages) -> Non
     assert found.groups[0].entered == 7
     assert [m.number for m in found.groups[0].recent] == [1, 2, 3, 4, 5]
     other = bytearray(pages.memory)
-    page.GROUP_TEXTS.pack_into(other, page.GROUP_AT + page.GROUP_TEXTS_AT, b"other", b"0-9")
+    page.GROUP_TEXTS.pack_into(other, page.GROUP_TABLE_OFFSET + page.GROUP_TEXTS_OFFSET, b"other", b"0-9")
     assert progress.decode(bytes(other), before).groups == ()
 
 
@@ -247,23 +249,23 @@ def test_an_entry_that_changed_between_two_reads_is_ignored(pages: Pages) -> Non
 
 
 def test_reasons_why_a_page_cannot_be_read(pages: Pages) -> None:
-    assert pages.reader.look(PID + 1) is None
-    assert mentions(pages.reader.blind, f"process {PID}", str(PID + 1))
+    assert pages.reader.read(PID + 1) is None
+    assert mentions(pages.reader.read_error, f"process {PID}", str(PID + 1))
     pages.memory[0:3] = b"xyz"
-    assert pages.reader.look(PID) is None
-    assert "begins with" in pages.reader.blind
+    assert pages.reader.read(PID) is None
+    assert "begins with" in pages.reader.read_error
     fresh = ProgressPage()
-    assert fresh.look() is None and mentions(fresh.blind, "attached")
+    assert fresh.read() is None and mentions(fresh.read_error, "attached")
     fresh.close()
-    assert fresh.look() is None and mentions(fresh.blind, "closed")
+    assert fresh.read() is None and mentions(fresh.read_error, "closed")
     assert fresh.step == 0
 
 
 def test_a_truncated_page() -> None:
     reader = ProgressPage()
     os.ftruncate(reader.fd, 100)
-    assert reader.look() is None
-    assert "100 bytes" in reader.blind
+    assert reader.read() is None
+    assert "100 bytes" in reader.read_error
     assert reader.step == 0
     reader.close()
 
@@ -276,11 +278,13 @@ def test_garbage_never_raises(pages: Pages) -> None:
     for _ in range(300):
         data = bytearray(good)
         for _ in range(chance.choice((1, 8, 400))):
-            at = chance.choice((chance.randrange(32, 200), chance.randrange(page.GROUP_AT, page.GROUP_AT + 4080)))
+            at = chance.choice(
+                (chance.randrange(32, 200), chance.randrange(page.GROUP_TABLE_OFFSET, page.GROUP_TABLE_OFFSET + 4080))
+            )
             data[at] = chance.randrange(256)
         pages.memory[:] = bytes(data)
-        view = pages.reader.look(PID)
-        assert (view is None) == bool(pages.reader.blind)
+        view = pages.reader.read(PID)
+        assert (view is None) == bool(pages.reader.read_error)
         if view is not None:
             seen += 1
             assert all(
@@ -293,10 +297,10 @@ def test_garbage_never_raises(pages: Pages) -> None:
 
 
 def test_a_failed_record_stops_the_watch_once(pages: Pages) -> None:
-    pages.watch._times = []
+    pages.watch._phase_times_ns = []
     for _ in range(3):
-        assert pages.watch.within(LOADER, lambda: 5, (), {}) == 5
-    assert not pages.watch.on
+        assert pages.watch.run_in_phase(LOADER, lambda: 5, (), {}) == 5
+    assert not pages.watch.enabled
     assert pages.told == ["IndexError: list index out of range"]
     assert not pages.view().armed
 
@@ -306,18 +310,18 @@ def test_an_exception_of_the_program_is_passed_on(pages: Pages) -> None:
     code = compile("def handler():\n    raise RuntimeError('theirs')", "/home/user/train.py", "exec")
     names: dict[str, Any] = {}
     exec(code, names)
-    pages.watch._spend = lambda *_: names["handler"]()  # type: ignore[method-assign]
+    pages.watch._add_time = lambda *_: names["handler"]()  # type: ignore[method-assign]
     with pytest.raises(RuntimeError, match="theirs"):
-        pages.watch.within(LOADER, lambda: 5, (), {})
-    assert pages.watch.on
+        pages.watch.run_in_phase(LOADER, lambda: 5, (), {})
+    assert pages.watch.enabled
     assert pages.told == []
-    assert pages.watch.codes == [marks.START]
+    assert pages.watch.phase_stack == [worker_watch.START]
 
 
 def test_a_forked_child_does_not_write_to_the_page(pages: Pages) -> None:
     before = bytes(pages.memory)
     pages.watch.detach()
-    pages.watch.within(BACKWARD, lambda: None, (), {})
-    pages.watch.over(WatchedGroup("0", "0-1"), 1)
+    pages.watch.run_in_phase(BACKWARD, lambda: None, (), {})
+    pages.watch.record_op_completed(WatchedGroup("0", "0-1"), 1)
     assert bytes(pages.memory) == before
-    assert not pages.watch.on
+    assert not pages.watch.enabled

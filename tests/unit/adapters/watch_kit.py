@@ -7,7 +7,7 @@ import mmap
 from types import SimpleNamespace
 from typing import Any
 
-from lmres.adapters.watch.marks import WorkerWatch
+from lmres.adapters.watch.worker_watch import WorkerWatch
 from lmres.link import page
 from lmres.rendezvous.workers.progress import PageView, ProgressPage
 
@@ -24,11 +24,11 @@ class Pages:
         self.told: list[str] = []
         inner: Any = SimpleNamespace(send=lambda message: True, page=self.memory, events=itertools.count(1))
         self.watch = WorkerWatch(inner, "/nowhere/torch/", self.told.append)
-        self.watch.begin()
+        self.watch.start()
 
     def view(self) -> PageView:
-        view = self.reader.look(PID)
-        assert view is not None, self.reader.blind
+        view = self.reader.read(PID)
+        assert view is not None, self.reader.read_error
         return view
 
     def close(self) -> None:

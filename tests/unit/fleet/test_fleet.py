@@ -6,11 +6,11 @@ from random import Random
 
 import pytest
 
-from lmres.drill.outages import DAYS, SERVERS
+from lmres.drill.outages import TRACE_DAYS, TRACE_SERVERS
 from lmres.drill.trace import read_trace
-from lmres.fleet.faults import DAY_S, RATES, Fault, drawn, replayed
-from lmres.fleet.losses import Times, in_quorum, restarting
-from lmres.fleet.slots import Interruption, interruptions, reaction
+from lmres.fleet.faults import DAY_S, RATES, Fault, drawn, replay_trace
+from lmres.fleet.losses import Times, quorum_mode_losses, restarting
+from lmres.fleet.slots import Interruption, interruptions, planner_reaction
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol.planner.decisions import Commit
 from tests.golden.story import started
@@ -33,10 +33,10 @@ def test_llama3_is_interrupted_as_often_as_published() -> None:
 
 def test_the_trace_is_repeated_whole_and_faults_of_one_moment_stay_together() -> None:
     trace = read_trace()
-    once = replayed(trace, hosts=SERVERS, days=DAYS, random=Random(1))
+    once = replay_trace(trace, hosts=TRACE_SERVERS, days=TRACE_DAYS, random=Random(1))
     assert len(once) == 584 and len({f.node for f in once}) == 231
-    assert len(replayed(trace, hosts=2 * SERVERS, days=DAYS, random=Random(1))) == 2 * 584
-    assert 0 < len(replayed(trace, hosts=100, days=DAYS, random=Random(1))) < 584 / 2
+    assert len(replay_trace(trace, hosts=2 * TRACE_SERVERS, days=TRACE_DAYS, random=Random(1))) == 2 * 584
+    assert 0 < len(replay_trace(trace, hosts=100, days=TRACE_DAYS, random=Random(1))) < 584 / 2
     together = max(sum(abs(f.at_s - g.at_s) < 1 for g in once) for f in once)
     assert together == max(Counter(outage.start_days for outage in trace).values())
 
@@ -55,7 +55,7 @@ def test_the_answer_does_not_depend_on_the_size_of_the_run(kind: str, standbys: 
     else:
         story.health("f", "gpu: lost")
     decision = story.decides()
-    seen = reaction(DEFAULT, kind, has_standby=bool(standbys)).slot
+    seen = planner_reaction(DEFAULT, kind, has_standby=bool(standbys)).slot
     if isinstance(decision, Commit):
         assert {"restart": "restarts", "replace": "taken"}[decision.plan.action] == seen
     else:
@@ -63,13 +63,13 @@ def test_the_answer_does_not_depend_on_the_size_of_the_run(kind: str, standbys: 
 
 
 def test_strikes_and_an_empty_slot_follow_the_policy() -> None:
-    once = reaction(DEFAULT, "process_crash", has_standby=True)
-    assert (once.slot, once.strikes_s) == ("restarts", (0,))
-    assert reaction(DEFAULT, "hang", has_standby=True, strikes_s=(60,)).slot == "taken"
-    assert reaction(DEFAULT, "hang", has_standby=False, strikes_s=(60,)).slot == "restarts"
-    assert reaction(DEFAULT, "hang", has_standby=True, strikes_s=(3601,)).strikes_s == (0,)
-    assert reaction(DEFAULT, "node_lost", has_standby=False, wait_over=True).slot == "ends"
-    assert reaction(Recovery(on_no_standby="fail"), "node_lost", has_standby=False).slot == "ends"
+    once = planner_reaction(DEFAULT, "process_crash", has_standby=True)
+    assert (once.slot, once.strike_ages_s) == ("restarts", (0,))
+    assert planner_reaction(DEFAULT, "hang", has_standby=True, strike_ages_s=(60,)).slot == "taken"
+    assert planner_reaction(DEFAULT, "hang", has_standby=False, strike_ages_s=(60,)).slot == "restarts"
+    assert planner_reaction(DEFAULT, "hang", has_standby=True, strike_ages_s=(3601,)).strike_ages_s == (0,)
+    assert planner_reaction(DEFAULT, "node_lost", has_standby=False, wait_over=True).slot == "ends"
+    assert planner_reaction(Recovery(on_no_standby="fail"), "node_lost", has_standby=False).slot == "ends"
 
 
 def test_a_repaired_host_takes_an_empty_slot_and_then_that_of_an_unhealthy_node() -> None:
@@ -80,7 +80,7 @@ def test_a_repaired_host_takes_an_empty_slot_and_then_that_of_an_unhealthy_node(
         fault(9, 4),  # a host that this run does not have
     ]
     lost, unhealthy = interruptions(faults, nodes=3, standbys=1, policy=DEFAULT)
-    assert lost == Interruption(at_s=DAY_S, kind="node_lost", filled_s=3 * DAY_S, ends=True)
+    assert lost == Interruption(at_s=DAY_S, kind="node_lost", filled_s=3 * DAY_S, ends_job=True)
     assert unhealthy == Interruption(at_s=5 * DAY_S, kind="node_unhealthy", filled_s=5 * DAY_S)
 
 
@@ -106,7 +106,7 @@ def test_one_lost_node_without_a_standby_by_hand() -> None:
     wanted = {"repeated steps": 30, "detection": 5, "no standby": 195, "restarts": 50, "captures": 300}
     assert {source: seconds for source, seconds in lost.items() if seconds} == pytest.approx(wanted)
     # With 10 replicas in quorum mode, one of them is missing for 255 s.
-    assert in_quorum(stops, TIMES, end_s=3280, replicas=10)["missing replicas"] == pytest.approx(25.5)
+    assert quorum_mode_losses(stops, TIMES, end_s=3280, replicas=10)["missing replicas"] == pytest.approx(25.5)
 
 
 def test_a_fault_during_a_recovery_is_not_counted_twice() -> None:

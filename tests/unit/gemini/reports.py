@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from lmres.gemini.protocol.coordinator import Coordinator, VaultReport
-from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.inventory import SnapshotKey
 
 
-def key(step: int) -> Key:
+def key(step: int) -> SnapshotKey:
     """Return the key of this step in the first generation."""
-    return Key(step, 1)
+    return SnapshotKey(step, 1)
 
 
-def keys(*steps: int) -> frozenset[Key]:
+def keys(*steps: int) -> frozenset[SnapshotKey]:
     return frozenset(key(s) for s in steps)
 
 

@@ -4,10 +4,10 @@ from dataclasses import replace
 
 import pytest
 
-from lmres.gemini.protocol.certify import Certifier, LearnedChecks, Replayed, StateDigest
+from lmres.gemini.protocol.certify import Certifier, CheckHistory, ReplayResult, StateDigest
 from lmres.gemini.protocol.coordinator import Coordinator, GroupVerdict, VaultReport
-from lmres.gemini.protocol.durable import Writing
-from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.durable import WriteStatus
+from lmres.gemini.protocol.inventory import SnapshotKey
 from lmres.gemini.protocol.retention import Retention
 from lmres.policy.schema import parse_policy
 
@@ -19,19 +19,24 @@ class Run:
 
     def __init__(self, *, parts: int, every: int | None, keep: int = 2) -> None:
         self.parts, self.every, self.keep = parts, every, keep
-        self.files: set[Key] = set()
-        self.marked: set[Key] = set()
-        self.ordered: list[Key] = []
+        self.files: set[SnapshotKey] = set()
+        self.marked: set[SnapshotKey] = set()
+        self.ordered: list[SnapshotKey] = []
         self.do_writes_fail = False
         self.step = self.origin = 0
-        self.begin(None, LearnedChecks())
+        self.begin(None, CheckHistory())
 
-    def begin(self, base: Key | None, learned: LearnedChecks, *, late: bool = False) -> None:
+    def begin(self, base: SnapshotKey | None, learned: CheckHistory, *, late: bool = False) -> None:
         self.origin += not late
         self.step = self.step if late else base.step if base else 0
         members = frozenset(map(str, RANKS))
         self.certifier = Certifier(
-            members=members, origin=self.origin, base=None if late else base, late=late, in_files=True, learned=learned
+            members=members,
+            origin=self.origin,
+            base=None if late else base,
+            is_replacement=late,
+            anchors_in_files=True,
+            history=learned,
         )
         self.coordinator = Coordinator(
             members=members,
@@ -45,8 +50,10 @@ class Run:
 
     def restart(self, *, forgets: bool = False, late: bool = False) -> None:
         """Go on from the safe key. ``forgets``: the coordinator knows only which ranks have agreed."""
-        learned = self.certifier.hand_on()
-        self.begin(self.verdict.safe, LearnedChecks(agreed=learned.agreed) if forgets else learned, late=late)
+        learned = self.certifier.export_history()
+        self.begin(
+            self.verdict.safe, CheckHistory(agreed_ranks=learned.agreed_ranks) if forgets else learned, late=late
+        )
 
     @property
     def verdict(self) -> GroupVerdict:
@@ -56,18 +63,18 @@ class Run:
         while self.step < until:
             self.step += 1
             part = self.step % self.parts
-            right = Replayed(step=self.step, part=part, parts=self.parts, what=f"part {part}", digest="right")
+            right = ReplayResult(step=self.step, part=part, parts=self.parts, what=f"part {part}", digest="right")
             is_wrong = wrong_from is not None and self.step >= wrong_from and part == wrong_part
             replays = dict.fromkeys(RANKS, right) | ({2: replace(right, digest="wrong")} if is_wrong else {})
             for _ in range(3):  # an order needs the digests, and then the write is reported
-                self.report(Key(self.step, self.origin), replays)
+                self.report(SnapshotKey(self.step, self.origin), replays)
             if self.certifier.group.findings:
                 return
 
-    def report(self, key: Key, replays: dict[int, Replayed]) -> None:
+    def report(self, key: SnapshotKey, replays: dict[int, ReplayResult]) -> None:
         for rank in RANKS:
-            writing = Writing(shared={key: {rank: "x"}}, certified=max(self.marked & self.files, default=None))
-            verdict = self.coordinator.report(
+            writing = WriteStatus(shared={key: {rank: "x"}}, certified=max(self.marked & self.files, default=None))
+            verdict = self.coordinator.add_reports(
                 VaultReport(
                     node_id=str(rank),
                     complete=frozenset({key}),
@@ -86,7 +93,7 @@ class Run:
         assert verdict.kept == () and self.files >= set(verdict.kept_files)
         assert len(self.files) <= self.keep + 3, "the newest, the anchor, its candidate, and the one just written"
 
-    def trusted(self) -> Key | None:
+    def trusted(self) -> SnapshotKey | None:
         (finding,) = self.certifier.group.findings
         return finding.trusted
 
@@ -114,29 +121,32 @@ def test_a_write_that_ends_after_a_finding_does_not_displace_the_trusted_step() 
     run.train(15)
     run.do_writes_fail = True
     run.train(30, wrong_from=26)
-    run.files.add(Key(20, 1))
-    run.report(Key(run.step, 1), {})
-    assert run.trusted() == Key(10, 1) in run.files
+    run.files.add(SnapshotKey(20, 1))
+    run.report(SnapshotKey(run.step, 1), {})
+    assert run.trusted() == SnapshotKey(10, 1) in run.files
 
 
 def test_a_young_run_writes_one_checkpoint_for_replay() -> None:
     run = Run(parts=3, every=None)
     run.train(20)
-    assert run.ordered == [Key(1, 1)] and run.verdict.anchor == Key(1, 1) in run.verdict.verified
+    assert run.ordered == [SnapshotKey(1, 1)] and run.verdict.anchor == SnapshotKey(1, 1) in run.verdict.verified
     run.restart(forgets=True)
     run.train(40, wrong_from=0)
-    assert run.ordered == [Key(1, 1)] and run.trusted() == Key(1, 1)
+    assert run.ordered == [SnapshotKey(1, 1)] and run.trusted() == SnapshotKey(1, 1)
 
 
 def test_a_run_without_replays_writes_and_keeps_nothing_more() -> None:
     run = Run(parts=3, every=5)
     for step in range(1, 22):
-        run.report(Key(step, 1), {})
-    assert [key.step for key in run.ordered] == [5, 10, 15, 20] and run.files == {Key(15, 1), Key(20, 1)}
-    run.begin(Key(20, 1), LearnedChecks())
+        run.report(SnapshotKey(step, 1), {})
+    assert [key.step for key in run.ordered] == [5, 10, 15, 20] and run.files == {
+        SnapshotKey(15, 1),
+        SnapshotKey(20, 1),
+    }
+    run.begin(SnapshotKey(20, 1), CheckHistory())
     for step in range(21, 32):
-        run.report(Key(step, 2), {})
-    assert run.files == {Key(25, 2), Key(30, 2)}
+        run.report(SnapshotKey(step, 2), {})
+    assert run.files == {SnapshotKey(25, 2), SnapshotKey(30, 2)}
 
 
 def test_only_what_is_written_is_certified() -> None:
@@ -148,7 +158,7 @@ def test_only_what_is_written_is_certified() -> None:
     run.train(18)
     run.do_writes_fail = True
     run.train(50, wrong_from=40)
-    assert run.trusted() == Key(15, 1)
+    assert run.trusted() == SnapshotKey(15, 1)
 
 
 @pytest.mark.parametrize("late", [False, True], ids=["next job", "same generation"])
@@ -174,9 +184,9 @@ def test_replays_of_steps_that_were_rolled_back_certify_no_later_checkpoint() ->
     run = Run(parts=10, every=1, keep=40)
     run.train(30)
     run.files = {key for key in run.files if key.step <= 10}
-    run.begin(Key(10, 1), run.certifier.hand_on())
+    run.begin(SnapshotKey(10, 1), run.certifier.export_history())
     run.train(15)
-    assert run.verdict.anchor == Key(10, 1)
+    assert run.verdict.anchor == SnapshotKey(10, 1)
 
 
 @pytest.mark.parametrize(

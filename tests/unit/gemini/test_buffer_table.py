@@ -10,23 +10,25 @@ from lmres.gemini.memory import PartIndex
 from lmres.gemini.protocol import buffer_table
 from lmres.gemini.protocol.buffer_table import TRANSITIONS, Buffer, BufferState
 from lmres.gemini.protocol.coordinator import GroupVerdict
-from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.inventory import SnapshotKey
 from lmres.gemini.vault.ranks import LocalRank
 
-FIRST, SECOND, THIRD = Key(1, 1), Key(2, 1), Key(3, 1)
+FIRST, SECOND, THIRD = SnapshotKey(1, 1), SnapshotKey(2, 1), SnapshotKey(3, 1)
 
 
-def table(*keys: Key | None) -> list[Buffer]:
+def table(*keys: SnapshotKey | None) -> list[Buffer]:
     """Return two buffers with these keys sealed."""
     found = [Buffer(), Buffer()]
     for buffer, key in zip(found, keys, strict=False):
         if key is not None:
-            buffer.move(BufferState.SEALED, key)
+            buffer.transition(BufferState.SEALED, key)
     return found
 
 
-def grantable(found: list[Buffer], *, safe: Key | None = None, aborted: tuple[Key, ...] = ()) -> int | None:
-    return buffer_table.grantable(found, GroupVerdict(safe=safe, aborted=aborted).reusable, (0, 1))
+def grantable(
+    found: list[Buffer], *, safe: SnapshotKey | None = None, aborted: tuple[SnapshotKey, ...] = ()
+) -> int | None:
+    return buffer_table.choose_free_buffer(found, GroupVerdict(safe=safe, aborted=aborted).is_reusable, (0, 1))
 
 
 GRANTS = {
@@ -43,29 +45,29 @@ GRANTS = {
 
 
 @pytest.mark.parametrize(("keys", "verdict", "buffer"), GRANTS.values(), ids=GRANTS)
-def test_which_buffer_is_granted(keys: tuple[Key | None, ...], verdict: dict, buffer: int | None) -> None:
+def test_which_buffer_is_granted(keys: tuple[SnapshotKey | None, ...], verdict: dict, buffer: int | None) -> None:
     assert grantable(table(*keys), **verdict) == buffer
 
 
 def test_one_grant_at_a_time() -> None:
     found = table()
-    found[0].move(BufferState.GRANTED)
+    found[0].transition(BufferState.GRANTED)
     assert grantable(found) is None
 
 
 def test_a_buffer_is_not_granted_while_its_digests_are_computed() -> None:
     found = table(None, FIRST)
-    found[0].move(BufferState.GRANTED)
-    found[0].move(BufferState.FILLED, SECOND)
+    found[0].transition(BufferState.GRANTED)
+    found[0].transition(BufferState.FILLED, SECOND)
     assert grantable(found, safe=FIRST, aborted=(SECOND,)) is None
-    found[0].move(BufferState.SEALED, SECOND)
+    found[0].transition(BufferState.SEALED, SECOND)
     assert grantable(found, safe=FIRST, aborted=(SECOND,)) == 0
 
 
 def test_the_buffer_of_a_dead_writer_is_empty() -> None:
     found = table(FIRST)
-    found[1].move(BufferState.GRANTED)
-    found[1].move(BufferState.EMPTY)
+    found[1].transition(BufferState.GRANTED)
+    found[1].transition(BufferState.EMPTY)
     assert [buffer.key for buffer in found] == [FIRST, None]
     assert grantable(found) == 1
 
@@ -82,13 +84,13 @@ def test_only_sealed_buffers_are_readable() -> None:
     rank = LocalRank(0, SimpleNamespace(options=SimpleNamespace(anchors=False), contents=PartIndex()), on_sealed=print)
     with closing(rank):
         older, newer = rank.buffers
-        older.move(BufferState.SEALED, FIRST)
-        newer.move(BufferState.GRANTED)
+        older.transition(BufferState.SEALED, FIRST)
+        newer.transition(BufferState.GRANTED)
         assert rank.sealed_keys == [FIRST]
-        newer.move(BufferState.FILLED, SECOND)
+        newer.transition(BufferState.FILLED, SECOND)
         assert rank.sealed_keys == [FIRST]
         assert rank.find(SECOND) is newer
-        newer.move(BufferState.SEALED, SECOND)
+        newer.transition(BufferState.SEALED, SECOND)
         assert rank.sealed_keys == [FIRST, SECOND]
 
 
@@ -96,8 +98,8 @@ def test_only_sealed_buffers_are_readable() -> None:
 def test_only_listed_transitions_are_possible(before: BufferState, after: BufferState) -> None:
     found = Buffer(before)
     if (before, after) in TRANSITIONS:
-        found.move(after, FIRST)
+        found.transition(after, FIRST)
         assert found.state is after
     else:
         with pytest.raises(AssertionError):
-            found.move(after, FIRST)
+            found.transition(after, FIRST)

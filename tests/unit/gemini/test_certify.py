@@ -9,14 +9,14 @@ import pytest
 from lmres.gemini.protocol.certify import (
     NOT_FINITE,
     Certifier,
-    Covered,
-    LearnedChecks,
-    Replayed,
+    CheckCoverage,
+    CheckHistory,
+    ReplayResult,
     ReplicaMismatch,
     StateDigest,
 )
 from lmres.gemini.protocol.coordinator import Coordinator, VaultReport
-from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.inventory import SnapshotKey
 from tests.unit.gemini.reports import key
 
 PARTS = 3
@@ -29,13 +29,13 @@ def taken(news: list) -> list:
 class Group:
     """Nodes with one vault and one rank each. All ranks capture and report each step."""
 
-    def __init__(self, ranks: int = 3, *, base: Key | None = None, **settings: Any) -> None:
+    def __init__(self, ranks: int = 3, *, base: SnapshotKey | None = None, **settings: Any) -> None:
         self.names = [f"n{rank}" for rank in range(ranks)]
         self.coordinator = Coordinator(members=frozenset(self.names), safe=base)
-        known = {field.name: settings.pop(field.name) for field in fields(LearnedChecks) if field.name in settings}
-        learned = settings.pop("before").hand_on() if "before" in settings else LearnedChecks(**known)
+        known = {field.name: settings.pop(field.name) for field in fields(CheckHistory) if field.name in settings}
+        learned = settings.pop("before").export_history() if "before" in settings else CheckHistory(**known)
         self.certifier = Certifier(
-            members=self.coordinator.members, origin=1, base=base, learned=learned or LearnedChecks(), **settings
+            members=self.coordinator.members, origin=1, base=base, history=learned or CheckHistory(), **settings
         )
         self.coordinator.certifier = self.certifier
         self.newest = base.step if base is not None else 0
@@ -50,21 +50,23 @@ class Group:
         origin: int = 1,
         layout: str = "l",
         finite: bool = True,
-        replay: Mapping[int, Replayed] | None = None,
+        replay: Mapping[int, ReplayResult] | None = None,
         room: bool = True,
     ) -> None:
         """Capture a step on all ranks. ``differs``: the digests of ranks that differ from the others."""
         self.newest = step
-        at = Key(step, origin)
+        at = SnapshotKey(step, origin)
         for rank in range(len(self.names)):
             said = StateDigest(layout=layout, digest=(differs or {}).get(rank, f"d{step}"), finite=finite)
             replays = ((rank, replay[rank]),) if replay is not None and rank in replay else ()
             self.reports(rank, at, settled_step=step, prints={at: {rank: said}}, replays=replays, room=room)
 
-    def reports(self, rank: int, *whole: Key, **more: Any) -> None:
+    def reports(self, rank: int, *whole: SnapshotKey, **more: Any) -> None:
         """Let the vault of one rank report these keys as whole."""
         held = frozenset(whole)
-        self.coordinator.report(VaultReport(node_id=self.names[rank], complete=held, seen=held, ranks=(rank,), **more))
+        self.coordinator.add_reports(
+            VaultReport(node_id=self.names[rank], complete=held, seen=held, ranks=(rank,), **more)
+        )
 
     def replayed(
         self,
@@ -75,18 +77,18 @@ class Group:
         state: Mapping[int, str] | None = None,
         **more: Any,
     ) -> None:
-        same = Replayed(step=step, part=part, parts=PARTS, what=f"part {part}", digest="same", **more)
+        same = ReplayResult(step=step, part=part, parts=PARTS, what=f"part {part}", digest="same", **more)
         said = {rank: replace(same, digest=(differs or {}).get(rank, "same")) for rank in range(len(self.names))}
         self.step(step, state, replay=said)
 
     @property
-    def safe(self) -> Key | None:
+    def safe(self) -> SnapshotKey | None:
         return self.coordinator.safe
 
     def findings(self) -> list[ReplicaMismatch]:
         return taken(self.certifier.group.findings)
 
-    def told(self) -> list[Covered]:
+    def told(self) -> list[CheckCoverage]:
         return taken(self.certifier.group.coverage)
 
 
@@ -123,7 +125,7 @@ def test_a_single_rank_is_not_verified_and_that_is_reported_once() -> None:
     group.step(1)
     group.step(2)
     assert group.safe == key(2) and group.coordinator.verdict().verified == ()
-    assert group.told() == [Covered(check="state", ranks=(), alone=(0,))]
+    assert group.told() == [CheckCoverage(check="state", ranks=(), uncovered=(0,))]
 
 
 def test_ranks_that_never_agreed_are_not_compared() -> None:
@@ -132,7 +134,7 @@ def test_ranks_that_never_agreed_are_not_compared() -> None:
     group.step(1, {2: "own", 3: "another"})
     group.step(2, {2: "x", 3: "y"})
     assert group.safe == key(2) and group.findings() == [] and group.coordinator.verdict().verified == ()
-    assert group.told() == [Covered(check="state", ranks=(0, 1), alone=(2, 3))]
+    assert group.told() == [CheckCoverage(check="state", ranks=(0, 1), uncovered=(2, 3))]
     group.step(3, {0: "flipped", 2: "x", 3: "y"})
     assert [f.groups for f in group.findings()] == [((0,), (1,))]
 
@@ -147,7 +149,7 @@ def test_shards_are_compared_along_the_replicated_dimension() -> None:
 
 
 def test_ranks_equal_in_the_restored_key_are_compared_from_the_first_step_on() -> None:
-    base = Key(7, 0)
+    base = SnapshotKey(7, 0)
     group = Group(base=base)
     group.step(8, {2: "flipped"})
     assert group.safe == base and [f.groups for f in group.findings()] == [((0, 1), (2,))]
@@ -167,7 +169,7 @@ def test_if_all_differ_from_each_other_the_program_causes_it() -> None:
     group.told()
     group.step(2, {0: "a", 1: "b", 2: "c"})
     assert group.safe == key(2) and group.findings() == []
-    assert [t.alone for t in group.told()] == [(0, 1, 2)]
+    assert [t.uncovered for t in group.told()] == [(0, 1, 2)]
     group.step(3, {0: "a", 1: "b", 2: "c"})
     assert group.safe == key(3)
 
@@ -176,17 +178,17 @@ def test_a_difference_that_begins_with_a_resume_is_never_the_programs_own() -> N
     before = Group(3)
     before.step(1)
     for _ in range(2):  # also when it comes again in the same way
-        before = Group(3, base=Key(1, 0), before=before.certifier)
+        before = Group(3, base=SnapshotKey(1, 0), before=before.certifier)
         before.step(2, {0: "a", 1: "b", 2: "c"})
-        assert before.safe == Key(1, 0) and [each.key for each in before.findings()] == [key(2)]
+        assert before.safe == SnapshotKey(1, 0) and [each.key for each in before.findings()] == [key(2)]
 
 
 def test_if_ranks_differ_in_the_same_way_again_the_program_causes_it() -> None:
     first = Group(2)
     first.step(1)
     first.step(2, {0: "a", 1: "b"})
-    again = Group(2, base=Key(1, 0), before=first.certifier)
-    assert again.certifier.learned.questioned == (key(2), {0: "a", 1: "b"})
+    again = Group(2, base=SnapshotKey(1, 0), before=first.certifier)
+    assert again.certifier.history.tied_mismatch == (key(2), {0: "a", 1: "b"})
     again.step(2, {0: "a", 1: "b"})
     assert again.safe == key(2) and again.findings() == []
 
@@ -197,7 +199,7 @@ def test_a_training_that_is_not_reproducible_may_differ_again(digests: dict[int,
     first = Group(2)
     first.step(1)
     first.step(2, {0: "a", 1: "b"})
-    again = Group(2, base=Key(1, 0), before=first.certifier)
+    again = Group(2, base=SnapshotKey(1, 0), before=first.certifier)
     again.step(2, digests)
     assert bool(again.findings()) == is_fault
     assert (again.safe == key(2)) != is_fault
@@ -207,7 +209,7 @@ def after_a_difference_at_step_8(ranks: int = 2) -> Group:
     first = Group(ranks)
     first.step(1)
     first.step(8, {1: "drifted"})
-    return Group(ranks, base=Key(1, 0), before=first.certifier)
+    return Group(ranks, base=SnapshotKey(1, 0), before=first.certifier)
 
 
 def test_a_repeat_that_compares_earlier_waits_for_the_step_that_differed() -> None:
@@ -238,14 +240,14 @@ def test_a_training_that_is_not_reproducible_is_recognized_in_the_third_attempt(
     second = after_a_difference_at_step_8()
     second.step(4, {1: "drifting"})
     second.step(8, {0: "a", 1: "b"})
-    third = Group(2, base=Key(1, 0), before=second.certifier)
+    third = Group(2, base=SnapshotKey(1, 0), before=second.certifier)
     third.step(3, {1: "drifting"})
     third.step(8, {0: "c", 1: "d"})
     assert third.safe == key(8) and third.findings() == []
 
 
 def test_repeated_steps_show_who_was_wrong() -> None:
-    group = Group(2, base=Key(1, 0), questioned=(Key(2, 0), {0: "d2", 1: "flipped"}))
+    group = Group(2, base=SnapshotKey(1, 0), questioned=(SnapshotKey(2, 0), {0: "d2", 1: "flipped"}))
     group.step(2)
     (finding,) = group.findings()
     assert finding.check == "again" and finding.ranks == (1,) and finding.groups == ((0,), (1,))
@@ -253,7 +255,7 @@ def test_repeated_steps_show_who_was_wrong() -> None:
 
 
 def test_if_neither_digest_comes_again_no_rank_is_accused() -> None:
-    group = Group(2, base=Key(1, 0), questioned=(Key(2, 0), {0: "x", 1: "y"}))
+    group = Group(2, base=SnapshotKey(1, 0), questioned=(SnapshotKey(2, 0), {0: "x", 1: "y"}))
     group.step(2)
     assert group.findings() == []
 
@@ -262,7 +264,7 @@ def test_a_majority_decides_at_once() -> None:
     group = Group(3)
     group.step(1)
     group.step(2, {1: "flipped"})
-    assert Group(base=Key(1, 0), before=group.certifier).certifier.learned.questioned is None
+    assert Group(base=SnapshotKey(1, 0), before=group.certifier).certifier.history.tied_mismatch is None
 
 
 def test_without_holding_back_a_key_that_differs_is_safe_but_not_verified() -> None:
@@ -311,10 +313,10 @@ def test_a_key_is_the_anchor_once_all_parts_have_passed_after_it(group: Group) -
     assert group.coordinator.verdict().anchor == key(2)
     group.step(5)
     verdict = group.coordinator.verdict()
-    assert not verdict.reusable(key(2)) and verdict.reusable(key(1)) and verdict.reusable(key(3))
+    assert not verdict.is_reusable(key(2)) and verdict.is_reusable(key(1)) and verdict.is_reusable(key(3))
     rotation(group, 6)
     assert group.coordinator.verdict().anchor == key(4)
-    assert group.coordinator.verdict().reusable(key(2)) and not group.coordinator.verdict().reusable(key(4))
+    assert group.coordinator.verdict().is_reusable(key(2)) and not group.coordinator.verdict().is_reusable(key(4))
 
 
 def test_a_wrong_replay_trusts_only_keys_after_which_its_part_passed(group: Group) -> None:
@@ -338,22 +340,22 @@ def test_without_a_certified_key_no_key_is_trusted() -> None:
     group.replayed(2, 1, differs={0: "wrong"})
     (finding,) = group.findings()
     assert finding.trusted is None
-    later = Group(base=Key(7, 0), agreed=agreed(0))
+    later = Group(base=SnapshotKey(7, 0), agreed=agreed(0))
     later.replayed(8, 0, differs={0: "wrong"})
     assert later.findings()[0].trusted is None
 
 
 def test_a_restored_anchor_is_trusted() -> None:
-    group = Group(base=Key(7, 0), certified=True, agreed=agreed(0))
+    group = Group(base=SnapshotKey(7, 0), certified=True, agreed=agreed(0))
     group.replayed(8, 0, differs={0: "wrong"})
-    assert group.findings()[0].trusted == Key(7, 0)
+    assert group.findings()[0].trusted == SnapshotKey(7, 0)
 
 
 def test_ranks_that_never_agreed_on_a_part_are_not_compared_in_it(group: Group) -> None:
     for step in (1, 2, 3):
         group.replayed(step, 0, differs={0: f"its own {step}"})
     assert group.findings() == [] and group.certifier.replays.anchor is None
-    assert [t.alone for t in group.told() if t.check == "replay" and t.reason] == [(0,)], "reported once"
+    assert [t.uncovered for t in group.told() if t.check == "replay" and t.reason] == [(0,)], "reported once"
     group.replayed(4, 0, differs={0: "its own", 2: "wrong"})
     assert group.findings()[0].groups == ((1,), (2,)), "the other ranks are still compared"
 
@@ -388,7 +390,7 @@ def test_only_ranks_that_agreed_are_reported_as_covered() -> None:
     group, odd = Group(4), {1: "odd", 3: "odd"}
     group.replayed(1, 0, differs={1: "odd", 3: "its own"}, state=odd)
     (told,) = [t for t in group.told() if t.reason]
-    assert (told.ranks, told.alone) == ((0, 2), (1, 3))
+    assert (told.ranks, told.uncovered) == ((0, 2), (1, 3))
 
 
 def test_a_rank_with_other_tensors_is_no_replica_any_more(group: Group) -> None:
@@ -397,7 +399,7 @@ def test_a_rank_with_other_tensors_is_no_replica_any_more(group: Group) -> None:
         said = StateDigest(layout="more" if rank == 0 else "l", digest=f"d{rank == 0}")
         group.reports(rank, key(2), settled_step=2, prints={key(2): {rank: said}}, room=True)
     assert group.safe == key(2) and group.findings() == []
-    assert [t.alone for t in group.told() if t.reason] == [(0,)]
+    assert [t.uncovered for t in group.told() if t.reason] == [(0,)]
     group.replayed(3, 0, differs={0: "its own"})
     assert group.findings() == []
 
@@ -407,7 +409,7 @@ def test_if_a_rank_differs_in_the_same_way_on_another_node_the_program_causes_it
     first.step(1)
     first.step(2, {0: "its own"})
     assert first.findings()[0].groups == ((1, 2), (0,))
-    group = Group(base=Key(1, 0), before=first.certifier)
+    group = Group(base=SnapshotKey(1, 0), before=first.certifier)
     group.step(2, {0: "its own"})
     assert group.findings() == [] and group.safe == key(2)
     assert any("same way" in t.reason for t in group.told())
@@ -426,7 +428,7 @@ def test_if_a_replay_still_differs_on_another_node_the_program_causes_it() -> No
     first.replayed(1, 0)
     first.replayed(2, 0, differs={1: "later"})
     assert first.findings()[0].groups == ((0, 2), (1,))
-    again = Group(base=Key(1, 0), **known)
+    again = Group(base=SnapshotKey(1, 0), **known)
     again.names[1] = "other"
     again.coordinator.members = frozenset(again.names)
     again.certifier.group.members = again.coordinator.members
@@ -439,7 +441,7 @@ def test_if_a_replay_still_differs_on_another_node_the_program_causes_it() -> No
 def test_if_all_ranks_differ_in_a_part_the_program_causes_it() -> None:
     group = Group(agreed=agreed(0))
     group.replayed(1, 0, differs={0: "a", 1: "b", 2: "c"})
-    assert group.findings() == [] and group.certifier.learned.unlike == {"part 0"}
+    assert group.findings() == [] and group.certifier.history.excluded_parts == {"part 0"}
 
 
 def test_a_replay_with_two_results_is_reported_and_certifies_nothing(group: Group) -> None:
@@ -453,7 +455,7 @@ def test_a_replay_with_two_results_is_reported_and_certifies_nothing(group: Grou
 
 def test_a_flipped_parameter_is_not_reported_as_wrong_computing(group: Group) -> None:
     group.step(1)
-    said = {r: Replayed(step=2, part=0, parts=1, what="p", digest="x" if r == 1 else "y") for r in range(3)}
+    said = {r: ReplayResult(step=2, part=0, parts=1, what="p", digest="x" if r == 1 else "y") for r in range(3)}
     group.step(2, {1: "flipped"}, replay=said)
     group.step(3, {1: "flipped"}, replay=said)
     assert [f.check for f in group.findings()] == ["state"]
@@ -463,15 +465,15 @@ def test_ranks_with_different_states_are_not_compared_in_a_replay() -> None:
     group = Group(2)
     group.step(1, {0: "a", 1: "b"})
     group.told()
-    said = {r: Replayed(step=2, part=0, parts=1, what="p", digest=str(r)) for r in range(2)}
+    said = {r: ReplayResult(step=2, part=0, parts=1, what="p", digest=str(r)) for r in range(2)}
     group.step(2, {0: "a", 1: "b"}, replay=said)
-    assert group.findings() == [] and [t.alone for t in group.told()] == [(0, 1)]
+    assert group.findings() == [] and [t.uncovered for t in group.told()] == [(0, 1)]
 
 
 def test_different_kinds_of_machines_are_not_compared() -> None:
     group = Group(2)
     group.step(1)
-    said = {r: Replayed(step=2, part=0, parts=1, what=f"machine {r}", digest=str(r)) for r in range(2)}
+    said = {r: ReplayResult(step=2, part=0, parts=1, what=f"machine {r}", digest=str(r)) for r in range(2)}
     group.step(2, replay=said)
     assert group.findings() == [] and group.certifier.replays.anchor is None
 
@@ -480,13 +482,13 @@ def test_a_part_that_no_rank_can_compute_counts_as_passed(group: Group) -> None:
     for first in (1, 4, 7):
         group.replayed(first, 0)
         group.replayed(first + 1, 1)
-        said = {r: Replayed(step=first + 2, part=2, parts=PARTS, what="", digest="") for r in range(3)}
+        said = {r: ReplayResult(step=first + 2, part=2, parts=PARTS, what="", digest="") for r in range(3)}
         group.step(first + 2, replay=said)
     assert group.coordinator.verdict().anchor is not None
 
 
 def test_a_doubted_part_is_cleared_after_it_passed_twice() -> None:
-    group = Group(2, base=Key(7, 0), doubted="part 1")
+    group = Group(2, base=SnapshotKey(7, 0), doubted="part 1")
     rotation(group, 8)
     assert group.findings() == []
     rotation(group, 11)
@@ -497,7 +499,7 @@ def test_a_doubted_part_is_cleared_after_it_passed_twice() -> None:
 
 
 def test_replays_before_the_doubted_step_do_not_clear_the_part() -> None:
-    group = Group(2, base=Key(7, 0), doubted="part 1", doubted_at=15)
+    group = Group(2, base=SnapshotKey(7, 0), doubted="part 1", doubted_at=15)
     rotation(group, 8)
     rotation(group, 11)
     rotation(group, 14)
@@ -511,7 +513,9 @@ def test_the_hub_does_not_wait_forever_for_a_missing_replay() -> None:
     group.step(1)
     for step in range(2, 10):
         wrong = "wrong" if step == 3 else "same"
-        said = {r: Replayed(step=step, part=0, parts=1, what="p", digest=wrong if r == 0 else "same") for r in (0, 1)}
+        said = {
+            r: ReplayResult(step=step, part=0, parts=1, what="p", digest=wrong if r == 0 else "same") for r in (0, 1)
+        }
         group.step(step, replay=said)
     assert [f.groups for f in group.findings()] == [((0,), (1,))]
 
@@ -533,7 +537,7 @@ def test_strangers_do_not_count(ranks: int) -> None:
     group.step(1)
     before = group.coordinator.verdict()
     prints = {key(2): {9: StateDigest(layout="l", digest="x")}}
-    assert group.coordinator.report(VaultReport(node_id="stranger", ranks=(9,), prints=prints)) == before
+    assert group.coordinator.add_reports(VaultReport(node_id="stranger", ranks=(9,), prints=prints)) == before
 
 
 def test_a_late_hub_learns_the_replicas_from_the_next_key() -> None:
@@ -541,12 +545,12 @@ def test_a_late_hub_learns_the_replicas_from_the_next_key() -> None:
     group = Group(late=True, agreed=agreed(1))
     group.coordinator.safe = key(4)  # as the vaults report it
     for step in range(1, 5):  # the vault of rank 0 has lost these replays
-        said = ((2, Replayed(step=step, part=0, parts=PARTS, what="part 0", digest="same")),)
+        said = ((2, ReplayResult(step=step, part=0, parts=PARTS, what="part 0", digest="same")),)
         for rank in range(3):
             group.reports(rank, settled_step=4, replays=said if rank == 2 else (), room=True)
     assert group.certifier.group.coverage == [], "no rank is reported as not covered"
     group.step(5)
-    assert group.certifier.group.coverage == [Covered(check="state", ranks=(0, 1, 2), alone=())]
+    assert group.certifier.group.coverage == [CheckCoverage(check="state", ranks=(0, 1, 2), uncovered=())]
     group.replayed(6, 1, differs={2: "wrong"})
     (finding,) = group.findings()
     assert finding.trusted is None
@@ -558,7 +562,7 @@ def test_a_late_hub_learns_the_replicas_from_the_next_key() -> None:
 def divided(group: Group, step: int, turns: list[int], differs: Mapping[int, str] | None = None) -> None:
     """No two ranks hold the same state. ``turns``: the number of parts of each rank, which tells its stage."""
     said = {
-        rank: Replayed(
+        rank: ReplayResult(
             step=step,
             part=step % parts,
             parts=parts,
@@ -617,7 +621,9 @@ def test_a_part_of_the_same_name_in_another_stage_clears_no_doubt() -> None:
 def uneven(group: Group, step: int, *, lacking: Collection[int] = (), wrong: Collection[int] = ()) -> None:
     """Two parts in turn. The ranks in ``lacking`` have no room for the first."""
     said = {
-        rank: Replayed(step=step, part=step % 2, parts=2, what=f"part {step % 2}", digest=str(rank in wrong), share=0.5)
+        rank: ReplayResult(
+            step=step, part=step % 2, parts=2, what=f"part {step % 2}", digest=str(rank in wrong), share=0.5
+        )
         for rank in range(len(group.names))
     }
     group.step(step, replay=said | {rank: replace(said[rank], what="") for rank in lacking if step % 2 == 0})
@@ -626,7 +632,7 @@ def uneven(group: Group, step: int, *, lacking: Collection[int] = (), wrong: Col
 @pytest.mark.parametrize("last", ["part", "another part", ""])
 def test_nothing_is_certified_while_a_rank_has_nothing_compared(group: Group, last: str) -> None:
     for step in range(1, 12):
-        one = Replayed(step=step, part=0, parts=1, what="part", digest="")
+        one = ReplayResult(step=step, part=0, parts=1, what="part", digest="")
         group.step(step, replay={0: one, 1: one, 2: replace(one, what=last)})
     assert (group.coordinator.verdict().anchor is not None) == (last == "part")
 
@@ -645,10 +651,12 @@ def generated(certifier: Certifier, step: int, part: int, wrong: Collection[int]
     """Four nodes of two ranks. Only step 0 is safe."""
     for node in range(4):
         ranks = 2 * node, 2 * node + 1
-        one = Replayed(step=step, part=part, parts=24, what=f"part {part}", digest="", share=share, is_generated=True)
+        one = ReplayResult(
+            step=step, part=part, parts=24, what=f"part {part}", digest="", share=share, is_generated=True
+        )
         said = [(rank, replace(one, digest=str(rank in wrong))) for rank in ranks]
-        certifier.take(f"n{node}", ranks=ranks, room=True, prints={}, replays=said)
-        certifier.advanced(key(0))
+        certifier.add_report(f"n{node}", ranks=ranks, can_keep_anchors=True, digests={}, replays=said)
+        certifier.advance(key(0))
 
 
 @pytest.fixture
@@ -660,7 +668,7 @@ def test_the_ranks_of_a_node_do_not_vouch_for_each_other(of_four_nodes: Certifie
     for step in (1, 2):
         generated(of_four_nodes, step, 0, wrong=(6, 7))
     assert of_four_nodes.replays.replayed_share == 0 and of_four_nodes.group.findings == []
-    assert [each.alone for each in of_four_nodes.group.coverage if each.reason] == [(6, 7)]
+    assert [each.uncovered for each in of_four_nodes.group.coverage if each.reason] == [(6, 7)]
 
 
 def test_a_long_first_turn_is_compared_before_the_next_capture(of_four_nodes: Certifier) -> None:
@@ -677,8 +685,8 @@ def test_nearly_all_is_not_rounded_to_all(of_four_nodes: Certifier) -> None:
 
 def test_a_node_that_reports_its_first_turn_late_is_compared(of_four_nodes: Certifier) -> None:
     for node in range(4):
-        one = Replayed(step=0, part=0, parts=8, what="", digest="same", share=1 / 8, is_generated=True)
+        one = ReplayResult(step=0, part=0, parts=8, what="", digest="same", share=1 / 8, is_generated=True)
         said = [(node, replace(one, step=1 + part, part=part, what=f"part {part}")) for part in range(8)]
-        of_four_nodes.take(f"n{node}", ranks=[node], room=True, prints={}, replays=said)
-        of_four_nodes.advanced(key(0))
+        of_four_nodes.add_report(f"n{node}", ranks=[node], can_keep_anchors=True, digests={}, replays=said)
+        of_four_nodes.advance(key(0))
     assert of_four_nodes.replays.replayed_share == 1

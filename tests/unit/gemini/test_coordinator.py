@@ -5,8 +5,8 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from lmres.gemini.protocol.coordinator import AgreedSteps, GroupVerdict, VaultReport
-from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.coordinator import GroupSchedule, GroupVerdict, VaultReport
+from lmres.gemini.protocol.inventory import SnapshotKey
 from lmres.gemini.protocol.retention import Retention
 from tests.unit.gemini.reports import coordinator, has, key, keys
 from tests.unit.gemini.vaults import Group
@@ -54,45 +54,48 @@ def test_a_key_that_waits_for_its_copies_is_not_aborted(group):
 
 
 def test_a_key_that_some_ranks_missed_is_aborted():
-    verdict = coordinator("a").report(VaultReport(node_id="a", seen=keys(1), settled_step=1))
+    verdict = coordinator("a").add_reports(VaultReport(node_id="a", seen=keys(1), settled_step=1))
     assert verdict.is_aborted(key(1))
 
 
 def test_only_aborted_keys_and_keys_older_than_the_safe_one_are_reusable():
     verdict = GroupVerdict(safe=key(5), aborted=(key(8),))
-    assert [k for k in range(4, 10) if verdict.reusable(key(k))] == [4, 8]
-    assert verdict.reusable(None)
+    assert [k for k in range(4, 10) if verdict.is_reusable(key(k))] == [4, 8]
+    assert verdict.is_reusable(None)
 
 
 def test_strangers_do_not_count():
-    assert coordinator("a").report(has("x", 1, settled_step=9)).safe is None
+    assert coordinator("a").add_reports(has("x", 1, settled_step=9)).safe is None
 
 
 def test_the_first_safe_key_after_each_multiple_is_persisted_once():
     group = coordinator("a", durable_interval=10)
-    ordered = [group.report(has("a", s, settled_step=s)).persist[-1:] for s in (3, 9, 12, 15, 19, 20, 41, 42)]
+    ordered = [group.add_reports(has("a", s, settled_step=s)).persist[-1:] for s in (3, 9, 12, 15, 19, 20, 41, 42)]
     assert [k[0].step if k else None for k in ordered] == [None, None, 12, 12, 12, 20, 41, 41]
 
 
 def test_a_restored_step_is_not_persisted_again():
-    group = coordinator("a", durable_interval=10, safe=Key(20, 1))
-    assert group.report(VaultReport(node_id="a", complete=frozenset({Key(21, 2)}), settled_step=21)).persist == ()
+    group = coordinator("a", durable_interval=10, safe=SnapshotKey(20, 1))
+    assert (
+        group.add_reports(VaultReport(node_id="a", complete=frozenset({SnapshotKey(21, 2)}), settled_step=21)).persist
+        == ()
+    )
 
 
 def test_files_older_than_the_kept_ones_are_deleted():
     group = coordinator(durable_interval=10, retention=Retention(newest=2))
-    group.report(has("a", settled_step=0, durable=keys(10, 20, 30, 40)))
-    assert group.report(has("b", settled_step=0, durable=keys(10, 20))).delete == ()
-    assert group.report(has("b", settled_step=0, durable=keys(10, 20, 30))).delete == keys_in_order(10)
-    assert group.report(has("b", settled_step=0, durable=keys(40))).delete == keys_in_order(10, 20)
+    group.add_reports(has("a", settled_step=0, durable=keys(10, 20, 30, 40)))
+    assert group.add_reports(has("b", settled_step=0, durable=keys(10, 20))).delete == ()
+    assert group.add_reports(has("b", settled_step=0, durable=keys(10, 20, 30))).delete == keys_in_order(10)
+    assert group.add_reports(has("b", settled_step=0, durable=keys(40))).delete == keys_in_order(10, 20)
 
 
 def test_no_files_are_deleted_before_a_new_key_is_safe():
     group = coordinator(durable_interval=10, retention=Retention(newest=2), safe=key(30))
     for name in "ab":
-        assert group.report(has(name, settled_step=30, durable=keys(10, 20, 30))).delete == ()
-    group.report(has("a", 31, settled_step=31, durable=keys(10, 20, 30)))
-    assert group.report(has("b", 31, settled_step=31, durable=keys(10, 20, 30))).delete == keys_in_order(10)
+        assert group.add_reports(has(name, settled_step=30, durable=keys(10, 20, 30))).delete == ()
+    group.add_reports(has("a", 31, settled_step=31, durable=keys(10, 20, 30)))
+    assert group.add_reports(has("b", 31, settled_step=31, durable=keys(10, 20, 30))).delete == keys_in_order(10)
 
 
 def test_deleted_files_do_not_pile_up():
@@ -100,19 +103,19 @@ def test_deleted_files_do_not_pile_up():
     for step in range(1, 200):
         for name, written in files.items():
             written.add(key(step))
-            verdict = group.report(has(name, step, settled_step=step, durable=frozenset(written)))
+            verdict = group.add_reports(has(name, step, settled_step=step, durable=frozenset(written)))
             written -= set(verdict.delete)
             assert len(verdict.delete) < 5
     assert {len(written) for written in files.values()} <= {2, 3}
 
 
-def keys_in_order(*steps: int) -> tuple[Key, ...]:
+def keys_in_order(*steps: int) -> tuple[SnapshotKey, ...]:
     return tuple(key(s) for s in steps)
 
 
 def test_one_missed_capture_causes_no_back_off():
     group = Group.of(count=2, ranks=1, replicated=True)
-    group.vaults["v1"].verdict = GroupVerdict(steps=AgreedSteps(not_before=3))
+    group.vaults["v1"].verdict = GroupVerdict(steps=GroupSchedule(not_before=3))
     group.run(ticks=30, delay=lambda m: 0)
     assert group.coordinator.verdict().steps.not_before == 0 and group.safes[-1].step == 30
 
@@ -142,7 +145,7 @@ def test_any_delays_within_bounds(seed):
         ranks=chance.randint(1, 2),
         replicated=chance.random() < 0.7,
         interval=chance.choice((1, 1, 3)),
-        safe=chance.choice((None, Key(7, 1))),
+        safe=chance.choice((None, SnapshotKey(7, 1))),
         durable_interval=chance.choice((None, 1, 5)),
     )
     group.run(ticks=800, delay=lambda m: chance.randint(0, most))
@@ -173,7 +176,7 @@ class Vaults(RuleBasedStateMachine):
         anchors=st.booleans(),
     )
     def begin(self, restored, every, **shape):
-        self.group = Group.of(safe=Key(4, 1) if restored else None, durable_interval=every, **shape)
+        self.group = Group.of(safe=SnapshotKey(4, 1) if restored else None, durable_interval=every, **shape)
 
     @rule(data=st.data())
     def step(self, data):
@@ -226,13 +229,13 @@ TestVaults = Vaults.TestCase
 
 def test_a_late_coordinator_takes_over_the_safe_key():
     """Each vault reports the safe key it knows. The coordinator sends no verdict before all have reported."""
-    group = coordinator("a", "b", "c", safe=Key(1, 0))
-    group.report(has("a", settled_step=0))
-    group.report(has("b", 5, 6, settled_step=6, safe=key(5)))
-    assert not group.has_heard_all
+    group = coordinator("a", "b", "c", safe=SnapshotKey(1, 0))
+    group.add_reports(has("a", settled_step=0))
+    group.add_reports(has("b", 5, 6, settled_step=6, safe=key(5)))
+    assert not group.has_all_reports
     assert not group.verdict().aborted
-    verdict = group.report(has("c", 5, 6, settled_step=6, safe=key(6)))
-    assert group.has_heard_all
+    verdict = group.add_reports(has("c", 5, 6, settled_step=6, safe=key(6)))
+    assert group.has_all_reports
     assert verdict.safe == key(6)
     verdict = group.report(has("a", 9, settled_step=9))
     assert not verdict.reusable(key(6)), "the safe key stays until a newer one is safe"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from lmres.gemini.vault.replication.coordinator_link import sum_up_keys
+from lmres.gemini.vault.replication.coordinator_link import summarize_keys
 from tests.unit.gemini.reports import key, keys
 
 # For each local rank: its last step, and which of its steps have their copies. Then: complete, seen and settled steps.
@@ -22,4 +22,4 @@ REPORTS = {
 @pytest.mark.parametrize(("ranks", "complete", "seen", "settled"), REPORTS.values(), ids=REPORTS)
 def test_the_keys_and_the_settled_step_of_a_report(ranks: list, complete: tuple, seen: tuple, settled: int) -> None:
     sealed = [(own, {key(step): is_copied for step, is_copied in steps.items()}) for own, steps in ranks]
-    assert sum_up_keys(sealed) == (keys(*complete), keys(*seen), settled)
+    assert summarize_keys(sealed) == (keys(*complete), keys(*seen), settled)

@@ -4,12 +4,12 @@ from lmres.errors import RecordError
 from lmres.gemini.protocol.inventory import (
     MAX_COPIES,
     PART_NAMES,
-    Copy,
-    Holdings,
-    Key,
+    SnapshotInfo,
+    SnapshotInventory,
+    SnapshotKey,
     StatePart,
-    in_past,
-    topology_text,
+    encode_topology,
+    is_ancestor,
 )
 from lmres.rendezvous.protocol.codec import decode, encode
 from lmres.store.api import MAX_VALUE_BYTES
@@ -18,20 +18,20 @@ from tests.samples import copy_of
 PART = StatePart(digest="0123456789abcdef" * 2, length=10**12)
 
 
-def copy(**changes) -> Copy:
+def copy(**changes) -> SnapshotInfo:
     """Return a copy whose numbers are as long as they get."""
-    place = {"place": "durable", "trust": "unverified", "topology": topology_text(nodes=10**4, local_world_size=16)}
+    place = {"place": "durable", "trust": "unverified", "topology": encode_topology(nodes=10**4, local_world_size=16)}
     return copy_of(**{"rank": 3, "step": 10**9, "origin": 10**5, **place, **dict.fromkeys(PART_NAMES, PART), **changes})
 
 
-def holdings(*copies: Copy, **changes) -> Holdings:
+def holdings(*copies: SnapshotInfo, **changes) -> SnapshotInventory:
     values = {"node_id": "a", "incarnation": "a.1", "generation": 2, "address": "10.0.0.1", "port": 4000}
-    return Holdings(**{**values, "copies": copies, **changes})
+    return SnapshotInventory(**{**values, "copies": copies, **changes})
 
 
 def test_holdings_survive_encoding():
     record = holdings(copy(), copy(rank=4, has=("own",), place="memory"), ever=True, problem="too little memory")
-    assert decode(Holdings, encode(record)) == record
+    assert decode(SnapshotInventory, encode(record)) == record
 
 
 def test_the_encoded_text_is_small():
@@ -66,42 +66,44 @@ def test_records_check_themselves(make):
 def test_an_invalid_record_raises_a_record_error():
     text = encode(holdings(copy())).replace('"memory"', '"tape"').replace('"durable"', '"tape"')
     with pytest.raises(RecordError):
-        decode(Holdings, text)
+        decode(SnapshotInventory, text)
 
 
 def test_keys_are_ordered_by_step_and_equal_to_tuples():
-    assert Key(3, 1) < Key(3, 2) < Key(4, 1)
+    assert SnapshotKey(3, 1) < SnapshotKey(3, 2) < SnapshotKey(4, 1)
     assert copy(step=3, origin=2).key == (3, 2)
-    assert str(Key(3, 2)) == "step 3 of generation 2"
+    assert str(SnapshotKey(3, 2)) == "step 3 of generation 2"
 
 
 def test_the_topology_text():
-    assert topology_text(nodes=2, local_world_size=4) == "8 ranks as 2 nodes of 4"
+    assert encode_topology(nodes=2, local_world_size=4) == "8 ranks as 2 nodes of 4"
 
 
 # -- histories
 
 
-BASES = {2: Key(5, 1), 3: Key(8, 2), 4: Key(7, 2)}
+BASES = {2: SnapshotKey(5, 1), 3: SnapshotKey(8, 2), 4: SnapshotKey(7, 2)}
 """Generation 2 began from step 5 of generation 1. Generations 3 and 4 began from snapshots of generation 2."""
 
 
 HISTORIES = {
-    "the snapshot itself": (Key(5, 1), Key(5, 1), {}, True),
-    "an earlier step of the same generation": (Key(4, 1), Key(5, 1), {}, True),
-    "a later step of the same generation": (Key(6, 1), Key(5, 1), {}, False),
-    "where an older generation was left": (Key(5, 1), Key(8, 2), BASES, True),
-    "after an older generation was left": (Key(6, 1), Key(8, 2), BASES, False),
-    "before an older generation was left": (Key(7, 2), Key(9, 3), BASES, True),
-    "two generations back": (Key(5, 1), Key(9, 3), BASES, True),
-    "an abandoned generation": (Key(8, 3), Key(9, 4), BASES, False),
-    "the base of an abandoned generation": (Key(8, 2), Key(9, 4), BASES, False),
-    "an unknown generation": (Key(1, 1), Key(9, 7), BASES, False),
-    "a generation that is its own base": (Key(1, 1), Key(9, 2), {2: Key(5, 2)}, False),
-    "a later generation": (Key(1, 3), Key(9, 2), BASES, False),
+    "the snapshot itself": (SnapshotKey(5, 1), SnapshotKey(5, 1), {}, True),
+    "an earlier step of the same generation": (SnapshotKey(4, 1), SnapshotKey(5, 1), {}, True),
+    "a later step of the same generation": (SnapshotKey(6, 1), SnapshotKey(5, 1), {}, False),
+    "where an older generation was left": (SnapshotKey(5, 1), SnapshotKey(8, 2), BASES, True),
+    "after an older generation was left": (SnapshotKey(6, 1), SnapshotKey(8, 2), BASES, False),
+    "before an older generation was left": (SnapshotKey(7, 2), SnapshotKey(9, 3), BASES, True),
+    "two generations back": (SnapshotKey(5, 1), SnapshotKey(9, 3), BASES, True),
+    "an abandoned generation": (SnapshotKey(8, 3), SnapshotKey(9, 4), BASES, False),
+    "the base of an abandoned generation": (SnapshotKey(8, 2), SnapshotKey(9, 4), BASES, False),
+    "an unknown generation": (SnapshotKey(1, 1), SnapshotKey(9, 7), BASES, False),
+    "a generation that is its own base": (SnapshotKey(1, 1), SnapshotKey(9, 2), {2: SnapshotKey(5, 2)}, False),
+    "a later generation": (SnapshotKey(1, 3), SnapshotKey(9, 2), BASES, False),
 }
 
 
 @pytest.mark.parametrize(("key", "newest", "bases", "is_in"), HISTORIES.values(), ids=HISTORIES)
-def test_which_keys_are_in_the_history_of_a_snapshot(key: Key, newest: Key, bases: dict[int, Key], is_in: bool) -> None:
-    assert in_past(key, newest, bases) == is_in
+def test_which_keys_are_in_the_history_of_a_snapshot(
+    key: SnapshotKey, newest: SnapshotKey, bases: dict[int, SnapshotKey], is_in: bool
+) -> None:
+    assert is_ancestor(key, newest, bases) == is_in

@@ -1,15 +1,15 @@
 """The lag of the newest safe step, from the times of captures and verdicts."""
 
 from lmres.gemini.protocol.lag import WINDOW_S, LagMeter, MeasuredLag
-from lmres.gemini.protocol.limits import MAX_ROUND_S, round_limit_s
+from lmres.gemini.protocol.limits import MAX_REPLICATION_TIMEOUT_S, replication_timeout_s
 
 
 def played(*rounds: tuple[int, float, float]) -> LagMeter:
     """Return a meter after these rounds: the step, when it was captured, and when it was safe."""
     meter = LagMeter()
     for step, captured_s, safe_s in rounds:
-        meter.captured(step, captured_s)
-        meter.became_safe(step, safe_s)
+        meter.record_capture(step, captured_s)
+        meter.record_safe(step, safe_s)
     return meter
 
 
@@ -20,17 +20,17 @@ def test_a_fault_costs_the_time_between_two_captures_and_that_of_the_copy() -> N
 
 def test_nothing_is_known_before_a_captured_step_is_safe() -> None:
     meter = LagMeter()
-    meter.became_safe(7, 1.0)  # the restored step
-    meter.captured(8, 2.0)
+    meter.record_safe(7, 1.0)  # the restored step
+    meter.record_capture(8, 2.0)
     assert meter.worst(3.0) is None and meter.safe_after_s is None
 
 
 def test_the_first_rank_counts_and_a_repeated_verdict_does_not() -> None:
     meter = LagMeter()
-    meter.captured(1, 1.5)
-    meter.captured(1, 1.0)
-    meter.became_safe(1, 2.0)
-    meter.became_safe(1, 9.0)
+    meter.record_capture(1, 1.5)
+    meter.record_capture(1, 1.0)
+    meter.record_safe(1, 2.0)
+    meter.record_safe(1, 9.0)
     assert meter.safe_after_s == 1.0
 
 
@@ -45,5 +45,8 @@ def test_a_slow_round_is_shown_for_a_minute() -> None:
 
 
 def test_a_round_is_limited_by_its_measured_time_or_else_by_the_size() -> None:
-    assert (round_limit_s(208 * 10**9), round_limit_s(208 * 10**9, 17.0)) == (208.0, 34.0)
-    assert round_limit_s(0) == 0 and round_limit_s(0, 1e9) == round_limit_s(10**18) == MAX_ROUND_S
+    assert (replication_timeout_s(208 * 10**9), replication_timeout_s(208 * 10**9, 17.0)) == (208.0, 34.0)
+    assert (
+        replication_timeout_s(0) == 0
+        and replication_timeout_s(0, 1e9) == replication_timeout_s(10**18) == MAX_REPLICATION_TIMEOUT_S
+    )

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.coordinator import VaultReport
-from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.inventory import SnapshotKey
 from lmres.gemini.vault.replication.coordinator_link import CoordinatorLink
 
 NAMES = tuple(f"n{number}" for number in range(100))
@@ -30,9 +30,9 @@ class Group:
 
     def begin(self, generation: int) -> None:
         task = messages.Assignment(generation=generation, ranks=(0,), world_size=100, topology="t", members=NAMES)
-        self.coordinator.assign(task, None, new=True)
+        self.coordinator.assign(task, None, is_new_generation=True)
 
-    def capture(self, key: Key) -> None:
+    def capture(self, key: SnapshotKey) -> None:
         reports = {n: VaultReport(node_id=n, complete=frozenset({key}), settled_step=key.step) for n in NAMES}
         self.coordinator.report(reports["n0"])
         for name, channel in self.channels.items():
@@ -43,21 +43,21 @@ def test_the_reports_of_one_step_are_judged_once() -> None:
     group = Group()
     group.begin(1)
     for step in (1, 2):
-        group.capture(Key(step, 1))
+        group.capture(SnapshotKey(step, 1))
         assert len(group.timers) == 1
         group.timers.pop()()
-        assert {(len(c.got), c.got[-1].verdict.safe) for c in group.channels.values()} == {(step, Key(step, 1))}
+        assert {(len(c.got), c.got[-1].verdict.safe) for c in group.channels.values()} == {(step, SnapshotKey(step, 1))}
     late = Channel()
     group.coordinator.receive_report(late, messages.Report(1, VaultReport(node_id="n5")))
     group.timers.pop()()
-    assert [message.verdict.safe for message in late.got] == [Key(2, 1)]
+    assert [message.verdict.safe for message in late.got] == [SnapshotKey(2, 1)]
 
 
 def test_collected_reports_do_not_count_in_the_next_generation() -> None:
     group = Group()
     group.begin(1)
-    group.capture(Key(9, 1))
+    group.capture(SnapshotKey(9, 1))
     group.begin(2)
-    group.capture(Key(1, 2))
+    group.capture(SnapshotKey(1, 2))
     group.timers.pop()()
-    assert group.coordinator.safe == Key(1, 2) and not group.timers
+    assert group.coordinator.safe == SnapshotKey(1, 2) and not group.timers

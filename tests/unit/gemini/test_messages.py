@@ -10,29 +10,29 @@ import pytest
 
 from lmres.errors import RecordError
 from lmres.gemini.protocol import messages
-from lmres.gemini.protocol.certify import Replayed, StateDigest
+from lmres.gemini.protocol.certify import ReplayResult, StateDigest
 from lmres.gemini.protocol.coordinator import GroupVerdict, VaultReport
-from lmres.gemini.protocol.inventory import Key
-from lmres.gemini.protocol.messages import Assignment, Prepare
+from lmres.gemini.protocol.inventory import SnapshotKey
+from lmres.gemini.protocol.messages import Assignment, RestoreRequest
 from lmres.gemini.wire.channel import MessageReader, pack
 from tests.samples import copy_of
 
 COPY = copy_of(1, 5, origin=2, has=("own",), trust="unverified")
-KEY = Key(5, 2)
+KEY = SnapshotKey(5, 2)
 REPORT = VaultReport(
     node_id="b",
     complete=frozenset({KEY}),
     prints={KEY: {1: StateDigest(layout="l", digest="d")}},
-    replays=((1, Replayed(step=5, part=0, parts=2, what="linear", digest="d")),),
+    replays=((1, ReplayResult(step=5, part=0, parts=2, what="linear", digest="d")),),
     safe=KEY,
 )
 MESSAGES = [
     messages.Request(1, messages.Assign(Assignment(generation=3, ranks=(0, 1), world_size=4, topology="t", safe=KEY))),
-    messages.Request(2, messages.Load(Prepare(generation=3, step=5, origin=2, ranks=(1,), manifests=(COPY,)))),
-    messages.Answer(2, messages.Frozen(copies=(COPY,), ever=True, problem="")),
+    messages.Request(2, messages.Load(RestoreRequest(generation=3, step=5, origin=2, ranks=(1,), manifests=(COPY,)))),
+    messages.CommandResponse(2, messages.FrozenInventory(copies=(COPY,), ever=True, problem="")),
     messages.Report(3, REPORT),
     messages.Verdict(3, GroupVerdict(number=4, safe=KEY, kept=(KEY,), anchor=KEY)),
-    messages.Await(),
+    messages.AwaitSnapshot(),
 ]
 
 
@@ -65,7 +65,7 @@ def test_other_bytes_are_refused(body: bytes) -> None:
 
 
 def test_unknown_fields_are_ignored() -> None:
-    assert messages.decode(msgspec.msgpack.encode({"type": "Await", "more": 1})) == messages.Await()
+    assert messages.decode(msgspec.msgpack.encode({"type": "Await", "more": 1})) == messages.AwaitSnapshot()
 
 
 @pytest.fixture
@@ -89,10 +89,10 @@ def test_messages_are_complete_however_the_bytes_arrive(ends: tuple[socket.socke
 
 def test_descriptors_arrive_with_their_message(ends: tuple[socket.socket, socket.socket]) -> None:
     here, there = ends
-    here.sendall(pack(messages.Await()))
+    here.sendall(pack(messages.AwaitSnapshot()))
     socket.send_fds(here, [pack(messages.Withdraw(1), 2)], [here.fileno(), there.fileno()])
     reader = MessageReader(there)
-    assert reader.read() == (messages.Await(), [])
+    assert reader.read() == (messages.AwaitSnapshot(), [])
     received = reader.read()
     assert received is not None
     assert received[0] == messages.Withdraw(1)
@@ -105,7 +105,7 @@ def test_a_message_with_missing_descriptors_or_over_the_limit_is_refused(
     ends: tuple[socket.socket, socket.socket],
 ) -> None:
     here, there = ends
-    here.sendall(pack(messages.Await(), 1))
+    here.sendall(pack(messages.AwaitSnapshot(), 1))
     with pytest.raises(RecordError, match="1 descriptors"):
         MessageReader(there).read()
     here.sendall(struct.pack("!IB", messages.MAX_MESSAGE_BYTES + 1, 0))

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lmres.gemini.protocol.placement import PlacedHost, groups, placement
+from lmres.gemini.protocol.placement import PlacedHost, form_groups, place_copies
 
 
 def hosts(*domains: str, prefix: str = "n") -> list[PlacedHost]:
@@ -34,54 +34,54 @@ def survival(partners: Mapping[str, Sequence[str]], lost: int) -> float:
 
 @pytest.mark.parametrize(("lost", "in_groups", "in_a_ring"), [(2, 93.3, 86.7), (3, 80.0, 62.9)])
 def test_sixteen_nodes_with_two_copies(lost, in_groups, in_a_ring):
-    assert round(100 * survival(placement(own_domains(16), 2), lost), 1) == in_groups
+    assert round(100 * survival(place_copies(own_domains(16), 2), lost), 1) == in_groups
     assert round(100 * survival(ring(16, 2), lost), 1) == in_a_ring
 
 
 @pytest.mark.parametrize("count", range(4, 12))
 def test_groups_are_never_worse_than_a_ring(count):
-    placed = placement(own_domains(count), 2)
+    placed = place_copies(own_domains(count), 2)
     assert all(survival(placed, lost) >= survival(ring(count, 2), lost) for lost in range(count + 1))
 
 
 def test_groups_hold_each_other():
-    placed = placement(own_domains(6), 3)
+    placed = place_copies(own_domains(6), 3)
     assert all(set(placed[p]) == {n, *placed[n]} - {p} for n in placed for p in placed[n])
 
 
 def test_the_last_group_is_a_ring_where_copies_do_not_divide_nodes():
-    assert [len(g) for g in groups([str(i) for i in range(8)], 3)] == [3, 5]
-    placed = placement(own_domains(5), 2)
+    assert [len(g) for g in form_groups([str(i) for i in range(8)], 3)] == [3, 5]
+    placed = place_copies(own_domains(5), 2)
     assert sorted(sum(p == n for ps in placed.values() for p in ps) for n in placed) == [1] * 5
 
 
 def test_the_loss_of_a_rack_never_loses_both_copies():
     nodes = hosts("r1", "r1", "r1", "r1", "r2", "r2", "r2", "r2")
-    placed, domain = placement(nodes, 2), domains_of(nodes)
+    placed, domain = place_copies(nodes, 2), domains_of(nodes)
     assert all(domain[n] != domain[p] for n, ps in placed.items() for p in ps)
     assert all(placed[p] == (n,) for n, (p,) in placed.items())
 
 
 def test_two_nodes_in_one_rack_both_use_a_third_node():
-    assert placement(hosts("r1", "r1", "r2"), 2) == {"n00": ("n02",), "n01": ("n02",), "n02": ("n01",)}
+    assert place_copies(hosts("r1", "r1", "r2"), 2) == {"n00": ("n02",), "n01": ("n02",), "n02": ("n01",)}
 
 
 def test_one_active_node_uses_a_standby():
-    assert placement(hosts("a"), 2, hosts("b", prefix="s")) == {"n00": ("s00",)}
-    assert placement(hosts("a"), 2) == {"n00": ()}
+    assert place_copies(hosts("a"), 2, hosts("b", prefix="s")) == {"n00": ("s00",)}
+    assert place_copies(hosts("a"), 2) == {"n00": ()}
 
 
 def test_a_standby_of_another_domain_comes_first():
-    assert placement(hosts("a"), 2, hosts("a", "b", prefix="s")) == {"n00": ("s01",)}
+    assert place_copies(hosts("a"), 2, hosts("a", "b", prefix="s")) == {"n00": ("s01",)}
 
 
 def test_standbys_hold_no_copies_if_the_active_nodes_suffice():
-    placed = placement(own_domains(4), 2, hosts("x", "y", prefix="s"))
+    placed = place_copies(own_domains(4), 2, hosts("x", "y", prefix="s"))
     assert all(p.startswith("n") for ps in placed.values() for p in ps)
 
 
 def test_a_single_copy_needs_no_other_node():
-    assert placement(own_domains(3), 1) == {"n00": (), "n01": (), "n02": ()}
+    assert place_copies(own_domains(3), 1) == {"n00": (), "n01": (), "n02": ()}
 
 
 @given(
@@ -92,7 +92,7 @@ def test_a_single_copy_needs_no_other_node():
 )
 def test_any_hosts(active, standby, replicas, chance: random.Random):
     nodes, spare = hosts(*active), hosts(*standby, prefix="s")
-    placed = placement(nodes, replicas, spare)
+    placed = place_copies(nodes, replicas, spare)
     assert list(placed) == sorted(placed, key=lambda n: (domains_of(nodes)[n], n))
     domain = domains_of(nodes + spare)
     loads = {n: sum(p == n for ps in placed.values() for p in ps) for n in domain}
@@ -103,7 +103,7 @@ def test_any_hosts(active, standby, replicas, chance: random.Random):
             better = [n for n in domain if domain[n] not in {domain[x] for x in (node, *partners)}]
             assert all(loads[n] >= 2 * (replicas - 1) for n in better)
     shuffled = chance.sample(nodes, len(nodes))
-    assert placement(shuffled, replicas, spare) == placed
+    assert place_copies(shuffled, replicas, spare) == placed
 
 
 @given(st.lists(st.integers(1, 4), min_size=2, max_size=4), st.integers(2, 3))
@@ -112,5 +112,5 @@ def test_a_domain_no_larger_than_the_number_of_groups_has_one_node_in_each(sizes
     count = len(nodes) // replicas
     if len(nodes) % replicas or max(sizes) > count:
         return
-    placed, domain = placement(nodes, replicas), domains_of(nodes)
+    placed, domain = place_copies(nodes, replicas), domains_of(nodes)
     assert all(domain[n] != domain[p] for n, ps in placed.items() for p in ps)

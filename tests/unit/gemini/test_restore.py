@@ -5,19 +5,28 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Holdings, Key, StatePart, topology_text
-from lmres.gemini.protocol.restore import NothingToRestore, RestoreChoice, choose, copies_of
+from lmres.gemini.protocol.inventory import (
+    PART_NAMES,
+    SnapshotInfo,
+    SnapshotInventory,
+    SnapshotKey,
+    StatePart,
+    encode_topology,
+)
+from lmres.gemini.protocol.restore import NothingToRestore, RestoreChoice, choose_restore_step, find_copies
 from tests.messages import mentions
 from tests.samples import copy_of
 
-TOPOLOGY = topology_text(nodes=2, local_world_size=1)
+TOPOLOGY = encode_topology(nodes=2, local_world_size=1)
 
 
 def part(text: str) -> StatePart:
     return StatePart(digest=text.encode().hex()[-32:].zfill(32), length=len(text))
 
 
-def copy(rank: int, step: int, origin: int = 1, *, has: str = "shared own", ddp: bool = False, **more: Any) -> Copy:
+def copy(
+    rank: int, step: int, origin: int = 1, *, has: str = "shared own", ddp: bool = False, **more: Any
+) -> SnapshotInfo:
     """Make a copy. ``ddp``: the shared part is the same for all ranks."""
     name = f"{step}.{origin}"
     parts = {"shared": f"s{name}{'' if ddp else f'.{rank}'}", "own": f"o{name}.{rank}"}
@@ -25,13 +34,13 @@ def copy(rank: int, step: int, origin: int = 1, *, has: str = "shared own", ddp:
     return copy_of(rank, step, origin=origin, has=tuple(has.split()), **(usual | more))
 
 
-def holds(node: str, *copies: Copy, ever: bool = True, problem: str = "") -> Holdings:
+def holds(node: str, *copies: SnapshotInfo, ever: bool = True, problem: str = "") -> SnapshotInventory:
     where = {"node_id": node, "incarnation": f"{node}.1", "address": "host", "port": 1}
-    return Holdings(generation=1, copies=copies, ever=ever, problem=problem, **where)
+    return SnapshotInventory(generation=1, copies=copies, ever=ever, problem=problem, **where)
 
 
-def pick(*holdings: Holdings, slots: str = "ab", banned: Any = (), local: int = 1, topology: str = TOPOLOGY):
-    return choose(
+def pick(*holdings: SnapshotInventory, slots: str = "ab", banned: Any = (), local: int = 1, topology: str = TOPOLOGY):
+    return choose_restore_step(
         holdings, slots=dict(enumerate(slots)), local_world_size=local, topology=topology, banned=frozenset(banned)
     )
 
@@ -69,22 +78,22 @@ def test_only_banned_keys_are_skipped():
 
 
 def test_another_topology_is_refused_and_both_are_named():
-    four = topology_text(nodes=2, local_world_size=2)
+    four = encode_topology(nodes=2, local_world_size=2)
     held = holds("a", *[copy(r, 7, topology=four) for r in range(4)])
     found = pick(held, holds("b"))
-    assert isinstance(found, NothingToRestore) and found.lost
+    assert isinstance(found, NothingToRestore) and found.is_state_lost
     assert four in found.reason and TOPOLOGY in found.reason
 
 
 def test_an_older_key_of_the_right_shape_is_used():
-    four = topology_text(nodes=2, local_world_size=2)
+    four = encode_topology(nodes=2, local_world_size=2)
     found = pick(holds("a", copy(0, 3), copy(1, 3), copy(0, 7, topology=four)), holds("b"))
     assert isinstance(found, RestoreChoice) and found.step == 3
 
 
 def test_the_reason_for_a_loss_names_missing_ranks_and_problems():
     found = pick(holds("a", copy(0, 5)), holds("c", ever=False, problem="too little memory"), slots="ac")
-    assert isinstance(found, NothingToRestore) and found.lost
+    assert isinstance(found, NothingToRestore) and found.is_state_lost
     assert (
         "step 5" in found.reason and mentions(found.reason, "no copy", "rank 1") and "too little memory" in found.reason
     )
@@ -104,7 +113,7 @@ def test_an_empty_part_is_available_on_every_node():
 
 
 def test_a_slot_with_several_ranks_reports_the_most_distant_source():
-    topology = topology_text(nodes=2, local_world_size=2)
+    topology = encode_topology(nodes=2, local_world_size=2)
     a = holds("a", *[copy(r, 5, topology=topology) for r in (0, 1, 3)])
     b = holds("b", copy(2, 5, topology=topology))
     found = pick(a, b, local=2, topology=topology)
@@ -113,7 +122,7 @@ def test_a_slot_with_several_ranks_reports_the_most_distant_source():
 
 def test_the_copies_of_a_key_are_found_for_preparing():
     held = [holds("a", copy(0, 5), copy(1, 5), copy(1, 4)), holds("b", copy(1, 5, has="own"))]
-    found = copies_of(held, (5, 1), [1])
+    found = find_copies(held, (5, 1), [1])
     assert [(c.rank, c.step) for c in found] == [(1, 5), (1, 5)]
 
 
@@ -121,7 +130,7 @@ def test_the_copies_of_a_key_are_found_for_preparing():
 def stocks(draw):
     """Draw a group of one to three slots, and random copies on its nodes."""
     count, ddp = draw(st.integers(1, 3)), draw(st.booleans())
-    topology = topology_text(nodes=count, local_world_size=1)
+    topology = encode_topology(nodes=count, local_world_size=1)
     nodes = "abcd"[: count + draw(st.integers(0, 1))]
     held = []
     for node in nodes:
@@ -146,7 +155,7 @@ def stocks(draw):
     return held, nodes[:count], topology, banned
 
 
-def sum_up_keys(held, count, topology, banned) -> set[Key]:
+def sum_up_keys(held, count, topology, banned) -> set[SnapshotKey]:
     """Return the keys that all ranks can restore, straight from the definition."""
     copies = [c for h in held for c in h.copies]
     parts = {p for c in copies for p in c.held()}
@@ -178,7 +187,7 @@ def test_the_newest_complete_key_is_always_chosen(stock):
 
 def check_sources(held, slots, found) -> None:
     for slot, node in enumerate(slots):
-        needed = {p for c in copies_of(held, (found.step, found.origin), [slot]) for _, p in c.parts()}
+        needed = {p for c in find_copies(held, (found.step, found.origin), [slot]) for _, p in c.parts()}
         here = {p for h in held if h.node_id == node for c in h.copies if c.place == "memory" for p in c.held()}
         memory = {p for h in held for c in h.copies if c.place == "memory" for p in c.held()}
         assert (found.source[slot] == "local") == (needed <= here)
@@ -207,7 +216,7 @@ def test_long_reasons_are_shortened(count):
 
 def test_a_key_whose_replicas_differ_is_skipped_even_if_the_group_did_not_compare_it():
     def group(flipped: int, trust: str = "verified") -> RestoreChoice | NothingToRestore:
-        def of(rank: int) -> Holdings:
+        def of(rank: int) -> SnapshotInventory:
             newer = copy(rank, 5, ddp=rank != flipped)
             return holds("ab"[rank], copy(rank, 4, ddp=True, trust=trust), newer)
 
@@ -236,15 +245,15 @@ def test_one_vault_that_knows_the_key_as_verified_is_enough():
 
 
 def shape(nodes: int, local: int = 1) -> str:
-    return topology_text(nodes=nodes, local_world_size=local)
+    return encode_topology(nodes=nodes, local_world_size=local)
 
 
-def reshard(*holdings: Holdings, slots: str, local: int = 1, **more: Any):
+def reshard(*holdings: SnapshotInventory, slots: str, local: int = 1, **more: Any):
     group = {"slots": dict(enumerate(slots)), "local_world_size": local, "topology": shape(len(slots), local)}
-    return choose(holdings, **group, reshards=True, **more)
+    return choose_restore_step(holdings, **group, can_reshard=True, **more)
 
 
-def pairs(*steps: int) -> list[Holdings]:
+def pairs(*steps: int) -> list[SnapshotInventory]:
     """Four hosts; a and b hold each other's snapshots, and so do c and d."""
     return [
         holds(node, *(copy(rank, step, topology=shape(4)) for step in steps for rank in (n, n ^ 1)))
@@ -260,7 +269,7 @@ def test_fewer_ranks_take_a_key_of_which_all_old_ranks_are_held():
     assert found.holders == {0: ("a",), 1: ("a",), 2: ("c", "d"), 3: ("c", "d")}
     assert mentions(found.reason, "step 5", shape(4))
     refused = pick(a, c, d, slots="acd", topology=shape(3))
-    assert isinstance(refused, NothingToRestore) and refused.refused
+    assert isinstance(refused, NothingToRestore) and refused.is_incompatible
 
 
 def test_more_ranks_take_their_donors_from_the_first_on():
@@ -271,8 +280,8 @@ def test_more_ranks_take_their_donors_from_the_first_on():
 def test_an_old_rank_that_is_no_donor_must_be_complete_too():
     a, b, _, _ = pairs(5)
     found = reshard(a, b, slots="ab")
-    assert isinstance(found, NothingToRestore) and found.lost and not found.refused
-    assert found.incomplete == (Key(5, 1),) and mentions(found.reason, "ranks 2-3")
+    assert isinstance(found, NothingToRestore) and found.is_state_lost and not found.is_incompatible
+    assert found.incomplete == (SnapshotKey(5, 1),) and mentions(found.reason, "ranks 2-3")
 
 
 @pytest.mark.parametrize("more", [{"banned": frozenset({(5, 1)})}, {"trusted": (4, 1)}])

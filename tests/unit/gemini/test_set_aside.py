@@ -8,10 +8,10 @@ from types import SimpleNamespace
 from lmres.gemini.files import job, layout
 from lmres.gemini.files.write import write_snapshot
 from lmres.gemini.memory import Segment
-from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.inventory import SnapshotKey
 from lmres.gemini.protocol.messages import SetAside
 from lmres.gemini.protocol.retention import Retention
-from lmres.gemini.vault.listing import KnownFiles
+from lmres.gemini.vault.listing import CheckpointCatalog
 from lmres.gemini.vault.saving import Saver
 from tests.samples import PART, copy_of
 
@@ -28,7 +28,7 @@ def test_the_next_directory_is_tried_if_one_hangs_and_gets_the_shared_part(tmp_p
 
     monkeypatch.setattr(job, "write_snapshot", write)
     order = SetAside(
-        key=Key(7, 1), ranks=(2, 3), sharing=(1, 2, 3), directories=(hung, spare), for_good=True, within_s=60
+        key=SnapshotKey(7, 1), ranks=(2, 3), sharing=(1, 2, 3), directories=(hung, spare), for_good=True, within_s=60
     )
     with closing(Segment(PART.length)) as segment:
         services = SimpleNamespace(
@@ -38,7 +38,13 @@ def test_the_next_directory_is_tried_if_one_hangs_and_gets_the_shared_part(tmp_p
             changed=lambda: None,
             emit=events.append,
         )
-        saver = Saver(services, KnownFiles(), announcer=None, copies=lambda: [copy_of(2), copy_of(3)], round_s=None)
+        saver = Saver(
+            services,
+            CheckpointCatalog(),
+            announcer=None,
+            list_snapshots=lambda: [copy_of(2), copy_of(3)],
+            snapshot_timeout_s=None,
+        )
         saver.set_aside(order)
         timers[0]()
         calls.get(timeout=BOUND_S)()
@@ -54,12 +60,12 @@ def test_the_next_directory_is_tried_if_one_hangs_and_gets_the_shared_part(tmp_p
 
 
 def test_a_listing_that_ends_late_does_not_undo_what_was_written_meanwhile():
-    files = KnownFiles()
-    files.note_listed([copy_of(0, step=5)])
-    files.listing_begins()
-    files.note_written([copy_of(0)])
-    files.note_listed([copy_of(1), copy_of(0, step=6)])
-    assert [files.ranks(Key(step, 1)) for step in (5, 6, 7)] == [set(), {0}, {0, 1}]
-    files.listing_begins()
-    files.note_listed([])
-    assert files.ranks(Key(7, 1)) == set()
+    files = CheckpointCatalog()
+    files.record_scan([copy_of(0, step=5)])
+    files.on_scan_started()
+    files.record_written([copy_of(0)])
+    files.record_scan([copy_of(1), copy_of(0, step=6)])
+    assert [files.persisted_ranks(SnapshotKey(step, 1)) for step in (5, 6, 7)] == [set(), {0}, {0, 1}]
+    files.on_scan_started()
+    files.record_scan([])
+    assert files.persisted_ranks(SnapshotKey(7, 1)) == set()

@@ -10,9 +10,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from lmres.gemini.protocol.certify import Certifier, Replayed, StateDigest
+from lmres.gemini.protocol.certify import Certifier, ReplayResult, StateDigest
 from lmres.gemini.protocol.coordinator import Coordinator, GroupVerdict, VaultReport
-from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.inventory import SnapshotKey
 
 GENERATION = 2
 PARTS = 3
@@ -29,13 +29,13 @@ class Message:
 
 @dataclass
 class Buffers:
-    keys: list[Key | None]
+    keys: list[SnapshotKey | None]
 
-    def put(self, key: Key, verdict: GroupVerdict) -> bool:
+    def put(self, key: SnapshotKey, verdict: GroupVerdict) -> bool:
         if key in self.keys:
             return True
         for i, held in enumerate(self.keys):
-            if verdict.reusable(held):
+            if verdict.is_reusable(held):
                 self.keys[i] = key
                 return True
         return False
@@ -54,10 +54,10 @@ class Vault:
     step: list[int] = field(default_factory=list)
     slots: list[Buffers] = field(default_factory=list)
     replicas: dict[tuple[str, int], Buffers] = field(default_factory=dict)
-    held: set[tuple[int, Key]] = field(default_factory=set)
-    waiting: dict[tuple[str, int, Key], None] = field(default_factory=dict)
+    held: set[tuple[int, SnapshotKey]] = field(default_factory=set)
+    waiting: dict[tuple[str, int, SnapshotKey], None] = field(default_factory=dict)
     told: VaultReport | None = None
-    persisted: list[Key] = field(default_factory=list)
+    persisted: list[SnapshotKey] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         start = self.verdict.safe
@@ -66,14 +66,14 @@ class Vault:
         self.slots = [self._buffers(start) for _ in range(self.ranks)]
         self.held = {(r, start) for r in range(self.ranks)} if start is not None else set()
 
-    def _buffers(self, start: Key | None = None) -> Buffers:
+    def _buffers(self, start: SnapshotKey | None = None) -> Buffers:
         return Buffers([start, None] if self.first_rank is None else [start, None, None, None])
 
     def advance(self, rank: int) -> None:
         """Make one optimizer step of a rank, with or without a capture."""
         self.step[rank] += 1
         step = self.step[rank]
-        key = Key(step, GENERATION)
+        key = SnapshotKey(step, GENERATION)
         if (
             step % self.interval == 0
             and step >= self.verdict.steps.not_before
@@ -82,11 +82,11 @@ class Vault:
             self._offer(rank, key)
         self.report()
 
-    def _offer(self, rank: int, key: Key) -> None:
+    def _offer(self, rank: int, key: SnapshotKey) -> None:
         if self.peer is not None:
             self.send(Message(self.peer, "manifest", (self.name, rank, key)))
 
-    def complete(self) -> set[Key]:
+    def complete(self) -> set[SnapshotKey]:
         sealed = set.intersection(*({k for k in s.keys if k is not None} for s in self.slots))
         return {k for k in sealed if self.peer is None or all((r, k) in self.held for r in range(self.ranks))}
 
@@ -94,7 +94,7 @@ class Vault:
         seen = {k for s in self.slots for k in s.keys if k is not None}
         sealed = [k for k in seen if all(k in s.keys for s in self.slots)]
         complete = self.complete()
-        pending = [k.step - 1 for k in sealed if k not in complete and not self.verdict.reusable(k)]
+        pending = [k.step - 1 for k in sealed if k not in complete and not self.verdict.is_reusable(k)]
         settled_step = min([*self.step, *pending])
         body = VaultReport(
             node_id=self.name,
@@ -111,7 +111,7 @@ class Vault:
     def _compared(self) -> dict[str, Any]:
         if self.first_rank is None:
             return {}
-        prints: dict[Key, dict[int, StateDigest]] = {}
+        prints: dict[SnapshotKey, dict[int, StateDigest]] = {}
         replays = []
         for i, buffers in enumerate(self.slots):
             rank = self.first_rank + i
@@ -120,7 +120,9 @@ class Vault:
                     prints.setdefault(key, {})[rank] = StateDigest(layout="l", digest=str(key))
             step = self.step[i] // REPLAY_EVERY * REPLAY_EVERY
             part = self.step[i] // REPLAY_EVERY % PARTS
-            replays.append((rank, Replayed(step=step, part=part, parts=PARTS, what=f"part {part}", digest=str(step))))
+            replays.append(
+                (rank, ReplayResult(step=step, part=part, parts=PARTS, what=f"part {part}", digest=str(step)))
+            )
         ranks = tuple(range(self.first_rank, self.first_rank + self.ranks))
         return {"ranks": ranks, "prints": prints, "replays": tuple(replays), "room": True}
 
@@ -142,14 +144,14 @@ class Vault:
             if key not in self.persisted:
                 assert key in self.complete(), f"{self.name} heard too late that it should persist {key}"
                 self.persisted.append(key)
-        self.held = {(r, k) for r, k in self.held if not verdict.reusable(k)}
+        self.held = {(r, k) for r, k in self.held if not verdict.is_reusable(k)}
         self._hold()
         self.report()
 
     def _hold(self) -> None:
         for owner, rank, key in list(self.waiting):
             buffers = self.replicas.setdefault((owner, rank), self._buffers())
-            if self.verdict.reusable(key):
+            if self.verdict.is_reusable(key):
                 del self.waiting[owner, rank, key]
             elif buffers.put(key, self.verdict):
                 del self.waiting[owner, rank, key]
@@ -164,9 +166,9 @@ class Group:
     coordinator: Coordinator
     bag: list[Message]
     now: int = 0
-    safes: list[Key] = field(default_factory=list)
-    anchors: list[Key] = field(default_factory=list)
-    gone: set[Key] = field(default_factory=set)
+    safes: list[SnapshotKey] = field(default_factory=list)
+    anchors: list[SnapshotKey] = field(default_factory=list)
+    gone: set[SnapshotKey] = field(default_factory=set)
 
     @staticmethod
     def of(
@@ -206,7 +208,7 @@ class Group:
             self.vaults[message.to].take(message)
             return
         before = self.coordinator.verdict().number
-        verdict = self.coordinator.report(message.body)
+        verdict = self.coordinator.add_reports(message.body)
         if verdict.number == before:
             return
         if verdict.safe is not None and (not self.safes or self.safes[-1] != verdict.safe):
@@ -225,7 +227,7 @@ class Group:
         for key in {*self.coordinator.verdict().kept, *([safe] if safe is not None else ())}:
             self._check_whole(key)
 
-    def _check_whole(self, key: Key) -> None:
+    def _check_whole(self, key: SnapshotKey) -> None:
         for vault in self.vaults.values():
             assert all(key in s.keys for s in vault.slots), f"{vault.name} no longer holds {key}"
             if vault.peer is not None:

@@ -16,37 +16,37 @@ from lmres.observer.events import choose_run, incidents_of_events, parse_event
 from lmres.observer.incidents import incidents_of_run
 from lmres.observer.requests import HoldResult, hold_node
 from lmres.observer.run import run_policy
-from lmres.observer.status import LeaseAge, RunStatus, status_of
+from lmres.observer.status import LeaseAge, RunStatus, build_status
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol.codec import encode
-from lmres.rendezvous.protocol.events import EventDeriver, fault_note, plan_note
+from lmres.rendezvous.protocol.events import EventDeriver, make_fault_event, make_plan_event
 from lmres.rendezvous.protocol.plan import Cause, Plan
 from lmres.rendezvous.protocol.planner.decide import decide
-from lmres.rendezvous.protocol.planner.decisions import ClockFacts, Commit
+from lmres.rendezvous.protocol.planner.decisions import ClockObservations, Commit
 from lmres.rendezvous.protocol.planner.replicas import decide_run
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.records import (
-    Begun,
     Epoch,
     EpochMember,
     Evidence,
     Formed,
     Gone,
     GroupFormed,
-    Keys,
     Lease,
     Member,
     Ready,
     Recovered,
     RunConfig,
+    RunKeys,
     Stepped,
+    TrainingStarted,
     VaultSummary,
 )
 from lmres.store.api import Put, Txn
 from tests.memory_store import MemoryStore
 from tests.samples import config_of, member_of, plan_of
 
-KEYS = Keys(run="demo")
+KEYS = RunKeys(run="demo")
 RUN = RunAddress("h:1", "demo")
 UNWATCHED = '{"checkpoint": {"enabled": false}, "detection": {"enabled": false}}'
 EVIL = "evil\x1b[2J\r\n\u202e\x07"
@@ -73,7 +73,7 @@ class Run:
         self.store = MemoryStore()
         self.observer = Observer(RUN, self.store)
         config = config_of(active, maximum, policy=policy, version="0")
-        self.put(KEYS.of(RunConfig), config)
+        self.put(KEYS.key(RunConfig), config)
         for node in nodes:
             self.join(node)
         if len(nodes) >= active:
@@ -88,7 +88,7 @@ class Run:
 
     def write(self, record: object) -> Any:
         """Put a record under its own key. Return the run."""
-        self.put(KEYS.of_record(record), record)
+        self.put(KEYS.record_key(record), record)
         return self
 
     def renews(self, node: str, **lease: Any) -> Any:
@@ -108,17 +108,17 @@ class Run:
             pid=7,
             **{"kernel": "6.1.0", **more},
         )
-        self.put(KEYS.of(Member, node), member)
+        self.put(KEYS.key(Member, node), member)
         self.put(KEYS.lease(node), Lease(incarnation=member.incarnation, counter=1, step=12))
 
     def first_plan(self, active: tuple[str, ...], standby: tuple[str, ...]) -> Plan:
         return plan_of(1, {n: f"{n}1" for n in active}, plan_id="g1-first", standby=standby, reason="all have joined")
 
     def plan(self, plan: Plan) -> None:
-        self.put(KEYS.of(Plan, plan.generation), plan)
+        self.put(KEYS.key(Plan, plan.generation), plan)
 
     def form(self, generation: int) -> None:
-        self.put(KEYS.of(Formed, generation), Formed(generation=generation, master_address="x", master_port=1))
+        self.put(KEYS.key(Formed, generation), Formed(generation=generation, master_address="x", master_port=1))
 
     def fail(
         self, cause: Cause = CRASH, weight: Any = "primary", reporter: str = "b", at_ms: int = 1000, **more: Any
@@ -136,12 +136,12 @@ class Run:
             number=at_ms,
             **more,
         )
-        self.put(KEYS.of(Evidence, head.generation, reporter, at_ms), evidence)
+        self.put(KEYS.key(Evidence, head.generation, reporter, at_ms), evidence)
 
     def settle(self) -> Plan:
         """Commit the plan that the agents would decide now, and form its group."""
         view = self.observer.read().view
-        decision = decide(view, Recovery(), ClockFacts())
+        decision = decide(view, Recovery(), ClockObservations())
         assert isinstance(decision, Commit), decision
         self.plan(decision.plan)
         self.form(decision.plan.generation)
@@ -150,10 +150,10 @@ class Run:
     def recovered(self, generation: int, node: str, total_s: float) -> None:
         phases = {"detect_s": 0.1, "decide_s": 0.2, "first_step_s": 1.0, "restore_s": None, "total_s": total_s}
         record = Recovered(generation=generation, node_id=node, cause="x", phases=phases)
-        self.put(KEYS.of_record(record), record)
+        self.put(KEYS.record_key(record), record)
 
     def status(self, beats: dict[str, LeaseAge] | None = None) -> RunStatus:
-        value = status_of(self.observer.read(), beats or {})
+        value = build_status(self.observer.read(), beats or {})
         text = render_status(RUN, value, 100)
         assert max(map(len, text.splitlines())) <= 100 and text.replace("\n", "").isprintable(), text
         json.dumps(msgspec.to_builtins(value), allow_nan=False)
@@ -168,7 +168,7 @@ class Run:
     def incidents(self) -> list[Any]:
         found = incidents_of_run(self.observer.read().view)
         for listed in (True, False):
-            text = incidents.render("demo", found, [], listed=listed, width=100)
+            text = incidents.render("demo", found, [], show_list=listed, width=100)
             assert max(map(len, text.splitlines())) <= 100 and text.replace("\n", "").isprintable(), text
         return found
 
@@ -188,10 +188,10 @@ def told_by(run: Run, node: str, start: float) -> list[dict[str, Any]]:
     """Return the events that this agent writes about the run's plans and evidence."""
     lines, view = [], run.observer.read().view
     for plan in view.plans_after(0):
-        note = plan_note(plan)
+        note = make_plan_event(plan)
         lines.append(event(note.event, plan.generation, start + plan.generation, node, **note.fields))
         for e in view.evidence(plan.generation):
-            note = fault_note(e.cause, e.weight, e.reporter, plan.generation)
+            note = make_fault_event(e.cause, e.weight, e.reporter, plan.generation)
             lines.append(event(note.event, plan.generation, start + plan.generation + 0.5, node, **note.fields))
     return lines
 
@@ -232,10 +232,10 @@ class Replicas(Run):
     def __init__(self, nodes: str, active: int = 2, **quorum: object) -> None:
         policy = {"mode": "quorum", "quorum": quorum, "checkpoint": {"enabled": False}, "detection": {"enabled": False}}
         super().__init__(active=active, policy=json.dumps(policy), maximum=6)
-        self.deriver, self.lines, self.epoch = EventDeriver(watched=False), [], 0
+        self.deriver, self.lines, self.epoch = EventDeriver(can_inspect_workers=False), [], 0
         for node in nodes:
             self.join(node)
-        self.write(Begun(has_begun=True))
+        self.write(TrainingStarted(has_begun=True))
         self.started = [part.group for part in self.settle().parts if part.starts]
         self.trains(*self.started)
 
@@ -244,9 +244,9 @@ class Replicas(Run):
         return self.observer.read().view
 
     def write(self, record):
-        self.put(KEYS.of_record(record), record)
-        self.deriver.read(self.view)
-        for note in self.deriver.take():
+        self.put(KEYS.record_key(record), record)
+        self.deriver.collect(self.view)
+        for note in self.deriver.pop_events():
             self.emit(note.event, **note.fields)
         return self
 
@@ -256,7 +256,7 @@ class Replicas(Run):
 
     def settle(self, **seen):
         view = self.view
-        policy, observed = run_policy(view.config), ClockFacts(step=STEP, **seen)
+        policy, observed = run_policy(view.config), ClockObservations(step=STEP, **seen)
         found = decide_run(view, policy.quorum, policy.recovery, lambda _: observed, Checkpointing())
         plan = next(decision.plan for decision in found.values() if isinstance(decision, Commit))
         self.write(plan)

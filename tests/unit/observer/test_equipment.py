@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 
 from lmres.policy.schema import HealthPolicy
-from lmres.rendezvous.agent.readiness import EquipmentReader, packages_of, read_parts
-from lmres.rendezvous.protocol.records import Equipment
+from lmres.rendezvous.agent.readiness import FingerprintReader, packages_providing, read_fingerprint
+from lmres.rendezvous.protocol.records import HostFingerprint
 from lmres.scout.health.probes import readers
-from lmres.scout.health.probes.run import CheckedHost, Checks
-from lmres.scout.health.rules import TREND_READINGS, Judge
+from lmres.scout.health.probes.run import CheckedHost, HealthCheckRunner
+from lmres.scout.health.rules import TREND_READINGS, HealthTracker
 from tests.samples import installed
 from tests.unit.observer.kit import Replicas, Run
 from tests.waiting import until
@@ -22,13 +22,15 @@ class Host:
     """A sysfs tree with eight ports for the training, and one for the storage."""
 
     def __init__(self, folder: Path, patch: pytest.MonkeyPatch, storage_rate: int = 100, **environ: str) -> None:
-        self.folder, self.judge, self.warnings = folder, Judge(), []
+        self.folder, self.judge, self.warnings = folder, HealthTracker(), []
         for number in range(9):
             rate = storage_rate if number == 8 else 400
             self.set(f"mlx5_{number}", "state", "4: ACTIVE").set(f"mlx5_{number}", "rate", f"{rate} Gb/sec (4X NDR)")
         patch.setattr(readers, "RDMA_DEVICES", folder)
         patch.setattr(readers, "read_ports", partial(readers.read_ports, folder, environ))
-        self.checks = Checks(HealthPolicy(checks=("network",)), CheckedHost(folder=folder, address=lambda: ""))
+        self.checks = HealthCheckRunner(
+            HealthPolicy(checks=("network",)), CheckedHost(folder=folder, address=lambda: "")
+        )
 
     def set(self, device: str, name: str, value: object) -> "Host":
         path = self.folder / device / "ports" / "1" / name
@@ -38,9 +40,9 @@ class Host:
 
     def is_fit(self, readings: int = 1) -> bool:
         for _ in range(readings):
-            _, messages = self.judge.take([r for r in self.checks.read(30) if r.check == "rdma"], 0)
+            _, messages = self.judge.update([r for r in self.checks.read(30) if r.check == "rdma"], 0)
             self.warnings += [message.text for message in messages]
-        return self.judge.fitness().fit
+        return self.judge.verdict().is_healthy
 
 
 @pytest.fixture
@@ -59,7 +61,7 @@ def host(tmp_path, monkeypatch):
 
 def has(run, nodes, parts):
     for node in nodes:
-        run.write(Equipment(node_id=node, incarnation=f"{node}1", parts=parts))
+        run.write(HostFingerprint(node_id=node, incarnation=f"{node}1", parts=parts))
     return run
 
 
@@ -72,17 +74,19 @@ def named(run):
 
 def test_only_the_packages_of_imported_modules_count(tmp_path, monkeypatch):
     monkeypatch.setattr("sys.path", [installed(tmp_path, colours="1", unused="1", space__used="2", space__other="3")])
-    packages = packages_of({"os", "colours", "space", "space.used", "!unused"})
+    packages = packages_providing({"os", "colours", "space", "space.used", "!unused"})
     assert packages == ("colours", "space_used")
-    assert read_parts([*packages, "absent"]).items() >= {"colours": "1", "space_used": "2", "absent": "none"}.items()
+    assert (
+        read_fingerprint([*packages, "absent"]).items() >= {"colours": "1", "space_used": "2", "absent": "none"}.items()
+    )
 
 
 def test_a_standby_notices_a_repair_and_an_active_node_keeps_what_it_has_imported(tmp_path, monkeypatch):
     def version(at_ms):
-        reader.follow(frozenset(), frozenset({"colours"}), at_ms)
-        return reader.facts and reader.facts[0].parts["colours"]
+        reader.refresh(frozenset(), frozenset({"colours"}), at_ms)
+        return reader.reports and reader.reports[0].parts["colours"]
 
-    reader = EquipmentReader()
+    reader = FingerprintReader()
     until(lambda: version(0) == "none", "the first reading")
     monkeypatch.syspath_prepend(installed(tmp_path, colours="1"))
     assert version(0) == "none"
@@ -113,7 +117,7 @@ def test_neither_its_rack_nor_its_old_slot_makes_up_for_a_difference():
     run.join("near", failure_domain="b")
     run.join("far")
     has(has(run, ["far"], {"numpy": "2"}), ["near"], {"numpy": "1"}).loses("b").join("b", incarnation="b2")
-    run.write(Equipment(node_id="b", incarnation="b2", parts={"numpy": "1"}))
+    run.write(HostFingerprint(node_id="b", incarnation="b2", parts={"numpy": "1"}))
     assert run.settle().active_map() == {"0": "a", "1": "far"}
 
 
@@ -128,10 +132,10 @@ def test_most_active_nodes_are_the_measure_and_not_the_first():
 @pytest.mark.parametrize(("down", "left"), [(1, "7 x 400 Gb/s + 1 x 100 Gb/s"), (8, "1 x 100 Gb/s")])
 def test_a_standby_with_fewer_ports_is_named(host, down, left):
     made, run = host(), Run(*"abc")
-    has(run, "ab", read_parts([]))
+    has(run, "ab", read_fingerprint([]))
     for number in range(down):
         made.set(f"mlx5_{number}", "state", "1: DOWN")
-    has(run, "c", read_parts([]))
+    has(run, "c", read_fingerprint([]))
     assert named(run) == {"c": (f"RDMA ports: {left} instead of 8 x 400 Gb/s + 1 x 100 Gb/s",)}
 
 

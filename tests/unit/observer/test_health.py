@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from lmres.cli import top
-from lmres.observer.live import live_view, without_answer
+from lmres.observer.live import live_view, stale_view
 from lmres.observer.status import LeaseAge
 from lmres.rendezvous.protocol.records import (
     Done,
@@ -14,8 +14,8 @@ from lmres.rendezvous.protocol.records import (
     Ready,
     Recovered,
     Refused,
+    ResumeWarning,
     Unprotected,
-    Unsought,
 )
 from tests.unit.observer.kit import KEPT, Replicas, Run
 
@@ -80,7 +80,7 @@ MISSING = {
     "detection is off": lambda: Healthy('{"detection": {"enabled": false}}'),
     "no policy was given": lambda: Healthy(None),
     "the loop has no source": lambda: Healthy().write(
-        Unsought(generation=1, node_id="a", warning="the loop has no source")
+        ResumeWarning(generation=1, node_id="a", warning="the loop has no source")
     ),
     "have not made a step": lambda: Healthy().restarts(),
     "did not restore the state (start)": lambda: Healthy().restarts("start"),
@@ -105,7 +105,7 @@ def test_a_silent_node_or_store_is_not_green():
     run = Healthy()
     assert run.status({"b": LeaseAge(moved=False, age_s=1.25)}).warnings == ("b: the heartbeat is late",)
     view = live_view("demo", "h:1", run.status({"b": LeaseAge(moved=True, age_s=1.0)}), None, 1)
-    assert (view.health, without_answer(view, "refused", silent_s=12.0, gone_s=11.0).health) == ("ok", "warning")
+    assert (view.health, stale_view(view, "refused", silent_s=12.0, gone_s=11.0).health) == ("ok", "warning")
 
 
 def test_a_run_that_does_not_train_is_green_only_if_it_has_succeeded():

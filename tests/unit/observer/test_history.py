@@ -9,8 +9,8 @@ from lmres.cli import top
 from lmres.cli.status import render_status
 from lmres.observer.incidents import incidents_of_run
 from lmres.observer.live import live_view
-from lmres.observer.status import status_of
-from lmres.rendezvous.protocol.leases import MAX_POINTS, extended
+from lmres.observer.status import build_status
+from lmres.rendezvous.protocol.leases import MAX_PROGRESS_POINTS, with_progress_point
 from lmres.rendezvous.protocol.records import Recovered
 from tests.unit.observer.kit import CRASH, RUN, STEP, Replicas, Run
 
@@ -65,10 +65,10 @@ def test_a_trail_of_any_age_keeps_its_ends_and_its_pauses():
     trail, now = (), 0.0
     for step in range(1, 5001):
         now += 600 if step in (1000, 4000) else 1 + step % 3 / 10
-        trail = extended(extended(trail, now, step), now + 0.5, step)
-    assert len(trail) == MAX_POINTS and (trail[0][1], trail[-1]) == (1, (now, 5000))
+        trail = with_progress_point(with_progress_point(trail, now, step), now + 0.5, step)
+    assert len(trail) == MAX_PROGRESS_POINTS and (trail[0][1], trail[-1]) == (1, (now, 5000))
     assert {999, 1000, 3999, 4000} <= {step for _, step in trail}
-    assert extended(trail, now + 9, 0) == extended(trail, now + 9, None) == trail
+    assert with_progress_point(trail, now + 9, 0) == with_progress_point(trail, now + 9, None) == trail
 
 
 def test_a_failure_has_its_time_and_its_cost_in_each_view():
@@ -119,7 +119,7 @@ def test_absurd_numbers_do_not_end_a_view(number):
     run = Timed().restarts(number, step, step).reports(step, detect_s=number, total_s=number)
     for at_s in (number, 100):
         snapshot = run.beats(at_s, 5, (number, 1), (1, step)).observer.read()
-        status = status_of(snapshot, {})
+        status = build_status(snapshot, {})
         assert "running" in render_status(RUN, status, 100)
         assert all(0 <= t < 1e12 and 0 <= s < 1e12 for t, s in status.history.points)
         assert top.render(live_view("demo", "h:1", status, None, 1), incidents_of_run(snapshot.view), 100, 40)

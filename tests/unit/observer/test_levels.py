@@ -8,11 +8,11 @@ import pytest
 from lmres.cli import incidents
 from lmres.observer.events import incidents_of_events, parse_event
 from lmres.observer.last_resume import LastResume, worst_resume
-from lmres.observer.metrics import Figures
+from lmres.observer.metrics import MetricsAggregator
 from lmres.rendezvous.phases import PHASES
-from lmres.rendezvous.protocol.events import plan_note
-from lmres.rendezvous.protocol.records import Lease, Ready, Recovered, Unprotected, Unsought
-from lmres.rendezvous.protocol.rounds import Inputs, Outcome
+from lmres.rendezvous.protocol.control_cycle import CycleInputs, CycleOutcome
+from lmres.rendezvous.protocol.events import make_plan_event
+from lmres.rendezvous.protocol.records import Lease, Ready, Recovered, ResumeWarning, Unprotected
 from tests.unit.observer.kit import CRASH, EVIL, KEYS, Protected, Run
 
 
@@ -29,8 +29,8 @@ def test_the_way_back_is_untried_until_a_try_is_over():
 
 def test_what_can_not_be_restored_is_shown_while_it_holds():
     run = Protected()
-    run.write(Unsought(generation=1, node_id="a", warning=""))
-    run.write(Unsought(generation=1, node_id="b", warning="the loop has no source"))
+    run.write(ResumeWarning(generation=1, node_id="a", warning=""))
+    run.write(ResumeWarning(generation=1, node_id="b", warning="the loop has no source"))
     found = run.status().way_back
     assert found == LastResume(unsought="the loop has no source") and found.unsought in run.text()
     assert worst_resume([LastResume(level="state"), found]) == replace(found, level="state")
@@ -39,7 +39,7 @@ def test_what_can_not_be_restored_is_shown_while_it_holds():
 
 def test_the_keys_of_the_forecast_stay_and_the_record_of_an_older_agent_is_ignored():
     run = Protected()
-    key = KEYS.of_record(Unsought(generation=1, node_id="a", warning="")).replace("unsought", "way-back")
+    key = KEYS.record_key(ResumeWarning(generation=1, node_id="a", warning="")).replace("unsought", "way-back")
     run.put(key, Ready(generation=1, node_id="a", incarnation="a1", address="", master_port=1, restarts_left=1))
     status = run.status()
     assert (status.way_back.now_steps, status.way_back.now_s, status.way_back.is_measured) == (0, 0.0, False)
@@ -69,7 +69,7 @@ def test_the_lowest_level_and_the_slowest_node_count():
     )
     (found,) = run.incidents()
     assert shown(found) == ("recovered", "state", 2) and found.level_reason.startswith("weight")
-    for text in (run.text(), incidents.render("demo", [found], [], listed=True, width=100)):
+    for text in (run.text(), incidents.render("demo", [found], [], show_list=True, width=100)):
         assert "state" in text and "weight" in text and "2 steps" in text
 
 
@@ -109,7 +109,7 @@ def test_a_node_without_protection_is_not_covered_until_captures_or_new_workers_
 )
 def test_incidents_from_events(told, expected):
     plans = Protected().restarts().restarts().observer.read().view.plans_after(0)
-    lines = [{"event": "plan_committed", **plan_note(plan).fields} for plan in plans]
+    lines = [{"event": "plan_committed", **make_plan_event(plan).fields} for plan in plans]
     lines += [{"event": "resume_degraded" if "to" in e else "recovery_completed", "generation": 3, **e} for e in told]
     events = [parse_event(json.dumps({"time": 1.0, "run_id": "r", "node_id": "a", **e}).encode()) for e in lines]
     assert [shown(i) for i in incidents_of_events(events)] == [("failed", None, None), expected]
@@ -119,24 +119,26 @@ def test_incidents_from_events(told, expected):
 def test_a_restart_without_a_failure_is_named_and_counts_as_no_recovery(kind, mark):
     first = Protected().observer.read().view.newest_plan()
     plan = replace(first, generation=2, from_generation=1, action="restart", **mark)
-    event = {"event": "plan_committed", "time": 1.0, "run_id": "r", "node_id": "a", **plan_note(plan).fields}
+    event = {"event": "plan_committed", "time": 1.0, "run_id": "r", "node_id": "a", **make_plan_event(plan).fields}
     (found,) = incidents_of_events([parse_event(json.dumps(event).encode())])
     assert (found.kind, found.failure_class) == (kind, "none")
-    figures = Figures()
+    figures = MetricsAggregator()
     figures.add_event(event)
     assert not any(figures.values(1)["lmres_recoveries_total"].values())
 
 
 def test_metrics():
-    figures = Figures()
+    figures = MetricsAggregator()
     for lost in (2, None, 5):
         figures.add_event({"event": "recovery_completed", "generation": 2, "steps_lost": lost, **dict.fromkeys(PHASES)})
     facts = (
         *(Recovered(generation=2, node_id="a", cause="", phases={}, level=level) for level in ("exact", "state")),
         Unprotected(generation=3, node_id="a", reason="no memory"),
     )
-    inputs = Inputs(now_ms=1, waiting=False, workers_generation=3, lease=Lease(incarnation="", counter=0), facts=facts)
-    figures.add_round(Outcome(standing="active", waiting_for="", next_ms=500), inputs, 0)
+    inputs = CycleInputs(
+        now_ms=1, waiting=False, workers_generation=3, lease=Lease(incarnation="", counter=0), reports=facts
+    )
+    figures.add_round(CycleOutcome(status="active", waiting_for="", next_cycle_ms=500), inputs, 0)
     values = figures.values(1)
     assert values["lmres_steps_lost_total"] == {(): 7} and values["lmres_unprotected"] == {(): 1}
     assert [level for level, value in values["lmres_recovery_level"].items() if value] == [("state",)]

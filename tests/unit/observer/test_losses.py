@@ -7,18 +7,18 @@ from dataclasses import replace
 import pytest
 
 from lmres.cli import top
-from lmres.link.messages import Losses, Trouble
+from lmres.link.messages import Losses, NumericalFault
 from lmres.observer.history import LossMark
 from lmres.observer.live import live_view
-from lmres.observer.metrics import Figures
+from lmres.observer.metrics import MetricsAggregator
 from lmres.observer.webhook.messages import MessageRules
 from lmres.policy.schema import Policy
 from lmres.rendezvous.protocol.codec import encode
+from lmres.rendezvous.protocol.control_cycle import CycleInputs, CycleOutcome
 from lmres.rendezvous.protocol.events import EventDeriver
 from lmres.rendezvous.protocol.leases import with_losses
 from lmres.rendezvous.protocol.plan import Cause
 from lmres.rendezvous.protocol.records import Lease, LossCurve, LossPoint
-from lmres.rendezvous.protocol.rounds import Inputs, Outcome
 from tests.samples import plan_of
 from tests.unit.observer.kit import Run, event
 
@@ -34,7 +34,7 @@ def trained(curve, generation, first, last, odd=None, *, each=7):
 
 
 def cause_of(kind, step):
-    trouble = Trouble(kind=kind, since=step - 1, step=step)
+    trouble = NumericalFault(kind=kind, since=step - 1, step=step)
     nowhere = {"node_id": "", "incarnation": "", "host": ""}
     return Cause(failure_class="bad_numbers", detail=f"{kind} at {step}", step=step, trouble=trouble, **nowhere)
 
@@ -44,12 +44,12 @@ class Troubled(Run):
 
     def __init__(self):
         super().__init__("a", "b", policy="{}")
-        self.deriver, self.told = EventDeriver(watched=False), []
+        self.deriver, self.told = EventDeriver(can_inspect_workers=False), []
         self.read()
 
     def read(self):
-        self.deriver.read(self.observer.read().view)
-        self.told += [event(note.event, 0, 0.0, **note.fields) for note in self.deriver.take()]
+        self.deriver.collect(self.observer.read().view)
+        self.told += [event(note.event, 0, 0.0, **note.fields) for note in self.deriver.pop_events()]
         return self
 
     def finds(self, kind, step, reaction="recover"):
@@ -131,7 +131,7 @@ def test_a_nan_that_ends_the_run_is_the_end_of_the_curve():
 
 
 def test_what_several_nodes_find_counts_once():
-    run, figures = night(), Figures()
+    run, figures = night(), MetricsAggregator()
     rules = MessageRules(policy=Policy(), run_id="demo", node_id="a")
     assert [each.detail for each in run.status().findings] == ["spike at 200"]
     assert [each.kind for each in run.incidents()] == ["bad_numbers"] * 2
@@ -140,10 +140,10 @@ def test_what_several_nodes_find_counts_once():
         rules.add_event(each, "token")
     counts = {labels: count for labels, count in figures.values(0)["lmres_bad_numbers_total"].items() if count}
     assert counts == {("nonfinite", "recover"): 2, ("spike", "report"): 2}
-    repeat, skip, *reported = messages = rules.take(0)
+    repeat, skip, *reported = messages = rules.pop_due(0)
     assert "repeated" in repeat.title and "leaves out step 100" in skip.title
     assert [each.detail for each in reported] == ["spike at 200", "spike at 250"]
-    assert len({each.key for each in messages}) == 4 and rules.take(1e9) == []
+    assert len({each.key for each in messages}) == 4 and rules.pop_due(1e9) == []
 
 
 def test_replicas_that_go_back_one_after_the_other_are_one_message():
@@ -152,16 +152,18 @@ def test_replicas_that_go_back_one_after_the_other_are_one_message():
         about = {"failure_class": "bad_numbers", "action": "restart", "reason": "why", "trouble_step": 35}
         own = {"replica": replica, "from_generation": number - 1, "skipped": skipped}
         rules.add_event(event("plan_committed", number, 0.0, **about, **own), "token")
-    repeat, same, skip, again = rules.take(0)
+    repeat, same, skip, again = rules.pop_due(0)
     assert repeat.key == same.key != skip.key == again.key and "leaves out step 35" in skip.title
 
 
 def test_only_the_node_whose_workers_send_losses_has_the_gauges():
-    plan, figures = plan_of(2, {"a": "a1"}, skipped=((5, 5), (10, 19))), Figures()
+    plan, figures = plan_of(2, {"a": "a1"}, skipped=((5, 5), (10, 19))), MetricsAggregator()
     lease = Lease(incarnation="", counter=0, losses=trained(None, 2, 1, 30, {30: 1.5}))
     for generation, expected in ((2, [{(): 1.5}, {(): 0.001}]), (3, [None, None])):
-        inputs = Inputs(now_ms=1, waiting=False, workers_generation=generation, lease=lease)
-        figures.add_round(Outcome(standing="active", waiting_for="", next_ms=500, plan=plan, slot=0), inputs, 0)
+        inputs = CycleInputs(now_ms=1, waiting=False, workers_generation=generation, lease=lease)
+        figures.add_round(
+            CycleOutcome(status="active", waiting_for="", next_cycle_ms=500, plan=plan, slot=0), inputs, 0
+        )
         values = figures.values(1)
         assert [values.get("lmres_loss"), values.get("lmres_update_size")] == expected
         assert values["lmres_skipped_steps"] == {(): 11}

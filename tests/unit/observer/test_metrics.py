@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
-from lmres.observer.metrics import METRICS, Figures
+from lmres.observer.metrics import METRICS, MetricsAggregator
+from lmres.rendezvous.protocol.control_cycle import CycleInputs, CycleOutcome
 from lmres.rendezvous.protocol.plan import Cause
 from lmres.rendezvous.protocol.records import Lease, VaultSummary
-from lmres.rendezvous.protocol.rounds import Inputs, Outcome
 from tests.repository import ROOT
 from tests.samples import plan_of
 
@@ -28,15 +28,15 @@ def event(name: str, **fields: Any) -> dict[str, Any]:
     return {"event": name, "generation": 2, **fields}
 
 
-def look(figures: Figures, now_ms: int, step: int, standing: Any = "active") -> None:
+def look(figures: MetricsAggregator, now_ms: int, step: int, standing: Any = "active") -> None:
     lease = Lease(incarnation="", counter=0, step=step, keeping=KEEPING)
-    inputs = Inputs(now_ms=now_ms, waiting=False, workers_generation=2, restarts_left=3, lease=lease)
-    figures.add_round(Outcome(standing=standing, waiting_for="", next_ms=500, plan=PLAN, slot=0), inputs, 0)
+    inputs = CycleInputs(now_ms=now_ms, waiting=False, workers_generation=2, restarts_left=3, lease=lease)
+    figures.add_round(CycleOutcome(status=standing, waiting_for="", next_cycle_ms=500, plan=PLAN, slot=0), inputs, 0)
 
 
 def test_a_standby_takes_the_slot_of_a_lost_node() -> None:
     """It has not seen the seven steps of the others, two of which are repeated."""
-    figures = Figures()
+    figures = MetricsAggregator()
     figures.add_event(event("fault_detected", failure_class="node_lost", verdict="attributed"))
     plan = {"from_generation": 1, "to_generation": 2, "failure_class": "node_lost", "action": "replace"}
     figures.add_event(event("plan_committed", **plan))
@@ -62,7 +62,7 @@ def test_a_standby_takes_the_slot_of_a_lost_node() -> None:
 
 
 def test_a_value_has_the_labels_that_its_metric_declares() -> None:
-    figures = Figures()
+    figures = MetricsAggregator()
     look(figures, 1_000, 5)
     figures.add_event(event("quorum_changed", members=[0, 1], quorum_id=3))
     figures.add_event(event("fault_detected", failure_class="of a newer version", verdict="attributed"))
@@ -78,7 +78,7 @@ def test_a_value_has_the_labels_that_its_metric_declares() -> None:
 
 
 def test_standbys_spend_no_time_in_training() -> None:
-    figures = Figures()
+    figures = MetricsAggregator()
     for now_ms in (0, 500, 1_000):
         look(figures, now_ms, 5, "standby")
     assert figures.values(1_000)["lmres_active_seconds_total"] == {(): 0}
@@ -94,7 +94,7 @@ def test_queries_use_metrics_that_exist(path: str) -> None:
 
 
 def test_a_rehearsal_is_no_recovery() -> None:
-    figures = Figures()
+    figures = MetricsAggregator()
     plan = {"from_generation": 1, "to_generation": 2, "failure_class": "none", "action": "restart"}
     figures.add_event(event("plan_committed", rehearsal=True, **plan))
     phases = ("detect", "decide", "stop", "rendezvous", "start", "restore", "first_step")

@@ -7,7 +7,7 @@ import pytest
 from lmres.cli.status import render_status
 from lmres.observer.client import RunAddress
 from lmres.observer.live import live_view
-from lmres.observer.status import total_losses
+from lmres.observer.status import total_loss_risks
 from lmres.policy.schema import parse_policy
 from tests.unit.observer.kit import KEPT, Protected
 
@@ -68,4 +68,4 @@ def test_the_loss_of_the_job_and_of_the_host_of_the_store_are_not_covered():
     *_, files, store = Protected().status().not_covered
     assert "checkpoint.durable.directory" in files and "store" in store and " h:" in store
     policy = parse_policy("schema_version: 1\ncheckpoint: {durable: {directory: x}}\n", source="policy")
-    assert total_losses(policy, RunAddress("h:1", "demo", {"store_type": "etcd"}).store_host) == []
+    assert total_loss_risks(policy, RunAddress("h:1", "demo", {"store_type": "etcd"}).store_host) == []

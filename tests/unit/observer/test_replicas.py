@@ -6,12 +6,13 @@ from pathlib import Path
 import pytest
 
 from lmres.cli import incidents, top
-from lmres.fleet.history import measured
+from lmres.fleet.history import measure_rates
 from lmres.link.messages import Participation
 from lmres.observer.event_files import read_events
 from lmres.observer.events import choose_run, incidents_of_events
 from lmres.observer.live import live_view
-from lmres.observer.metrics import Figures
+from lmres.observer.metrics import MetricsAggregator
+from lmres.rendezvous.protocol.control_cycle import CycleInputs, CycleOutcome
 from lmres.rendezvous.protocol.records import (
     Done,
     Finished,
@@ -21,7 +22,6 @@ from lmres.rendezvous.protocol.records import (
     Stepped,
     Unprotected,
 )
-from lmres.rendezvous.protocol.rounds import Inputs, Outcome
 from tests import stored
 from tests.messages import mentions
 from tests.unit.observer.kit import STEP, Replicas
@@ -66,9 +66,11 @@ def test_who_heals_from_whom_and_the_batches_that_were_not_trained():
     assert mentions(run.text(), "healing from 2", "6.0%")
 
     def metrics(told, *facts):
-        figures, lease = Figures(), Lease(incarnation="", counter=0, step=100, participation=told)
-        outcome = Outcome(standing="active", waiting_for="", next_ms=500, plan=run.view.newest_plan().parts[0])
-        figures.add_round(outcome, Inputs(now_ms=1, waiting=False, workers_generation=2, lease=lease, facts=facts), 1)
+        figures, lease = MetricsAggregator(), Lease(incarnation="", counter=0, step=100, participation=told)
+        outcome = CycleOutcome(status="active", waiting_for="", next_cycle_ms=500, plan=run.view.newest_plan().parts[0])
+        figures.add_round(
+            outcome, CycleInputs(now_ms=1, waiting=False, workers_generation=2, lease=lease, reports=facts), 1
+        )
         assert figures.values(1)["lmres_mode"] == {("restart",): 0, ("quorum",): 1}
         names = (f"lmres_quorum_{name}" for name in ("starts", "heals_from", "untrained_ratio"))
         return [figures.values(1).get(name, {}).get(()) for name in names]
@@ -148,8 +150,8 @@ def test_each_replica_has_its_incidents_and_none_is_forgotten():
     assert [i.name for i in found] == ["0.2", "1.3", "0.4"]
     assert [(m.slot, m.before, m.after) for m in (*first.moves, *second.moves)] == [(0, "a", "s"), (1, "b", "b")]
     assert first.standby == ("t",) and [o.node_id for o in third.evidence] == ["s"]
-    assert incidents.choose(found, "1.3") == incidents.choose(found, "3") == [second]
-    rates, _ = measured(run.from_events())
+    assert incidents.select_incidents(found, "1.3") == incidents.select_incidents(found, "3") == [second]
+    rates, _ = measure_rates(run.from_events())
     assert rates["node_lost"] == pytest.approx(2 * rates["process_crash"])
 
 

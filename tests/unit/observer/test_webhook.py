@@ -10,11 +10,11 @@ import pytest
 
 from lmres.cli.main import main
 from lmres.drill.campaign import load_campaign
-from lmres.drill.conduct import policy_of
+from lmres.drill.runner import drill_policy
 from lmres.errors import ConfigError
-from lmres.observer.webhook.messages import FAULT_HELD_S, LOSS_HELD_S, STANDBY_HELD_S, Message, MessageRules
-from lmres.observer.webhook.payload import payload
-from lmres.policy.load import webhook_of
+from lmres.observer.webhook.messages import FAULT_DELAY_S, NODE_LOSS_DELAY_S, STANDBY_DELAY_S, Message, MessageRules
+from lmres.observer.webhook.payload import build_payload
+from lmres.policy.load import resolve_webhook
 from lmres.policy.schema import Policy, diff_policies, parse_policy, policy_digest, policy_to_dict
 
 SECRET = "T0KEN"
@@ -41,7 +41,7 @@ def plan(kind: str, action: str = "restart", standby: tuple[str, ...] = ("s",), 
 def posted(made: MessageRules, *events: dict[str, Any], now_s: float = 1e6) -> list[str]:
     for each in events:
         made.add_event(each, "token")
-    return [message.event["event"] for message in made.take(now_s)]
+    return [message.event["event"] for message in made.pop_due(now_s)]
 
 
 def test_an_incident_is_one_message() -> None:
@@ -55,7 +55,7 @@ def test_an_incident_is_one_message() -> None:
 def test_a_stop_is_not_posted_as_a_failure() -> None:
     made = rules()
     made.add_event(event("run_finished", outcome="failed", stopped=True), "token")
-    assert [message.title for message in made.take(1e6)] == ["the run was stopped"]
+    assert [message.title for message in made.pop_due(1e6)] == ["the run was stopped"]
 
 
 def test_a_group_that_grows_is_news_and_a_rehearsal_is_none() -> None:
@@ -65,8 +65,8 @@ def test_a_group_that_grows_is_news_and_a_rehearsal_is_none() -> None:
 
 def test_a_fault_without_a_plan_is_posted_later() -> None:
     made = rules()
-    assert posted(made, fault("straggler"), fault("straggler"), now_s=FAULT_HELD_S - 1) == []
-    assert posted(made, now_s=FAULT_HELD_S) == ["fault_detected"]
+    assert posted(made, fault("straggler"), fault("straggler"), now_s=FAULT_DELAY_S - 1) == []
+    assert posted(made, now_s=FAULT_DELAY_S) == ["fault_detected"]
 
 
 def test_the_wait_for_a_standby_is_posted() -> None:
@@ -89,7 +89,7 @@ def test_replicas_share_a_fault_of_the_program_but_not_a_crash() -> None:
     def key(kind: str, replica: int) -> tuple[object, ...]:
         made = rules("quorum")
         made.add_event(plan(kind, replica=replica, generation=2 + replica, starts=2), "token")
-        return made.take(0)[0].key
+        return made.pop_due(0)[0].key
 
     assert key("user_exception", 0) == key("user_exception", 1)
     assert key("process_crash", 0) != key("process_crash", 1)
@@ -99,7 +99,7 @@ def test_a_plan_explains_only_the_faults_of_its_replica() -> None:
     made = rules("quorum")
     events = fault("node_lost", replica=0), fault("hang", replica=1), plan("hang", replica=1), fault("hang", replica=1)
     assert posted(made, *events, now_s=0) == ["plan_committed"]
-    assert [message.event["replica"] for message in made.take(LOSS_HELD_S)] == [0]
+    assert [message.event["replica"] for message in made.pop_due(NODE_LOSS_DELAY_S)] == [0]
     assert posted(made, event("run_finished", outcome="failed", replica=1)) == ["run_finished"]
 
 
@@ -107,7 +107,7 @@ def test_standbys_run_out_when_agents_go_not_while_they_come() -> None:
     made = rules("quorum")
     for agents in ("a", "ab", "abc", "abcd", "abc"):
         made.add_agents(agents, 2, "token", 0)
-        assert made.take(STANDBY_HELD_S) == []
+        assert made.pop_due(STANDBY_DELAY_S) == []
     made.add_agents("ac", 2, "token", 0)
     assert posted(made) == ["no_standby"]
 
@@ -135,7 +135,7 @@ def test_only_the_loss_of_the_last_standby_is_posted(mode: str, seen: list[str],
 
 def body(url: str, detail: str = "what") -> dict[str, Any]:
     fields = event("fault_detected", run_id="`@here", evidence=["x" * 5000])
-    return payload(Message(key=(), title="hang", detail=detail, event=fields), url)
+    return build_payload(Message(key=(), title="hang", detail=detail, event=fields), url)
 
 
 @pytest.mark.parametrize(
@@ -168,12 +168,12 @@ def test_the_url_is_neither_shown_nor_stored(tmp_path: Path, capsys: pytest.Capt
     stored = json.dumps(policy_to_dict(policy))
     assert SECRET not in capsys.readouterr().out + difference + stored + repr(policy)
     assert policy_digest(msgspec.json.decode(stored, type=Policy)) == policy_digest(policy)
-    assert webhook_of(policy) == URL
+    assert resolve_webhook(policy) == URL
 
 
 def test_a_drill_posts_nothing(tmp_path: Path) -> None:
     campaign = replace(load_campaign("smoke"), policy=with_hook(URL))
-    assert policy_of(campaign, tmp_path).observe.webhook is None
+    assert drill_policy(campaign, tmp_path).observe.webhook is None
 
 
 @pytest.mark.parametrize(
@@ -191,9 +191,9 @@ def test_an_error_names_the_line_but_not_the_url(line: str) -> None:
 def test_the_url_may_come_from_a_variable(value: str | None, monkeypatch: pytest.MonkeyPatch) -> None:
     policy = with_hook("$CHAT_URL")
     monkeypatch.setenv("CHAT_URL", f"{URL}\n")
-    assert webhook_of(policy) == URL
+    assert resolve_webhook(policy) == URL
     assert policy_to_dict(policy)["observe"]["webhook"] == "$CHAT_URL"
     monkeypatch.delenv("CHAT_URL") if value is None else monkeypatch.setenv("CHAT_URL", value)
     with pytest.raises(ConfigError, match="CHAT_URL") as caught:
-        webhook_of(policy)
+        resolve_webhook(policy)
     assert SECRET not in str(caught.value)

@@ -7,14 +7,14 @@ import pytest
 
 from lmres.adapters.bootstrap import crash
 from lmres.cli import incidents, top
-from lmres.gemini.protocol.inventory import topology_text, topology_words
+from lmres.gemini.protocol.inventory import describe_topology, encode_topology
 from lmres.observer.live import live_view
 from lmres.observer.requests import stop_run
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol.plan import ExceptionInfo
 from lmres.rendezvous.protocol.planner.decide import decide
-from lmres.rendezvous.protocol.planner.decisions import ClockFacts
-from lmres.rendezvous.protocol.records import Done, Gone, PreemptionNotice, Saved, StopRequest
+from lmres.rendezvous.protocol.planner.decisions import ClockObservations
+from lmres.rendezvous.protocol.records import Done, Gone, PreemptionNotice, SaveResult, StopRequest
 from tests.repository import ROOT
 from tests.unit.observer.kit import CRASH, KEPT, Replicas, Run
 from tests.unit.scout import sights
@@ -24,7 +24,7 @@ OURS = [f"/venv/lib/python3.11/site-packages/lmres/quorum/manager.py:{n} wait" f
 
 
 def decided(run, policy=None, **observed):
-    return decide(run.observer.read().view, policy or Recovery(), ClockFacts(**observed))
+    return decide(run.observer.read().view, policy or Recovery(), ClockObservations(**observed))
 
 
 def stopped(**orders):
@@ -59,7 +59,7 @@ def test_a_stopped_run_has_not_failed_and_shows_the_step_in_files():
     assert "restorable  14" in text and "restorable 14" in text and "failed" not in text and "2 of 2" not in text
     assert [node.state.copies for node in view.status.nodes] == [0] * 3
     for node in "ac":
-        run.write(Saved(generation=3, node_id=node, incarnation=f"{node}1", step=14, origin=1))
+        run.write(SaveResult(generation=3, node_id=node, incarnation=f"{node}1", step=14, origin=1))
         run.write(Gone(node_id=node, incarnation=f"{node}1", how="left", reason="over", by=node))
     assert (run.status().health, run.status().restorable_step, run.status().step) == ("stopped", 14, 14)
 
@@ -74,7 +74,9 @@ def test_the_stop_has_its_own_time():
     "fault",
     [
         lambda run: run.loses("c"),
-        lambda run: run.write(Saved(generation=3, node_id="c", incarnation="c1", step=14, origin=1, problem="full")),
+        lambda run: run.write(
+            SaveResult(generation=3, node_id="c", incarnation="c1", step=14, origin=1, problem="full")
+        ),
     ],
 )
 def test_a_last_state_that_is_not_written_is_not_restorable(fault):
@@ -111,7 +113,7 @@ def test_a_dead_node_has_no_copies_while_the_run_goes_on():
 
 
 def shown(run):
-    return incidents.render("demo", run.incidents(), [], listed=True, width=400)
+    return incidents.render("demo", run.incidents(), [], show_list=True, width=400)
 
 
 def with_stack(stack):
@@ -136,7 +138,7 @@ def test_a_worker_that_we_hold_after_its_exception_has_no_stack():
 def test_a_traceback_shows_the_program_below_our_frames():
     ours = '  File "/site-packages/lmres/quorum/manager.py", line 1, in wait\n    wait()\n' * 30
     trace = f'Traceback:\n  File "train.py", line 7, in main\n    step()\n{ours}TimeoutError: late'
-    lines = crash.report(1, 1, "TimeoutError", "late", trace).last_lines
+    lines = crash.build_crash_report(1, 1, "TimeoutError", "late", trace).last_lines
     run = Run(*"abc")
     run.fail(replace(CRASH, exception=ExceptionInfo(type_name="TimeoutError", message="late", last_lines=lines)))
     assert 'File "train.py", line 7' in shown(run) and lines[-1] == "TimeoutError: late"
@@ -174,7 +176,7 @@ def test_one_is_not_several():
     run = Run("a", active=1, maximum=1)
     texts = [Run(active=1, maximum=1).text(), run.text(), stop_run(Run("a", active=1).observer, "enough").message]
     texts += [run.write(Done(generation=1, node_id="a", incarnation="a1")).text()]
-    texts += [Replicas("a", active=1).text(), topology_words(topology_text(nodes=1, local_world_size=1))]
+    texts += [Replicas("a", active=1).text(), describe_topology(encode_topology(nodes=1, local_world_size=1))]
     transcripts = (path.read_text(encoding="utf-8") for path in (ROOT / "tests/golden/decisions").iterdir())
     texts += [line for text in transcripts for line in text.splitlines() if re.match("=>|   reason", line)]
     assert [text for text in texts if ONE_OF_SEVERAL.search(text)] == []

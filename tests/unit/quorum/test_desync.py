@@ -2,7 +2,7 @@
 
 import pytest
 
-from lmres.quorum.collectives.desync import LanePosition, SizeHistory, deviation
+from lmres.quorum.collectives.desync import LanePosition, SizeHistory, describe_mismatch
 from lmres.scout.evidence import DESYNC_TYPE, classify_exception
 
 USUAL = LanePosition((5, 8), "allreduce (int64[1])")
@@ -11,7 +11,7 @@ USUAL = LanePosition((5, 8), "allreduce (int64[1])")
 def ending(*positions: LanePosition) -> dict[int, str]:
     """Return the weight of the evidence of each rank that ends."""
     lane = dict(enumerate(positions))
-    reasons = {rank: why for rank in lane if (why := deviation(lane, rank))}
+    reasons = {rank: why for rank in lane if (why := describe_mismatch(lane, rank))}
     return {rank: classify_exception(type_name=DESYNC_TYPE, message=why).weight for rank, why in reasons.items()}
 
 

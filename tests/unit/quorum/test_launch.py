@@ -7,7 +7,7 @@ import msgspec
 from lmres.link.environment import REPLICA_VARIABLE
 from lmres.policy import parse_policy
 from lmres.quorum.endpoint import ReplicaSettings
-from lmres.quorum.launch import conf_of_replicas, replica_env
+from lmres.quorum.launch import replica_env, replica_rdzv_conf
 from lmres.rendezvous.options import AgentOptions, split_conf
 from tests.unit.options_kit import options
 
@@ -18,8 +18,8 @@ def parsed(conf: str) -> AgentOptions:
 
 def test_the_replicas_of_a_program_use_the_store_and_the_ports_of_the_agent() -> None:
     agent = parsed("store_type=etcd, secret_file=/secret, etcd_prefix=/x, ports=4000-4010, node_id=a")
-    assert parsed(conf_of_replicas(agent)) == replace(agent, node_id=None, is_host=False)
-    assert "ports" not in conf_of_replicas(parsed("store_type=etcd"))
+    assert parsed(replica_rdzv_conf(agent)) == replace(agent, node_id=None, is_host=False)
+    assert "ports" not in replica_rdzv_conf(parsed("store_type=etcd"))
 
 
 def test_unchanged_workers_get_the_policy_without_its_secret() -> None:

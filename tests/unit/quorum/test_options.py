@@ -5,7 +5,7 @@ import pytest
 from lmres import assembly
 from lmres.errors import ConfigError
 from lmres.policy.schema import Quorum, parse_policy
-from lmres.quorum.launch import check_nodes
+from lmres.quorum.launch import check_node_count
 from lmres.rendezvous.options import AgentOptions, parse_options
 
 
@@ -14,12 +14,12 @@ def options(nodes: int, most: int) -> AgentOptions:
 
 
 def test_the_nodes_must_be_enough_for_the_policy() -> None:
-    check_nodes(options(4, 6), Quorum(replica_nodes=2, min_replicas=2))
-    check_nodes(options(2, 6), Quorum(world="dynamic", min_replicas=6))
+    check_node_count(options(4, 6), Quorum(replica_nodes=2, min_replicas=2))
+    check_node_count(options(2, 6), Quorum(world="dynamic", min_replicas=6))
     with pytest.raises(ConfigError, match="no multiple"):
-        check_nodes(options(3, 4), Quorum(replica_nodes=2))
+        check_node_count(options(3, 4), Quorum(replica_nodes=2))
     with pytest.raises(ConfigError, match="at most 2"):
-        check_nodes(options(2, 6), Quorum(min_replicas=3))
+        check_node_count(options(2, 6), Quorum(min_replicas=3))
 
 
 @pytest.mark.parametrize("resume", ["exact", "framework", "hop", "env", "fast_forward", "none"])
@@ -27,7 +27,7 @@ def test_only_an_exact_resume_has_no_meaning(monkeypatch: pytest.MonkeyPatch, re
     named: list[str] = []
     monkeypatch.setattr(assembly.log, "warning", lambda text, names: named.append(names))
     policy = parse_policy(f"schema_version: 1\nmode: quorum\nworkers: {{resume: {resume}}}", source="test")
-    assembly.warn_of_idle_settings(policy)
+    assembly.warn_of_unused_settings(policy)
     assert named == ["workers.resume"] * (resume == "exact")
 
 
@@ -36,5 +36,5 @@ def test_settings_without_effect_are_named(monkeypatch: pytest.MonkeyPatch, mode
     named: list[str] = []
     monkeypatch.setattr(assembly.log, "warning", lambda text, names: named.extend(names.split(", ")))
     more = "recovery: {on_no_standby: fail, rehearse_at_step: 5}\ncheckpoint: {replicas: 3}\nquorum: {min_replicas: 2}"
-    assembly.warn_of_idle_settings(parse_policy(f"schema_version: 1\nmode: {mode}\n{more}", source="test"))
+    assembly.warn_of_unused_settings(parse_policy(f"schema_version: 1\nmode: {mode}\n{more}", source="test"))
     assert named == ([] if mode == "quorum" else ["quorum.min_replicas"])

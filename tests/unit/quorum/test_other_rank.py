@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 import torch
 
-from lmres.adapters.program import generators
-from lmres.adapters.resume.other_rank import _keep_offset
+from lmres.adapters.program import rng_seeds
+from lmres.adapters.resume.cross_rank import _shift_range
 from lmres.adapters.variables.nodes import GraphNode, Kind
 
 
@@ -26,12 +26,12 @@ def test_a_generator_is_known_by_its_seed(make: Callable[[int], Any], draw: Call
     """One process notes its generators before its first batch, and another one after it."""
     named = {"fresh": make(1), "used": make(1), "other": make(2)}
     draw(named["used"])
-    found = generators.origins(generators.states(named))
+    found = rng_seeds.seed_digests(rng_seeds.collect_states(named))
     assert found["fresh"] == found["used"] != found["other"]
 
 
 @pytest.mark.parametrize(("mine", "start"), [([6, 99, 4], 42), ([6, 99, 3], 41)])
 def test_a_range_with_the_same_stride_keeps_its_offset(mine: list[int], start: int) -> None:
     donors = GraphNode(Kind.VALUE, "range", data=[41, 99, 4])
-    _keep_offset(donors, GraphNode(Kind.VALUE, "range", data=mine))
+    _shift_range(donors, GraphNode(Kind.VALUE, "range", data=mine))
     assert donors.data == [start, 99, 4]

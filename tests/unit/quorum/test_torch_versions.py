@@ -10,7 +10,7 @@ from torch.distributed import distributed_c10d
 from lmres.errors import ProgramError
 from lmres.quorum.collectives.program_group import ProgramGroup
 from lmres.quorum.process_group import ManagedProcessGroup
-from lmres.quorum.transparent.interpose import _unpickle_unsized
+from lmres.quorum.transparent.interpose import _unpickle_ignoring_size
 
 
 @pytest.mark.parametrize("kind", [ProgramGroup, ManagedProcessGroup])
@@ -31,6 +31,6 @@ def test_an_object_is_read_with_the_size_of_another_one(more_than_said: int, wei
     data, size = distributed_c10d._object_to_tensor(sent, "cpu", None, *weights_only)
     padded = torch.cat([data, torch.ones(100_000, dtype=torch.uint8)])
     assert (
-        _unpickle_unsized(distributed_c10d._tensor_to_object, padded, size - more_than_said, None, *weights_only)
+        _unpickle_ignoring_size(distributed_c10d._tensor_to_object, padded, size - more_than_said, None, *weights_only)
         == sent
     )

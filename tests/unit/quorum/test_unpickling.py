@@ -160,7 +160,7 @@ def test_a_dtensor_arrives_with_its_spec():
         sent = [DTensor.from_local(torch.randn(2, 3), *layout) for layout in layouts]
         packed = transport.pack([Meter(1), *sent])
         memory = torch.cat(list(packed.pieces))
-        tensors = [memory[start:].view(dtype)[: math.prod(shape)].view(shape) for start, shape, dtype in packed.places]
+        tensors = [memory[start:].view(dtype)[: math.prod(shape)].view(shape) for start, shape, dtype in packed.layouts]
         _, *got = loads(packed.body, tensors)
         assert [each._spec for each in got] == [each._spec for each in sent]
         assert all(torch.equal(a.to_local(), b.to_local()) for a, b in zip(got, sent, strict=True))

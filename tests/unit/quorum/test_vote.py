@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
-from lmres.link.messages import Difference
+from lmres.link.messages import ReplicasDiverged
 from lmres.policy.load import parse_policy
-from lmres.quorum.corruption.vote import Ballot, RankRemoval, interval_for, leaving, tally
-from lmres.rendezvous.protocol.planner.corruption import charge_of_replica, why_not_compared
+from lmres.quorum.corruption.vote import Ballot, RankEviction, interval_within_budget, slots_to_evict, tally
+from lmres.rendezvous.protocol.planner.corruption import comparison_disabled_reason, evidence_from_worker
 
 
 def ballots(digests: str, *, was_equal: bool = True, excused: int = -1) -> dict[int, Ballot]:
@@ -38,7 +38,10 @@ def ballots(digests: str, *, was_equal: bool = True, excused: int = -1) -> dict[
 def test_who_leaves(digests: str, result: str, go_back: tuple[int, ...], else_gone: tuple[int, ...]) -> None:
     found = tally(ballots(digests), 0)
     assert found.result == result
-    assert (leaving(found, can_go_back=True), leaving(found, can_go_back=False)) == (go_back, else_gone)
+    assert (slots_to_evict(found, can_roll_back=True), slots_to_evict(found, can_roll_back=False)) == (
+        go_back,
+        else_gone,
+    )
 
 
 def test_two_replicas_that_never_agreed_differ_by_design() -> None:
@@ -46,7 +49,9 @@ def test_two_replicas_that_never_agreed_differ_by_design() -> None:
 
 
 def test_a_rank_that_differs_again_is_excused_unless_its_node_is_the_same() -> None:
-    assert not RankRemoval(5, "a").excuses("a") and RankRemoval(5, "a").excuses("b") and RankRemoval(5, "").excuses("a")
+    assert (
+        not RankEviction(5, "a").exempts("a") and RankEviction(5, "a").exempts("b") and RankEviction(5, "").exempts("a")
+    )
     assert [tally(ballots("baa", excused=0), slot).result for slot in range(3)] == ["program", "equal", "equal"]
     assert [tally(ballots("ab", excused=1), slot).result for slot in range(2)] == ["program", "program"]
     assert tally(ballots("aaa", excused=0), 0).result == "equal"
@@ -54,7 +59,7 @@ def test_a_rank_that_differs_again_is_excused_unless_its_node_is_the_same() -> N
 
 @pytest.mark.parametrize("cost_s", [0.0, 0.001, 0.3, 20.0])
 def test_the_interval_keeps_the_budget(cost_s: float) -> None:
-    every = interval_for(cost_s, 0.5, 0.005, 10)
+    every = interval_within_budget(cost_s, 0.5, 0.005, 10)
     assert every >= 10 and every.bit_count() == 1 and cost_s / (every * 0.5) <= 0.005
     assert every == 16 or cost_s / (every / 2 * 0.5) > 0.005
 
@@ -62,9 +67,9 @@ def test_the_interval_keeps_the_budget(cost_s: float) -> None:
 @pytest.mark.parametrize("leaves", [True, False])
 @pytest.mark.parametrize(("groups", "node"), [(((1, 5), (3,)), "b"), (((1,), (3,)), "")])
 def test_only_a_majority_accuses_a_node(groups: Any, node: str, leaves: bool) -> None:
-    found = Difference(check="state", step=7, what="", groups=groups, rank=3, leaves=leaves)
+    found = ReplicasDiverged(check="state", step=7, what="", groups=groups, rank=3, leaves=leaves)
     me: Any = SimpleNamespace(node_id="b", incarnation="i", host="h")
-    charge = charge_of_replica(found, me, rank=3, local_rank=1, pid=9)
+    charge = evidence_from_worker(found, me, rank=3, local_rank=1, pid=9)
     assert (charge.cause.failure_class, charge.cause.node_id, charge.cause.step) == ("silent_corruption", node, 7)
     assert (charge.attributed, charge.evict) == (bool(node), bool(node) and leaves)
     assert charge.reaction == ("recover" if leaves else "report")
@@ -74,5 +79,5 @@ def test_the_policy_says_whether_replicas_are_compared() -> None:
     def policy(more: str) -> Any:
         return parse_policy(f"schema_version: 1\nmode: quorum\n{more}", source="test")
 
-    assert not why_not_compared(policy("checkpoint: {enabled: false}"))
-    assert "dynamic" in why_not_compared(policy("quorum: {world: dynamic}"))
+    assert not comparison_disabled_reason(policy("checkpoint: {enabled: false}"))
+    assert "dynamic" in comparison_disabled_reason(policy("quorum: {world: dynamic}"))

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from lmres.gemini.protocol.inventory import Holdings, StatePart
+from lmres.gemini.protocol.inventory import SnapshotInventory, StatePart
 from lmres.rendezvous.protocol import records
-from lmres.rendezvous.protocol.plan import ActiveNode, Cause, ExceptionInfo, Plan, Quarantined, Streak, Strike
+from lmres.rendezvous.protocol.plan import ActiveNode, Cause, ExceptionInfo, FailureStreak, Plan, Quarantined, Strike
 from lmres.scout.health.pairs import PairCheck, PairResult
 from tests.samples import config_of, copy_of, member_of
 from tests.unit.scout.sights import group, report_of, worker
@@ -37,18 +37,18 @@ PLAN = Plan(
     charged=("b",),
     dismissed={"b": "no restarts"},
     strikes=(Strike(node_id="b", at_run_ms=5),),
-    streak=Streak(signature="s", count=2),
+    streak=FailureStreak(signature="s", count=2),
     run_ms=99,
 )
 RECORDS: tuple[Any, ...] = (
     records.Signalled(generation=1, node_id="a", incarnation="a.1", number=1, name="SIGTERM"),
-    records.Delivery(revision=7),
+    records.SignalDelivery(revision=7),
     records.FirstDeciders(node_ids=("a", "b")),
     records.Roster(revision=9, others=(("s", "s.1"),), rows=(records.RosterRow(3, "10.0.0.1", 1, "", ("", 2, None)),)),
     PairCheck(node_id="s", by="a", token="t", ring=("s", "a"), results={"s": PairResult(seconds=0.5)}),
-    records.OwnCheckpoint(use="saved"),
+    records.UserCheckpointUse(use="saved"),
     PLAN,
-    records.Begun(has_begun=True),
+    records.TrainingStarted(has_begun=True),
     records.Epoch(
         number=4, members=(records.EpochMember(slot=1, life="l", pulses=("10.0.0.1 29402",)),), finished=(0,)
     ),
@@ -57,21 +57,23 @@ RECORDS: tuple[Any, ...] = (
     records.LeaveRequest(generation=3, group=1),
     records.Stepped(generation=3, node_id="a", incarnation="i", step=12),
     records.VaultAddress(node_id="a", incarnation="i", address="10.0.0.1", port=29401),
-    records.Removed(number=2, generation=7, paths=("ctl/plan/3", "ctl/ready/3/")),
-    records.Call(node_id="a", incarnation="i", generation=3, pause=True, target=12, pause_at=12, going=("b",)),
+    records.RemovedKeys(number=2, generation=7, paths=("ctl/plan/3", "ctl/ready/3/")),
+    records.DeciderRequest(
+        node_id="a", incarnation="i", generation=3, pause=True, target=12, pause_at=12, going=("b",)
+    ),
     config_of(2, 3),
     member_of("a", address="::1"),
     records.RegistrationFence(node_id="a", incarnation="a.1"),
     records.Lease(incarnation="a.1", counter=3, step=None),
     records.Gone(node_id="a", incarnation="a.1", how="lost", reason="quiet", by="b"),
-    records.Hold(node_id="a", kind="drain", generation=3, reason="m"),
+    records.NodeOverride(node_id="a", kind="drain", generation=3, reason="m"),
     records.StopRequest(reason="enough"),
     records.Rehearsal(number=1, generation=2, reason="asked"),
-    records.Declined(number=1, reason="not protected"),
+    records.RehearsalDeclined(number=1, reason="not protected"),
     records.Rollback(number=1, generation=2, step=40, reason="a spike"),
     records.RollbackDeclined(number=1, reason="not kept"),
     records.PreemptionNotice(node_id="a", incarnation="a.1", reason="SIGTERM", within_ms=30_000),
-    records.Saved(generation=2, node_id="a", incarnation="a.1", step=5, origin=2, problem="no space"),
+    records.SaveResult(generation=2, node_id="a", incarnation="a.1", step=5, origin=2, problem="no space"),
     records.Growth(generation=2, number=1, nodes=(ActiveNode(slot=2, node_id="c", incarnation="c.1"),)),
     records.GrowthDeclined(generation=2, number=1, reason="not protected"),
     records.Refused(node_id="e", host="host-e", reason="another policy"),
@@ -82,10 +84,10 @@ RECORDS: tuple[Any, ...] = (
     records.Ready(generation=2, node_id="a", incarnation="a.1", address="::1", master_port=1, restarts_left=None),
     records.Formed(generation=2, master_address="::1", master_port=1),
     records.ProgramImports(node_id="a", incarnation="a.1", names="eJwrLkksSgEABkICEQ==", packages=("torch",)),
-    records.Equipment(node_id="a", incarnation="a.1", parts={"torch": "2.13.0"}),
+    records.HostFingerprint(node_id="a", incarnation="a.1", parts={"torch": "2.13.0"}),
     records.Done(generation=2, node_id="a", incarnation="a.1"),
     records.Unprotected(generation=2, node_id="a", reason="r"),
-    records.Unsought(generation=2, node_id="a", warning="w"),
+    records.ResumeWarning(generation=2, node_id="a", warning="w"),
     records.Recovered(generation=2, node_id="a", cause="c", phases={"detect_s": 0.25, "stop_s": None}),
     records.Finished(outcome="succeeded", exit_code=0, reason="r", generation=2),
     records.Banned(step=5, origin=2, reason="not finite"),
@@ -93,7 +95,7 @@ RECORDS: tuple[Any, ...] = (
     records.HostHealth(node_id="a", incarnation="a.1", fit=False, reason="no link"),
     records.Paused(generation=2, node_id="a", incarnation="a.1", reach=8, step=7),
     report_of(worker(0, group(4, 3, ranks=(0, 1)), stack=("train.py:7 main",))),
-    Holdings(
+    SnapshotInventory(
         node_id="a",
         incarnation="a.1",
         generation=2,

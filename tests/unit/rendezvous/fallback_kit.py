@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo, Fallback, Streak
+from lmres.rendezvous.protocol.plan import Cause, ExceptionInfo, FailureStreak, Fallback
 from lmres.rendezvous.protocol.planner.fallback import next_fallback
 from tests.golden.story import started
 
 HEAD = replace(started().exits("a", -9, step=30).commits(), recovery_step=30, recovery_origin=1)
-NEW = Streak(signature="new", count=1, after_restore=True)
+NEW = FailureStreak(signature="new", count=1, after_restore=True)
 
 
 def cause(type_name="ValueError", **more):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from lmres.gemini.protocol.inventory import Holdings
+from lmres.gemini.protocol.inventory import SnapshotInventory
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.records import Paused
 from lmres.store.tcp.engine import StoreEngine
@@ -26,7 +26,7 @@ def tell(node: Node) -> None:
     assert node.outcome is not None
     if orders.freeze(node.outcome) is not None:
         node.see(
-            holdings=Holdings(
+            holdings=SnapshotInventory(
                 node_id=node.name, incarnation="told by the vault", generation=orders.freeze(node.outcome)
             )
         )

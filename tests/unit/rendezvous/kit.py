@@ -10,16 +10,16 @@ from typing import Any
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol.agent import Agent
 from lmres.rendezvous.protocol.codec import encode
+from lmres.rendezvous.protocol.control_cycle import AgentSettings, CycleInputs, CycleOutcome
 from lmres.rendezvous.protocol.plan import Cause, Plan
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
-from lmres.rendezvous.protocol.records import Evidence, Keys, Lease, Member
-from lmres.rendezvous.protocol.rounds import AgentSettings, Inputs, Outcome
+from lmres.rendezvous.protocol.records import Evidence, Lease, Member, RunKeys
 from lmres.store.api import Put, Range, Txn, TxnResult
 from lmres.store.tcp.engine import StoreEngine
 from tests.samples import config_of, member_of
 
 INTERVAL, TIMEOUT = 500, 3000
-KEYS = Keys(run="unit")
+KEYS = RunKeys(run="unit")
 IN_LEASE = ("step", "warm", "keeping", "paces")
 FACTS = ("banned", "faults", "recovered", "paused", "health", "hang_report", "parted", "stepped")
 
@@ -40,7 +40,7 @@ class Node:
         self.name = name
         self.now_ms = 0
         self.inputs: dict[str, Any] = {"waiting": True, "master_port": 29500, "restarts_left": 3}
-        self.outcome: Outcome | None = None
+        self.outcome: CycleOutcome | None = None
         self._count = 0
         self._process = process or name
         recovery = config.pop("recovery", Recovery())
@@ -60,8 +60,8 @@ class Node:
                 join_timeout_ms=20_000,
                 form_timeout_ms=8_000,
                 checkpointing=checkpointing,
-                watched=watched,
-                ends_store=ends_store,
+                can_inspect_workers=watched,
+                store_exits_with_agent=ends_store,
                 quorum=quorum,
             ),
             new_incarnation=self._incarnation,
@@ -76,17 +76,17 @@ class Node:
         self.inputs.update(inputs)
         return self
 
-    def begin(self) -> Generator[Txn, TxnResult, Outcome]:
-        return self.agent.round(Inputs(now_ms=self.now_ms, **_sorted(self.inputs)))
+    def begin(self) -> Generator[Txn, TxnResult, CycleOutcome]:
+        return self.agent.run_cycle(CycleInputs(now_ms=self.now_ms, **_sorted(self.inputs)))
 
-    def round(self, *, after_ms: int = 0) -> Outcome:
+    def round(self, *, after_ms: int = 0) -> CycleOutcome:
         """Run one complete round."""
         self.now_ms += after_ms
         outcome = self.cut(10**6)
         assert outcome is not None
         return outcome
 
-    def cut(self, requests: int, *, answered: bool = True) -> Outcome | None:
+    def cut(self, requests: int, *, answered: bool = True) -> CycleOutcome | None:
         """Abandon a round after so many requests. The last answer may be lost."""
         steps = self.begin()
         try:
@@ -142,7 +142,7 @@ def running(engine: StoreEngine, *names: str, standbys: tuple[str, ...] = (), **
     return nodes
 
 
-def finish(engine: StoreEngine, steps: Generator[Txn, TxnResult, Outcome], result: TxnResult) -> None:
+def finish(engine: StoreEngine, steps: Generator[Txn, TxnResult, CycleOutcome], result: TxnResult) -> None:
     """Run the rest of a round that was held back before it got this answer."""
     with suppress(StopIteration):
         while True:

@@ -2,9 +2,9 @@
 
 import pytest
 
-from lmres.gemini.protocol.inventory import Holdings
-from lmres.rendezvous.protocol.planner.resume import REPORT_MS, Checkpointing, valid_holdings
-from lmres.rendezvous.protocol.records import Banned, Evidence, Formed, Hold, Ready, StopRequest
+from lmres.gemini.protocol.inventory import SnapshotInventory
+from lmres.rendezvous.protocol.planner.resume import INVENTORY_TIMEOUT_MS, Checkpointing, valid_inventories
+from lmres.rendezvous.protocol.records import Banned, Evidence, Formed, NodeOverride, Ready, StopRequest
 from lmres.store.api import Put, Range, Txn
 from lmres.store.tcp.engine import StoreEngine
 from tests import orders
@@ -51,7 +51,7 @@ def test_a_failure_freezes_every_vault(engine: StoreEngine) -> None:
 def test_a_node_that_sends_heartbeats_but_no_report_is_skipped(engine: StoreEngine) -> None:
     a, b = keeping(engine, "ab")
     crash(b)
-    let_tell([b, a], ms=REPORT_MS - 1500, deaf="b")
+    let_tell([b, a], ms=INVENTORY_TIMEOUT_MS - 1500, deaf="b")
     assert generation(a) == 1 and mentions(a.outcome.waiting_for, "saved state", "from b")
     let_tell([b, a], ms=3500, deaf="b")
     assert generation(a) == 2
@@ -63,7 +63,7 @@ def test_an_outage_of_the_store_does_not_shorten_the_time_to_report(engine: Stor
     crash(b)
     let_tell([b, a], ms=2000, deaf="b")
     for node in (a, b):
-        node.now_ms += 5 * REPORT_MS  # nobody could look
+        node.now_ms += 5 * INVENTORY_TIMEOUT_MS  # nobody could look
     let_tell([b, a], ms=1000, deaf="b")
     assert generation(a) == 1
 
@@ -94,25 +94,25 @@ def test_a_state_is_banned_before_the_failure_is_published(engine: StoreEngine) 
     for requests in range(1, 8):
         b.now_ms += 100
         b.cut(requests)
-        wrote = order_of(engine, KEYS.of(Banned), KEYS.of(Evidence))
-        assert wrote in ([], [KEYS.of(Banned)], [KEYS.of(Banned), KEYS.of(Evidence)])
+        wrote = order_of(engine, KEYS.key(Banned), KEYS.key(Evidence))
+        assert wrote in ([], [KEYS.key(Banned)], [KEYS.key(Banned), KEYS.key(Evidence)])
     assert len(wrote) == 2
 
 
 def test_a_report_from_before_the_group_formed_is_repeated(engine: StoreEngine) -> None:
     a, b = nodes_of(engine, "ab")
     let_tell([a, b], ms=1500)
-    early = Holdings(node_id="a", incarnation="a.1", generation=1)
+    early = SnapshotInventory(node_id="a", incarnation="a.1", generation=1)
     a.see(holdings=early)
-    put(engine, KEYS.of(Holdings, "a"), early)
+    put(engine, KEYS.key(SnapshotInventory, "a"), early)
     formed = a.agent.view.revision_of(Formed, 1)
     a.round(after_ms=250)
-    assert a.agent.view.revision_of(Holdings, "a") > formed > 0
+    assert a.agent.view.revision_of(SnapshotInventory, "a") > formed > 0
 
 
 def test_the_operators_stop_freezes_nothing(engine: StoreEngine) -> None:
     a, b = keeping(engine, "ab")
-    put(engine, KEYS.of(StopRequest), StopRequest(reason="enough"))
+    put(engine, KEYS.key(StopRequest), StopRequest(reason="enough"))
     let_tell([a, b], ms=1000)
     assert a.outcome.end is not None and orders.freeze(a.outcome) is None
 
@@ -123,7 +123,7 @@ def test_damaged_holdings_are_written_again(engine: StoreEngine) -> None:
     let_tell([b], ms=250)
     let_tell([a], ms=250, deaf="a")
     tell(a)
-    put(engine, KEYS.of(Holdings, "b"), "{")
+    put(engine, KEYS.key(SnapshotInventory, "b"), "{")
     let_tell([b, a], ms=1500)
     assert generation(a) == 2
 
@@ -159,7 +159,7 @@ def test_in_a_large_run_agents_that_do_not_decide_freeze_too(engine: StoreEngine
 
 def test_unusable_new_agents_do_not_extend_the_wait_for_a_standby(engine: StoreEngine) -> None:
     a, _ = keeping(engine, "ab")
-    put(engine, KEYS.of(Hold, "c"), Hold(node_id="c", kind="drain", generation=1, reason="broken"))
+    put(engine, KEYS.key(NodeOverride, "c"), NodeOverride(node_id="c", kind="drain", generation=1, reason="broken"))
     let_tell([a], ms=15_000)
     assert "for a standby" in a.outcome.waiting_for
     c = Node(engine, "c", min_nodes=2, max_nodes=3, checkpointing=ON)
@@ -174,7 +174,7 @@ def test_a_late_agent_reports_its_vaults_address_and_later_its_holdings(engine: 
     a, b = keeping(engine, "ab")
     c = Node(engine, "c", min_nodes=2, max_nodes=3, checkpointing=ON)
     c.now_ms = a.now_ms
-    c.see(holdings=Holdings(node_id="c", incarnation="?", generation=0, address="addr-c", port=7))
+    c.see(holdings=SnapshotInventory(node_id="c", incarnation="?", generation=0, address="addr-c", port=7))
     let(a, b, c, ms=500)
     held = said_by(a, c)
     assert (held.incarnation, held.address, held.port, held.copies) == ("c.1", "addr-c", 7, ())
@@ -190,12 +190,12 @@ def test_a_report_made_while_the_group_forms_does_not_count_afterwards(engine: S
     b.see(waiting=False)  # so that the group does not form by itself
     let_tell([a, b], ms=1500)
     assert generation(b) == 1
-    b.see(holdings=Holdings(node_id="b", incarnation="b.1", generation=1))
+    b.see(holdings=SnapshotInventory(node_id="b", incarnation="b.1", generation=1))
     ready = Ready(generation=1, node_id="b", incarnation="b.1", address="addr-b", master_port=29500, restarts_left=3)
-    put(engine, KEYS.of(Ready, 1, "b"), ready)
+    put(engine, KEYS.key(Ready, 1, "b"), ready)
     steps = b.begin()
     txn = next(steps)
-    while not any(isinstance(op, Put) and op.key == KEYS.of(Holdings, "b") for op in txn.success):
+    while not any(isinstance(op, Put) and op.key == KEYS.key(SnapshotInventory, "b") for op in txn.success):
         txn = steps.send(engine.apply(txn))
     a.round(after_ms=250)
     a.round(after_ms=250)
@@ -203,9 +203,9 @@ def test_a_report_made_while_the_group_forms_does_not_count_afterwards(engine: S
     assert not engine.apply(txn).succeeded
 
 
-def said_by(node: Node, asked: Node) -> Holdings:
+def said_by(node: Node, asked: Node) -> SnapshotInventory:
     """Return the newest report of another node that ``node`` has read."""
-    held = node.agent.view.get(Holdings, asked.name)
+    held = node.agent.view.get(SnapshotInventory, asked.name)
     assert held is not None
     return held
 
@@ -216,29 +216,29 @@ def test_holdings_from_before_the_group_formed_are_not_repeated_without_need_but
     let_tell([b, a], ms=1500)
     assert generation(a) == 2
     for node in (a, b):
-        node.see(holdings=Holdings(node_id=node.name, incarnation="told by the vault", generation=2, port=1))
+        node.see(holdings=SnapshotInventory(node_id=node.name, incarnation="told by the vault", generation=2, port=1))
     let(a, b, a, ms=250)
     assert said_by(a, b).generation == 2 and a.agent.view.formed(2) is None
     for node in (a, b):
         node.returns()
     let(a, b, ms=1000)
     assert a.agent.view.formed(2) is not None and orders.freeze(a.outcome) is None
-    assert valid_holdings(a.agent.view, 2) == ()
+    assert valid_inventories(a.agent.view, 2) == ()
     for node in (a, b):
         node.starts()
         node.see(holdings=None)
     let(a, b, ms=500)
-    assert said_by(a, b) == Holdings(node_id="b", incarnation="b.1", generation=0, port=1)
+    assert said_by(a, b) == SnapshotInventory(node_id="b", incarnation="b.1", generation=0, port=1)
 
 
 def test_all_agents_learn_the_address_of_a_restarted_vault(engine: StoreEngine) -> None:
     """An active agent reports the new address while its workers run. Its earlier holdings no longer count."""
     a, b, _ = nodes = keeping(engine, "abc")
     for port in (4001, 4002):
-        b.see(holdings=Holdings(node_id="b", incarnation="any", generation=0, address="10.0.0.2", port=port))
+        b.see(holdings=SnapshotInventory(node_id="b", incarnation="any", generation=0, address="10.0.0.2", port=port))
         let(*nodes, ms=750)
         said = said_by(a, b)
         assert (said.port, said.generation, said.copies) == (port, 0, ())
-    revision = a.agent.view.revision_of(Holdings, "b")
+    revision = a.agent.view.revision_of(SnapshotInventory, "b")
     let(*nodes, ms=2000)
-    assert a.agent.view.revision_of(Holdings, "b") == revision, "it is told once"
+    assert a.agent.view.revision_of(SnapshotInventory, "b") == revision, "it is told once"

@@ -5,13 +5,13 @@ from typing import Any
 
 import pytest
 
-from lmres.gemini.protocol.inventory import Holdings, StatePart, topology_text
+from lmres.gemini.protocol.inventory import SnapshotInventory, StatePart, encode_topology
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol.codec import decode, encode
-from lmres.rendezvous.protocol.planner.preemption import GATHER_MS, UNHURRIED_MS, Notice, with_files
-from lmres.rendezvous.protocol.planner.resume import Checkpointing, Resume
-from lmres.rendezvous.protocol.records import Hold, Paused, Saved, StopRequest
-from lmres.rendezvous.protocol.rounds import Leave, Outcome, SaveStep
+from lmres.rendezvous.protocol.control_cycle import CycleOutcome, LeaveRun, SaveStep
+from lmres.rendezvous.protocol.planner.preemption import EXTENDED_GRACE_MS, GATHER_MS, Notice, with_checkpoint
+from lmres.rendezvous.protocol.planner.resume import Checkpointing, ResumePoint
+from lmres.rendezvous.protocol.records import NodeOverride, Paused, SaveResult, StopRequest
 from lmres.store.tcp.engine import StoreEngine
 from tests import orders
 from tests.messages import mentions
@@ -47,11 +47,11 @@ def holds(*nodes: Node, step: int = 9) -> None:
             step,
             shared=StatePart(digest="a" * 32, length=9),
             trust="unverified",
-            topology=topology_text(nodes=2, local_world_size=1),
+            topology=encode_topology(nodes=2, local_world_size=1),
             **parts,
         )
         where = {"node_id": node.name, "incarnation": "told by the vault", "address": "10.0.0.1", "port": 4000}
-        node.see(holdings=Holdings(generation=1, copies=(copy,), **where))
+        node.see(holdings=SnapshotInventory(generation=1, copies=(copy,), **where))
 
 
 def pause_and_report(*nodes: Node) -> None:
@@ -66,11 +66,13 @@ def saves(node: Node, problem: str = "") -> None:
     order = orders.save(outcome(node))
     assert order is not None
     node.see(
-        saved=Saved(generation=0, node_id="", incarnation="", step=order.step, origin=order.origin, problem=problem)
+        saved=SaveResult(
+            generation=0, node_id="", incarnation="", step=order.step, origin=order.origin, problem=problem
+        )
     )
 
 
-def outcome(node: Node) -> Outcome:
+def outcome(node: Node) -> CycleOutcome:
     assert node.outcome is not None
     return node.outcome
 
@@ -84,10 +86,12 @@ def test_a_stop_names_the_writers_of_shared_parts_if_one_is_a_late_rank(
     engine: StoreEngine, ranks: int, named: tuple[int, ...]
 ) -> None:
     copies = tuple(replace(copy_of(r), shared=StatePart(digest=str(r // 4) * 32, length=9)) for r in range(ranks))
-    held = Holdings(node_id="a", incarnation="i", generation=1, address="a", port=1, copies=copies)
-    state = Resume(step=7, from_origin=1, source={}, trust="verified", origin=2, words="")
+    held = SnapshotInventory(node_id="a", incarnation="i", generation=1, address="a", port=1, copies=copies)
+    state = ResumePoint(step=7, from_origin=1, source={}, trust="verified", origin=2, description="")
     homes = dict.fromkeys(range(ranks), "a")
-    plan = with_files(head(running(engine)[0]), state, (held,), homes=homes, silent=(), directory="/files", made=7)
+    plan = with_checkpoint(
+        head(running(engine)[0]), state, (held,), node_by_rank=homes, silent=(), directory="/files", steps_made=7
+    )
     assert (plan.sharing, plan.shared_by) == (tuple(rank for rank in range(ranks) if rank % 4), named)
     assert ("shared_by" in encode(plan)) == bool(named)
 
@@ -229,10 +233,10 @@ def test_without_a_directory_no_agent_waits(engine: StoreEngine) -> None:
 
 def test_after_the_operators_stop_there_is_plenty_of_time(engine: StoreEngine) -> None:
     a, b = running(engine)
-    put(engine, KEYS.of(StopRequest), StopRequest(reason="enough"))
+    put(engine, KEYS.key(StopRequest), StopRequest(reason="enough"))
     pause_and_report(a, b)
     assert head(a).writers == {"0": "a", "1": "b"}
-    let(a, b, ms=UNHURRIED_MS - 5_000, step_ms=1_000)
+    let(a, b, ms=EXTENDED_GRACE_MS - 5_000, step_ms=1_000)
     assert ends(a, b) == [None, None]
     saves(a)
     saves(b)
@@ -244,7 +248,7 @@ def test_a_second_signal_ends_the_agent_at_once(engine: StoreEngine) -> None:
     a, b = running(engine)
     told(a, b)
     let(a, b, ms=500)
-    a.see(leave=Leave(reason="SIGTERM received again", planned=True)).round()
+    a.see(leave=LeaveRun(reason="SIGTERM received again", planned=True)).round()
     assert a.agent.view.gone("a") is not None
     let(b, ms=250)
     assert ends(b) == [None]
@@ -301,7 +305,7 @@ def test_a_standby_that_hosts_the_store_sets_the_time_limit(engine: StoreEngine)
 
 def test_the_final_signal_shortens_the_time_of_a_warned_host(engine: StoreEngine) -> None:
     *_, c = running(engine, "abc", store_host="c")
-    for within_ms in (UNHURRIED_MS, GRACE_MS):
+    for within_ms in (EXTENDED_GRACE_MS, GRACE_MS):
         told(c, within_ms=within_ms)
         let(c, ms=500)
         request = c.agent.view.stop_request()
@@ -311,7 +315,7 @@ def test_the_final_signal_shortens_the_time_of_a_warned_host(engine: StoreEngine
 @pytest.mark.parametrize("quarantined", ["park", "exit"])
 def test_a_drained_host_of_the_store_ends_only_with_the_run(engine: StoreEngine, quarantined: Any) -> None:
     a, b, c = nodes = running(engine, "abc", store_host="c", recovery=Recovery(quarantined=quarantined))
-    put(engine, KEYS.of(Hold, "c"), Hold(node_id="c", kind="drain", generation=1, reason="repair"))
+    put(engine, KEYS.key(NodeOverride, "c"), NodeOverride(node_id="c", kind="drain", generation=1, reason="repair"))
     let(*nodes, ms=1_000)
     if quarantined == "park":
         assert orders.pause(outcome(a)) is None and orders.pause(outcome(b)) is None
@@ -323,7 +327,7 @@ def test_a_drained_host_of_the_store_ends_only_with_the_run(engine: StoreEngine,
 
 def test_the_operators_stop_is_not_turned_into_a_new_start(engine: StoreEngine) -> None:
     a, b = nodes = running(engine, store_host="a")
-    put(engine, KEYS.of(StopRequest), StopRequest(reason="enough"))
+    put(engine, KEYS.key(StopRequest), StopRequest(reason="enough"))
     told(a)
     let(a, b, ms=500)
     write_step_9(nodes)
@@ -356,6 +360,6 @@ def test_the_end_of_the_store_asks_for_a_new_job(engine: StoreEngine, min_nodes:
     a, b = nodes_of(engine, "ab", min_nodes=min_nodes)
     let(a, b, ms=500)
     request = StopRequest(reason="r", store_host="z", within_ms=1_000)
-    put(engine, KEYS.of(StopRequest), request)
+    put(engine, KEYS.key(StopRequest), request)
     let(a, b, ms=3_000)
     assert ends(a, b) == [75, 75]

@@ -3,9 +3,9 @@
 from dataclasses import replace
 
 from lmres.rendezvous.protocol.plan import Cause
-from lmres.rendezvous.protocol.planner.hang_reports import INSPECT_MS
+from lmres.rendezvous.protocol.planner.hang_reports import HANG_REPORT_TIMEOUT_MS
 from lmres.rendezvous.protocol.records import HostHealth
-from lmres.scout.hangs.report import OpMark
+from lmres.scout.hangs.report import CollectiveRecord
 from lmres.store.tcp.engine import StoreEngine
 from tests import orders
 from tests.messages import mentions
@@ -19,7 +19,7 @@ def sees(
     node: Node, rank: int, *, alarm: bool, entered: int = 10, phase: str = "collective", quiet_ms: int = 9_000
 ) -> None:
     before = node.inputs.get("hang_report")
-    mark = OpMark(number=entered, op="allreduce", shape="", step=5)
+    mark = CollectiveRecord(number=entered, op="allreduce", shape="", step=5)
     waits = phase == "collective"
     seen = group(entered, entered - waits, ranks=(0, 1, 2), recent=(mark,))
     doing = worker(rank, seen, phase=phase, phase_ms=quiet_ms, quiet_ms=quiet_ms, timeout_ms=WATCH_MS)
@@ -55,7 +55,7 @@ def test_an_alarm_that_is_withdrawn_is_forgotten() -> None:
     sees(a, 0, alarm=True)
     let(a, b, c, ms=500)
     sees(a, 0, alarm=False, entered=12)
-    let(a, b, c, ms=INSPECT_MS + 1_000)
+    let(a, b, c, ms=HANG_REPORT_TIMEOUT_MS + 1_000)
     assert generation(a) == 1 and orders.look(b.outcome) is None
     sees(a, 0, alarm=True, entered=20)
     let(a, b, c, ms=500)
@@ -136,6 +136,6 @@ def _events(*nodes: Node, ms: int = 2_000) -> list[str]:
     told = []
     for _ in range(0, ms, 250):
         for node in nodes:
-            notes = node.round(after_ms=250).notes
+            notes = node.round(after_ms=250).events
             told += [n.fields["failure_class"] for n in notes if n.event == "fault_detected" and node is nodes[1]]
     return told

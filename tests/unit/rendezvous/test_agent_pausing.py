@@ -2,9 +2,9 @@
 
 from typing import Any
 
-from lmres.rendezvous.protocol.pausing import NEXT_BOUNDARY, PAUSE_MS
-from lmres.rendezvous.protocol.records import Hold, HostHealth, Paused
-from lmres.rendezvous.protocol.timing import ABANDONED_MS
+from lmres.rendezvous.protocol.pausing import MIN_PAUSE_TIMEOUT_MS, NEXT_BOUNDARY
+from lmres.rendezvous.protocol.records import HostHealth, NodeOverride, Paused
+from lmres.rendezvous.protocol.timing import REPLACEMENT_RETRY_MS
 from lmres.store.tcp.engine import StoreEngine
 from tests import orders
 from tests.messages import mentions
@@ -13,7 +13,7 @@ from tests.unit.rendezvous.kit import KEYS, crash, let, put
 
 
 def drain(engine: StoreEngine, name: str, kind: Any = "drain") -> None:
-    put(engine, KEYS.of(Hold, name), Hold(node_id=name, kind=kind, generation=1, reason="test"))
+    put(engine, KEYS.key(NodeOverride, name), NodeOverride(node_id=name, kind=kind, generation=1, reason="test"))
 
 
 def test_no_pause_is_ordered_without_a_reason(engine: StoreEngine) -> None:
@@ -76,7 +76,7 @@ def test_after_a_withdrawn_reason_the_next_plan_waits_for_the_workers_again(engi
 def test_the_wait_has_a_limit(engine: StoreEngine) -> None:
     a, b, c = keeping(engine, "abc")
     drain(engine, "b")
-    let(a, b, c, ms=PAUSE_MS - 500)
+    let(a, b, c, ms=MIN_PAUSE_TIMEOUT_MS - 500)
     assert [orders.freeze(n.outcome) for n in (a, b) if n.outcome is not None] == [None, None]
     let(a, b, c, ms=1_000)
     assert [orders.freeze(n.outcome) for n in (a, b) if n.outcome is not None] == [1, 1]
@@ -106,7 +106,7 @@ def test_a_replacement_that_would_lose_all_steps_is_abandoned_for_a_while(engine
         stands(node, 9, problem="rank 0 is not protected")
     b.see(health=HostHealth(node_id="", incarnation="", fit=False, reason="gpu: lost"))
     frozen: list[bool] = []
-    for _ in range(0, ABANDONED_MS - 10_000, 250):
+    for _ in range(0, REPLACEMENT_RETRY_MS - 10_000, 250):
         for node in (b, a, c):
             outcome = node.round(after_ms=250)
             tell(node)

@@ -3,9 +3,9 @@
 from dataclasses import replace
 
 from lmres.observer.restarts import rehearsal_result
-from lmres.rendezvous.protocol.pausing import NEXT_BOUNDARY, PAUSE_MS
+from lmres.rendezvous.protocol.pausing import MIN_PAUSE_TIMEOUT_MS, NEXT_BOUNDARY
 from lmres.rendezvous.protocol.planner.fallback import RESUME_ERROR
-from lmres.rendezvous.protocol.records import Declined, Recovered, Rehearsal
+from lmres.rendezvous.protocol.records import Recovered, Rehearsal, RehearsalDeclined
 from lmres.store.tcp.engine import StoreEngine
 from tests.golden.story import started
 from tests.unit.rendezvous.holdings_kit import asked, keeping, stands
@@ -17,14 +17,14 @@ REQUEST = Rehearsal(number=1, generation=1, reason="a try")
 def test_workers_that_do_not_all_stop_in_time_go_on_and_are_not_asked_again(engine: StoreEngine):
     a, b, c = keeping(engine, "abc")
     a.see(step=8)
-    put(engine, KEYS.of(Rehearsal), REQUEST)
+    put(engine, KEYS.key(Rehearsal), REQUEST)
     for _ in range(2):
         let(a, b, c, ms=250)
     assert asked(a, b) == [NEXT_BOUNDARY, NEXT_BOUNDARY]
     stands(a, 9)
-    for _ in range(PAUSE_MS // 250 + 8):  # and three steps more
+    for _ in range(MIN_PAUSE_TIMEOUT_MS // 250 + 8):  # and three steps more
         let(a, b, c, ms=250)
-    assert a.agent.view.get(Declined, 1) is not None
+    assert a.agent.view.get(RehearsalDeclined, 1) is not None
     assert asked(a, b) == [None, None] and a.agent.view.generation == 1
 
 
@@ -34,7 +34,7 @@ def held(story):
 
 def recovered(story, node_id, total_s, **more):
     record = Recovered(generation=story.view.generation, node_id=node_id, cause="", phases={"total_s": total_s})
-    story.put(story.keys.of_record(record), replace(record, steps_lost=0, **more))
+    story.put(story.keys.record_key(record), replace(record, steps_lost=0, **more))
 
 
 def test_the_result_is_that_of_the_least_exact_node_in_the_attempt_that_worked():

@@ -5,9 +5,9 @@ from dataclasses import replace
 import pytest
 
 from lmres.policy.schema import Recovery
+from lmres.rendezvous.protocol.control_cycle import LeaveRun, StopWorkers
 from lmres.rendezvous.protocol.plan import ExceptionInfo, Plan
-from lmres.rendezvous.protocol.records import Evidence, Gone, Hold, Member, Ready, RunConfig, StopRequest
-from lmres.rendezvous.protocol.rounds import Leave, StopWorkers
+from lmres.rendezvous.protocol.records import Evidence, Gone, Member, NodeOverride, Ready, RunConfig, StopRequest
 from lmres.store.api import DeletePrefix, Range, Txn
 from lmres.store.tcp import wire
 from lmres.store.tcp.engine import StoreEngine
@@ -18,7 +18,7 @@ from tests.unit.rendezvous.kit import INTERVAL, KEYS, TIMEOUT, Node, evidence, f
 
 def test_two_agents_form_a_group(engine: StoreEngine) -> None:
     a, b = Node(engine, "a"), Node(engine, "b")
-    assert a.round().standing == "standby"
+    assert a.round().status == "standby"
     assert "1 of 2" in a.round().waiting_for
     b.round()
     let(a, b, ms=1000)
@@ -50,10 +50,10 @@ def test_old_workers_are_stopped_before_the_node_reports_ready(engine: StoreEngi
     let(a, b, ms=1000)
     assert head(b).generation == 2
     assert orders.stops(b.outcome)
-    assert KEYS.of(Ready, 2, "b") not in stored(engine)
+    assert KEYS.key(Ready, 2, "b") not in stored(engine)
     b.returns()
     b.round()
-    assert KEYS.of(Ready, 2, "b") in stored(engine)
+    assert KEYS.key(Ready, 2, "b") in stored(engine)
     assert b.outcome.formed is None
     a.returns()
     let(a, b, ms=500)
@@ -66,13 +66,13 @@ def test_only_the_charged_node_pays_even_if_it_missed_a_plan(engine: StoreEngine
     a.see(faults=(evidence(a, generation=1),))
     let(a, b, c, d, ms=200, step_ms=50)
     assert head(c).charged == ("a",)
-    put(engine, KEYS.of(Gone, "b"), Gone(node_id="b", incarnation="b.1", how="lost", reason="quiet", by="c"))
+    put(engine, KEYS.key(Gone, "b"), Gone(node_id="b", incarnation="b.1", how="lost", reason="quiet", by="c"))
     let(c, d, ms=1000)  # a is slow: it has not seen generation 2 start
     assert head(c).generation == 3
-    assert a.round().charged
+    assert a.round().uses_restart
     assert orders.stops(a.outcome)
     a.see(waiting=False, workers_alive=True, workers_generation=3)
-    assert not a.round().charged
+    assert not a.round().uses_restart
 
 
 def test_a_silent_node_is_lost_after_the_timeout_and_its_workers_get_no_time_to_save(engine: StoreEngine) -> None:
@@ -83,11 +83,11 @@ def test_a_silent_node_is_lost_after_the_timeout_and_its_workers_get_no_time_to_
     let(a, c, ms=2 * INTERVAL)
     assert head(a).generation == 2
     assert head(a).active_map() == {"0": "a", "1": "c"}
-    assert b.round().order(StopWorkers) == StopWorkers(generation=1, at_once=True)
-    assert a.outcome.order(StopWorkers) == StopWorkers(generation=1)
-    assert b.outcome.standing == "joining"
+    assert b.round().find_command(StopWorkers) == StopWorkers(generation=1, skip_grace=True)
+    assert a.outcome.find_command(StopWorkers) == StopWorkers(generation=1)
+    assert b.outcome.status == "joining"
     b.returns()
-    assert b.round().standing == "standby"
+    assert b.round().status == "standby"
     assert b.agent.me.incarnation == "b.2"
 
 
@@ -99,7 +99,7 @@ def test_an_agent_can_join_a_large_run_after_many_failures(engine: StoreEngine) 
         mine = evidence(a, generation=generation)
         lost = replace(mine, weight="secondary", cause=replace(mine.cause, exception=broken))
         for number in range(300):
-            put(engine, KEYS.of(Evidence, generation, "other", number), replace(lost, reporter="other", number=number))
+            put(engine, KEYS.key(Evidence, generation, "other", number), replace(lost, reporter="other", number=number))
         a.see(faults=(mine,))
         let(a, b, ms=1000)
         for node in (a, b):
@@ -110,7 +110,7 @@ def test_an_agent_can_join_a_large_run_after_many_failures(engine: StoreEngine) 
     assert head(a).generation == 13
     read = engine.apply(Txn(success=(Range(prefix=KEYS.ctl), Range(prefix=KEYS.reg), Range(prefix=KEYS.reports))))
     assert len(wire.encode_frame(wire.Reply(id=1, ok=read))) <= wire.MAX_FRAME_BYTES
-    kept = {e.generation for _, e in a.agent.view.under(Evidence)}
+    kept = {e.generation for _, e in a.agent.view.scan(Evidence)}
     assert 12 in kept, "that of the last failure"
 
 
@@ -121,11 +121,11 @@ def test_an_agent_that_joins_late_reports_only_new_faults(engine: StoreEngine) -
     assert head(a).generation == 2
     c = Node(engine, "c")
     c.now_ms = a.now_ms
-    notes = [note for _ in range(6) for note in c.round().notes]
+    notes = [note for _ in range(6) for note in c.round().events]
     assert [note.event for note in notes] == ["agent_joined", "plan_committed", "plan_committed"]
     a.see(faults=(evidence(a, generation=2),))
     a.round()
-    assert [note.event for note in c.round().notes] == ["fault_detected"]
+    assert [note.event for note in c.round().events] == ["fault_detected"]
 
 
 def test_a_late_heartbeat_prevents_the_loss(engine: StoreEngine) -> None:
@@ -137,13 +137,13 @@ def test_a_late_heartbeat_prevents_the_loss(engine: StoreEngine) -> None:
     result = engine.apply(next(steps))
     b.round()
     finish(engine, steps, result)
-    assert KEYS.of(Gone, "b") not in stored(engine)
+    assert KEYS.key(Gone, "b") not in stored(engine)
 
 
 def test_an_observer_that_was_stopped_declares_no_agent_lost(engine: StoreEngine) -> None:
     a, b = running(engine, "a", "b")
     a.round(after_ms=60_000)
-    assert KEYS.of(Gone, "b") not in stored(engine)
+    assert KEYS.key(Gone, "b") not in stored(engine)
     b.round(after_ms=60_000)
     let(a, b, ms=TIMEOUT)
     assert head(a).generation == 1
@@ -223,12 +223,12 @@ def test_an_agent_whose_name_was_taken_while_it_was_stopped_ends(engine: StoreEn
     a, b = running(engine, "a", "b")
     other = Node(engine, "a", process="other", min_nodes=2, max_nodes=3)
     let(b, other, ms=TIMEOUT + 1500)
-    assert other.outcome.standing in ("standby", "active")
+    assert other.outcome.status in ("standby", "active")
     before = stored(engine)
     a.see(faults=(evidence(a, generation=1),))
     assert a.round().end.exit_code == 64
     assert orders.stops(a.outcome)
-    a.see(leave=Leave(reason="bye", planned=False), workers_alive=False)
+    a.see(leave=LeaveRun(reason="bye", planned=False), workers_alive=False)
     a.round()
     assert stored(engine) == before, "a displaced agent writes nothing"
 
@@ -251,9 +251,9 @@ def test_more_agents_than_max(engine: StoreEngine) -> None:
     events = []
     for _ in range(8):
         let(a, b, c, d, ms=250)
-        events += [note.event for note in d.outcome.notes]
+        events += [note.event for note in d.outcome.events]
     assert events == ["agent_joined"], "it reports no plan of a run that it may not be in"
-    assert c.outcome.standing == "standby"
+    assert c.outcome.status == "standby"
     assert d.outcome.end.exit_code == 64
     assert "3 agents" in d.outcome.end.reason
     assert "a, b, c" in d.outcome.end.reason
@@ -275,7 +275,7 @@ def test_agents_with_different_settings_are_refused(engine: StoreEngine, field: 
     c = Node(engine, "c", **values)
     let(a, b, c, ms=1500)
     assert c.outcome.end.exit_code == 64
-    assert KEYS.of(Member, "c") not in stored(engine)
+    assert KEYS.key(Member, "c") not in stored(engine)
 
 
 def test_a_waiting_agent_says_once_which_agent_could_not_join(engine: StoreEngine) -> None:
@@ -283,7 +283,7 @@ def test_a_waiting_agent_says_once_which_agent_could_not_join(engine: StoreEngin
     notes = []
     for _ in range(8):
         let(a, b, ms=250)
-        notes += [note.fields for note in a.outcome.notes if note.event == "agent_refused"]
+        notes += [note.fields for note in a.outcome.events if note.event == "agent_refused"]
     (refused,) = notes
     assert (refused["refused"], refused["host"]) == ("b", "host-b")
     assert refused["reason"] == b.outcome.end.reason
@@ -295,7 +295,7 @@ def test_the_configuration_of_a_dead_run_is_replaced(engine: StoreEngine) -> Non
     c = Node(engine, "c", min_nodes=1, max_nodes=1)
     let(c, ms=TIMEOUT + 2000)  # a and b were killed
     assert c.outcome.end is None
-    assert c.outcome.standing == "active"
+    assert c.outcome.status == "active"
     assert head(c).generation == 1
 
 
@@ -309,14 +309,14 @@ def test_the_run_ends_when_all_nodes_have_succeeded(engine: StoreEngine) -> None
     assert [n.outcome.end.exit_code for n in nodes] == [0, 0, 0]
     assert all(n.outcome.end.run_over for n in nodes)
     for node in nodes:
-        node.see(leave=Leave(reason="over", planned=True)).round()
+        node.see(leave=LeaveRun(reason="over", planned=True)).round()
         assert bool(stored(engine)) == (node is not c), "the last one out leaves nothing"
 
 
 def test_the_last_agent_to_leave_does_not_delete_a_new_registration(engine: StoreEngine) -> None:
     a = Node(engine, "a")
     a.round()
-    a.see(leave=Leave(reason="SIGTERM", planned=True))
+    a.see(leave=LeaveRun(reason="SIGTERM", planned=True))
     steps = a.begin()
     result = engine.apply(next(steps))
     wipe = steps.send(result)
@@ -324,7 +324,7 @@ def test_the_last_agent_to_leave_does_not_delete_a_new_registration(engine: Stor
     b = Node(engine, "b")
     b.round()
     assert not engine.apply(wipe).succeeded
-    assert b.round(after_ms=INTERVAL).standing == "standby"
+    assert b.round(after_ms=INTERVAL).status == "standby"
 
 
 def test_a_new_agent_does_not_register_in_deleted_records(engine: StoreEngine) -> None:
@@ -332,40 +332,40 @@ def test_a_new_agent_does_not_register_in_deleted_records(engine: StoreEngine) -
     a.round()
     steps = b.begin()
     register = steps.send(engine.apply(next(steps)))
-    a.see(leave=Leave(reason="SIGTERM", planned=True)).round()
+    a.see(leave=LeaveRun(reason="SIGTERM", planned=True)).round()
     assert stored(engine) == {}
     with pytest.raises(StopIteration):
         steps.send(engine.apply(register))
     assert stored(engine) == {}
     b.round(after_ms=INTERVAL)
-    assert {KEYS.of(RunConfig), KEYS.of(Member, "b")} <= stored(engine).keys()
+    assert {KEYS.key(RunConfig), KEYS.key(Member, "b")} <= stored(engine).keys()
 
 
 def test_an_agent_that_leaves_withdraws_an_unconfirmed_registration(engine: StoreEngine) -> None:
     a, b = Node(engine, "a"), Node(engine, "b")
     a.round()
     b.cut(2, answered=False)
-    assert KEYS.of(Member, "b") in stored(engine)
-    b.see(leave=Leave(reason="SIGTERM", planned=True)).round()
-    assert KEYS.of(Gone, "b") in stored(engine)
+    assert KEYS.key(Member, "b") in stored(engine)
+    b.see(leave=LeaveRun(reason="SIGTERM", planned=True)).round()
+    assert KEYS.key(Gone, "b") in stored(engine)
 
 
 def test_a_new_run_on_old_records(engine: StoreEngine) -> None:
     """Two agents of a requeued job find the records of a finished run. Neither mistakes the other for an old agent."""
     a, b = running(engine, "a", "b")
-    put(engine, KEYS.of(StopRequest), StopRequest(reason="enough"))
+    put(engine, KEYS.key(StopRequest), StopRequest(reason="enough"))
     let(a, b, ms=500)
     assert a.outcome.end.exit_code == 1
     c = Node(engine, "c", min_nodes=2, max_nodes=3)
     d = Node(engine, "d", min_nodes=2, max_nodes=3)
     let(c, d, ms=TIMEOUT + 3000)
-    assert (c.outcome.standing, d.outcome.standing) == ("active", "active")
+    assert (c.outcome.status, d.outcome.status) == ("active", "active")
     assert head(c).generation == 1
 
 
 def test_a_finished_run_refuses_new_agents_while_old_ones_live(engine: StoreEngine) -> None:
     a, b, c = running(engine, "a", "b", standbys=("c",))
-    put(engine, KEYS.of(StopRequest), StopRequest(reason="enough"))
+    put(engine, KEYS.key(StopRequest), StopRequest(reason="enough"))
     a.round(after_ms=INTERVAL)
     d = Node(engine, "d", min_nodes=2, max_nodes=4)
     d.round()
@@ -391,9 +391,9 @@ def test_agents_notice_that_the_store_has_lost_its_records() -> None:
 
 def test_an_agent_that_was_declared_lost_does_not_join_another_run(engine: StoreEngine) -> None:
     a, b = running(engine, "a", "b")
-    put(engine, KEYS.of(Gone, "b"), Gone(node_id="b", incarnation="b.1", how="lost", reason="quiet", by="a"))
+    put(engine, KEYS.key(Gone, "b"), Gone(node_id="b", incarnation="b.1", how="lost", reason="quiet", by="a"))
     b.round()
-    assert b.outcome.standing == "joining"
+    assert b.outcome.status == "joining"
     engine.apply(Txn(success=(DeletePrefix(prefix=KEYS.base),)))
     Node(engine, "z").round()
     b.returns()
@@ -403,18 +403,18 @@ def test_an_agent_that_was_declared_lost_does_not_join_another_run(engine: Store
 
 def test_a_drained_node_waits_and_can_be_readmitted(engine: StoreEngine) -> None:
     a, b, c = running(engine, "a", "b", standbys=("c",))
-    put(engine, KEYS.of(Hold, "b"), Hold(node_id="b", kind="drain", generation=1, reason="repair"))
+    put(engine, KEYS.key(NodeOverride, "b"), NodeOverride(node_id="b", kind="drain", generation=1, reason="repair"))
     let(a, b, c, ms=500)
-    assert b.outcome.standing == "quarantined"
-    put(engine, KEYS.of(Hold, "b"), Hold(node_id="b", kind="readmit", generation=2, reason="repaired"))
+    assert b.outcome.status == "quarantined"
+    put(engine, KEYS.key(NodeOverride, "b"), NodeOverride(node_id="b", kind="readmit", generation=2, reason="repaired"))
     let(a, b, c, ms=500)
-    assert b.outcome.standing == "standby"
+    assert b.outcome.status == "standby"
     assert head(a).generation == 2
 
 
 def test_a_quarantined_agent_exits_if_the_policy_says_so(engine: StoreEngine) -> None:
     a, b, c = running(engine, "a", "b", standbys=("c",), recovery=Recovery(quarantined="exit"))
-    put(engine, KEYS.of(Hold, "b"), Hold(node_id="b", kind="drain", generation=1, reason="repair"))
+    put(engine, KEYS.key(NodeOverride, "b"), NodeOverride(node_id="b", kind="drain", generation=1, reason="repair"))
     let(a, b, c, ms=500)
     assert b.outcome.end.exit_code == 69
     assert a.outcome.end is None
@@ -423,12 +423,12 @@ def test_a_quarantined_agent_exits_if_the_policy_says_so(engine: StoreEngine) ->
 def test_a_dismissed_agent_ends_even_if_it_missed_the_plan(engine: StoreEngine) -> None:
     a, b, c, d = running(engine, "a", "b", standbys=("c", "d"))
     ready = a.agent.view.by_node(Ready, 1)["a"]
-    put(engine, KEYS.of(Ready, 1, "a"), replace(ready, restarts_left=0))
+    put(engine, KEYS.key(Ready, 1, "a"), replace(ready, restarts_left=0))
     a.see(faults=(evidence(a, generation=1),))
     a.cut(2)
     let(b, c, d, ms=1000)
     assert head(b).dismissed.keys() == {"a"}
-    put(engine, KEYS.of(Gone, "b"), Gone(node_id="b", incarnation="b.1", how="lost", reason="quiet", by="c"))
+    put(engine, KEYS.key(Gone, "b"), Gone(node_id="b", incarnation="b.1", how="lost", reason="quiet", by="c"))
     let(c, d, ms=1000)
     assert head(c).generation == 3
     assert a.round().end.exit_code == 1
@@ -461,19 +461,19 @@ def test_an_outage_while_forming_quarantines_no_node(engine: StoreEngine) -> Non
 @pytest.mark.parametrize("first_try_is_lost", [False, True])
 def test_an_agent_repairs_its_damaged_registration(engine: StoreEngine, first_try_is_lost: bool) -> None:
     a, b = running(engine, "a", "b")
-    put(engine, KEYS.of(Member, "a"), "{torn")
+    put(engine, KEYS.key(Member, "a"), "{torn")
     if first_try_is_lost:
         a.now_ms += 250
         a.cut(1)  # it has read what stands there, and can not write
     let(a, b, ms=500)
     assert a.outcome.end is None
     assert head(b).generation == 1
-    assert '"a.1"' in stored(engine)[KEYS.of(Member, "a")]
+    assert '"a.1"' in stored(engine)[KEYS.key(Member, "a")]
 
 
 def test_the_damaged_registration_of_another_agent_is_not_replaced(engine: StoreEngine) -> None:
     a, b = running(engine, "a", "b")
-    put(engine, KEYS.of(Member, "a"), "{torn")
+    put(engine, KEYS.key(Member, "a"), "{torn")
     other = Node(engine, "a", process="other", min_nodes=2, max_nodes=3)
     other.round()
     assert "not be read" in other.outcome.waiting_for
@@ -484,7 +484,7 @@ def test_the_damaged_registration_of_another_agent_is_not_replaced(engine: Store
 
 def test_a_newcomer_does_not_replace_a_node_whose_registration_it_can_not_read(engine: StoreEngine) -> None:
     a, b = running(engine, "a", "b")
-    put(engine, KEYS.of(Member, "a"), "{torn")
+    put(engine, KEYS.key(Member, "a"), "{torn")
     newcomer = Node(engine, "c", min_nodes=2, max_nodes=3)
     let(newcomer, ms=TIMEOUT - INTERVAL)
     assert mentions(newcomer.outcome.waiting_for, "registration of a", "not be read", "alive")
@@ -495,7 +495,7 @@ def test_a_newcomer_does_not_replace_a_node_whose_registration_it_can_not_read(e
 
 def test_newcomers_replace_a_dead_node_whose_registration_can_not_be_read(engine: StoreEngine) -> None:
     running(engine, "a", "b")
-    put(engine, KEYS.of(Member, "a"), "{torn")
+    put(engine, KEYS.key(Member, "a"), "{torn")
     newcomers = [Node(engine, name, min_nodes=2, max_nodes=3) for name in "cd"]
     let(*newcomers, ms=2 * TIMEOUT)
     assert head(newcomers[0]).active_map() == {"0": "c", "1": "d"}
@@ -505,16 +505,16 @@ def test_newcomers_replace_a_dead_node_whose_registration_can_not_be_read(engine
 @pytest.mark.parametrize("text", ["", "{", '{"record":"Plan"}', "null"])
 def test_a_damaged_plan_is_restored_unchanged(engine: StoreEngine, text: str) -> None:
     a, b = running(engine, "a", "b")
-    before = stored(engine)[KEYS.of(Plan, 1)]
-    put(engine, KEYS.of(Plan, 1), text)
+    before = stored(engine)[KEYS.key(Plan, 1)]
+    put(engine, KEYS.key(Plan, 1), text)
     let(a, b, ms=500)
-    assert stored(engine)[KEYS.of(Plan, 1)] == before
+    assert stored(engine)[KEYS.key(Plan, 1)] == before
 
 
 @pytest.mark.parametrize("text", ["", "{", '{"record":"Plan"}', "null"])
 def test_garbage_under_the_key_of_the_next_plan_is_replaced(engine: StoreEngine, text: str) -> None:
     a, b, c = running(engine, "a", "b", standbys=("c",))
-    put(engine, KEYS.of(Plan, 2), text)
+    put(engine, KEYS.key(Plan, 2), text)
     a.see(faults=(evidence(a, generation=1),))
     let(a, b, c, ms=500)
     assert head(b).generation == 2
@@ -541,7 +541,7 @@ def test_each_event_is_reported_once(engine: StoreEngine) -> None:
         for node in (a, b, c):
             outcome = node.round(after_ms=100)
             if node is b:
-                told += [n.event for n in outcome.notes]
+                told += [n.event for n in outcome.events]
     assert told == ["fault_detected", "plan_committed"]
 
 

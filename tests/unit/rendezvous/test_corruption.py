@@ -4,9 +4,9 @@ from typing import Any
 
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.planner.corruption import Charge, charges
+from lmres.rendezvous.protocol.planner.corruption import CorruptionEvidence, evidence_from_vault
 from lmres.rendezvous.protocol.records import Member
-from lmres.rendezvous.protocol.view import View
+from lmres.rendezvous.protocol.view import StoreView
 from lmres.store.api import StoreEntry
 from tests.messages import mentions
 from tests.samples import member_of, plan_of
@@ -28,17 +28,17 @@ def of(
     before: Plan | None = None,
     then: Plan | None = None,
     replace: bool = True,
-) -> tuple[Charge, ...]:
+) -> tuple[CorruptionEvidence, ...]:
     fields = {"step": 12, "origin": 1, "ranks": [], "what": "", "trusted": [11, 1], "then": 1}
-    view = View(keys=KEYS)
+    view = StoreView(keys=KEYS)
     records = [member(name) for name in "abcds"] + [p for p in (before, then, plan) if p is not None]
-    entries = [StoreEntry(key=KEYS.of_record(r), value=encode(r), create_revision=1, mod_revision=1) for r in records]
+    entries = [StoreEntry(key=KEYS.record_key(r), value=encode(r), create_revision=1, mod_revision=1) for r in records]
     view.apply(entries, 1)
-    return charges(
+    return evidence_from_vault(
         {**fields, **found},
         view=view,
         plan=plan,
-        me=member("a"),
+        reporter=member("a"),
         local_world_size=2,
         replace=replace,
     )

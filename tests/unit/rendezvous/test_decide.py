@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from lmres.rendezvous.protocol.plan import Cause
 from lmres.rendezvous.protocol.planner.decide import decide
-from lmres.rendezvous.protocol.planner.decisions import ClockFacts, Wait
+from lmres.rendezvous.protocol.planner.decisions import ClockObservations, Wait
 from lmres.rendezvous.protocol.records import Finished
 from tests.golden.story import Story, started
 from tests.messages import mentions
@@ -186,7 +186,7 @@ def test_the_same_records_give_the_same_plan_id() -> None:
 
 def test_observed_nodes_that_are_not_members_are_ignored() -> None:
     story = started()
-    observed = ClockFacts(unconfirmed=frozenset({"x"}), silent=frozenset({"y"}), late=frozenset({"z"}))
+    observed = ClockObservations(unconfirmed=frozenset({"x"}), silent=frozenset({"y"}), late=frozenset({"z"}))
     assert isinstance(decide(story.view, story.policy, observed), Wait)
 
 

@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 
 from lmres.errors import ExitCode
-from lmres.rendezvous.protocol.plan import ExceptionInfo, Fallback, Plan, Streak
-from lmres.rendezvous.protocol.planner.fallback import RESUME_ERROR, code_for
+from lmres.rendezvous.protocol.plan import ExceptionInfo, FailureStreak, Fallback, Plan
+from lmres.rendezvous.protocol.planner.fallback import RESUME_ERROR, exit_code_for
 from tests.golden.story import Story, started
 from tests.unit.rendezvous.fallback_kit import after, cause
 from tests.unit.scout.device_messages import MESSAGES, WATCHDOG, cublas
@@ -84,13 +84,13 @@ def test_a_broken_gpu_explains_the_errors_of_its_peers(story: Story) -> None:
 def test_a_bad_gpu_on_the_way_back_counts_against_its_node_not_the_state(message: str, count: int, failures: int):
     raised = ExceptionInfo(type_name="RuntimeError", message=message)
     failure = cause(failure_class="process_crash", exception=raised, on_way_back=True)
-    choice = after(failure, streak=Streak(signature="s", count=count, after_restore=True))
+    choice = after(failure, streak=FailureStreak(signature="s", count=count, after_restore=True))
     assert (choice.is_counted, replace(choice.fallback, hands_off=False)) == (not failures, Fallback(failures=failures))
 
 
 def test_a_broken_gpu_does_not_end_the_run_as_the_programs_fault() -> None:
     failure = cause(exception=ExceptionInfo(type_name="RuntimeError", message=ECC))
-    assert code_for(failure, ExitCode.NO_PROGRESS) == ExitCode.INFRASTRUCTURE_LOST
+    assert exit_code_for(failure, ExitCode.NO_PROGRESS) == ExitCode.INFRASTRUCTURE_LOST
 
 
 def test_a_broken_gpu_that_our_restore_meets_counts_against_its_node() -> None:

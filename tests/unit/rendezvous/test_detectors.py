@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from lmres.gemini import vault_events
-from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.inventory import SnapshotKey
 from lmres.rendezvous.agent.detectors.detectors import Detectors
 from lmres.rendezvous.protocol.plan import Cause
 from lmres.rendezvous.protocol.planner import corruption
@@ -18,13 +18,21 @@ from tests.contract.agent_kit import ME, context
 OUTCOME: Any = SimpleNamespace(plan=None, look=None, slot=0)
 PLAN = SimpleNamespace(generation=3, origin=3, from_generation=2)
 FOUND = vault_events.CorruptionFound(
-    check="state", key=Key(5, 3), groups=((0,), (1,)), ranks=(), what="", trusted=Key(4, 3), then=3, step=5, origin=3
+    check="state",
+    key=SnapshotKey(5, 3),
+    groups=((0,), (1,)),
+    ranks=(),
+    what="",
+    trusted=SnapshotKey(4, 3),
+    then=3,
+    step=5,
+    origin=3,
 )
 
 
 class Bench:
     def __init__(self) -> None:
-        self.evidence: list[corruption.Charge] = []
+        self.evidence: list[corruption.CorruptionEvidence] = []
         self.events: list[dict[str, Any]] = []
         self.pokes = 0
         view = SimpleNamespace(newest_plan=lambda: PLAN, plans_after=lambda generation: (), member=lambda node_id: None)
@@ -45,33 +53,33 @@ class Bench:
 def test_a_finding_waits_for_the_control_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     bench, threads = Bench(), []
 
-    def charges(found: Any, **more: Any) -> tuple[corruption.Charge, ...]:
+    def charges(found: Any, **more: Any) -> tuple[corruption.CorruptionEvidence, ...]:
         threads.append(threading.current_thread())
         cause = Cause(failure_class="silent_corruption", node_id="b", incarnation="i", host="h", detail="differs")
-        return (corruption.Charge(cause=cause, reaction="report", attributed=True),)
+        return (corruption.CorruptionEvidence(cause=cause, reaction="report", attributed=True),)
 
-    monkeypatch.setattr(corruption, "charges", charges)
+    monkeypatch.setattr(corruption, "evidence_from_vault", charges)
     vault = threading.Thread(target=lambda: bench.detectors.report_corruption(FOUND))
     vault.start()
     vault.join()
     assert bench.pokes == 1 and bench.evidence == [] and threads == []
-    bench.detectors.follow(OUTCOME)
-    bench.detectors.follow(OUTCOME)
+    bench.detectors.on_cycle(OUTCOME)
+    bench.detectors.on_cycle(OUTCOME)
     assert threads == [threading.current_thread()] and len(bench.evidence) == 1
 
 
 def test_a_finding_of_an_old_generation_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     bench = Bench()
-    monkeypatch.setattr(corruption, "charges", lambda found, **more: pytest.fail("not asked"))
+    monkeypatch.setattr(corruption, "evidence_from_vault", lambda found, **more: pytest.fail("not asked"))
     bench.detectors.report_corruption(replace(FOUND, origin=2))
-    bench.detectors.follow(OUTCOME)
+    bench.detectors.on_cycle(OUTCOME)
     assert bench.evidence == [] and bench.events == []
 
 
 def test_a_finding_that_can_not_be_judged_is_reported_once(monkeypatch: pytest.MonkeyPatch) -> None:
     bench = Bench()
-    monkeypatch.setattr(corruption, "charges", Mock(side_effect=IndexError))
+    monkeypatch.setattr(corruption, "evidence_from_vault", Mock(side_effect=IndexError))
     for _ in range(2):
         bench.detectors.report_corruption(FOUND)
-        bench.detectors.follow(OUTCOME)
+        bench.detectors.on_cycle(OUTCOME)
     assert [(e["event"], e["parts"]) for e in bench.events] == [("protection_off", ["corruption"])]

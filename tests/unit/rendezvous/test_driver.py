@@ -8,9 +8,16 @@ import pytest
 
 from lmres.errors import StoreLost, StoreRefused, StoreUnavailable
 from lmres.rendezvous.agent import driver
-from lmres.rendezvous.agent.driver import JOIN_RETRY_S, LEAVE_S, REFUSED_S, SHORT_TRIES, Driver, LeaseFence
+from lmres.rendezvous.agent.driver import (
+    LEAVE_TIMEOUT_S,
+    MAX_JOIN_RETRY_S,
+    REFUSED_TIMEOUT_S,
+    SHORT_TIMEOUT_ATTEMPTS,
+    CycleDriver,
+    LeaseFence,
+)
+from lmres.rendezvous.protocol.control_cycle import CycleInputs, LeaveRun
 from lmres.rendezvous.protocol.planner.preemption import Notice
-from lmres.rendezvous.protocol.rounds import Inputs, Leave
 from lmres.store.api import Txn, TxnResult
 
 LIMIT_S = 60.0
@@ -32,20 +39,20 @@ class Host:
         self.settings = SimpleNamespace(config=SimpleNamespace(is_large=True))
         self.cache = SimpleNamespace(registered=True)
         monkeypatch.setattr(driver.time, "monotonic", lambda: self.now_s)
-        self.driver = Driver(
+        self.driver = CycleDriver(
             agent=self,  # type: ignore[arg-type]
             store=self,  # type: ignore[arg-type]
-            inputs=lambda: Inputs(now_ms=round(self.now_s * 1000), waiting=False, **inputs),
+            get_inputs=lambda: CycleInputs(now_ms=round(self.now_s * 1000), waiting=False, **inputs),
             sleep=self.pauses.append,
             endpoint="host:1",
             read_timeout_s=LIMIT_S,
             heartbeat_interval_s=0.3,
             heartbeat_timeout_s=5.0,
             first_request_ms=first_request_ms,
-            lease=lease,
+            fence=lease,
         )
 
-    def round(self, _inputs: Inputs) -> Any:
+    def round(self, _inputs: CycleInputs) -> Any:
         yield Txn()
         return "outcome"
 
@@ -60,16 +67,16 @@ class Host:
 
 def test_the_workers_of_a_host_that_is_cut_off_are_stopped_long_before_it_gives_up(monkeypatch) -> None:
     ends_s: list[float] = []
-    lease = LeaseFence(timeout_s=5.0, is_cut_off=lambda _: True, on_end=ends_s.append)
+    lease = LeaseFence(timeout_s=5.0, is_cut_off=lambda _: True, on_fence=ends_s.append)
     host = Host(monkeypatch, [StoreUnavailable("silent")] * 6, lease=lease)
-    lease.renewed(host.now_s)
-    host.driver.round()
+    lease.record_heartbeat(host.now_s)
+    host.driver.run_cycle()
     assert ends_s
 
 
 def test_a_short_outage(monkeypatch: pytest.MonkeyPatch) -> None:
     host = Host(monkeypatch, [StoreUnavailable("silent")] * 30)
-    outcome, inputs = host.driver.round()
+    outcome, inputs = host.driver.run_cycle()
     assert (outcome, host.tries) == ("outcome", 31)
     assert inputs.now_ms == 130_000, "each try gets the newest facts"
     assert len(host.pauses) == 30 and max(host.pauses) <= 0.3
@@ -77,28 +84,28 @@ def test_a_short_outage(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_a_store_that_may_lose_a_request_is_asked_again_soon(monkeypatch: pytest.MonkeyPatch) -> None:
     host = Host(monkeypatch, [StoreUnavailable("silent")] * 5, first_request_ms=500)
-    host.driver.round()
-    assert host.timeouts_ms == [500] * SHORT_TRIES + [2_000] * 2
+    host.driver.run_cycle()
+    assert host.timeouts_ms == [500] * SHORT_TIMEOUT_ATTEMPTS + [2_000] * 2
     host = Host(monkeypatch, [])
-    host.driver.round()
+    host.driver.run_cycle()
     assert host.timeouts_ms == [2_000]
 
 
 def test_an_agent_that_joins_a_large_run_gives_a_slow_store_more_time(monkeypatch: pytest.MonkeyPatch) -> None:
     host = Host(monkeypatch, [StoreUnavailable("slow")] * 40, first_request_ms=500)
     host.cache.registered = False
-    host.driver.round()
+    host.driver.run_cycle()
     assert host.timeouts_ms[:5] == [2_000, 4_000, 8_000, 16_000, 16_000]
-    assert 0.3 < max(host.pauses) <= JOIN_RETRY_S and len(set(host.pauses)) == 40
+    assert 0.3 < max(host.pauses) <= MAX_JOIN_RETRY_S and len(set(host.pauses)) == 40
 
 
 @pytest.mark.parametrize(
     ("error", "inputs", "lasts_s"),
     [
         (StoreUnavailable("silent"), {}, LIMIT_S),
-        (StoreRefused("closed"), {}, REFUSED_S),
-        (StoreUnavailable("silent"), {"leave": Leave(reason="over", planned=True)}, LEAVE_S),
-        (StoreUnavailable("silent"), {"notice": Notice(reason="SIGTERM", at_ms=0, within_ms=1)}, LEAVE_S),
+        (StoreRefused("closed"), {}, REFUSED_TIMEOUT_S),
+        (StoreUnavailable("silent"), {"leave": LeaveRun(reason="over", planned=True)}, LEAVE_TIMEOUT_S),
+        (StoreUnavailable("silent"), {"notice": Notice(reason="SIGTERM", at_ms=0, within_ms=1)}, LEAVE_TIMEOUT_S),
     ],
 )
 def test_a_store_that_is_lost(
@@ -106,7 +113,7 @@ def test_a_store_that_is_lost(
 ) -> None:
     host = Host(monkeypatch, [error] * 1000, **inputs)
     with pytest.raises(StoreLost, match=r"host:1 was unreachable"):
-        host.driver.round()
+        host.driver.run_cycle()
     assert lasts_s <= host.now_s - 100 <= lasts_s + 1
 
 
@@ -114,7 +121,7 @@ def test_a_store_that_is_lost(
 def test_a_signal_leaves_no_time_to_wait_for_the_store(monkeypatch, failures, is_told, is_called) -> None:
     notice, calls = Notice(reason="SIGTERM", at_ms=100_000, within_ms=25_000) if is_told else None, []
     host = Host(monkeypatch, [StoreUnavailable("silent")] * failures, notice=notice)
-    replace(host.driver, on_no_time=lambda: calls.append(1)).round()
+    replace(host.driver, on_preempted_outage=lambda: calls.append(1)).run_cycle()
     assert bool(calls) == is_called
 
 
@@ -127,9 +134,9 @@ def test_an_agent_that_was_suspended_in_a_request_tries_again(monkeypatch: pytes
         return answer(txn, timeout_ms=timeout_ms)
 
     monkeypatch.setattr(host, "transact", suspended)
-    assert host.driver.round()[0] == "outcome"
+    assert host.driver.run_cycle()[0] == "outcome"
 
 
 def test_a_port_that_refuses_only_now_and_then(monkeypatch: pytest.MonkeyPatch) -> None:
     host = Host(monkeypatch, [StoreRefused("closed"), StoreUnavailable("silent")] * 15)
-    assert host.driver.round()[0] == "outcome"
+    assert host.driver.run_cycle()[0] == "outcome"

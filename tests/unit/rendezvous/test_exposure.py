@@ -5,8 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from lmres.gemini.protocol.pace import IntervalChoice
-from lmres.rendezvous.protocol.exposure import PATIENCE_MS, Exposure, ProtectionChange
+from lmres.gemini.protocol.interval import IntervalChoice
+from lmres.rendezvous.protocol.protection_monitor import GRACE_MS, ProtectionChange, ProtectionMonitor
 from lmres.rendezvous.protocol.records import VaultSummary
 
 
@@ -20,7 +20,7 @@ class Training:
     """Ranks 0 and 1. Each step that is a multiple of ``interval`` is captured by the ranks in ``capturing``."""
 
     def __init__(self, interval=1, *, known=None, restored=0, memory=0):
-        self.exposure = Exposure(restored_step=restored, interval_steps=known or interval, keeping=None)
+        self.exposure = ProtectionMonitor(restored_step=restored, interval_steps=known or interval, summary=None)
         self.interval, self.memory = interval, memory
         self.step, self.safe = restored, restored or None
         self.now_ms, self.least_copy_s, self.choice = 0, 0.0, None
@@ -37,7 +37,7 @@ class Training:
         if now_ms % 5000 == 0:
             known = keeping(self.safe, memory=self.memory)
             self.keeping = replace(known, least_copy_s=self.least_copy_s, interval_choice=self.choice)
-        change = self.exposure.look(now_ms, self.step, self.keeping, (0, 1), is_explained=self.is_explained)
+        change = self.exposure.check(now_ms, self.step, self.keeping, (0, 1), peer_unprotected=self.is_explained)
         self.changes += [change] if change else []
 
     def train(self, steps, step_ms):
@@ -46,7 +46,7 @@ class Training:
             self.step += 1
             if self.step % self.interval == 0:
                 for rank in self.capturing:
-                    self.exposure.captured(rank, self.step)
+                    self.exposure.record_capture(rank, self.step)
                 if len(self.capturing) == 2 and self.is_copied:
                     self.safe = self.step
         return self
@@ -107,7 +107,7 @@ def test_no_false_alarm(name):
 def test_steps_without_a_restorable_one_are_reported_once_and_so_is_the_return(step_ms, capturing, named):
     run = Training(2).train(10, step_ms)
     run.capturing, run.is_copied = capturing, False
-    run.train(max(30, 3 * PATIENCE_MS // step_ms), step_ms)
+    run.train(max(30, 3 * GRACE_MS // step_ms), step_ms)
     (off,) = run.changes
     assert not off.is_protected and named in off.reason and "is 10" in off.reason and run.exposure.reason == off.reason
     run.capturing, run.is_copied = (0, 1), True
@@ -118,7 +118,7 @@ def test_steps_without_a_restorable_one_are_reported_once_and_so_is_the_return(s
 def test_a_known_problem_is_named_as_the_cause():
     run = Training()
     run.is_copied = False
-    run.exposure.suspect("n2 is out of reach")
+    run.exposure.record_problem("n2 is out of reach")
     (off,) = run.train(60, 1000).changes
     assert "n2 is out of reach" in off.reason
 

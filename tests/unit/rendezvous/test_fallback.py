@@ -5,13 +5,13 @@ from dataclasses import replace
 import pytest
 
 from lmres.errors import ExitCode
-from lmres.rendezvous.protocol.plan import ExceptionInfo, Fallback, Streak
+from lmres.rendezvous.protocol.plan import ExceptionInfo, FailureStreak, Fallback
 from lmres.rendezvous.protocol.planner.fallback import (
-    DAMAGED,
-    MISMATCH,
     NOT_EXACT,
     RESUME_ERROR,
-    ending_code,
+    STATE_DAMAGED,
+    STATE_MISMATCH,
+    exit_code_instead_of_fallback,
     has_no_progress,
 )
 from tests.unit.rendezvous.fallback_kit import HEAD, NEW, after, cause
@@ -50,16 +50,16 @@ def test_a_replacement_or_a_kill_on_the_way_back_keeps_the_rung(failure):
 
 
 def test_the_programs_own_failure_never_leads_down():
-    own = Streak(signature="own", count=2)
+    own = FailureStreak(signature="own", count=2)
     assert after(cause(), streak=own).fallback == Fallback(hands_off=True, own_failure="own")
 
 
 def test_an_older_state_gets_all_attempts_after_a_damaged_one():
-    choice = after(cause(DAMAGED), Fallback(failures=2, direct=True), state=(20, 1))
+    choice = after(cause(STATE_DAMAGED), Fallback(failures=2, direct=True), state=(20, 1))
     assert (choice.fallback, choice.is_counted) == (Fallback(), False)
 
 
-@pytest.mark.parametrize("type_name", [MISMATCH, NOT_EXACT])
+@pytest.mark.parametrize("type_name", [STATE_MISMATCH, NOT_EXACT])
 def test_useless_attempts_are_skipped_and_the_reason_has_the_whole_message(type_name):
     raised = ExceptionInfo(type_name=type_name, message="a has shape (1,)\nnot (2,)")
     assert "not (2,)" in after(cause(exception=raised)).fallback.reason
@@ -83,17 +83,17 @@ def test_a_replica_that_finds_no_way_to_the_others_comes_to_an_end():
         (cause(RESUME_ERROR), False, False, None),
         (cause(RESUME_ERROR), True, False, ExitCode.TRAINING_FAILED),
         (cause(NOT_EXACT), True, True, ExitCode.TRAINING_FAILED),
-        (cause(MISMATCH), True, True, ExitCode.BAD_CONFIGURATION),
+        (cause(STATE_MISMATCH), True, True, ExitCode.BAD_CONFIGURATION),
         (None, False, True, ExitCode.BAD_CONFIGURATION),
         (cause(), False, True, ExitCode.NO_PROGRESS),
         (cause(on_way_back=True), False, True, ExitCode.NO_PROGRESS),
     ],
 )
 def test_which_runs_end_instead_of_giving_up_their_state(failure, exact, is_new_job, code):
-    assert ending_code(failure, NEW, exact=exact, is_new_job=is_new_job) == code
+    assert exit_code_instead_of_fallback(failure, NEW, exact=exact, is_new_job=is_new_job) == code
 
 
 @pytest.mark.parametrize(("status", "times"), [(1, 3), (-11, 3), (-9, 15), (-15, 15)])
 def test_a_program_that_is_killed_from_outside_gets_more_attempts(status, times):
     found = cause(failure_class="process_crash", exit_status=status)
-    assert [has_no_progress(found, Streak(count=n), limit=3) for n in (times - 1, times)] == [False, True]
+    assert [has_no_progress(found, FailureStreak(count=n), limit=3) for n in (times - 1, times)] == [False, True]

@@ -18,19 +18,19 @@ class Clock:
             self.now_s += timeout_ms / 1000
             return is_cut_off
 
-        self.lease = LeaseFence(timeout_s=5.0, is_cut_off=probe, on_end=self.ends_s.append)
+        self.lease = LeaseFence(timeout_s=5.0, is_cut_off=probe, on_fence=self.ends_s.append)
 
     def fail_until(self, end_s: float) -> None:
         """Send requests that are not answered."""
         while self.now_s < end_s:
-            self.now_s += self.lease.limited(2_000) / 1000
+            self.now_s += self.lease.cap_wait_ms(2_000) / 1000
             self.lease.check()
-            self.now_s += self.lease.limited(300) / 1000
+            self.now_s += self.lease.cap_wait_ms(300) / 1000
 
 
 def test_the_workers_are_stopped_before_the_lease_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = Clock(monkeypatch, is_cut_off=True)
-    clock.lease.renewed(100.0)
+    clock.lease.record_heartbeat(100.0)
     clock.now_s = 100.5
     clock.fail_until(104.0)
     assert len(clock.ends_s) == 1 and 3.9 <= clock.ends_s[0] <= 4.2
@@ -39,13 +39,13 @@ def test_the_workers_are_stopped_before_the_lease_ends(monkeypatch: pytest.Monke
 
 def test_workers_continue_while_the_hosts_of_the_store_answer(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = Clock(monkeypatch, is_cut_off=False)
-    clock.lease.renewed(100.0)
+    clock.lease.record_heartbeat(100.0)
     clock.fail_until(130.0)
     assert not clock.ends_s and len(clock.probes_ms) > 5, "the network may fail later"
 
 
 def test_an_agent_without_a_lease_has_nothing_to_lose(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = Clock(monkeypatch, is_cut_off=True)
-    assert clock.lease.limited(2_000) == 2_000
+    assert clock.lease.cap_wait_ms(2_000) == 2_000
     clock.fail_until(130.0)
     assert not clock.probes_ms

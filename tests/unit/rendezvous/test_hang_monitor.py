@@ -11,29 +11,29 @@ from typing import Any, cast
 import pytest
 
 from lmres.policy.schema import Detection, Policy, Straggler
-from lmres.rendezvous.agent.detectors import hang_monitor, pause_inspector, watched_worker
+from lmres.rendezvous.agent.detectors import hang_monitor, stall_inspector, watched_worker
 from lmres.rendezvous.agent.detectors.hang_monitor import MAX_REPORT_BYTES, HangMonitor
-from lmres.rendezvous.agent.detectors.stragglers import in_place_of_slow
+from lmres.rendezvous.agent.detectors.stragglers import straggler_replacements
 from lmres.rendezvous.agent.detectors.watched_worker import WatchedWorker
 from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.protocol.codec import decode
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.records import Member
-from lmres.rendezvous.workers.process import Reported, WorkerPlace, WorkerProcess
+from lmres.rendezvous.workers.process import ReportedState, WorkerIdentity, WorkerProcess
 from lmres.rendezvous.workers.progress import PageView
 from lmres.scout.hangs.activity import ThreadSample, WorkerSample
 from lmres.scout.hangs.places import checksums
 from lmres.scout.hangs.report import (
+    CollectiveRecord,
     DeviceObservation,
-    DevicePace,
+    DeviceTiming,
     GroupObservation,
     HangReport,
-    OpMark,
     Phase,
-    RankPace,
+    RankTiming,
 )
 from lmres.scout.hangs.thread_stacks import ThreadStack
-from lmres.scout.hangs.timeout import History
+from lmres.scout.hangs.timeout import StallHistory
 from lmres.store.tcp import wire
 from tests.contract.agent_kit import context
 from tests.samples import member_of, plan_of
@@ -60,15 +60,15 @@ class Worker:
     progress: Page
     status: int | None = None
     attached: None = None
-    reported: Reported = field(default_factory=lambda: Reported(attached=True, unwatched=""))
+    reported: ReportedState = field(default_factory=lambda: ReportedState(attached=True, unwatched_reason=""))
 
     @property
     def training_pid(self) -> int:
         return self.pid
 
     @property
-    def place(self) -> WorkerPlace:
-        return WorkerPlace(generation=1, rank=self.rank, local_rank=self.rank)
+    def place(self) -> WorkerIdentity:
+        return WorkerIdentity(generation=1, rank=self.rank, local_rank=self.rank)
 
     def exit_status(self) -> int | None:
         return self.status
@@ -118,7 +118,7 @@ def view(count: int, at_ms: int, *, phase: Phase = "user", started: bool = True,
         loader_ns=0,
         io_ns=0,
         armed=True,
-        reads=(b"", b""),
+        raw_reads=(b"", b""),
     )
     return replace(made, **more)
 
@@ -140,7 +140,7 @@ class Scene:
             events=SimpleNamespace(emit=lambda event, generation, **fields: self.events.append((event, fields))),
             poke=self._poke,
         )
-        self.history = History()
+        self.history = StallHistory()
         self.hang_monitor = self.watch(1, slot=slot, ranks=ranks)
         self.now_ms = T0
 
@@ -162,7 +162,7 @@ class Scene:
                     w.progress.view = replace(
                         seen, event_count=seen.event_count + 1, event_ns=self.now_ms * MS, step=seen.step + 1
                     )
-            self.hang_monitor.turn(self.now_ms)
+            self.hang_monitor.tick(self.now_ms)
 
     @property
     def hang_report(self) -> HangReport:
@@ -206,11 +206,11 @@ def test_an_alarm_is_repeated_after_the_same_time(scene: Scene) -> None:
 
 def test_a_repeated_request_is_answered_only_after_a_while(scene: Scene) -> None:
     scene.go(500, 0, 1)
-    scene.hang_monitor.look(1)
-    scene.hang_monitor.look(2)
+    scene.hang_monitor.request_report(1)
+    scene.hang_monitor.request_report(2)
     scene.go(250, 0, 1)
     assert (scene.hang_report.alarm, scene.hang_report.number) == (False, 1)
-    scene.hang_monitor.look(1)
+    scene.hang_monitor.request_report(1)
     scene.go(250, 0, 1)
     assert scene.hang_report.number == 1
     scene.go(500, 0, 1)
@@ -245,7 +245,7 @@ def test_a_worker_that_is_not_watched_raises_no_alarm(scene: Scene, why: str) ->
 def test_the_report_includes_workers_that_have_ended(scene: Scene) -> None:
     scene.go(500, 0, 1)
     scene.workers[1].status = -6
-    scene.hang_monitor.look(1)
+    scene.hang_monitor.request_report(1)
     scene.go(250, 0)
     assert scene.hang_report.workers[1].state == "Z"
     assert scene.hang_report.workers[1].step == 7
@@ -264,17 +264,17 @@ def test_a_broken_page_is_reported_once_and_the_other_rank_stays_watched(scene: 
 
 def test_a_program_without_torch_is_reported_once(scene: Scene) -> None:
     for worker in scene.workers:
-        worker.reported.unwatched = None
+        worker.reported.unwatched_reason = None
     for w in scene.workers:
         w.progress.view = view(0, 0, armed=False, started=False)
-    scene.go(hang_monitor.UNARMED_MS)
+    scene.go(hang_monitor.TORCH_IMPORT_TIMEOUT_MS)
     assert scene.off() == []
     scene.go(10_000)
     assert [o["rank"] for o in scene.off()] == [0, 1]
 
 
 def test_a_watch_that_failed_in_the_worker_is_reported_once(scene: Scene) -> None:
-    scene.workers[1].reported.unwatched = "ImportError: no module named so"
+    scene.workers[1].reported.unwatched_reason = "ImportError: no module named so"
     scene.go(1_000, 0, 1)
     (off,) = scene.off()
     assert (off["adapter"], off["parts"], off["rank"]) == ("scout", ["hang", "straggler"], 1)
@@ -390,8 +390,8 @@ def test_paces_count_from_the_first_step(scene: Scene) -> None:
         loader_ns=100 * MS,
         io_ns=50 * MS,
     )
-    scene.hang_monitor.turn(scene.now_ms + 1_000)
-    assert scene.hang_monitor.paces[0] == RankPace(
+    scene.hang_monitor.tick(scene.now_ms + 1_000)
+    assert scene.hang_monitor.paces[0] == RankTiming(
         rank=0, steps=10, busy_us=550_000, input_us=100_000, waiting_us=300_000
     )
 
@@ -401,11 +401,13 @@ def test_on_a_gpu_the_pace_is_what_its_events_have_measured(scene: Scene) -> Non
     page = scene.workers[0].progress
     assert page.view is not None
     page.view = replace(page.view, device_pace=(8, *range(1_000, 18_000, 1_000)))
-    scene.hang_monitor.turn(scene.now_ms + 1_000)
-    device = DevicePace(
+    scene.hang_monitor.tick(scene.now_ms + 1_000)
+    device = DeviceTiming(
         kernels_us=2, stream_us=(3, 4, 5, 6, 7), host_us=(8, 9, 10, 11, 12), held_us=(13, 14, 15, 16, 17)
     )
-    assert scene.hang_monitor.paces[0] == RankPace(rank=0, steps=7, busy_us=18, input_us=7, waiting_us=1, device=device)
+    assert scene.hang_monitor.paces[0] == RankTiming(
+        rank=0, steps=7, busy_us=18, input_us=7, waiting_us=1, device=device
+    )
 
 
 @pytest.mark.parametrize(
@@ -415,26 +417,26 @@ def test_a_replica_that_comes_back_has_a_short_limit_if_it_is_stuck_in_its_loop(
     phase: Phase, in_loop: bool, limit_s: int
 ) -> None:
     worker = Worker(0, os.getpid(), Page(view(1, T0, phase=phase, started=False, in_loop=in_loop)))
-    seen = WatchedWorker(cast(Any, worker), T0, History(has_stepped=True), restores=True, is_replica=True)
+    seen = WatchedWorker(cast(Any, worker), T0, StallHistory(has_stepped=True), restores=True, is_replica=True)
     for second in range(20):
-        seen.look(T0 + 1000 * second, excused=False)
-        seen.set_timeout("auto")
+        seen.poll(T0 + 1000 * second, is_exempt=False)
+        seen.update_timeout("auto")
     assert seen.timeout_ms // 1000 - limit_s in range(60)
 
 
 def goes_slowly(scene: Scene, ranks: int) -> None:
     """Rank 1 on b is slow."""
 
-    def paces(steps: int) -> dict[str, tuple[RankPace, ...]]:
-        def one(rank: int) -> RankPace:
+    def paces(steps: int) -> dict[str, tuple[RankTiming, ...]]:
+        def one(rank: int) -> RankTiming:
             cost_us = 50_000 if rank == 1 else 20_000
-            return RankPace(rank=rank, steps=steps, busy_us=steps * cost_us, input_us=0, waiting_us=0)
+            return RankTiming(rank=rank, steps=steps, busy_us=steps * cost_us, input_us=0, waiting_us=0)
 
         return {"abc"[r]: (one(r),) for r in range(ranks)}
 
     for n in range(5):
-        if (slow_ranks := scene.hang_monitor._slow_ranks) is not None:
-            slow_ranks._offered = paces(10 * n), {}
+        if (slow_ranks := scene.hang_monitor._stragglers) is not None:
+            slow_ranks._pending_samples = paces(10 * n), {}
         scene.go(1_250, 0, 1)
 
 
@@ -460,7 +462,7 @@ def test_with_two_ranks_no_straggler_is_replaced() -> None:
 @pytest.mark.parametrize(("again", "reaction"), [("b", "report"), ("c", "replace")])
 def test_a_slot_that_is_slow_again_with_another_node_is_not_replaced_again(again: str, reaction: str) -> None:
     scene = Scene(action="replace", ranks=3)
-    scene.hang_monitor._slow_ranks._in_place_of_slow = frozenset(again)
+    scene.hang_monitor._stragglers._replacement_nodes = frozenset(again)
     goes_slowly(scene, 3)
     assert [how for _, how in scene.worker_group.evidence] == [reaction]
 
@@ -476,29 +478,29 @@ def test_the_plans_show_which_slots_were_taken_from_slow_nodes() -> None:
     moved = plan(2, "adc", "straggler", "replace")
     crash = plan(3, "adc", "process_crash", "restart")
     lost = plan(4, "ade", "node_lost", "replace")
-    assert in_place_of_slow(()) == in_place_of_slow((first,)) == frozenset()
-    assert in_place_of_slow((first, moved)) == frozenset("d")
-    assert in_place_of_slow((first, moved, crash, lost)) == frozenset("d")
-    assert in_place_of_slow((first, moved, crash, plan(4, "aec", "node_lost", "replace"))) == frozenset("e")
+    assert straggler_replacements(()) == straggler_replacements((first,)) == frozenset()
+    assert straggler_replacements((first, moved)) == frozenset("d")
+    assert straggler_replacements((first, moved, crash, lost)) == frozenset("d")
+    assert straggler_replacements((first, moved, crash, plan(4, "aec", "node_lost", "replace"))) == frozenset("e")
 
 
 def test_a_report_on_thousands_of_ranks_fits_and_keeps_the_most_useful_ones() -> None:
     ranks = tuple(range(8_192))
-    marks = tuple(OpMark(number=n, op="allreduce", shape="float32[1]", step=n) for n in range(1, 17))
+    marks = tuple(CollectiveRecord(number=n, op="allreduce", shape="float32[1]", step=n) for n in range(1, 17))
     groups = tuple(GroupObservation(name=str(n), ranks=ranks, entered=16, left=16, recent=marks) for n in range(4))
     made = of_many(8, groups, ("train.py:1 main",))
-    cut = hang_monitor._fitting(made)
+    cut = hang_monitor._truncate_report(made)
     assert len(hang_monitor.encode(cut)) <= MAX_REPORT_BYTES
     assert all(g.ranks == () and g.recent[-1].number == 16 and g.entered == 16 for w in cut.workers for g in w.groups)
     assert all(w.stack for w in cut.workers)
     small = of_many(2, tuple(replace(g, ranks=(0, 1)) for g in groups), ("train.py:1 main",))
-    assert hang_monitor._fitting(small) == small
+    assert hang_monitor._truncate_report(small) == small
 
 
 def test_all_agents_can_read_the_reports_of_all_nodes_of_a_large_run(monkeypatch: pytest.MonkeyPatch) -> None:
     nodes = 256
     scene = Scene(ranks=nodes)
-    marks = tuple(OpMark(number=n, op="allreduce", shape="float32[1]", step=n) for n in range(1, 17))
+    marks = tuple(CollectiveRecord(number=n, op="allreduce", shape="float32[1]", step=n) for n in range(1, 17))
     groups = tuple(
         GroupObservation(name=str(n), ranks=tuple(range(2_048)), entered=16, left=15, recent=marks) for n in range(8)
     )
@@ -510,12 +512,12 @@ def test_all_agents_can_read_the_reports_of_all_nodes_of_a_large_run(monkeypatch
 
 
 def test_every_report_fits_into_a_record() -> None:
-    mark = OpMark(number=1, op="\u0101" * 32, shape="\u0101" * 40, step=1)
+    mark = CollectiveRecord(number=1, op="\u0101" * 32, shape="\u0101" * 40, step=1)
     groups = tuple(GroupObservation(name="\u0101" * 64, ranks=(), entered=1, left=0, recent=(mark,)) for _ in range(16))
-    without_groups = hang_monitor._fitting(of_many(64, groups, ("x" * 300,)))
+    without_groups = hang_monitor._truncate_report(of_many(64, groups, ("x" * 300,)))
     assert len(hang_monitor.encode(without_groups)) <= MAX_REPORT_BYTES
     assert all(w.stack and not w.groups for w in without_groups.workers)
-    bare = hang_monitor._fitting(of_many(256, groups, ("\u0101" * 300,) * 3))
+    bare = hang_monitor._truncate_report(of_many(256, groups, ("\u0101" * 300,) * 3))
     assert len(hang_monitor.encode(bare)) <= MAX_REPORT_BYTES
     assert len(bare.workers) == 256 and not any(w.stack or w.groups for w in bare.workers)
 
@@ -531,9 +533,9 @@ def test_an_unknown_phase_does_not_make_the_record_unreadable() -> None:
 
 
 def test_a_large_sighting_is_cut() -> None:
-    marks = tuple(OpMark(number=n, op="allreduce", shape="float32[1, 2, 3]", step=n) for n in range(1, 17))
+    marks = tuple(CollectiveRecord(number=n, op="allreduce", shape="float32[1, 2, 3]", step=n) for n in range(1, 17))
     groups = tuple(GroupObservation(name=str(n), ranks=(0, 1), entered=16, left=16, recent=marks) for n in range(16))
-    cut = hang_monitor._fitting(of_many(16, groups, ("x" * 2_000,) * 40))
+    cut = hang_monitor._truncate_report(of_many(16, groups, ("x" * 2_000,) * 40))
     assert len(hang_monitor.encode(cut)) <= MAX_REPORT_BYTES
     assert all(g.recent[-1].number == 16 for w in cut.workers for g in w.groups)
 
@@ -547,7 +549,7 @@ def test_a_failed_thread_is_reported_once_and_replaced_in_the_next_generation(sc
     assert not thread.is_alive()
     assert [event for event, _ in scene.events] == ["protection_armed", "protection_off"]
     assert "ZeroDivisionError" in scene.off()[0]["reason"]
-    scene.hang_monitor.look(1)
+    scene.hang_monitor.request_report(1)
     scene.workers[0].progress = Page(view(1, time.monotonic_ns() // MS))
     scene.worker_group.generation = 2
     scene.hang_monitor = scene.watch(2)
@@ -581,8 +583,8 @@ class Stuck(Scene):
         """What the next inspections find. The last one stays. None: the worker does not answer."""
         self.forced = 0
         self.workers[1].reported.usual_places = checksums([("train.py", 7, "main")])
-        monkeypatch.setattr(WatchedWorker, "_reader", lambda _: self)
-        monkeypatch.setattr(pause_inspector, "sample_worker", self._sample)
+        monkeypatch.setattr(WatchedWorker, "_get_stack_reader", lambda _: self)
+        monkeypatch.setattr(stall_inspector, "sample_worker", self._sample)
 
     def inspect(self, timeout_s: float = 0) -> Any:
         frames = self.stacks.pop(0) if len(self.stacks) > 1 else self.stacks[0]
@@ -653,7 +655,7 @@ def test_the_risky_stack_dump_is_only_for_a_worker_that_is_about_to_be_stopped(
     monkeypatch: pytest.MonkeyPatch, pause_s: int, phase: Phase, is_forced: bool
 ) -> None:
     scene = Stuck(monkeypatch)
-    scene.hang_monitor.look(1)
+    scene.hang_monitor.request_report(1)
     scene.has_alarm_in(pause_s, None, phase=phase)
     assert bool(scene.forced) == is_forced
 

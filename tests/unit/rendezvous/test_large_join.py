@@ -6,13 +6,13 @@ from dataclasses import replace
 import pytest
 
 from lmres.errors import ExitCode
-from lmres.gemini.protocol.inventory import Holdings
+from lmres.gemini.protocol.inventory import SnapshotInventory
+from lmres.rendezvous.protocol.control_cycle import LeaveRun
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
-from lmres.rendezvous.protocol.records import FirstDeciders, Member, Removed, Roster
-from lmres.rendezvous.protocol.rounds import Leave
-from lmres.rendezvous.protocol.store_cache import DECIDERS
-from lmres.rendezvous.protocol.vault_orders import vault_plan_of
+from lmres.rendezvous.protocol.records import FirstDeciders, Member, RemovedKeys, Roster
+from lmres.rendezvous.protocol.store_cache import NUM_DECIDERS
+from lmres.rendezvous.protocol.vault_commands import build_vault_plan
 from lmres.store.api import Delete, DeletePrefix, Range, Txn, TxnResult
 from lmres.store.tcp.engine import StoreEngine
 from tests.unit.rendezvous.kit import KEYS, TIMEOUT, Node, let, put
@@ -32,7 +32,7 @@ class Counting(StoreEngine):
         result = super().apply(txn)
         read = [entry for entries in result.reads for entry in entries]
         self.read.update(entry.key for entry in read)
-        size = sum(len(e.key) + len(e.value) for e in read if not e.key.startswith((KEYS.of(Plan), KEYS.of(Roster))))
+        size = sum(len(e.key) + len(e.value) for e in read if not e.key.startswith((KEYS.key(Plan), KEYS.key(Roster))))
         self.work.update(requests=1, records=len(read), bytes=size)
         return result
 
@@ -49,7 +49,9 @@ def formed(engine: StoreEngine, count: int, *, standbys: int = 0) -> list[Node]:
     nodes = [Node(engine, f"n{i:04d}", **size) for i in reversed(range(count + standbys))]
     for number, node in enumerate(nodes):
         node.agent.cache.me = replace(node.agent.me, failure_domain=f"rack{number // 8}", pulse_port=1 + number)
-        node.see(holdings=Holdings(node_id="?", incarnation="?", generation=0, address=node.name, port=2 + number))
+        node.see(
+            holdings=SnapshotInventory(node_id="?", incarnation="?", generation=0, address=node.name, port=2 + number)
+        )
     let(*nodes, ms=3000, step_ms=500)
     assert all(node.outcome.formed for node in nodes[standbys:])
     return nodes
@@ -60,7 +62,7 @@ def test_the_work_of_the_store_grows_like_the_number_of_agents() -> None:
     formed(small, 48)
     formed(large, 4 * 48)
     assert all(large.work[name] <= 4.2 * small.work[name] for name in ("requests", "records", "bytes")), large.work
-    assert large.read[KEYS.of(Roster)] == large.read[KEYS.of(Plan, 1)] == 4 * 48
+    assert large.read[KEYS.key(Roster)] == large.read[KEYS.key(Plan, 1)] == 4 * 48
 
 
 @pytest.mark.parametrize("roster", ["whole", "damaged", "outdated"])
@@ -69,40 +71,40 @@ def test_every_agent_knows_where_all_others_are(roster: str) -> None:
     nodes = formed(engine, 40, standbys=2)
     first, config = nodes[-1].agent, nodes[-1].agent.settings.config
     if roster == "damaged":
-        put(engine, KEYS.of(Roster), "{")
+        put(engine, KEYS.key(Roster), "{")
     elif roster == "outdated":
-        engine.apply(Txn(success=(Delete(key=KEYS.of(Member, nodes.pop(0).name)),)))
-        put(engine, KEYS.of(Removed), Removed(number=7, generation=0, paths=()))
+        engine.apply(Txn(success=(Delete(key=KEYS.key(Member, nodes.pop(0).name)),)))
+        put(engine, KEYS.key(RemovedKeys), RemovedKeys(number=7, generation=0, paths=()))
     nodes[20].see(holdings=replace(nodes[20].inputs["holdings"], port=9999))  # its vault was restarted
     engine.read.clear()
     nodes.append(Node(engine, "late", min_nodes=config.min_nodes, max_nodes=config.max_nodes))
     let(*nodes, ms=1000, step_ms=500)
 
     def known(node: Node) -> object:
-        vaults = vault_plan_of(first.view.newest_plan(), None, node.agent.view)
+        vaults = build_vault_plan(first.view.newest_plan(), None, node.agent.view)
         ring = [(m.node_id, m.incarnation, m.address, m.pulse_port) for m in node.agent.cache.peers()]
-        return ring, vaults.places, vaults.domains, vaults.standbys
+        return ring, vaults.peer_addresses, vaults.domains, vaults.standbys
 
     assert len(first.cache.peers()) == len(nodes) and all(known(node) == known(nodes[-2]) for node in nodes)
-    assert roster != "whole" or not engine.read[KEYS.of(Member, nodes[21].name)]
+    assert roster != "whole" or not engine.read[KEYS.key(Member, nodes[21].name)]
 
 
 def test_before_the_first_plan_one_agent_finds_the_successors_of_all_deciders() -> None:
     engine = Counting()
-    nodes = joined(engine, 59)[DECIDERS:]
+    nodes = joined(engine, 59)[NUM_DECIDERS:]
     engine.read.clear()
     let(*reversed(nodes), ms=TIMEOUT + 1500, step_ms=500)
-    assert all(node.agent.cache.deciders() == tuple(n.name for n in nodes[:DECIDERS]) for node in nodes)
-    assert sum(node.agent.cache.knows_members for node in nodes) == DECIDERS + 1
-    nodes += [Node(engine, f"new{i}", **SIZE) for i in range(DECIDERS + 1)]
+    assert all(node.agent.cache.deciders() == tuple(n.name for n in nodes[:NUM_DECIDERS]) for node in nodes)
+    assert sum(node.agent.cache.knows_all_members for node in nodes) == NUM_DECIDERS + 1
+    nodes += [Node(engine, f"new{i}", **SIZE) for i in range(NUM_DECIDERS + 1)]
     let(*nodes, ms=2000, step_ms=500)
     assert all(node.outcome.formed for node in nodes)
 
 
 def test_only_the_last_agent_that_leaves_before_the_first_plan_deletes_the_records(engine: StoreEngine) -> None:
     for node in joined(engine):
-        assert engine.apply(Txn(success=(Range(prefix=KEYS.of(FirstDeciders)),))).reads[0]
-        node.see(leave=Leave(reason="SIGTERM received", planned=True)).round()
+        assert engine.apply(Txn(success=(Range(prefix=KEYS.key(FirstDeciders)),))).reads[0]
+        node.see(leave=LeaveRun(reason="SIGTERM received", planned=True)).round()
     assert not engine.apply(Txn(success=(Range(prefix=KEYS.base),))).reads[0]
 
 
@@ -118,8 +120,8 @@ def test_only_the_observers_are_read_however_many_tries_fail() -> None:
     late.round()
     assert late.agent.cache.registered
     others = Counter({key: n for key, n in engine.read.items() if not key.endswith("/late")})
-    assert [n for key, n in others.items() if key.startswith(KEYS.of(Member))] == [1] * DECIDERS
-    assert len([key for key in others if key.startswith(KEYS.leases)]) == DECIDERS
+    assert [n for key, n in others.items() if key.startswith(KEYS.key(Member))] == [1] * NUM_DECIDERS
+    assert len([key for key in others if key.startswith(KEYS.leases)]) == NUM_DECIDERS
 
 
 def test_an_agent_that_was_too_slow_to_begin_the_run_registers_in_the_same_round(engine: StoreEngine) -> None:
@@ -141,8 +143,8 @@ def test_what_was_deleted_between_two_tries_is_forgotten(how: str) -> None:
     late.cut(3, answered=False)
     assert not late.agent.cache.registered and late.agent.view.member("n39") is not None
     if how == "removed":
-        engine.apply(Txn(success=(Delete(key=KEYS.of(Member, "n39")),)))
-        put(engine, KEYS.of(Removed), Removed(number=7, generation=0, paths=()))
+        engine.apply(Txn(success=(Delete(key=KEYS.key(Member, "n39")),)))
+        put(engine, KEYS.key(RemovedKeys), RemovedKeys(number=7, generation=0, paths=()))
     elif how == "store restarted":
         late.engine = StoreEngine()
         let(Node(late.engine, "other", **SIZE), ms=250 * engine.revision)

@@ -11,16 +11,16 @@ import pytest
 from benchmarks.real_size import RACK, RANKS, holdings_of, member_of
 from benchmarks.scale import STEP, Run, measure
 from lmres.errors import RecordError
-from lmres.gemini.protocol.inventory import Holdings
+from lmres.gemini.protocol.inventory import SnapshotInventory
 from lmres.observer import client
-from lmres.rendezvous.protocol.codec import decode, packed
+from lmres.rendezvous.protocol.codec import decode, encode_compressed
+from lmres.rendezvous.protocol.control_cycle import FreezeVault, LeaveRun
 from lmres.rendezvous.protocol.plan import ActiveNode, Plan
 from lmres.rendezvous.protocol.planner.preemption import GATHER_MS, Notice
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
-from lmres.rendezvous.protocol.records import Done, Hold, Keys, Paused, Ready
-from lmres.rendezvous.protocol.rounds import Freeze, Leave
-from lmres.rendezvous.protocol.store_cache import DECIDERS
-from lmres.rendezvous.protocol.vault_orders import assignment, preparation, setting_aside, vault_plan_of
+from lmres.rendezvous.protocol.records import Done, NodeOverride, Paused, Ready, RunKeys
+from lmres.rendezvous.protocol.store_cache import NUM_DECIDERS
+from lmres.rendezvous.protocol.vault_commands import build_assignment, build_prepare, build_set_aside, build_vault_plan
 from lmres.store.api import MAX_VALUE_BYTES, Put, Txn
 from lmres.store.tcp.engine import StoreEngine
 from tests.unit.rendezvous.kit import Node, let, put, running
@@ -47,12 +47,12 @@ def test_a_standby_learns_where_its_state_is_from_one_report(recovered: Run) -> 
     slot = plan.slot_of(agent.me.node_id, agent.me.incarnation)
     holder = plan.active[slot + 32].node_id
     assert RACK <= slot < 2 * RACK and plan.recovery_source[str(slot)] == "peer"
-    assert {held.node_id for _, held in agent.view.under(Holdings)} == {agent.me.node_id, holder}
-    vault_plan = vault_plan_of(plan, slot, agent.view)
-    order = preparation(vault_plan, local_world_size=RANKS)
+    assert {held.node_id for _, held in agent.view.scan(SnapshotInventory)} == {agent.me.node_id, holder}
+    vault_plan = build_vault_plan(plan, slot, agent.view)
+    order = build_prepare(vault_plan, local_world_size=RANKS)
     assert [source.node_id for source in order.sources] == [holder]
     assert sorted((c.rank, c.step) for c in order.manifests) == [(rank, STEP) for rank in order.ranks]
-    task = assignment(vault_plan, agent.me.node_id, local_world_size=RANKS, replicas=2)
+    task = build_assignment(vault_plan, agent.me.node_id, local_world_size=RANKS, replicas=2)
     assert len(task.peers) == 1 and task.coordinator.node_id == plan.active[0].node_id
 
 
@@ -60,10 +60,10 @@ def test_a_node_sets_aside_only_what_it_has_and_no_other_node_writes(recovered: 
     plan = replace(recovered.plan, set_aside=(STEP, 1))
 
     def ranks_of(agent) -> tuple[int, ...]:
-        vault_plan = vault_plan_of(plan, plan.slot_of(agent.me.node_id, agent.me.incarnation), agent.view)
+        vault_plan = build_vault_plan(plan, plan.slot_of(agent.me.node_id, agent.me.incarnation), agent.view)
         own = holdings_of(agent.me, agent.view.get(Plan, 1), 1, STEP)  # as before the new workers started
-        vault_plan = replace(vault_plan, holdings={**vault_plan.holdings, agent.me.node_id: own})
-        order = setting_aside(vault_plan, agent.me.node_id, local_world_size=RANKS, directories=("/aside",))
+        vault_plan = replace(vault_plan, inventories={**vault_plan.inventories, agent.me.node_id: own})
+        order = build_set_aside(vault_plan, agent.me.node_id, local_world_size=RANKS, directories=("/aside",))
         return order.ranks if order is not None else ()
 
     assert ranks_of(recovered.standby.agent) == ()
@@ -71,10 +71,10 @@ def test_a_node_sets_aside_only_what_it_has_and_no_other_node_writes(recovered: 
 
 
 def test_the_operator_reads_the_reports_in_pages(recovered: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client, "PAGE", 10)
+    monkeypatch.setattr(client, "REPORT_PAGE_SIZE", 10)
     store = SimpleNamespace(transact=lambda txn, timeout_ms: recovered.engine.apply(txn))
     observer = client.Observer(client.RunAddress("127.0.0.1:1", "scale"), store)
-    observer.keys = Keys(run="scale")
+    observer.keys = RunKeys(run="scale")
     snapshot = observer.read()
     assert len(snapshot.view.by_node(Ready, 2)) == 64
     recovered.put(Done(generation=1, node_id=f"n{i}", incarnation="i") for i in range(25))
@@ -86,7 +86,7 @@ def test_an_agent_that_does_not_decide_reports_the_cause_and_the_plan(engine: St
     notes = []
     for _ in range(12):
         let(*nodes, standby, ms=500, step_ms=500)
-        notes += standby.outcome.notes
+        notes += standby.outcome.events
     assert [note.event for note in notes] == ["fault_detected", "plan_committed"]
     assert notes[0].fields["suspects"] == [{"node_id": "n33", "rank": None}]
 
@@ -97,7 +97,7 @@ def test_a_report_that_arrives_after_its_request_was_given_up_is_withdrawn(engin
     steps = far.see(paused=paused).begin()
     late: Txn = steps.send(engine.apply(next(steps)))
     steps.close()
-    assert [op.key for op in late.success if isinstance(op, Put)] == [far.agent.keys.of_record(paused)]
+    assert [op.key for op in late.success if isinstance(op, Put)] == [far.agent.keys.record_key(paused)]
     far.see(paused=None).round(after_ms=100)
     engine.apply(late)
     far.round(after_ms=100)
@@ -108,12 +108,12 @@ def test_one_vault_reads_the_whole_directory_and_the_start_waits_for_it() -> Non
     engine, kept = StoreEngine(), Checkpointing(enabled=True, directory="/files")
     nodes = [Node(engine, f"n{i:02d}", min_nodes=34, max_nodes=34, checkpointing=kept) for i in range(34)]
     for node in nodes:
-        node.see(holdings=Holdings(node_id=node.name, incarnation="?", generation=0, is_partial=True))
+        node.see(holdings=SnapshotInventory(node_id=node.name, incarnation="?", generation=0, is_partial=True))
     let(*nodes, ms=2000, step_ms=500)
-    orders = {node.name: order for node in nodes for order in node.outcome.orders if isinstance(order, Freeze)}
-    assert len(orders) == 34 and [name for name, order in orders.items() if order.lists_all] == ["n00"]
+    orders = {node.name: order for node in nodes for order in node.outcome.commands if isinstance(order, FreezeVault)}
+    assert len(orders) == 34 and [name for name, order in orders.items() if order.list_all_ranks] == ["n00"]
     assert nodes[0].outcome.plan is None
-    nodes[0].see(holdings=Holdings(node_id="n00", incarnation="?", generation=0))
+    nodes[0].see(holdings=SnapshotInventory(node_id="n00", incarnation="?", generation=0))
     let(*nodes, ms=1000, step_ms=500)
     assert nodes[-1].outcome.plan.generation == 1
 
@@ -129,7 +129,7 @@ def test_the_largest_plan_for_4096_hosts_is_well_under_the_limit_of_a_value(reco
         sharing=tuple(range(1, 4096 * RANKS)),
         shared_by=tuple(rank // 2048 * 2048 + rank % RANKS for rank in range(1, 4096 * RANKS)),
     )
-    text = packed(plan)
+    text = encode_compressed(plan)
     assert len(text) < 0.6 * MAX_VALUE_BYTES and decode(Plan, text) == plan
 
 
@@ -143,7 +143,7 @@ def test_a_packed_text_that_is_damaged_is_no_record(data: bytes) -> None:
 
 def test_agents_that_take_over_from_leaving_observers_do_not_gather_again() -> None:
     nodes = running(StoreEngine(), *(f"n{i:02d}" for i in range(44)))
-    deciders, last, others = nodes[:DECIDERS], nodes[-1], nodes[DECIDERS:-1]
+    deciders, last, others = nodes[:NUM_DECIDERS], nodes[-1], nodes[NUM_DECIDERS:-1]
     for node in (*deciders, last):
         node.see(notice=Notice(reason="SIGTERM received", at_ms=node.now_ms, within_ms=30_000))
     let(*deciders, *others, last, ms=GATHER_MS, step_ms=500)
@@ -151,7 +151,7 @@ def test_agents_that_take_over_from_leaving_observers_do_not_gather_again() -> N
         let(*deciders, *others, ms=500, step_ms=500)
     assert all(node.outcome.end is not None for node in deciders)
     for node in deciders:
-        node.see(leave=Leave(reason="SIGTERM received", planned=True)).round()
+        node.see(leave=LeaveRun(reason="SIGTERM received", planned=True)).round()
     let(*others, ms=500, step_ms=500)
     assert last.round(after_ms=500).end is not None, others[0].outcome.waiting_for
 
@@ -159,5 +159,9 @@ def test_agents_that_take_over_from_leaving_observers_do_not_gather_again() -> N
 def test_an_agent_that_does_not_decide_says_what_it_waits_for(engine: StoreEngine) -> None:
     *_, far, spare = running(engine, *(f"n{i:02d}" for i in range(34)), standbys=("spare",))
     assert far.outcome.waiting_for == "generation 1 is running"
-    put(engine, spare.agent.keys.of(Hold, "spare"), Hold(node_id="spare", kind="drain", generation=1, reason="repair"))
+    put(
+        engine,
+        spare.agent.keys.key(NodeOverride, "spare"),
+        NodeOverride(node_id="spare", kind="drain", generation=1, reason="repair"),
+    )
     assert spare.round().waiting_for == "drained by the operator: repair"

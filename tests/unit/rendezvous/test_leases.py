@@ -30,82 +30,82 @@ def look(leases: LeaseTable, start_ms: int, end_ms: int, *entries: tuple[str, St
 
 
 def test_a_lease_that_was_never_seen_is_neither_quiet_nor_expired(leases: LeaseTable) -> None:
-    assert leases.quiet_ms("a", 10**9) == 0
-    assert not leases.is_over("a", 10**9)
-    assert leases.seen("a").revision == 0
-    assert leases.seen("a").heard_ms == 0
+    assert leases.silence_ms("a", 10**9) == 0
+    assert not leases.is_expired("a", 10**9)
+    assert leases.last_seen("a").revision == 0
+    assert leases.last_seen("a").heartbeat_ms == 0
 
 
 def test_a_lease_expires_exactly_at_the_timeout(leases: LeaseTable) -> None:
     look(leases, 0, TIMEOUT, beat("a", 5))
-    assert not leases.is_over("a", TIMEOUT - 1)
-    assert leases.is_over("a", TIMEOUT)
+    assert not leases.is_expired("a", TIMEOUT - 1)
+    assert leases.is_expired("a", TIMEOUT)
 
 
 def test_a_node_is_silent_before_its_lease_expires(leases: LeaseTable) -> None:
     look(leases, 0, 2 * INTERVAL, beat("a", 5))
     assert not leases.is_silent("a", 2 * INTERVAL)
     assert leases.is_silent("a", 3 * INTERVAL)
-    assert not leases.is_over("a", 3 * INTERVAL)
+    assert not leases.is_expired("a", 3 * INTERVAL)
 
 
 def test_any_new_revision_is_a_heartbeat(leases: LeaseTable) -> None:
     look(leases, 0, 2500, beat("a", 5, counter=7))
     leases.observe((beat("a", 6, counter=7),), 3000)  # its answer was lost, so it counted the same beat twice
-    assert leases.quiet_ms("a", 3000) == 0
+    assert leases.silence_ms("a", 3000) == 0
 
 
 def test_time_without_reads_does_not_count(leases: LeaseTable) -> None:
     look(leases, 0, 1000, beat("a", 5))
     leases.observe((beat("a", 5),), 61_000)
-    assert leases.quiet_ms("a", 61_000) == 1000 + INTERVAL
-    assert not leases.is_over("a", 61_000)
-    assert leases.attended_ms(61_000) == 1000 + INTERVAL
+    assert leases.silence_ms("a", 61_000) == 1000 + INTERVAL
+    assert not leases.is_expired("a", 61_000)
+    assert leases.online_ms(61_000) == 1000 + INTERVAL
 
 
 def test_a_small_delay_counts(leases: LeaseTable) -> None:
     leases.observe((beat("a", 5),), 0)
     leases.observe((beat("a", 5),), INTERVAL + INTERVAL // 2)
-    assert leases.quiet_ms("a", 750) == 750
-    assert leases.attended_ms(750) == 750
+    assert leases.silence_ms("a", 750) == 750
+    assert leases.online_ms(750) == 750
 
 
 def test_a_slow_observer_still_finds_dead_agents(leases: LeaseTable) -> None:
     for now_ms in range(0, 30_001, 5_000):
         leases.observe((beat("a", 5),), now_ms)
-    assert leases.is_over("a", 30_000)
+    assert leases.is_expired("a", 30_000)
 
 
 def test_a_node_is_heard_again_after_a_gap(leases: LeaseTable) -> None:
     leases.observe((beat("a", 5),), 0)
-    assert not leases.heard_since_gap("a"), "it may be an old beat"
+    assert not leases.has_heartbeat_since_gap("a"), "it may be an old beat"
     leases.observe((beat("a", 6),), 500)
-    assert leases.heard_since_gap("a")
+    assert leases.has_heartbeat_since_gap("a")
     leases.observe((beat("a", 7),), 20_000)
-    assert not leases.heard_since_gap("a")
+    assert not leases.has_heartbeat_since_gap("a")
     leases.observe((beat("a", 8),), 20_500)
-    assert leases.heard_since_gap("a")
-    assert not leases.heard_since_gap("b")
+    assert leases.has_heartbeat_since_gap("a")
+    assert not leases.has_heartbeat_since_gap("b")
 
 
 def test_the_time_of_a_heartbeat_is_not_shifted(leases: LeaseTable) -> None:
     leases.observe((beat("a", 5),), 100)
     leases.observe((beat("a", 5),), 60_000)
-    assert leases.seen("a").heard_ms == 100
+    assert leases.last_seen("a").heartbeat_ms == 100
 
 
 def test_a_damaged_lease_is_no_heartbeat_but_can_be_compared(leases: LeaseTable) -> None:
     look(leases, 0, 2500, beat("a", 5, counter=3))
     leases.observe((torn("a", 9),), 3000)
-    assert leases.is_over("a", 3000)
-    assert leases.seen("a").revision == 9
-    assert leases.seen("a").lease.counter == 3
+    assert leases.is_expired("a", 3000)
+    assert leases.last_seen("a").revision == 9
+    assert leases.last_seen("a").lease.counter == 3
 
 
 def test_a_lease_that_is_damaged_when_first_seen_starts_then(leases: LeaseTable) -> None:
     look(leases, 0, TIMEOUT, torn("a", 9))
-    assert leases.seen("a").revision == 9
-    assert leases.is_over("a", TIMEOUT)
+    assert leases.last_seen("a").revision == 9
+    assert leases.is_expired("a", TIMEOUT)
 
 
 def test_the_next_expiry_is_that_of_the_oldest_lease(leases: LeaseTable) -> None:
@@ -119,8 +119,8 @@ def test_the_next_expiry_is_that_of_the_oldest_lease(leases: LeaseTable) -> None
 
 def test_a_forgotten_lease_starts_again(leases: LeaseTable) -> None:
     look(leases, 0, TIMEOUT, beat("a", 5, step=12))
-    assert leases.seen("a").lease.step == 12
+    assert leases.last_seen("a").lease.step == 12
     leases.forget("a")
-    assert not leases.is_over("a", TIMEOUT)
+    assert not leases.is_expired("a", TIMEOUT)
     leases.observe((beat("a", 5),), TIMEOUT + 500)
-    assert leases.quiet_ms("a", TIMEOUT + 500) == 0
+    assert leases.silence_ms("a", TIMEOUT + 500) == 0

@@ -6,9 +6,9 @@ from dataclasses import replace
 import pytest
 
 from lmres.policy.load import parse_policy
-from lmres.rendezvous.agent.context import of_rank
-from lmres.rendezvous.agent.reporting.coverage import ProtectionLine, warn_if_off
-from lmres.rendezvous.agent.reporting.log_output import OneRankForAll
+from lmres.rendezvous.agent.context import rank_log_extra
+from lmres.rendezvous.agent.reporting.log_output import RankDedupFilter
+from lmres.rendezvous.agent.reporting.protection import ProtectionSummaryLogger, warn_if_snapshots_disabled
 from lmres.rendezvous.protocol.records import VaultSummary
 from tests.messages import mentions
 
@@ -26,14 +26,14 @@ def policy(text=""):
 
 
 def test_the_line_comes_again_only_if_training_goes_on_with_less(caplog):
-    line = ProtectionLine(policy("checkpoint: {interval_steps: 20, durable: {directory: /files}}"))
+    line = ProtectionSummaryLogger(policy("checkpoint: {interval_steps: 20, durable: {directory: /files}}"))
     short = replace(KEEPING, copies=1, problem="b: out of reach")
     for step, keeping, standbys in [(20, KEEPING, 0), (40, KEEPING, 1), (60, short, 0), (60, short, 0)]:
-        line.safe(step, keeping, standbys=standbys, replicas=1)
+        line.on_safe_step(step, keeping, standbys=standbys, replicas=1)
     (first,) = caplog.records
     assert mentions(first.message, "step 20", "2 nodes", "3.00 GiB", "/files every 600 s", "standbys: none")
     assert "up to about 20 steps more" in first.message
-    line.safe(80, short, standbys=0, replicas=1)
+    line.on_safe_step(80, short, standbys=0, replicas=1)
     assert [record.levelname for record in caplog.records] == ["INFO", "WARNING"]
     assert mentions(caplog.messages[1], "one copy only", "b: out of reach")
 
@@ -43,17 +43,17 @@ def test_the_line_comes_again_only_if_training_goes_on_with_less(caplog):
     [(None, "policy=FILE"), ("checkpoint: {enabled: false}", "enabled: true"), ("workers: {resume: none}", "auto")],
 )
 def test_protection_that_is_off_is_said_so(caplog, text, remedy):
-    warn_if_off(policy())
-    warn_if_off(text and policy(text))
+    warn_if_snapshots_disabled(policy())
+    warn_if_snapshots_disabled(text and policy(text))
     (record,) = caplog.records
     assert record.levelname == "WARNING" and mentions(record.message, "no training state is kept", remedy)
 
 
 def test_one_rank_speaks_for_those_that_say_the_same(caplog):
     def passes(generation, rank, text):
-        return once.filter(logging.makeLogRecord({"msg": f"rank {rank}: {text}", **of_rank(generation, rank)}))
+        return once.filter(logging.makeLogRecord({"msg": f"rank {rank}: {text}", **rank_log_extra(generation, rank)}))
 
-    once = OneRankForAll()
+    once = RankDedupFilter()
     assert passes(1, 3, "5 bytes") and not passes(1, 0, "17 bytes")
     assert passes(1, 3, "5 bytes") and passes(1, 0, "something else") and passes(2, 0, "17 bytes")
     caplog.set_level(logging.DEBUG, "lmres")

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 from torch.distributed.run import parse_args
 
-from lmres.rendezvous.torch_agent import given_node_rank, host_index, node_rank_in
+from lmres.rendezvous.torch_agent import explicit_node_rank, host_index, node_rank_from_args
 from lmres.store.tcp.engine import StoreEngine
 from tests.unit.rendezvous.kit import Node, let
 
@@ -23,12 +23,16 @@ from tests.unit.rendezvous.kit import Node, let
     ],
 )
 def test_torchruns_default_is_no_node_rank(command: str, rank: int | None) -> None:
-    assert node_rank_in(parse_args(command.split()), command.split(), {}) == rank
+    assert node_rank_from_args(parse_args(command.split()), command.split(), {}) == rank
 
 
 def test_a_zero_counts_if_it_is_from_the_variable_or_from_a_launcher() -> None:
     args = parse_args(["train.py"])
-    assert node_rank_in(args, ["train.py"], {"PET_NODE_RANK": "0"}) == node_rank_in(args, ["launch"], {}) == 0
+    assert (
+        node_rank_from_args(args, ["train.py"], {"PET_NODE_RANK": "0"})
+        == node_rank_from_args(args, ["launch"], {})
+        == 0
+    )
 
 
 def test_the_index_of_the_scheduler(caplog: pytest.LogCaptureFixture) -> None:
@@ -50,11 +54,11 @@ def test_the_wait_for_earlier_nodes_is_short_and_ends_no_agent(
     assert b.agent.view.generation == generation
     let(b, c, ms=1500)
     assert b.agent.view.generation == 1
-    assert b.agent.end is c.agent.end is None
+    assert b.agent.pending_exit is c.agent.pending_exit is None
 
 
 def test_the_arguments_of_a_launcher_need_not_be_those_of_torchrun() -> None:
     def run(args: Namespace) -> int | None:
-        return given_node_rank()
+        return explicit_node_rank()
 
     assert [run(Namespace(node_rank=0)), run(Namespace(node_rank=3)), run(Namespace())] == [0, 3, None]

@@ -2,14 +2,14 @@
 
 import pytest
 
-from lmres.link.messages import Trouble
+from lmres.link.messages import NumericalFault
 from tests.golden.story import started
 
 
 def finds(story, step, node="b", *, since=None, until=None, files="", safe=None):
     """Report NaN, or with ``until`` a spike, and return the plan."""
     origin, since = story.newest_plan().origin, step - 2 if since is None else since
-    trouble = Trouble(kind="spike" if until else "nonfinite", since=since, step=step, until=until or 0)
+    trouble = NumericalFault(kind="spike" if until else "nonfinite", since=since, step=step, until=until or 0)
     cause = story.cause(node, "bad_numbers", f"in step {step}", step=step, trouble=trouble)
     story.sees("a", cause, weight="primary", attributed=bool(node), trusted=(since, origin) if until else None)
     for rank, name in enumerate(each.node_id for each in story.newest_plan().active):
@@ -91,7 +91,7 @@ def test_without_a_state_from_before_a_spike_nothing_is_left_out():
 
 def leaves_to_program(story, step, *, reaction):
     """Report NaN with which the program trains on (``report``), or from which it has not recovered (``recover``)."""
-    trouble = Trouble(kind="nonfinite", since=step - 1, step=step, is_left_to_program=True)
+    trouble = NumericalFault(kind="nonfinite", since=step - 1, step=step, is_left_to_program=True)
     cause = story.cause("b", "bad_numbers", f"in step {step}", step=step, trouble=trouble)
     return story.sees("a", cause, weight="primary", attributed=True, reaction=reaction)
 

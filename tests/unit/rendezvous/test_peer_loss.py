@@ -5,7 +5,7 @@ import itertools
 import pytest
 
 from lmres.rendezvous.protocol.codec import decode
-from lmres.rendezvous.protocol.peer_loss import Break, PeerAnswer, neighbours, speaks_of_death
+from lmres.rendezvous.protocol.peer_loss import DisconnectKind, ReconnectResult, indicates_peer_death, ring_neighbours
 from lmres.rendezvous.protocol.records import Gone, Member, PeerLoss
 from lmres.store.api import Range, Txn
 from lmres.store.tcp.engine import StoreEngine
@@ -21,7 +21,7 @@ def member(name: str, *, port: int = 7000) -> Member:
 
 def ring(names: str, *, deaf: str = "") -> dict[str, str]:
     members = [member(n, port=0 if n in deaf else 7000) for n in names]
-    return {m.node_id: "".join(n.node_id for n in neighbours(members, m)) for m in members}
+    return {m.node_id: "".join(n.node_id for n in ring_neighbours(members, m)) for m in members}
 
 
 def report(node: Node, name: str, number: int = 1, *, back: bool = False) -> Node:
@@ -31,7 +31,7 @@ def report(node: Node, name: str, number: int = 1, *, back: bool = False) -> Nod
 
 
 def notes(engine: StoreEngine) -> list[PeerLoss]:
-    reads = engine.apply(Txn(success=(Range(prefix=KEYS.of(PeerLoss)),))).reads[0]
+    reads = engine.apply(Txn(success=(Range(prefix=KEYS.key(PeerLoss)),))).reads[0]
     return [decode(PeerLoss, e.value) for e in reads]
 
 
@@ -57,7 +57,7 @@ def test_an_agent_without_a_port_is_skipped_but_connects_to_others() -> None:
 
 
 def test_an_unregistered_agent_has_no_neighbours() -> None:
-    assert neighbours([member("a"), member("b")], member("c")) == ()
+    assert ring_neighbours([member("a"), member("b")], member("c")) == ()
 
 
 def test_every_member_of_a_larger_ring_has_four_witnesses_in_any_order_of_names() -> None:
@@ -68,11 +68,11 @@ def test_every_member_of_a_larger_ring_has_four_witnesses_in_any_order_of_names(
 
 
 def test_only_closed_or_refused_connections_count() -> None:
-    told = {(how, answer) for how in Break for answer in PeerAnswer if speaks_of_death(how, answer)}
+    told = {(how, answer) for how in DisconnectKind for answer in ReconnectResult if indicates_peer_death(how, answer)}
     assert told == {
-        (Break.CLOSED, PeerAnswer.REFUSED),
-        (Break.SILENT, PeerAnswer.REFUSED),
-        (Break.CLOSED, PeerAnswer.NONE),
+        (DisconnectKind.CLOSED, ReconnectResult.REFUSED),
+        (DisconnectKind.SILENT, ReconnectResult.REFUSED),
+        (DisconnectKind.CLOSED, ReconnectResult.NO_RESPONSE),
     }
 
 
@@ -96,11 +96,11 @@ def test_the_round_is_due_when_the_loss_can_be_found(engine: StoreEngine) -> Non
     a, _, c = running(engine, "a", "b", standbys=("c",))
     for node in (a, c, a):
         report(node, "b").round(after_ms=5)
-    assert a.outcome is not None and a.outcome.next_ms <= INTERVAL
+    assert a.outcome is not None and a.outcome.next_cycle_ms <= INTERVAL
     a.round(after_ms=INTERVAL - 6)
-    assert loss(a, "b") is None and a.outcome.next_ms < INTERVAL
-    a.round(after_ms=a.outcome.next_ms)
-    a.round(after_ms=a.outcome.next_ms)
+    assert loss(a, "b") is None and a.outcome.next_cycle_ms < INTERVAL
+    a.round(after_ms=a.outcome.next_cycle_ms)
+    a.round(after_ms=a.outcome.next_cycle_ms)
     assert loss(a, "b") is not None
 
 
@@ -169,7 +169,7 @@ def test_an_unconfirmed_report_is_withdrawn_too(engine: StoreEngine, answered: b
 def test_agents_that_left_or_are_not_known_are_not_reported(engine: StoreEngine) -> None:
     a, _, _ = running(engine, "a", "b", standbys=("c",))
     gone = Gone(node_id="b", incarnation="b.1", how="left", reason="told", by="b", planned=True)
-    put(engine, KEYS.of(Gone, "b"), gone)
+    put(engine, KEYS.key(Gone, "b"), gone)
     for name in ("b", "x"):
         report(a, name).round(after_ms=10)
     assert notes(engine) == []
@@ -178,10 +178,10 @@ def test_agents_that_left_or_are_not_known_are_not_reported(engine: StoreEngine)
 def test_forged_reports_do_not_count(engine: StoreEngine) -> None:
     a, _, c = running(engine, "a", "b", standbys=("c",))
     made = {"node_id": "b", "incarnation": "b.1", "number": 1}
-    put(engine, KEYS.of(PeerLoss, "b", "b"), PeerLoss(by="b", by_incarnation="b.1", **made))
-    put(engine, KEYS.of(PeerLoss, "b", "x"), PeerLoss(by="c", by_incarnation="c.1", **made))
-    put(engine, KEYS.of(PeerLoss, "b", "y"), PeerLoss(by="y", by_incarnation="y.1", **made))
-    put(engine, KEYS.of(PeerLoss, "b", "z"), '{"record":"Parted"}')
+    put(engine, KEYS.key(PeerLoss, "b", "b"), PeerLoss(by="b", by_incarnation="b.1", **made))
+    put(engine, KEYS.key(PeerLoss, "b", "x"), PeerLoss(by="c", by_incarnation="c.1", **made))
+    put(engine, KEYS.key(PeerLoss, "b", "y"), PeerLoss(by="y", by_incarnation="y.1", **made))
+    put(engine, KEYS.key(PeerLoss, "b", "z"), '{"record":"Parted"}')
     report(a, "b")
     let(a, c, ms=TIMEOUT - 2 * INTERVAL)
     assert loss(a, "b") is None

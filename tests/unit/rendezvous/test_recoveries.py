@@ -32,7 +32,7 @@ class Agent:
             is_replica=is_replica,
             poke=lambda: None,
         )
-        self.reports = recoveries.Recoveries(context)
+        self.reports = recoveries.RecoveryReporter(context)
         self._first: Plan = started().newest_plan()
         self.plan(restores=restores)
 
@@ -49,21 +49,21 @@ class Agent:
             training_pid=1, reported=SimpleNamespace(seeks=False), progress=SimpleNamespace(look=lambda _: self.page)
         )
         self.worker_group.current = [worker]
-        self.reports.follow(self.plans[-1])
+        self.reports.on_plan(self.plans[-1])
         return self.say()
 
     def say(self, kind="", ranks=(0, 1), **fields):
         line = json.dumps({"kind": kind, **fields}).encode() + b"\n"
         for rank, message in itertools.product(ranks, LinkReader().feed(line)):
-            self.reports.worker_note(len(self.plans), rank, message)
-        self.reports.look(self.worker_group)
+            self.reports.on_worker_message(len(self.plans), rank, message)
+        self.reports.check(self.worker_group)
         return self
 
     def returns(self, level, step, reason=""):
         return self.say("level_reached", level=level, step=step, reason=reason).say("first_step", step=step + 1)
 
     def waits_long(self):
-        self.worker_group.started_ms -= 2 * recoveries.FIRST_STEP_MS
+        self.worker_group.started_ms -= 2 * recoveries.FIRST_STEP_TIMEOUT_MS
         return self.say()
 
     def told(self, event, *names):
@@ -171,7 +171,7 @@ def test_a_recovery_begins_with_its_own_fault_and_not_with_an_earlier_report(mon
     agent, clock = Agent(), [now_ms()]
     monkeypatch.setattr(recoveries, "now_ms", lambda: clock[0])
     for failure_class, later_ms in (("straggler", 3_600_000), ("process_crash", 500)):
-        agent.reports.noticed(1, "", failure_class)
+        agent.reports.record_fault(1, "", failure_class)
         clock[0] += later_ms
     agent._first = replace(agent._first, failure_class="process_crash")
     agent.plan(made=30, restores=28).returns("exact", 28)

@@ -5,12 +5,12 @@ from typing import Any
 import pytest
 
 from lmres.errors import ExitCode
-from lmres.gemini.protocol.inventory import Holdings
+from lmres.gemini.protocol.inventory import SnapshotInventory
 from lmres.policy.schema import Quorum
+from lmres.rendezvous.protocol.control_cycle import FreezeVault, ReportSuccess, StopWorkers
 from lmres.rendezvous.protocol.groups import group_view
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.records import Banned, Epoch, EpochMember, Stepped
-from lmres.rendezvous.protocol.rounds import Freeze, ShowSuccess, StopWorkers
 from lmres.scout.evidence import DESYNC_TYPE
 from lmres.store.tcp.engine import StoreEngine
 from tests.golden.replica_story import ReplicaStory
@@ -20,7 +20,7 @@ from tests.unit.rendezvous.kit import KEYS, TIMEOUT, Node, let, put, running
 
 def commit(engine: StoreEngine, number: int, *slots: int, finished: tuple[int, ...] = ()) -> None:
     members = tuple(EpochMember(slot=slot, life=f"life{slot}", pulses=("",)) for slot in slots)
-    put(engine, KEYS.of(Epoch), Epoch(number=number, members=members, finished=finished))
+    put(engine, KEYS.key(Epoch), Epoch(number=number, members=members, finished=finished))
 
 
 def training(engine: StoreEngine, names: str, *, size: int = 1, standbys: str = "", **config: Any) -> list[Node]:
@@ -50,8 +50,8 @@ def test_the_rest_of_a_broken_replica_is_stopped_when_the_run_succeeds(engine: S
         node.see(succeeded=1, workers_alive=False)
     let(a, b, c, ms=1000)
     assert [node.round().end.exit_code for node in (a, b, c)] == [0, 0, 0]
-    assert a.round().orders == (ShowSuccess(),)
-    assert c.round().orders == (StopWorkers(generation=1),)
+    assert a.round().commands == (ReportSuccess(),)
+    assert c.round().commands == (StopWorkers(generation=1),)
 
 
 def test_before_the_first_plan_a_group_sees_only_the_nodes_that_keep_its_states() -> None:
@@ -149,7 +149,7 @@ def test_a_damaged_state_is_banned_only_for_its_replica() -> None:
     nodes = training(StoreEngine(), "ab")
     nodes[1].see(banned=(Banned(step=64, origin=1, reason="damaged"),))
     let(*nodes, ms=500)
-    assert [[ban.step for ban in node.agent.own.banned()] for node in nodes] == [[], [64]]
+    assert [[ban.step for ban in node.agent.group_records.banned_snapshots()] for node in nodes] == [[], [64]]
 
 
 def test_the_wait_for_a_standby_ends_although_the_last_plan_waits_for_another_vault(engine: StoreEngine) -> None:
@@ -160,8 +160,10 @@ def test_the_wait_for_a_standby_ends_although_the_last_plan_waits_for_another_va
         """Each vault reports in the round after it was asked, and only then."""
         for node in nodes * (ms // 250):
             outcome = node.round(after_ms=250)
-            asked, group = outcome.order(Freeze), outcome.group
-            held = asked and Holdings(node_id=node.name, incarnation="any", generation=asked.generation, group=group)
+            asked, group = outcome.find_command(FreezeVault), outcome.group
+            held = asked and SnapshotInventory(
+                node_id=node.name, incarnation="any", generation=asked.generation, group=group
+            )
             node.see(holdings=held)
 
     live(a, b, ms=3000)

@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from lmres.gemini.protocol.inventory import Holdings
+from lmres.gemini.protocol.inventory import SnapshotInventory
 from lmres.observer.restarts import rollback_result
-from lmres.rendezvous.protocol.planner.fallback import DAMAGED
+from lmres.rendezvous.protocol.planner.fallback import STATE_DAMAGED
 from lmres.rendezvous.protocol.records import Banned, Done, Recovered, Rollback, RollbackDeclined
 from tests.golden.story import started
 
@@ -31,7 +31,7 @@ def rolled_back(story, step=10):
 def recovers(story, level="exact"):
     for node in "ab":
         record = Recovered(generation=story.view.generation, node_id=node, cause="", phases={}, level=level)
-        story.put(story.keys.of_record(record), record)
+        story.put(story.keys.record_key(record), record)
 
 
 @pytest.fixture
@@ -101,9 +101,9 @@ def test_a_failure_after_a_step_of_as_many_ranks_on_fewer_nodes_does_not_shrink_
     def reports(story):
         held(story)
         for node in "ab":
-            found = story.view.get(Holdings, node)
+            found = story.view.get(SnapshotInventory, node)
             earlier = [replace(c, topology="2 ranks as 1 nodes of 2") if c.step == 10 else c for c in found.copies]
-            story.put(story.keys.of(Holdings, node), replace(found, copies=tuple(earlier)))
+            story.put(story.keys.of(SnapshotInventory, node), replace(found, copies=tuple(earlier)))
         return story
 
     story = started(checkpointing=True, directory="/files", on_no_standby="shrink")
@@ -125,7 +125,7 @@ def test_a_withdrawn_request_and_a_program_that_has_ended_restart_nothing(story)
 def test_the_command_fails_if_the_step_turns_out_to_be_damaged(story):
     request, _ = rolled_back(story, 20)
     story.put(story.keys.of(Banned, 20, 1), Banned(step=20, origin=1, reason="damaged"))
-    story.forms().raises("b", DAMAGED, "another digest").holds("a", files=FILES).holds("b", files=FILES)
+    story.forms().raises("b", STATE_DAMAGED, "another digest").holds("a", files=FILES).holds("b", files=FILES)
     assert story.commits().recovery_step == 10
     recovers(story)
     result = rollback_result(story.view, request, "run")

@@ -6,7 +6,7 @@ import tempfile
 
 from lmres.rendezvous.workers.stacks import StackReader, parse_faulthandler
 from lmres.scout.hangs.report import MAX_STACK_LINES
-from lmres.system.stacks import innermost
+from lmres.system.stacks import truncate_stack
 
 HEADER = "Stack (most recent call first):\n"
 TEXT = f"""{HEADER}  File "/home/me/my work/train.py", line 12 in inner
@@ -38,14 +38,14 @@ def test_only_the_innermost_frames_of_a_deep_stack_are_kept() -> None:
     frames = "\n".join(f'  File "a.py", line {n} in f{n}' for n in range(99))
     found = parse_faulthandler(f"{HEADER}{frames}\n  ...\n")
     assert found[0] == "...", "it is known that frames are missing"
-    found = innermost(found, MAX_STACK_LINES)
+    found = truncate_stack(found, MAX_STACK_LINES)
     assert len(found) == MAX_STACK_LINES
     assert found[-1] == "a.py:0 f0"
 
 
 def test_the_frame_of_the_program_is_kept_below_any_number_of_ours() -> None:
     ours = '  File "/site-packages/lmres/quorum/manager.py", line 1 in wait\n' * 60
-    found = innermost(parse_faulthandler(f'{HEADER}{ours}  File "train.py", line 7 in main\n'), MAX_STACK_LINES)
+    found = truncate_stack(parse_faulthandler(f'{HEADER}{ours}  File "train.py", line 7 in main\n'), MAX_STACK_LINES)
     assert len(found) == MAX_STACK_LINES and found[:2] == ("train.py:7 main", "...")
 
 

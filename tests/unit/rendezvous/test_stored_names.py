@@ -5,8 +5,16 @@ import json
 import pytest
 
 from lmres.rendezvous.protocol.codec import decode, encode, tag_of
-from lmres.rendezvous.protocol.records import PLACES, Done, Keys, Lease, PeerLoss, PreemptionNotice, RegistrationFence
-from lmres.rendezvous.protocol.view import View
+from lmres.rendezvous.protocol.records import (
+    KEY_PATTERNS,
+    Done,
+    Lease,
+    PeerLoss,
+    PreemptionNotice,
+    RegistrationFence,
+    RunKeys,
+)
+from lmres.rendezvous.protocol.view import StoreView
 from lmres.scout.hangs.report import HangReport
 from lmres.store.api import StoreEntry
 
@@ -63,12 +71,12 @@ KEYS = {
 
 
 def test_each_record_keeps_its_tag_and_its_key():
-    found = [(tag_of(kind), "/".join([at.path, *(f"{{{p}}}" for p in at.parts)])) for kind, at in PLACES.items()]
+    found = [(tag_of(kind), "/".join([at.path, *(f"{{{p}}}" for p in at.parts)])) for kind, at in KEY_PATTERNS.items()]
     assert sorted(found) == sorted(KEYS.items())
 
 
 def test_leases_keep_their_tag_and_their_key():
-    keys = Keys(run="r")
+    keys = RunKeys(run="r")
     assert (tag_of(Lease), keys.lease("a")) == ("Lease", "/lmres/r/lease/a")
 
 
@@ -91,8 +99,8 @@ def test_a_class_with_a_tag_reads_and_writes_that_tag(kind, tag, fields):
 
 
 def test_reports_are_read_where_earlier_releases_kept_them_in_a_small_run():
-    view, done = View(keys=Keys(run="r")), Done(generation=1, node_id="a", incarnation="i")
+    view, done = StoreView(keys=RunKeys(run="r")), Done(generation=1, node_id="a", incarnation="i")
     view.apply(
         [StoreEntry(key="/lmres/r/reg/done/00000001/a", value=encode(done), create_revision=1, mod_revision=1)], 1
     )
-    assert view.get(Done, 1, "a") == done and not view.problems
+    assert view.get(Done, 1, "a") == done and not view.decode_errors

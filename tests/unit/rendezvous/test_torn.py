@@ -1,6 +1,6 @@
 """Only a checkpoint that is certainly incomplete is moved."""
 
-from lmres.rendezvous.agent.own_checkpoints import move_torn
+from lmres.rendezvous.agent.user_checkpoints import move_torn
 
 
 def made(folder, *names):

@@ -5,9 +5,9 @@ from dataclasses import replace
 import pytest
 
 from lmres.errors import ExitCode
-from lmres.gemini.protocol.inventory import Holdings
-from lmres.rendezvous.protocol.planner.resume import FILES_MS, Checkpointing
-from lmres.rendezvous.protocol.rounds import Freeze
+from lmres.gemini.protocol.inventory import SnapshotInventory
+from lmres.rendezvous.protocol.control_cycle import FreezeVault
+from lmres.rendezvous.protocol.planner.resume import CHECKPOINT_SCAN_TIMEOUT_MS, Checkpointing
 from lmres.store.tcp.engine import StoreEngine
 from tests.golden.story import Story, started
 from tests.unit.rendezvous.holdings_kit import let_tell, nodes_of
@@ -56,11 +56,11 @@ def test_the_older_step_is_restored_if_the_directory_does_not_answer() -> None:
     for node in (a, b):
         node.starts()
     let(a, c, ms=TIMEOUT + 1000)
-    held = without_b(*MEMORY, files="0@100/1").view.get(Holdings, "a")
+    held = without_b(*MEMORY, files="0@100/1").view.get(SnapshotInventory, "a")
     a.see(holdings=replace(held, is_partial=False, unlisted="no answer yet"))
     c.see(holdings=replace(held, node_id="c", copies=()))
-    let(a, c, ms=FILES_MS - 2000, step_ms=500)
-    assert Freeze(generation=1, lists_all=True) in a.outcome.orders
+    let(a, c, ms=CHECKPOINT_SCAN_TIMEOUT_MS - 2000, step_ms=500)
+    assert FreezeVault(generation=1, list_all_ranks=True) in a.outcome.commands
     let(a, c, ms=4000, step_ms=500)
     assert (a.outcome.plan.action, a.outcome.plan.recovery_step) == ("replace", 90)
 

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 from lmres.link.messages import CannotSeek
 from lmres.policy.schema import Policy
-from lmres.rendezvous.agent.reporting.coverage import MAX_LOGGED, UnsoughtReporter
+from lmres.rendezvous.agent.reporting.protection import MAX_LOGGED_WARNINGS, ResumeWarningReporter
 
 CONTINUES = "after a failure the run continues at the level state: "
 
@@ -13,10 +13,10 @@ CONTINUES = "after a failure the run continues at the level state: "
 def node(resume="auto"):
     policy = Policy(schema_version=1)
     policy = replace(policy, workers=replace(policy.workers, resume=resume))
-    reporter = UnsoughtReporter(SimpleNamespace(policy=policy, me=SimpleNamespace(node_id="a"), poke=lambda: None))
+    reporter = ResumeWarningReporter(SimpleNamespace(policy=policy, me=SimpleNamespace(node_id="a"), poke=lambda: None))
 
     def say(reason, rank=0, generation=1):
-        reporter.worker_note(generation, rank, CannotSeek(reason))
+        reporter.on_worker_message(generation, rank, CannotSeek(reason))
         return reporter.record and (reporter.record.generation, reporter.record.warning.removeprefix(CONTINUES))
 
     return say
@@ -38,9 +38,9 @@ def test_it_ends_when_no_rank_has_a_reason():
 
 def test_a_program_can_neither_fill_nor_forge_the_log(caplog):
     say = node()
-    for number in range(2 * MAX_LOGGED):
+    for number in range(2 * MAX_LOGGED_WARNINGS):
         assert say(f"object\n{number}") == (1, f"object {number}")
-    assert len(caplog.messages) == MAX_LOGGED
+    assert len(caplog.messages) == MAX_LOGGED_WARNINGS
 
 
 def test_a_run_that_must_be_exact_would_end():

@@ -2,39 +2,39 @@
 
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.records import Hold, Keys, Member, Ready, RegistrationFence
-from lmres.rendezvous.protocol.view import View
+from lmres.rendezvous.protocol.records import Member, NodeOverride, Ready, RegistrationFence, RunKeys
+from lmres.rendezvous.protocol.view import StoreView
 from lmres.store.api import StoreEntry
 from tests.golden.story import Story, started
 from tests.samples import member_of
 
-KEYS = Keys(run="r")
+KEYS = RunKeys(run="r")
 
 
 def test_a_damaged_record_keeps_its_last_value_and_can_be_replaced() -> None:
     story = started()
-    key = story.keys.of(Member, "a")
+    key = story.keys.key(Member, "a")
     story.text(key, "{")
     assert story.view.member("a") is not None
     assert story.view.mod_revision(key) == story.revision
-    assert key in story.view.problems
-    assert not story.view.holds(story.view.member("a"))
+    assert key in story.view.decode_errors
+    assert not story.view.has_record(story.view.member("a"))
     story.joins("a")
-    assert key not in story.view.problems
-    assert story.view.holds(story.view.member("a"))
+    assert key not in story.view.decode_errors
+    assert story.view.has_record(story.view.member("a"))
 
 
 def test_a_record_that_was_never_readable_is_absent_but_has_a_revision() -> None:
-    view = View(keys=KEYS)
-    view.apply((StoreEntry(key=KEYS.of(Plan, 1), value="junk", create_revision=4, mod_revision=9),), 9)
+    view = StoreView(keys=KEYS)
+    view.apply((StoreEntry(key=KEYS.key(Plan, 1), value="junk", create_revision=4, mod_revision=9),), 9)
     assert view.newest_plan() is None
     assert view.revision_of(Plan, 1) == 9
     assert view.revision_of(Plan, 2) == 0
 
 
 def test_an_unreadable_registration_may_belong_to_a_live_agent() -> None:
-    view = View(keys=KEYS)
-    view.apply((StoreEntry(key=KEYS.of(Member, "a"), value="junk", create_revision=4, mod_revision=9),), 9)
+    view = StoreView(keys=KEYS)
+    view.apply((StoreEntry(key=KEYS.key(Member, "a"), value="junk", create_revision=4, mod_revision=9),), 9)
     assert view.live_members() == ()
     assert view.unreadable_members() == ("a",)
 
@@ -44,27 +44,27 @@ def test_a_record_under_the_key_of_another_is_ignored() -> None:
     member = story.view.member("c")
     plan = story.newest_plan()
     for key, record in (
-        (story.keys.of(Member, "x"), member),
-        (story.keys.of(Plan, 2), plan),
-        (story.keys.of(Hold, "a"), Hold(node_id="b", kind="drain", generation=1, reason="r")),
+        (story.keys.key(Member, "x"), member),
+        (story.keys.key(Plan, 2), plan),
+        (story.keys.key(NodeOverride, "a"), NodeOverride(node_id="b", kind="drain", generation=1, reason="r")),
     ):
         story.put(key, record)
-        assert key in story.view.problems
+        assert key in story.view.decode_errors
     assert story.view.member("x") is None
     assert story.newest_plan() is plan
-    assert story.view.hold("a") is None
+    assert story.view.node_override("a") is None
 
 
 def test_unknown_keys_are_ignored() -> None:
-    view = View(keys=KEYS)
+    view = StoreView(keys=KEYS)
     for key in (f"{KEYS.reg}future/thing", f"{KEYS.base}other", "/elsewhere", KEYS.lease("a")):
         view.apply((StoreEntry(key=key, value="{}", create_revision=1, mod_revision=1),), 1)
     assert view.stored == {}
-    assert view.problems == {}
+    assert view.decode_errors == {}
 
 
 def test_the_revision_never_goes_back() -> None:
-    view = View(keys=KEYS)
+    view = StoreView(keys=KEYS)
     view.apply((), 9)
     view.apply((), 4)
     assert view.revision == 9
@@ -106,7 +106,7 @@ def test_plans_after() -> None:
 def test_dropped_records_are_forgotten() -> None:
     story = started()
     assert story.view.by_node(Ready, 1)
-    story.view.drop([key for key in story.view.stored if key.startswith(story.keys.of(Ready, 1))])
+    story.view.drop([key for key in story.view.stored if key.startswith(story.keys.key(Ready, 1))])
     assert story.view.by_node(Ready, 1) == {}
     assert story.view.revision_of(Ready, 1, "a") == 0
 
@@ -114,10 +114,10 @@ def test_dropped_records_are_forgotten() -> None:
 def test_order_of_arrival_does_not_change_the_view() -> None:
     story = started(standbys="c").exits("b", -9, step=1)
     entries = [
-        StoreEntry(key=k, value=encode(s.record), create_revision=s.created, mod_revision=s.revision)
+        StoreEntry(key=k, value=encode(s.record), create_revision=s.create_revision, mod_revision=s.revision)
         for k, s in story.view.stored.items()
     ]
-    turned = View(keys=story.keys)
+    turned = StoreView(keys=story.keys)
     turned.apply(reversed(entries), story.revision)
     assert turned.stored == story.view.stored
     assert turned.newest_plan() == story.newest_plan()
@@ -125,15 +125,17 @@ def test_order_of_arrival_does_not_change_the_view() -> None:
 
 
 def test_the_door_names_the_last_agent_to_register() -> None:
-    view = View(keys=KEYS)
+    view = StoreView(keys=KEYS)
     fence = RegistrationFence(node_id="a", incarnation="a.1")
-    view.apply((StoreEntry(key=KEYS.of(RegistrationFence), value=encode(fence), create_revision=1, mod_revision=3),), 3)
-    assert view.holds(fence)
+    view.apply(
+        (StoreEntry(key=KEYS.key(RegistrationFence), value=encode(fence), create_revision=1, mod_revision=3),), 3
+    )
+    assert view.has_record(fence)
     assert view.revision_of(RegistrationFence) == 3
 
 
 def test_node_ids_with_a_common_prefix_are_different_nodes() -> None:
     story = Story()
     member = member_of("a1", address="::1", boot_id="b")
-    story.put(story.keys.of(Member, "a1"), member)
+    story.put(story.keys.key(Member, "a1"), member)
     assert story.view.member("a") is None

@@ -3,18 +3,18 @@
 from types import SimpleNamespace
 
 from lmres.cli.status import render_status
-from lmres.link.messages import WorkerFact
+from lmres.link.messages import WorkerStatusEntry
 from lmres.rendezvous.agent.worker_group import WorkerGroup
-from lmres.rendezvous.workers.process import FACT_CHARS, MAX_FACTS, Reported
+from lmres.rendezvous.workers.process import MAX_FACT_CHARS, MAX_FACTS, ReportedState
 from tests.unit.observer.kit import RUN, Run
 
 
 def shown_facts(*ranks: list[tuple[str, str]]) -> dict[str, str]:
-    workers = [SimpleNamespace(reported=Reported()) for _ in ranks]
+    workers = [SimpleNamespace(reported=ReportedState()) for _ in ranks]
     for worker, facts in zip(workers, ranks, strict=True):
         for fact in facts:
-            worker.reported.note(WorkerFact(*fact))
-    return WorkerGroup.shown_facts.fget(SimpleNamespace(current=workers))
+            worker.reported.note(WorkerStatusEntry(*fact))
+    return WorkerGroup.status_facts.fget(SimpleNamespace(current=workers))
 
 
 def test_a_node_has_the_last_value_of_each_rank():
@@ -24,7 +24,7 @@ def test_a_node_has_the_last_value_of_each_rank():
 
 def test_a_program_cannot_fill_the_heartbeat():
     found = shown_facts([(str(number), "x" * 4000) for number in range(100)])
-    assert [len(value) for value in found.values()] == [FACT_CHARS] * MAX_FACTS
+    assert [len(value) for value in found.values()] == [MAX_FACT_CHARS] * MAX_FACTS
 
 
 def test_the_status_shows_a_fact_once_for_the_nodes_that_share_it():

@@ -6,16 +6,18 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
-from lmres.scout.hangs.report import GroupObservation, HangReport, OpMark, WorkerObservation
+from lmres.scout.hangs.report import CollectiveRecord, GroupObservation, HangReport, WorkerObservation
 
 TIMEOUT_MS = 3_000
 QUIET_MS = 3_100
 
 
-def marks(count: int, *, per_step: int = 2, shape: str = "float32[8]", last: int = 16) -> tuple[OpMark, ...]:
+def marks(count: int, *, per_step: int = 2, shape: str = "float32[8]", last: int = 16) -> tuple[CollectiveRecord, ...]:
     """Return operations 1 to ``count``, the same for all ranks."""
     found = [
-        OpMark(number=n, op="allreduce", shape=shape if n % per_step else "float32[1024]", step=(n - 1) // per_step)
+        CollectiveRecord(
+            number=n, op="allreduce", shape=shape if n % per_step else "float32[1024]", step=(n - 1) // per_step
+        )
         for n in range(1, count + 1)
     ]
     return tuple(found[-last:])
@@ -27,7 +29,7 @@ def group(
     *,
     ranks: Sequence[int] = (),
     name: str = "0",
-    recent: tuple[OpMark, ...] | None = None,
+    recent: tuple[CollectiveRecord, ...] | None = None,
 ) -> GroupObservation:
     return GroupObservation(
         name=name,

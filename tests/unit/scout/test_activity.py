@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from lmres.scout.hangs.activity import Activity, ThreadSample, WorkerSample, sign_of_work
+from lmres.scout.hangs.activity import Activity, ThreadSample, WorkerSample, detect_activity
 from lmres.scout.hangs.places import ANY_LINE, checksums
 from lmres.scout.hangs.thread_stacks import ThreadStack
 
@@ -26,7 +26,7 @@ def sign(main, *others, phase="user", uses_gpu=False):
     now = WorkerSample(at_ms=5_000, main=main, others=others, uses_gpu=uses_gpu)
     zeroed = [replace(each, cpu_ms=0, page_faults=0, wakeups=0, io_bytes=0) for each in (main, *others)]
     before = replace(now, at_ms=0, main=zeroed[0], others=tuple(zeroed[1:]))
-    return sign_of_work(before, now, phase=phase, usual_places=USUAL, long_timeout_ms=600_000)
+    return detect_activity(before, now, phase=phase, usual_places=USUAL, long_timeout_ms=600_000)
 
 
 def test_only_a_usual_place_is_a_deadlock():

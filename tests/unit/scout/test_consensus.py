@@ -1,6 +1,6 @@
 import pytest
 
-from lmres.scout.consensus import judge, ranks
+from lmres.scout.consensus import format_ranks, majority_vote
 
 
 @pytest.mark.parametrize(
@@ -16,10 +16,14 @@ from lmres.scout.consensus import judge, ranks
     ],
 )
 def test_a_strict_majority_of_three_or_more_decides(groups, wrong, right):
-    opinion = judge(groups)
+    opinion = majority_vote(groups)
     assert (opinion.wrong, opinion.right) == (wrong, right)
     assert opinion.attributed == bool(wrong)
 
 
 def test_ranks_in_words():
-    assert [ranks([3]), ranks([0, 2]), ranks((0, 1, 5))] == ["rank 3", "ranks 0 and 2", "ranks 0, 1 and 5"]
+    assert [format_ranks([3]), format_ranks([0, 2]), format_ranks((0, 1, 5))] == [
+        "rank 3",
+        "ranks 0 and 2",
+        "ranks 0, 1 and 5",
+    ]

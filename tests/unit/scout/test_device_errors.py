@@ -2,7 +2,7 @@
 
 import pytest
 
-from lmres.scout.device_errors import source_of
+from lmres.scout.device_errors import classify_device_error
 from lmres.scout.evidence import abort_message, classify_exception
 from tests.unit.scout.device_messages import MESSAGES, STACK, WATCHDOG
 
@@ -18,7 +18,7 @@ CASES = [pytest.param(o, m, id=f"{o}-{i}") for o, messages in MESSAGES.items() f
 
 @pytest.mark.parametrize(("source", "message"), CASES)
 def test_an_exception_of_the_programs_thread(source: str, message: str) -> None:
-    assert source_of(message) == source
+    assert classify_device_error(message) == source
     finding = classify_exception(type_name="RuntimeError", message=message + STACK)
     assert (finding.failure_class, finding.weight) == FINDINGS[source]
 
@@ -27,10 +27,10 @@ def test_an_exception_of_the_programs_thread(source: str, message: str) -> None:
 @pytest.mark.parametrize(("source", "message"), CASES)
 def test_the_output_of_an_abort(source: str, message: str, thread: str) -> None:
     before = "skipped a batch: CUDA out of memory\nterminate called after throwing an instance of 'c10::Error'\n"
-    assert source_of(abort_message(f"{before}  what():  {thread}{message}{STACK}")) == source
+    assert classify_device_error(abort_message(f"{before}  what():  {thread}{message}{STACK}")) == source
 
 
 @pytest.mark.parametrize("message", ["", "invalid argument", "the cache is out of memory", "too many values to unpack"])
 def test_other_errors_are_not_the_devices(message: str) -> None:
-    assert source_of(message) is None
+    assert classify_device_error(message) is None
     assert abort_message(f"skipped a batch: CUDA out of memory\n  what():  {message}\n") == ""

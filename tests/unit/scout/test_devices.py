@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from lmres.scout.hangs.localize import Localized, localize, localize_timeout
+from lmres.scout.hangs.localize import HangDiagnosis, localize, localize_timeout
 from lmres.scout.hangs.report import DeviceObservation, GroupObservation, WorkerObservation
 from tests.unit.scout.sights import QUIET_MS, group, sights, worker
 
@@ -22,10 +22,10 @@ def gpu(
     return worker(rank, *groups, **{"phase": "user", "device": device, **fields})
 
 
-def outcome(found: Localized | None) -> tuple[str, list[int]] | None:
+def outcome(found: HangDiagnosis | None) -> tuple[str, list[int]] | None:
     if found is None:
         return None
-    return ("excused", []) if found.excused else (found.verdict, [s.rank for s in found.suspects])
+    return ("excused", []) if found.tolerated else (found.verdict, [s.rank for s in found.suspects])
 
 
 def judged(*workers: WorkerObservation) -> tuple[str, list[int]] | None:

@@ -4,11 +4,11 @@ from collections.abc import Callable
 
 import pytest
 
-from lmres.adapters.watch.collectives import Partners
+from lmres.adapters.watch.collectives import PipelineNeighborTracker
 from lmres.link import page
 from lmres.rendezvous.workers.progress import decode
-from lmres.scout.hangs.report import RankPace
-from lmres.scout.straggler import FoundStraggler, StragglerJudge, equals
+from lmres.scout.hangs.report import RankTiming
+from lmres.scout.straggler import StragglerDetector, StragglerVerdict, pipeline_stages
 
 Exchanges = Callable[[int, int], tuple[list[int], list[int]]]
 """For a rank and a step: the ranks that it sends to, and those that it receives from."""
@@ -19,14 +19,14 @@ def stages_of(exchanges: Exchanges, ranks: int = 6) -> list[list[int]]:
     for rank in range(ranks):
         data = bytearray(page.PAGE_BYTES)
         page.HEADER.pack_into(data, 0, page.PAGE_MAGIC, page.PAGE_VERSION, 1)
-        partners = Partners(data)
+        partners = PipelineNeighborTracker(data)
         for step in range(11):
             for sends, others in zip((True, False), exchanges(rank, step), strict=True):
                 for other in others:
-                    partners.note(other - rank, sends=sends)
-            page.COUNTERS.pack_into(data, page.COUNTERS_AT, step + 1, 0)
+                    partners.record(other - rank, is_send=sends)
+            page.COUNTERS.pack_into(data, page.COUNTERS_OFFSET, step + 1, 0)
         found[rank] = decode(bytes(data), bytes(data)).partners
-    return equals(found)
+    return pipeline_stages(found)
 
 
 def both_ways(others: list[int]) -> tuple[list[int], list[int]]:
@@ -56,10 +56,10 @@ def test_other_exchanges_are_no_pipeline(exchanges: Exchanges) -> None:
 
 def judged(
     work_ms: list[int], *, width: int = 0, trip_us: Callable[[int, int], int] = lambda *_: 100, waiting_ms: int = 50
-) -> list[FoundStraggler]:
+) -> list[StragglerVerdict]:
     """One rank on each node. ``width``: the ranks in a stage, 0 without a pipeline."""
     count, found = len(work_ms), []
-    judge = StragglerJudge(ranks=count, slowdown=1.5, windows=3)
+    judge = StragglerDetector(ranks=count, slowdown=1.5, windows=3)
     ring = {n: [other for other in ((n + 1) % count, (n + 2) % count) if other != n] for n in range(count)}
     trips = {f"n{n}": {f"n{other}": trip_us(n, other) for other in others} for n, others in ring.items()}
     for steps in range(0, 100, 10):
@@ -67,8 +67,8 @@ def judged(
         for rank, ms in enumerate(work_ms):
             times = {"busy_us": 1000 * ms * steps, "input_us": 0, "waiting_us": 1000 * waiting_ms * steps}
             partners = tuple(d for d in (-width, width) if d and 0 <= rank + d < count)
-            paces[f"n{rank}"] = [RankPace(rank=rank, steps=steps, partners=partners, **times)]
-        found += judge.see(paces, 100 * steps, trips)
+            paces[f"n{rank}"] = [RankTiming(rank=rank, steps=steps, partners=partners, **times)]
+        found += judge.observe(paces, 100 * steps, trips)
     return found
 
 

@@ -9,7 +9,7 @@ from lmres.scout.evidence import (
     WEIGHT_ORDER,
     classify_exception,
     classify_exit,
-    killed_loader,
+    killed_loader_pid,
     may_be_out_of_memory,
 )
 from tests.messages import mentions
@@ -99,7 +99,7 @@ def test_a_state_that_cannot_be_restored_blames_no_worker(name: str) -> None:
     found = classify_exception(
         type_name=f"lmres.errors.{name}", message="no whole copy is left for rank 0: a: reset by peer"
     )
-    assert (found.failure_class, found.weight, found.blames) == ("unknown", "primary", False)
+    assert (found.failure_class, found.weight, found.blames_reporter) == ("unknown", "primary", False)
 
 
 @pytest.mark.parametrize(
@@ -112,7 +112,7 @@ def test_a_state_that_cannot_be_restored_blames_no_worker(name: str) -> None:
     ],
 )
 def test_a_killed_loader_worker_is_found_in_the_message(message: str, pid: int | None) -> None:
-    assert killed_loader(message) == pid
+    assert killed_loader_pid(message) == pid
 
 
 def test_kills_because_memory_ran_out() -> None:
@@ -121,6 +121,6 @@ def test_kills_because_memory_ran_out() -> None:
     loader = classify_exception(
         type_name="RuntimeError", message="DataLoader ...", out_of_memory="killed by the kernel"
     )
-    assert (loader.failure_class, loader.weight, loader.blames) == ("out_of_memory", "primary", True)
+    assert (loader.failure_class, loader.weight, loader.blames_reporter) == ("out_of_memory", "primary", True)
     assert mentions(loader.detail, "data loader", "kernel", "RuntimeError")
     assert [may_be_out_of_memory(s) for s in (-9, 137, -15, 1)] == [True, True, False, False]

@@ -3,12 +3,12 @@
 import pytest
 
 from lmres.scout.hangs.report import PHASES, Phase
-from lmres.scout.hangs.timeout import History, Quiet, short_timeout_ms, teaches, timeout_ms
+from lmres.scout.hangs.timeout import InactivityTimer, StallHistory, counts_toward_history, short_timeout_ms, timeout_ms
 
 
-def after(pause_ms: int) -> History:
-    history = History()
-    history.note(pause_ms, pause_ms)
+def after(pause_ms: int) -> StallHistory:
+    history = StallHistory()
+    history.record(pause_ms, pause_ms)
     return history
 
 
@@ -22,7 +22,7 @@ def test_the_short_timeout_follows_the_longest_stall_within_limits(pause_ms: int
 
 def test_a_shorter_pause_does_not_replace_the_longest() -> None:
     history = after(30_000)
-    history.note(10, 10)
+    history.record(10, 10)
     assert short_timeout_ms(history) == 300_000
 
 
@@ -40,7 +40,7 @@ def test_before_the_first_step_every_phase_counts_as_the_start() -> None:
 
 
 def test_a_program_may_prepare_its_data_for_two_hours() -> None:
-    assert timeout_ms("auto", History(), phase="start", steps=0) == 7_200_000
+    assert timeout_ms("auto", StallHistory(), phase="start", steps=0) == 7_200_000
 
 
 def test_a_fixed_timeout_applies_unchanged() -> None:
@@ -50,37 +50,37 @@ def test_a_fixed_timeout_applies_unchanged() -> None:
 
 
 def test_a_stopped_process_compiles_nothing() -> None:
-    assert timeout_ms(3.0, History(), phase="start", steps=0, stopped=True) == 3_000
-    assert timeout_ms("auto", History(), phase="start", steps=0, stopped=True) == 600_000
+    assert timeout_ms(3.0, StallHistory(), phase="start", steps=0, stopped=True) == 3_000
+    assert timeout_ms("auto", StallHistory(), phase="start", steps=0, stopped=True) == 600_000
 
 
 @pytest.mark.parametrize("phase", PHASES)
 def test_only_pauses_of_own_work_count(phase: Phase) -> None:
-    assert teaches(phase, stopped=False) == (phase not in ("collective", "checkpoint_io"))
-    assert not teaches(phase, stopped=True)
+    assert counts_toward_history(phase, stopped=False) == (phase not in ("collective", "checkpoint_io"))
+    assert not counts_toward_history(phase, stopped=True)
 
 
 def test_quiet_grows_while_nothing_moves_and_ends_with_an_event() -> None:
-    quiet = Quiet()
-    assert quiet.saw(7, 900, 1_000) == 0
+    quiet = InactivityTimer()
+    assert quiet.update(7, 900, 1_000) == 0
     for now_ms in range(1_250, 3_001, 250):
-        assert quiet.saw(7, 900, now_ms) == 0
+        assert quiet.update(7, 900, now_ms) == 0
     assert quiet.quiet_ms == 2_000
-    assert quiet.saw(8, 3_050, 3_250) == 2_000
+    assert quiet.update(8, 3_050, 3_250) == 2_000
     assert quiet.quiet_ms == 200
 
 
 def test_time_without_observation_does_not_count() -> None:
     """The host and its worker slept for an hour."""
-    quiet = Quiet()
-    quiet.saw(7, 1_000, 1_000)
-    quiet.saw(7, 1_000, 3_601_000)
-    assert quiet.quiet_ms == Quiet.MAX_TURN_MS
+    quiet = InactivityTimer()
+    quiet.update(7, 1_000, 1_000)
+    quiet.update(7, 1_000, 3_601_000)
+    assert quiet.quiet_ms == InactivityTimer.MAX_TICK_MS
 
 
 def test_an_old_event_does_not_prove_a_long_pause() -> None:
-    quiet = Quiet()
-    quiet.saw(7, 1_000, 3_601_000)
+    quiet = InactivityTimer()
+    quiet.update(7, 1_000, 3_601_000)
     assert quiet.quiet_ms == 0
-    quiet.saw(9, 1_500, 3_601_250)
+    quiet.update(9, 1_500, 3_601_250)
     assert quiet.quiet_ms == 250

@@ -81,9 +81,11 @@ def test_every_check_reports_under_its_name(tmp_path: Path, monkeypatch: pytest.
     (tmp_path / "mlx5_0").mkdir()
     monkeypatch.setattr(readers, "RDMA_DEVICES", tmp_path)
     policy = HealthPolicy(checks=health_checks.SELECTABLE_CHECKS, command="true")
-    readings = run.look_once(policy, CheckedHost(folder=tmp_path, address=lambda: "127.0.0.1"), apart_s=0)
+    readings = run.run_checks_once(
+        policy, CheckedHost(folder=tmp_path, address=lambda: "127.0.0.1"), sample_interval_s=0
+    )
     assert {reading.check for reading in readings} == set(health_checks.HEALTH_CHECKS)
-    assert not [reading for reading in readings if "the check itself failed" in reading.found]
+    assert not [reading for reading in readings if "the check itself failed" in reading.summary]
 
 
 @pytest.mark.parametrize(
@@ -114,12 +116,12 @@ def test_doctor_samples_counters_twice(blocking: bool, tmp_path: Path, monkeypat
         compares_samples = True
 
         def read(self) -> Reading:
-            return Reading(check=self.name, found=next(samples))
+            return Reading(check=self.name, summary=next(samples))
 
     monkeypatch.setattr(run, "CHECK_CLASSES", {"counter": CounterCheck})
     host = CheckedHost(folder=tmp_path, address=lambda: "")
-    (reading,) = run.look_once(HealthPolicy(checks=("counter",)), host, apart_s=0)
-    assert reading.found == "second"
+    (reading,) = run.run_checks_once(HealthPolicy(checks=("counter",)), host, sample_interval_s=0)
+    assert reading.summary == "second"
 
 
 def test_readme_recipe_adds_an_opt_in_check(tmp_path: Path) -> None:

@@ -2,8 +2,8 @@
 
 import pytest
 
-from lmres.scout.health.kernel_log import judge_lines, killed_pids
-from lmres.scout.health.rules import EVENT_STANDS_MS
+from lmres.scout.health.kernel_log import evaluate_lines, killed_pids
+from lmres.scout.health.rules import EVENT_TTL_MS
 
 ALL = ("memory", "disk", "cpu", "gpu", "network")
 LOST = "NVRM: Xid (PCI:0000:65:00): 79, pid='<unknown>', name=<unknown>, GPU has fallen off the bus."
@@ -26,39 +26,39 @@ OLD_OOM = "Out of memory: Kill process 77 (python) score 900 or sacrifice child"
     "line", [LOST, CHECK, UNCORRECTED, POISON, LOST.replace("79", "48"), LOST.replace("79", "119")]
 )
 def test_faults_of_the_hardware(line: str) -> None:
-    reading = judge_lines(["usb 1-1: new device", line], ALL)
-    assert (reading.check, reading.status, reading.fact) == ("kernel", "unfit", True)
-    assert reading.lasting_ms == EVENT_STANDS_MS
-    assert reading.found
+    reading = evaluate_lines(["usb 1-1: new device", line], ALL)
+    assert (reading.check, reading.status, reading.is_immediate) == ("kernel", "unfit", True)
+    assert reading.ttl_ms == EVENT_TTL_MS
+    assert reading.summary
 
 
 def test_a_pending_row_remap_is_only_a_warning() -> None:
-    reading = judge_lines([REMAP], ALL)
+    reading = evaluate_lines([REMAP], ALL)
     assert reading.status == "fit" and "Xid 63" in reading.warning
 
 
 def test_only_the_chosen_parts_are_judged() -> None:
-    assert judge_lines([LOST], ("memory", "cpu")).status == "fit"
-    assert judge_lines([UNCORRECTED], ("gpu", "cpu")).status == "fit"
-    assert judge_lines([CHECK], ("cpu",)).status == "unfit"
+    assert evaluate_lines([LOST], ("memory", "cpu")).status == "fit"
+    assert evaluate_lines([UNCORRECTED], ("gpu", "cpu")).status == "fit"
+    assert evaluate_lines([CHECK], ("cpu",)).status == "unfit"
 
 
 @pytest.mark.parametrize("line", [LOST, "NVRM: GPU 0000:65:00.0: GPU has fallen off the bus."])
 def test_the_gpu_of_another_job_says_nothing_about_this_one(line: str) -> None:
-    assert judge_lines([line], ALL, {(0, 0x17, 0)}).status == "fit"
-    assert judge_lines([line], ALL, {(0, 0x17, 0), (0, 0x65, 0)}).status == "unfit"
-    assert judge_lines([line, UNCORRECTED], ALL, ()).found.startswith("EDAC")
+    assert evaluate_lines([line], ALL, {(0, 0x17, 0)}).status == "fit"
+    assert evaluate_lines([line], ALL, {(0, 0x17, 0), (0, 0x65, 0)}).status == "unfit"
+    assert evaluate_lines([line, UNCORRECTED], ALL, ()).summary.startswith("EDAC")
 
 
 def test_the_first_fault_is_named() -> None:
-    reading = judge_lines([REMAP, UNCORRECTED, LOST], ALL)
-    assert reading.found.startswith("EDAC MC0: 1 UE")
+    reading = evaluate_lines([REMAP, UNCORRECTED, LOST], ALL)
+    assert reading.summary.startswith("EDAC MC0: 1 UE")
 
 
 def test_pids_that_the_kernel_killed() -> None:
     lines = [OOM, GROUP_OOM, OLD_OOM, "oom-kill:constraint=CONSTRAINT_MEMCG,task=python,pid=5,uid=0"]
     assert killed_pids(lines) == [4242, 4243, 77]
-    assert judge_lines(lines, ALL).status == "fit", "it says nothing about the host"
+    assert evaluate_lines(lines, ALL).status == "fit", "it says nothing about the host"
 
 
 XID = "NVRM: Xid (PCI:0000:9b:00): "
@@ -100,5 +100,5 @@ LINES = {
 
 @pytest.mark.parametrize(("kind", "line"), [(kind, line) for kind, lines in LINES.items() for line in lines])
 def test_which_lines_are_a_fault_a_warning_or_harmless(kind: str, line: str) -> None:
-    reading = judge_lines([line], ALL)
+    reading = evaluate_lines([line], ALL)
     assert (reading.status, bool(reading.warning)) == ("unfit" if kind == "fault" else "fit", kind == "warning")

@@ -11,7 +11,7 @@ def growth(sizes_at, steps=400):
     history = MemoryHistory()
     for step in range(steps + 1):
         history.add(step, sizes_at(step))
-    return history.growth()
+    return history.describe_growth()
 
 
 def test_a_leak_is_named_also_just_after_its_process_was_killed():

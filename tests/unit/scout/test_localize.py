@@ -6,8 +6,8 @@ from types import FrameType
 
 import pytest
 
-from lmres.scout.hangs.localize import Localized, localize
-from lmres.scout.hangs.report import OpMark, Phase, WorkerObservation
+from lmres.scout.hangs.localize import HangDiagnosis, localize
+from lmres.scout.hangs.report import CollectiveRecord, Phase, WorkerObservation
 from tests.unit.scout.sights import TIMEOUT_MS, group, marks, node, report_of, sights, worker
 
 ALL = (0, 1, 2, 3)
@@ -21,7 +21,7 @@ def late(rank: int, number: int = 9, **fields: object) -> WorkerObservation:
     return worker(rank, group(number, ranks=ALL), **fields)
 
 
-def named(found: Localized) -> list[tuple[str, int]]:
+def named(found: HangDiagnosis) -> list[tuple[str, int]]:
     return [(s.node_id, s.rank) for s in found.suspects]
 
 
@@ -75,7 +75,7 @@ def test_state_d_counts_only_after_the_timeout(quiet_ms: int, names: list[tuple[
     found = localize(sights(waiting(0), waiting(1), late(2, state="D", quiet_ms=quiet_ms), waiting(3)))
     assert named(found) == names
     assert ("state D" in found.detail) == (quiet_ms >= TIMEOUT_MS)
-    assert found.excused == (quiet_ms < TIMEOUT_MS)
+    assert found.tolerated == (quiet_ms < TIMEOUT_MS)
 
 
 def test_only_the_process_state_of_a_blind_rank_counts() -> None:
@@ -89,7 +89,9 @@ def test_only_the_process_state_of_a_blind_rank_counts() -> None:
 
 
 def with_ops(rank: int, ops: list[tuple[str, str, int]], **fields: object) -> WorkerObservation:
-    recent = tuple(OpMark(number=i + 1, op=op, shape=shape, step=step) for i, (op, shape, step) in enumerate(ops))
+    recent = tuple(
+        CollectiveRecord(number=i + 1, op=op, shape=shape, step=step) for i, (op, shape, step) in enumerate(ops)
+    )
     count = len(ops)
     return worker(rank, group(count, count - 1, ranks=ALL, recent=recent), **fields)
 
@@ -157,7 +159,7 @@ def test_wait_for_comes_before_uneven_steps() -> None:
 
 def test_uneven_steps_alone_or_with_progress_are_no_failure() -> None:
     moving = localize(sights(*(uneven(r) for r in (0, 1, 3)), uneven(2, quiet_ms=20, phase="user")))
-    assert (moving.failure_class, moving.verdict, moving.excused) == ("collective_desync", "inconclusive", True)
+    assert (moving.failure_class, moving.verdict, moving.tolerated) == ("collective_desync", "inconclusive", True)
     found = localize(sights(*(uneven(r, quiet_ms=20, phase="user") for r in ALL)))
     assert found.failure_class == "hang"
 
@@ -185,7 +187,7 @@ def test_without_majority_both_sides_are_named(ranks: tuple[int, ...]) -> None:
 
 def test_a_majority_of_the_reports_is_no_majority_of_the_group() -> None:
     odd = [*TWO_A_STEP[:7], ("broadcast", GRADS, 3)]
-    found = localize(sights(with_ops(0, TWO_A_STEP), with_ops(1, TWO_A_STEP), with_ops(2, odd)), unheard={"d": (3,)})
+    found = localize(sights(with_ops(0, TWO_A_STEP), with_ops(1, TWO_A_STEP), with_ops(2, odd)), unreported={"d": (3,)})
     assert (found.failure_class, found.verdict) == ("collective_desync", "inconclusive")
     assert found.detail.endswith("no report from d")
 
@@ -193,9 +195,9 @@ def test_a_majority_of_the_reports_is_no_majority_of_the_group() -> None:
 def test_uneven_lists_and_sends_are_no_desync() -> None:
     def one(rank: int) -> WorkerObservation:
         recent = (
-            OpMark(number=1, op="alltoall_", shape=f"float32[{rank + 1}]", step=1),
-            OpMark(number=0, op="send" if rank % 2 else "recv_", shape="float32[4]", step=1),
-            OpMark(number=2, op="allreduce_", shape="float32[4]", step=1),
+            CollectiveRecord(number=1, op="alltoall_", shape=f"float32[{rank + 1}]", step=1),
+            CollectiveRecord(number=0, op="send" if rank % 2 else "recv_", shape="float32[4]", step=1),
+            CollectiveRecord(number=2, op="allreduce_", shape="float32[4]", step=1),
         )
         return worker(rank, group(2, 1, ranks=ALL, recent=recent))
 
@@ -293,20 +295,20 @@ def test_on_an_accelerator_the_others_seem_to_compute() -> None:
 def test_a_rank_within_its_timeout_excuses_the_others() -> None:
     save = {"phase": "checkpoint_io", "timeout_ms": 600_000}
     found = localize(sights(waiting(0), waiting(1), late(2, quiet_ms=3_100, **save), waiting(3)))
-    assert found.excused and named(found) == [("c", 2)]
+    assert found.tolerated and named(found) == [("c", 2)]
     over = [waiting(r, quiet_ms=600_100) for r in (0, 1, 3)]
-    assert not localize(sights(*over, late(2, quiet_ms=600_050, **save))).excused
+    assert not localize(sights(*over, late(2, quiet_ms=600_050, **save))).tolerated
 
 
 def test_a_rank_that_progresses_but_never_arrives_is_at_fault_in_the_end() -> None:
-    def after(quiet_ms: int) -> Localized:
+    def after(quiet_ms: int) -> HangDiagnosis:
         return localize(sights(*(waiting(r, quiet_ms=quiet_ms) for r in (0, 1, 3)), late(2, quiet_ms=20)))
 
-    assert after(TIMEOUT_MS).excused
-    assert not after(4 * TIMEOUT_MS).excused
+    assert after(TIMEOUT_MS).tolerated
+    assert not after(4 * TIMEOUT_MS).tolerated
 
 
-def auto(*workers: WorkerObservation) -> Localized:
+def auto(*workers: WorkerObservation) -> HangDiagnosis:
     """Use the timeout of a policy with ``auto``."""
     return localize([replace(s, auto=True) for s in sights(*workers)])
 
@@ -316,18 +318,18 @@ def test_with_auto_a_rank_that_progresses_is_never_at_fault(minutes: int) -> Non
     """Rank 0 evaluates while the others wait."""
     others = (waiting(r, quiet_ms=60_000 * minutes, timeout_ms=60_000) for r in (1, 2, 3))
     found = auto(late(0, quiet_ms=20, timeout_ms=600_000), *others)
-    assert (found.verdict, named(found), found.excused) == ("inconclusive", [("a", 0)], True)
+    assert (found.verdict, named(found), found.tolerated) == ("inconclusive", [("a", 0)], True)
 
 
 def test_with_auto_a_rank_without_progress_is_at_fault_after_its_timeout() -> None:
     others = (waiting(r, quiet_ms=600_000, timeout_ms=60_000) for r in (1, 2, 3))
     found = auto(late(0, quiet_ms=600_000, timeout_ms=600_000), *others)
-    assert (found.verdict, named(found), found.excused) == ("attributed", [("a", 0)], False)
+    assert (found.verdict, named(found), found.tolerated) == ("attributed", [("a", 0)], False)
 
 
 def test_with_auto_an_excuse_lasts_four_times_a_long_timeout() -> None:
     others = (waiting(r, quiet_ms=2_000_000, timeout_ms=600_000) for r in (1, 2, 3))
-    assert auto(late(0, quiet_ms=20, timeout_ms=600_000), *others).excused
+    assert auto(late(0, quiet_ms=20, timeout_ms=600_000), *others).tolerated
 
 
 # -- no rank returns, no report from a node ---------------------------------------------------------------------------
@@ -335,7 +337,7 @@ def test_with_auto_an_excuse_lasts_four_times_a_long_timeout() -> None:
 
 def test_all_have_entered_and_none_returns() -> None:
     found = localize(sights(*map(waiting, ALL)))
-    assert (found.verdict, found.suspects, found.excused) == ("inconclusive", (), False)
+    assert (found.verdict, found.suspects, found.tolerated) == ("inconclusive", (), False)
     assert "ranks 0-3 have all entered allreduce (float32[1024]) after step 4, number 10" in found.detail
 
 
@@ -362,14 +364,14 @@ def test_a_rank_without_a_report_may_be_a_member_of_an_unknown_group() -> None:
     made = [with_ops(0, TWO_A_STEP), with_ops(1, TWO_A_STEP), with_ops(2, odd)]
     bare = [replace(w, groups=(replace(w.groups[0], ranks=()),)) for w in made]
     assert localize(sights(*bare)).verdict == "attributed"
-    assert localize(sights(*bare), unheard={"d": (3,)}).verdict == "inconclusive"
+    assert localize(sights(*bare), unreported={"d": (3,)}).verdict == "inconclusive"
 
 
 def test_ranks_of_a_silent_node_are_suspects_only_without_other_suspects() -> None:
-    found = localize(sights(waiting(0), waiting(1), waiting(2)), unheard={"d": (3,)})
+    found = localize(sights(waiting(0), waiting(1), waiting(2)), unreported={"d": (3,)})
     assert (found.verdict, named(found)) == ("inconclusive", [("d", 3)])
     assert found.detail.endswith("no report from d")
-    clear = localize(sights(waiting(0), waiting(1), late(2)), unheard={"d": (3,)})
+    clear = localize(sights(waiting(0), waiting(1), late(2)), unreported={"d": (3,)})
     assert (clear.verdict, named(clear)) == ("attributed", [("c", 2)])
 
 
@@ -389,19 +391,19 @@ def test_one_quiet_rank_among_ranks_with_progress_is_at_fault() -> None:
 def test_a_rank_that_may_wait_for_another_is_never_at_fault(phase: Phase) -> None:
     """These ranks poll a store or a file until rank 0 has prepared the data."""
 
-    def after(quiet_ms: int) -> Localized:
+    def after(quiet_ms: int) -> HangDiagnosis:
         return localize(sights(worker(0, quiet_ms=5), *(worker(r, phase=phase, quiet_ms=quiet_ms) for r in (1, 2))))
 
-    assert (after(3_100).verdict, named(after(3_100)), after(3_100).excused) == ("inconclusive", [("a", 0)], True)
-    assert (after(12_000).verdict, after(12_000).excused) == ("inconclusive", False)
+    assert (after(3_100).verdict, named(after(3_100)), after(3_100).tolerated) == ("inconclusive", [("a", 0)], True)
+    assert (after(12_000).verdict, after(12_000).tolerated) == ("inconclusive", False)
 
 
 def test_a_rank_that_polls_while_the_others_train_is_not_at_fault() -> None:
     found = localize(sights(*(worker(r, quiet_ms=5) for r in (0, 1, 3)), worker(2)))
-    assert (found.verdict, found.excused) == ("inconclusive", True)
+    assert (found.verdict, found.tolerated) == ("inconclusive", True)
     # With two ranks, one is not a minority.
     found = localize(sights(worker(0, quiet_ms=5), worker(1)))
-    assert (found.verdict, found.excused) == ("inconclusive", True)
+    assert (found.verdict, found.tolerated) == ("inconclusive", True)
 
 
 def test_a_rank_in_its_own_code_is_at_fault_if_others_wait_for_it() -> None:
@@ -447,7 +449,7 @@ def test_the_helpers_keep_the_newest_operations() -> None:
 def test_sightings_of_different_moments_accuse_no_rank() -> None:
     """One rank was observed before the group continued, the others after it."""
     went_on = [worker(r, group(58, 58, ranks=ALL), quiet_ms=40) for r in (0, 1, 3)]
-    assert localize(sights(*went_on, worker(2, group(49, 46, ranks=ALL), quiet_ms=2 * TIMEOUT_MS))).excused
+    assert localize(sights(*went_on, worker(2, group(49, 46, ranks=ALL), quiet_ms=2 * TIMEOUT_MS))).tolerated
 
 
 def test_a_rank_observed_before_the_others_continued_is_not_accused() -> None:
@@ -455,17 +457,17 @@ def test_a_rank_observed_before_the_others_continued_is_not_accused() -> None:
     sender = worker(0, group(48, 46, ranks=ALL[:3]), quiet_ms=2 * TIMEOUT_MS)
     waits = worker(2, group(49, 46, ranks=ALL[:3]), phase="backward", quiet_ms=2 * TIMEOUT_MS)
     went_on = worker(1, group(50, 50, ranks=ALL[:3]), quiet_ms=20)
-    assert localize(sights(sender, went_on, waits)).excused
+    assert localize(sights(sender, went_on, waits)).tolerated
     stands_too = replace(went_on, quiet_ms=TIMEOUT_MS)
-    assert not localize(sights(sender, stands_too, waits)).excused
+    assert not localize(sights(sender, stands_too, waits)).tolerated
 
 
 def test_a_rank_seen_in_its_backward_pass_before_the_others_went_on_is_not_accused() -> None:
     """All waited in backward for rank 1. Ranks 0 and 1 were observed later, when they waited for rank 2 again."""
     waits = worker(2, group(49, 46, ranks=ALL[:3]), phase="backward", quiet_ms=2 * TIMEOUT_MS)
     went_on = [worker(r, group(54, 50, ranks=ALL[:3]), quiet_ms=2) for r in (0, 1)]
-    assert localize(sights(*went_on, waits)).excused
-    assert not localize(sights(*(replace(w, quiet_ms=TIMEOUT_MS) for w in went_on), waits)).excused
+    assert localize(sights(*went_on, waits)).tolerated
+    assert not localize(sights(*(replace(w, quiet_ms=TIMEOUT_MS) for w in went_on), waits)).tolerated
 
 
 AFTER_AN_EVALUATION = [
@@ -496,25 +498,25 @@ def test_a_wait_that_ends_between_two_reports_is_no_hang(phase: str, waited_ms: 
     for seen in AFTER_AN_EVALUATION:
         for third in thirds:
             found = localize(sights(third, after_a_wait(1, seen, 5), after_a_wait(2, waits, waited_ms)))
-            assert found.excused, (seen, third, found)
+            assert found.tolerated, (seen, third, found)
 
 
 @pytest.mark.parametrize("seen", AFTER_AN_EVALUATION, ids=str)
 def test_a_wait_that_does_not_end_after_an_arrival_is_a_hang(seen: tuple[int, int, str]) -> None:
     waits = (after_a_wait(r, (49, 46, "backward"), 3 * TIMEOUT_MS) for r in (0, 2))
-    assert not localize(sights(*waits, after_a_wait(1, seen, TIMEOUT_MS))).excused
+    assert not localize(sights(*waits, after_a_wait(1, seen, TIMEOUT_MS))).tolerated
 
 
 @pytest.mark.parametrize("fields", [{"phase": "loader"}, {"phase": "user"}, {"state": "T"}], ids=str)
 def test_an_arrival_does_not_excuse_a_rank_that_is_missing(fields: dict[str, str]) -> None:
     found = localize(sights(waiting(0), waiting(1, quiet_ms=5), late(2, **fields), waiting(3)))
-    assert (found.verdict, named(found), found.excused) == ("attributed", [("c", 2)], False)
+    assert (found.verdict, named(found), found.tolerated) == ("attributed", [("c", 2)], False)
 
 
 def test_progress_in_another_group_does_not_excuse_a_group_where_none_returns() -> None:
     stuck = (worker(r, group(9, ranks=ALL), group(4, 3, name="7", ranks=(0, 1))) for r in (0, 1))
     busy = (worker(r, group(9, ranks=ALL), group(80, 79, name="8", ranks=(2, 3)), quiet_ms=5) for r in (2, 3))
-    assert not localize(sights(*stuck, *busy)).excused
+    assert not localize(sights(*stuck, *busy)).tolerated
 
 
 def calls_per_rank(size: int) -> float:
@@ -558,25 +560,25 @@ def test_the_work_grows_no_faster_than_the_number_of_ranks() -> None:
 def test_a_rank_that_waits_for_other_replicas_excuses_none(phase: Phase, on_way_back: bool) -> None:
     polling = worker(2, phase="collective", quiet_ms=10, on_way_back=on_way_back)
     found = localize(sights(polling, worker(3, phase=phase, on_way_back=on_way_back)), is_replica=True)
-    assert (found.verdict, named(found), found.excused) == ("attributed", [("d", 3)], False)
+    assert (found.verdict, named(found), found.tolerated) == ("attributed", [("d", 3)], False)
 
 
 def test_all_ranks_of_a_replica_may_hang() -> None:
     found = localize(sights(worker(2), worker(3, quiet_ms=TIMEOUT_MS - 100)), is_replica=True)
-    assert (found.verdict, named(found), found.excused) == ("attributed", [("c", 2), ("d", 3)], False)
+    assert (found.verdict, named(found), found.tolerated) == ("attributed", [("c", 2), ("d", 3)], False)
 
 
 def test_a_rank_of_a_replica_that_works_excuses_one_that_may_wait_for_it() -> None:
-    assert localize(sights(worker(2, phase="forward", quiet_ms=10), worker(3)), is_replica=True).excused
+    assert localize(sights(worker(2, phase="forward", quiet_ms=10), worker(3)), is_replica=True).tolerated
 
 
 def test_a_rank_that_waits_for_other_replicas_excuses_its_shards() -> None:
     polling = worker(2, group(9, ranks=(2, 3)), phase="collective", quiet_ms=10)
-    assert localize(sights(polling, worker(3, group(10, 9, ranks=(2, 3)))), is_replica=True).excused
+    assert localize(sights(polling, worker(3, group(10, 9, ranks=(2, 3)))), is_replica=True).tolerated
 
 
 @pytest.mark.parametrize(("quiet_ms", "is_excused"), [(14, True), (10**7, False)])
 def test_a_wait_may_be_over_if_the_other_rank_has_just_finished_that_step(quiet_ms, is_excused):
     observed_earlier = worker(0, group(18, 0, ranks=(0, 1)), phase="backward", step=12)
     observed_later = worker(1, group(18, 0, ranks=(0, 1)), phase="user", step=13, quiet_ms=quiet_ms)
-    assert localize(sights(observed_earlier, observed_later)).excused == is_excused
+    assert localize(sights(observed_earlier, observed_later)).tolerated == is_excused

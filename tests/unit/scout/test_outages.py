@@ -4,7 +4,7 @@ import urllib.error
 
 import pytest
 
-from lmres.adapters.bootstrap.crash import _with_outage
+from lmres.adapters.bootstrap.crash import _append_outage_cause
 from lmres.scout.evidence import is_outage
 
 OUTSIDE = [
@@ -44,4 +44,4 @@ def test_the_pipe_to_a_dead_loader_is_no_server():
 def test_an_outage_is_found_below_an_error_of_the_program():
     error = RuntimeError("shard 7 cannot be read")
     error.__cause__ = urllib.error.HTTPError("http://data/7", 503, "", None, None)
-    assert is_outage("RuntimeError", _with_outage(str(error), error))
+    assert is_outage("RuntimeError", _append_outage_cause(str(error), error))

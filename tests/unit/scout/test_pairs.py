@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 
 from lmres.scout.health import rdma
-from lmres.scout.health.pairs import PairCheck, PairResult, fault_of, partners_of
+from lmres.scout.health.pairs import PairCheck, PairResult, diagnose_host, ring_partners
 from lmres.scout.health.probes.readers import read_ports
-from lmres.scout.health.rules import TREND_READINGS, Judge
+from lmres.scout.health.rules import TREND_READINGS, HealthTracker
 
 GOOD, SLOW, BROKEN = PairResult(seconds=0.01), PairResult(seconds=0.5), PairResult(error="timed out")
 
@@ -18,12 +18,14 @@ def named(ring: str, bad: str, result: PairResult = BROKEN, others: PairResult =
             node_id="",
             by=name,
             token="",
-            results={other: result if {name, other} & set(bad) else others for other in partners_of(ring, name)},
+            results={other: result if {name, other} & set(bad) else others for other in ring_partners(ring, name)},
             **{field: values[ring.index(name)] for field, values in fields.items()},
         )
         for name in ring
     }
-    return "".join(name for name in ring if fault_of(records[name], [records[n] for n in partners_of(ring, name)]))
+    return "".join(
+        name for name in ring if diagnose_host(records[name], [records[n] for n in ring_partners(ring, name)])
+    )
 
 
 @pytest.mark.parametrize("result", [BROKEN, SLOW])
@@ -54,7 +56,7 @@ def test_what_proves_nothing() -> None:
 @pytest.mark.parametrize("size", range(2, 10))
 def test_all_pairs_meet_in_three_rounds(size) -> None:
     ring = [str(n) for n in range(size)]
-    waiting = {name: list(partners_of(ring, name)) for name in ring}
+    waiting = {name: list(ring_partners(ring, name)) for name in ring}
     for _ in range(3):
         for name in [name for name, left in waiting.items() if left and waiting[left[0]][:1] == [name]]:
             waiting[name].pop(0)
@@ -78,18 +80,20 @@ def test_the_ports_that_nccl_may_use_are_read(tmp_path: Path, choice, selected) 
         for name, count in (("link_downed", 1), ("symbol_error", 2), ("port_rcv_errors", 3), ("port_xmit_data", 9)):
             (counters / name).write_text(f"{count}\n")
     ports = read_ports(tmp_path, {"NCCL_IB_HCA": choice})
-    assert [(p.name, p.state, p.downed, p.errors) for p in ports] == [(name, "ACTIVE", 1, 5) for name in selected]
+    assert [(p.name, p.state, p.link_down_count, p.errors) for p in ports] == [
+        (name, "ACTIVE", 1, 5) for name in selected
+    ]
     assert read_ports(tmp_path, {"NCCL_IB_DISABLE": "1"}) == ()
 
 
 def fit_after(*readings: dict | None) -> bool:
-    judge, first, active = Judge(), {}, {}
+    judge, first, active = HealthTracker(), {}, {}
     for changes in readings:
-        ports = [] if changes is None else [rdma.Port(**{"name": "mlx5_0:1", "state": "ACTIVE", **changes})]
-        judge.take([rdma.ports_reading(first, active, ports)], 0)
+        ports = [] if changes is None else [rdma.RdmaPort(**{"name": "mlx5_0:1", "state": "ACTIVE", **changes})]
+        judge.update([rdma.evaluate_ports(first, active, ports)], 0)
         active |= {port.name: port for port in ports if port.is_active}
         first = active | first
-    return judge.fitness().fit
+    return judge.verdict().is_healthy
 
 
 def test_which_ports_make_a_host_unhealthy() -> None:

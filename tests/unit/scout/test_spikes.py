@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from lmres.scout.spikes import SpikeJudge
+from lmres.scout.spikes import SpikeDetector
 
 
 def usual(step):
@@ -15,12 +15,12 @@ def usual(step):
 
 def judged(loss, update=lambda step: 1.0, rate=lambda step: 0.1, noise=0.05, seed=0, steps=900):
     """Return what people are told. The judge goes through a snapshot now and then."""
-    judge, chance, told = SpikeJudge(), random.Random(seed), []
+    judge, chance, told = SpikeDetector(), random.Random(seed), []
     for step in range(1, steps):
         found = judge.add(step, loss(step) * (1 + chance.gauss(0, noise / 2)), update(step), rate(step))
-        if found is not None and (found.kind == "spike" or judge.is_news(found)):
+        if found is not None and (found.kind == "spike" or judge.should_report(found)):
             told.append(found)
-        judge = SpikeJudge(**json.loads(json.dumps(vars(judge)))) if step % 37 == 0 else judge
+        judge = SpikeDetector(**json.loads(json.dumps(vars(judge)))) if step % 37 == 0 else judge
     return told
 
 
@@ -99,7 +99,7 @@ def test_a_rate_far_above_any_before_is_no_warm_restart():
 
 
 def test_nan_belongs_to_a_spike_only_if_the_loss_was_high_before():
-    judge = SpikeJudge()
+    judge = SpikeDetector()
     for step, loss in enumerate([2.0, 2.1] * 20 + [30.0, 900.0], start=1):
-        assert judge.blown_up(step) is None and judge.add(step, loss, 1.0, 0.1) is None
-    assert judge.blown_up(43)[:3] == ("spike", 41, 43)
+        assert judge.spike_before_nan(step) is None and judge.add(step, loss, 1.0, 0.1) is None
+    assert judge.spike_before_nan(43)[:3] == ("spike", 41, 43)

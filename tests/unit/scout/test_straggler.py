@@ -4,8 +4,8 @@ from collections.abc import Callable, Mapping
 
 import pytest
 
-from lmres.scout.hangs.report import RankPace
-from lmres.scout.straggler import AGAIN_MS, FoundStraggler, StragglerJudge
+from lmres.scout.hangs.report import RankTiming
+from lmres.scout.straggler import REPORT_COOLDOWN_MS, StragglerDetector, StragglerVerdict
 from tests.messages import mentions
 
 BUSY_US, INPUT_US = 20_000, 2_000
@@ -31,26 +31,26 @@ class Run:
     def __init__(self, nodes: Mapping[str, tuple[int, ...]], *, slowdown: float = 1.5, windows: int = 3) -> None:
         self.nodes = nodes
         self.ranks = [r for ranks in nodes.values() for r in ranks]
-        self.judge = StragglerJudge(ranks=len(self.ranks), slowdown=slowdown, windows=windows)
+        self.judge = StragglerDetector(ranks=len(self.ranks), slowdown=slowdown, windows=windows)
         self.totals = dict.fromkeys(self.ranks, (0, 0, 0))
         self.now_ms = 0
         self.window = 0
         self.see()
 
-    def paces(self) -> dict[str, tuple[RankPace, ...]]:
-        def pace(r: int) -> RankPace:
+    def paces(self) -> dict[str, tuple[RankTiming, ...]]:
+        def pace(r: int) -> RankTiming:
             steps, busy, data = self.totals[r]
-            return RankPace(rank=r, steps=steps, busy_us=busy, input_us=data, waiting_us=0)
+            return RankTiming(rank=r, steps=steps, busy_us=busy, input_us=data, waiting_us=0)
 
         return {n: tuple(map(pace, ranks)) for n, ranks in self.nodes.items()}
 
-    def see(self) -> tuple[FoundStraggler, ...]:
-        return self.judge.see(self.paces(), self.now_ms)
+    def see(self) -> tuple[StragglerVerdict, ...]:
+        return self.judge.observe(self.paces(), self.now_ms)
 
     def go(
         self, windows: int, costs: Costs = usual, *, steps: int = 10, window_ms: int = 1_000
-    ) -> list[FoundStraggler]:
-        found: list[FoundStraggler] = []
+    ) -> list[StragglerVerdict]:
+        found: list[StragglerVerdict] = []
         for _ in range(windows):
             for r in self.ranks:
                 busy, data = costs(r, self.window)
@@ -137,7 +137,7 @@ def test_a_rank_is_reported_again_only_after_it_was_fast_and_a_minute() -> None:
     run.go(1)
     assert run.go(5, slow_in(2, busy=2)) == []
     run.go(1)
-    found = run.go(AGAIN_MS // 1_000, slow_in(2, busy=2))
+    found = run.go(REPORT_COOLDOWN_MS // 1_000, slow_in(2, busy=2))
     assert len(found) == 1
 
 

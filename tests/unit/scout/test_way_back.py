@@ -5,11 +5,11 @@ from typing import Any
 import pytest
 
 from lmres.scout.hangs.localize import localize
-from lmres.scout.hangs.report import NOT_ARMED, DeviceObservation, Phase, WorkerObservation
-from lmres.scout.hangs.timeout import History, resume_timeout_ms
+from lmres.scout.hangs.report import EMPTY_PAGE_REASON, DeviceObservation, Phase, WorkerObservation
+from lmres.scout.hangs.timeout import StallHistory, resume_timeout_ms
 from tests.unit.scout.sights import report_of
 
-QUICK = History(longest_ms=100, set_up_ms=5_000, first_step_ms=1_000, has_stepped=True)
+QUICK = StallHistory(longest_ms=100, setup_ms=5_000, first_step_ms=1_000, has_stepped=True)
 
 
 @pytest.mark.parametrize("phase", ["user", "forward", "backward", "optimizer", "collective"])
@@ -18,15 +18,15 @@ def test_the_way_back_follows_earlier_workers(phase: Phase) -> None:
     assert resume_timeout_ms(3.0, QUICK, phase=phase, in_loop=True) == 45_000
     assert resume_timeout_ms(100.0, QUICK, phase=phase, in_loop=True) == 300_000
     assert (
-        resume_timeout_ms("auto", History(first_step_ms=400_000, has_stepped=True), phase=phase, in_loop=True)
+        resume_timeout_ms("auto", StallHistory(first_step_ms=400_000, has_stepped=True), phase=phase, in_loop=True)
         == 1_200_000
     )
-    assert resume_timeout_ms("auto", History(), phase=phase, in_loop=True) is None
+    assert resume_timeout_ms("auto", StallHistory(), phase=phase, in_loop=True) is None
 
 
 def test_a_long_set_up_does_not_lengthen_the_limit_of_the_loop() -> None:
-    history = History(has_stepped=True)
-    history.note_start(900_000, phase="start", in_loop=False)
+    history = StallHistory(has_stepped=True)
+    history.record_startup(900_000, phase="start", in_loop=False)
     assert resume_timeout_ms("auto", history, phase="start", in_loop=False) == 2_700_000
     assert resume_timeout_ms("auto", history, phase="forward", in_loop=True) == 60_000
 
@@ -41,7 +41,7 @@ def is_excused(*workers: dict[str, Any], auto: bool = True) -> bool:
         WorkerObservation(rank=rank, local_rank=rank, pid=1, step=9, phase_ms=0, **fields)
         for rank, fields in enumerate(workers)
     )
-    return localize([report_of(*sights, generation=2, timeout_ms=60_000, auto=auto)]).excused
+    return localize([report_of(*sights, generation=2, timeout_ms=60_000, auto=auto)]).tolerated
 
 
 def test_a_rank_that_shows_signs_of_work_excuses_the_others() -> None:
@@ -57,7 +57,7 @@ def test_a_rank_that_shows_signs_of_work_excuses_the_others() -> None:
 
 def test_a_rank_whose_state_is_still_arriving_excuses_any_wait() -> None:
     waits = {"phase": "collective", "quiet_ms": 10**7, "on_way_back": True}
-    loads = {"phase": "start", "quiet_ms": 1_000, "on_way_back": True, "blind": NOT_ARMED}
+    loads = {"phase": "start", "quiet_ms": 1_000, "on_way_back": True, "blind": EMPTY_PAGE_REASON}
     assert is_excused(waits, loads)
     assert not is_excused(waits, loads | {"quiet_ms": 600_000})
     assert not is_excused(waits, loads | {"blind": "the page has 0 bytes"})

@@ -16,7 +16,7 @@ import sys
 HERE = os.path.dirname(os.path.abspath(__file__))  # noqa: PTH100, PTH120 (pathlib costs milliseconds here)
 
 
-def _hide_folder() -> None:
+def _remove_from_path() -> None:
     sys.path[:] = [entry for entry in sys.path if entry != HERE]
     entries = os.environ.get("PYTHONPATH", "").split(os.pathsep)
     if HERE in entries and "LMRES_WORKER_LINK" not in os.environ and "LMRES_RUN" not in os.environ:
@@ -27,11 +27,11 @@ def _hide_folder() -> None:
             del os.environ["PYTHONPATH"]
 
 
-class _WithoutLmres:
+class _MissingLmresReporter:
     """A finder that finds nothing. When torch is imported, it reports that this interpreter cannot import lmres."""
 
-    def __init__(self, link: "str | None", error: Exception, is_worker: bool) -> None:
-        self._link = link
+    def __init__(self, agent_address: "str | None", error: Exception, is_worker: bool) -> None:
+        self._agent_address = agent_address
         self._error = error
         self._is_worker = is_worker
         self._is_reported = False
@@ -45,14 +45,14 @@ class _WithoutLmres:
         sys.stderr.write(f"lmres: the program runs without protection: {reason}\n")
         if self._is_worker and os.environ.get("LMRES_RESUME_STEP", "0") != "0":
             os._exit(1)  # it would silently start again from step 0; the next plan lets it use its own checkpoint
-        if self._link is None:
+        if self._agent_address is None:
             return
         import socket
 
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as agent:
             agent.settimeout(10)
             try:
-                agent.connect(f"\0{self._link}")
+                agent.connect(f"\0{self._agent_address}")
                 agent.send(f"!{reason}".encode(errors="replace"))
                 agent.recv(1)
             except OSError as error:
@@ -75,12 +75,12 @@ def _attach() -> None:
             return
         from lmres.adapters.bootstrap.attach import attach_worker
     except Exception as error:  # another interpreter, or the package is broken
-        sys.meta_path.insert(0, _WithoutLmres(agent_address, error, worker_fds is not None))
+        sys.meta_path.insert(0, _MissingLmresReporter(agent_address, error, worker_fds is not None))
         return
     attach_worker(worker_fds)
 
 
-_hide_folder()
+_remove_from_path()
 sys.path_importer_cache.pop(HERE, None)
 del sys.modules["sitecustomize"]
 check_variables = None
@@ -88,13 +88,13 @@ if "LMRES_WARM_FD" in os.environ:
     try:
         from lmres.adapters.bootstrap import attach, fork_server  # noqa: F401 (the workers need ``attach``)
 
-        check_variables = fork_server.stand_by()  # returns only in its workers
+        check_variables = fork_server.serve()  # returns only in its workers
     except BaseException:  # also KeyboardInterrupt, because the interpreter would go on to run the user's program
         import traceback
 
         traceback.print_exc()
         os._exit(1)
-    _hide_folder()  # the worker has an environment of its own
+    _remove_from_path()  # the worker has an environment of its own
 try:
     __import__("sitecustomize")  # the user's, now that our folder is off the path
 finally:

@@ -25,65 +25,65 @@ from lmres.adapters.program.loaders import streams
 from lmres.adapters.program.loaders.kinds import registry
 from lmres.adapters.program.loaders.sampler_draws import SamplerDraws
 from lmres.adapters.program.loaders.workers import Restart, Task, WorkerAnswer, WorkerNote, skippable_batches
-from lmres.adapters.proof.step_hashes import hash_of_batch
-from lmres.adapters.runtime.interrupts import pass_on
+from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.spi.engine import Memory
 from lmres.adapters.variables import views
-from lmres.adapters.variables.frozen import classes, freeze, thaw
 from lmres.adapters.variables.names import label_of
 from lmres.adapters.variables.nodes import GraphNode, Kind
+from lmres.adapters.variables.serialization import restore_objects, root_classes, serialize_objects
+from lmres.adapters.verification.step_hashes import hash_batch
 
-_PASS = "_lmres_pass"
+_PASS_ATTRIBUTE = "_lmres_pass"
 HELD_BATCHES = 2
 """The program may hold so many batches: its present one, and one that it has fetched ahead."""
 
 
-class PassPlace(NamedTuple):
+class LoaderPosition(NamedTuple):
     """The ``data`` of a pass's node. ``made``, ``first``: the packed generators when the iterator was made, and at its
     first index. ``sampler``: frozen at the beginning. ``length``: of the loader, 0 if it has none. ``indices``: a hash
     of the last ones, or of a stream's first batch. ``notes``: of each worker."""
 
     delivered: int
     is_over: bool
-    made: bytes
-    first: bytes
+    rng_at_creation: bytes
+    rng_at_first_index: bytes
     sampler: bytes
     length: int
     batch_size: int
     indices: int
     notes: dict[int, Any]
     is_in_thread: bool
-    began_s: float = 0.0
+    start_time_s: float = 0.0
     """When the pass began, in Unix seconds. 0 before format 12."""
     draws: dict[int, bytes] | None = None
     """See ``SamplerDraws.states``. None before format 12."""
 
 
 @dataclass(slots=True)
-class PassMove:
+class PendingLoaderRestore:
     """What is still to be done for a pass that a resume has moved. All other passes have the defaults."""
 
-    goals: Mapping[int, WorkerNote] = field(default_factory=dict)
+    worker_states: Mapping[int, WorkerNote] = field(default_factory=dict)
     """The note that each worker loads."""
-    rounds: int = 0
+    skipped_per_worker: int = 0
     """The batches that each worker has left out."""
-    before_first: Callable[[], None] | None = None
+    before_first_index: Callable[[], None] | None = None
     """Called before the first index is taken."""
     state: object = None
     load: Callable[[], None] | None = None
     """Loads that state of a stream, at the next fetch: before it, the stream's attributes may be written."""
-    began_s: float = 0.0
+    start_time_s: float = 0.0
     """A stream in a loader worker must not find checkpoints that were written after this time."""
-    set_until: int = 0
+    probation_end: int = 0
     """If the pass has loaded a state, an error up to this batch may come from that."""
     draws: dict[int, bytes] = field(default_factory=dict)
     """The generator states with which the sampler repeats its draws, until the pass is at its place."""
 
 
-class Pass:
-    """One pass over a data loader, as an attribute of its iterator. ``PassPlace`` describes most of the fields."""
+class LoaderPass:
+    """One pass over a data loader, as an attribute of its iterator. ``LoaderPosition`` describes most of the fields."""
 
-    def __init__(self, loader: DataLoader, made: bytes) -> None:
+    def __init__(self, loader: DataLoader, rng_at_creation: bytes) -> None:
         self.kind = registry.find_loader_kind(loader)
         """None unless the loader tracks its own position."""
         self.loader: Callable[[], DataLoader]
@@ -92,121 +92,123 @@ class Pass:
             self.loader = weakref.ref(loader)
         else:
             self.loader = lambda: loader
-        self.workers: int = loader.num_workers
-        self.length = length_of(loader)
-        self.made = made
-        self.first = b""
+        self.num_workers: int = loader.num_workers
+        self.length = loader_length(loader)
+        self.rng_at_creation = rng_at_creation
+        self.rng_at_first_index = b""
         self.sampler = b""
-        self.began_s = time.time()
+        self.start_time_s = time.time()
         self.delivered = 0
-        self.asked = 0
+        self.requested = 0
         self.is_over = False
         self.is_in_thread = False
         self.indices: object = None
         self.draws = SamplerDraws()
-        self.first_batch = 0
+        self.first_batch_hash = 0
         """Of a stream, as a hash. One that is read again must begin with the same."""
-        self.notes: dict[int, WorkerNote] = {}
-        self.problem = ""
-        self.origin: dict[str, Any] | None = None
-        """See ``streams.origin_of``."""
-        self.move = PassMove()
+        self.worker_states: dict[int, WorkerNote] = {}
+        self.load_error = ""
+        self.start_state: dict[str, Any] | None = None
+        """See ``streams.get_start_state``."""
+        self.pending = PendingLoaderRestore()
         self.batches: deque[object] = deque(maxlen=HELD_BATCHES)
         """The last ones that were delivered during a resume."""
 
-    def place(self, iterator: LoaderIterator) -> PassPlace:
-        indices = self.first_batch
+    def position(self, iterator: LoaderIterator) -> LoaderPosition:
+        indices = self.first_batch_hash
         if self.indices is not None and not is_stream(iterator):
             indices = _hash_indices(self.indices)
         skippable = self.delivered
-        if self.workers:
-            skippable = skippable_batches(self.notes, self.workers)
+        if self.num_workers:
+            skippable = skippable_batches(self.worker_states, self.num_workers)
 
-        return PassPlace(
+        return LoaderPosition(
             delivered=self.delivered,
             is_over=self.is_over,
-            made=self.made,
-            first=self.first,
+            rng_at_creation=self.rng_at_creation,
+            rng_at_first_index=self.rng_at_first_index,
             sampler=self.sampler,
             length=self.length,
             batch_size=getattr(self.loader(), "batch_size", None) or 0,
             indices=indices,
-            notes={worker: list(note) for worker, note in self.notes.items()},
+            notes={worker: list(note) for worker, note in self.worker_states.items()},
             is_in_thread=self.is_in_thread,
-            began_s=self.move.began_s or self.began_s,
+            start_time_s=self.pending.start_time_s or self.start_time_s,
             draws=self.draws.states_from(skippable - 1),
         )
 
-    def take_over(self, place: PassPlace) -> None:
+    def adopt_position(self, position: LoaderPosition) -> None:
         """Count as the captured pass from now on."""
-        self.made = place.made
-        self.first = place.first
-        self.sampler = place.sampler
-        self.delivered = place.delivered
-        self.is_over = place.is_over
-        self.first_batch = place.indices
+        self.rng_at_creation = position.rng_at_creation
+        self.rng_at_first_index = position.rng_at_first_index
+        self.sampler = position.sampler
+        self.delivered = position.delivered
+        self.is_over = position.is_over
+        self.first_batch_hash = position.indices
 
-    def begin_at(self, delivered: int, origin: dict[str, Any] | None, *, is_over: bool) -> None:
+    def start_at(self, delivered: int, start_state: dict[str, Any] | None, *, is_over: bool) -> None:
         """Count a moved pass as if it had delivered so many batches."""
-        if self.move.before_first is not None:  # no worker has asked for an index
-            self.begin_order()
+        if self.pending.before_first_index is not None:  # no worker has asked for an index
+            self.before_index()
         self.delivered = delivered
-        self.origin = origin
+        self.start_state = start_state
         self.is_over = is_over
 
     def skip(self, indices: Iterator[object], count: int) -> None:
         """Note the generators, and leave out so many indices."""
-        self.first = rng.pack(rng.get_rng())
+        self.rng_at_first_index = rng.pack(rng.get_rng())
         if not count:
             return
         if last := deque(itertools.islice(indices, count - 1), maxlen=1):
             self.indices = last[0]
         self.draws.position = count - 1
-        self.indices = self.draws.draw(lambda: next(indices, self.indices), self.move.draws)
+        self.indices = self.draws.draw(lambda: next(indices, self.indices), self.pending.draws)
 
-    def restore_sampler(self, place: PassPlace, loader: DataLoader) -> None:
+    def restore_sampler(self, position: LoaderPosition, loader: DataLoader) -> None:
         """Do so unless a new setting has changed the size of the batches or the kind of the sampler."""
-        if not place.sampler or (loader.batch_size or 0) != place.batch_size:
+        if not position.sampler or (loader.batch_size or 0) != position.batch_size:
             return
         # The first two classes are those of the batch sampler and the sampler.
-        if not self.sampler or classes(place.sampler)[:2] == classes(self.sampler)[:2]:
-            thaw(place.sampler, sampled(loader))
+        if not self.sampler or root_classes(position.sampler)[:2] == root_classes(self.sampler)[:2]:
+            restore_objects(position.sampler, sampling_objects(loader))
 
-    def doubt_until(self, batch: int) -> None:
-        self.move.set_until = batch
+    def set_probation_end(self, batch: int) -> None:
+        self.pending.probation_end = batch
 
-    def load_later(self, state: object, load: Callable[[], None]) -> None:
-        self.move.state = state
-        self.move.load = load
+    def defer_load(self, state: object, load: Callable[[], None]) -> None:
+        self.pending.state = state
+        self.pending.load = load
 
-    def begin_order(self) -> None:
+    def before_index(self) -> None:
         """Call it before an index is taken. At the first one it notes the generators, or skips to the place."""
-        before_first = self.move.before_first
-        self.move.before_first = None
+        before_first = self.pending.before_first_index
+        self.pending.before_first_index = None
         if before_first is not None:
             before_first()
-        elif not self.first:
-            self.first = rng.pack(rng.get_rng())
+        elif not self.rng_at_first_index:
+            self.rng_at_first_index = rng.pack(rng.get_rng())
 
-    def task(self, iterator: LoaderIterator, indices: object) -> Task:
+    def make_task(self, iterator: LoaderIterator, indices: object) -> Task:
         is_stateful = self.kind is not None and self.loader() is not None
         task = Task(indices, is_stateful, is_stateful and is_stream(iterator))
-        if self.asked > self.workers:
+        if self.requested > self.num_workers:
             return task
 
-        task.count = self.move.rounds
+        task.count = self.pending.skipped_per_worker
         if is_stateful:  # such a loader may begin with any worker
-            task.notes = self.move.goals
+            task.notes = self.pending.worker_states
         else:
-            task.notes = {worker: note for worker, note in self.move.goals.items() if worker == self.asked - 1}
+            task.notes = {
+                worker: note for worker, note in self.pending.worker_states.items() if worker == self.requested - 1
+            }
             if is_stream(iterator):
-                task.began_s = self.move.began_s
+                task.began_s = self.pending.start_time_s
         return task
 
-    def take(self, answer: WorkerAnswer) -> object:
-        self.problem = self.problem or answer.problem
+    def unwrap_answer(self, answer: WorkerAnswer) -> object:
+        self.load_error = self.load_error or answer.problem
         if answer.note is not None:
-            self.notes[answer.worker] = answer.note
+            self.worker_states[answer.worker] = answer.note
         return answer.batch
 
 
@@ -220,24 +222,24 @@ def _hash_indices(indices: Any) -> int:
     return zlib.crc32(repr(stable_indices).encode())
 
 
-def pass_of(iterator: object) -> Pass | None:
+def get_loader_pass(iterator: object) -> LoaderPass | None:
     if not issubclass(type(iterator), LoaderIterator):
         return None
-    return vars(iterator).get(_PASS)
+    return vars(iterator).get(_PASS_ATTRIBUTE)
 
 
 def is_stream(iterator: LoaderIterator) -> bool:
     return bool(iterator._dataset_kind == _DatasetKind.Iterable)
 
 
-def length_of(loader: DataLoader) -> int:
+def loader_length(loader: DataLoader) -> int:
     try:
         return len(loader._index_sampler)  # that of the loader would make a stream warn when it gives more
     except (TypeError, NotImplementedError):
         return 0
 
 
-def sampled(loader: DataLoader) -> dict[str, object]:
+def sampling_objects(loader: DataLoader) -> dict[str, object]:
     """Return what decides the order of a pass, beside the random generators of the process."""
     roots = {name: getattr(loader, name) for name in ("batch_sampler", "sampler", "generator")}
     if isinstance(loader.dataset, torch.utils.data.IterableDataset) and not loader.num_workers:
@@ -245,8 +247,8 @@ def sampled(loader: DataLoader) -> dict[str, object]:
     return roots
 
 
-def _view(iterator: LoaderIterator) -> GraphNode:
-    loader_pass = pass_of(iterator)
+def _iterator_node(iterator: LoaderIterator) -> GraphNode:
+    loader_pass = get_loader_pass(iterator)
     label = label_of(type(iterator))
     if loader_pass is None:
         fetcher = vars(iterator).get("_dataset_fetcher")
@@ -258,15 +260,15 @@ def _view(iterator: LoaderIterator) -> GraphNode:
         return GraphNode(Kind.HIDDEN, label)
 
     parts = {"loader": loader}
-    if loader_pass.origin is None and loader_pass.delivered and not loader_pass.is_over:
-        loader_pass.origin = streams.origin_of(loader.dataset)
-    if loader_pass.origin is not None:
-        parts["origin"] = loader_pass.origin
+    if loader_pass.start_state is None and loader_pass.delivered and not loader_pass.is_over:
+        loader_pass.start_state = streams.get_start_state(loader.dataset)
+    if loader_pass.start_state is not None:
+        parts["origin"] = loader_pass.start_state
 
     kind = loader_pass.kind
-    is_local_stream = loader_pass.origin is None and is_stream(iterator) and not loader_pass.workers
-    if loader_pass.move.load is not None:
-        parts["state"] = loader_pass.move.state
+    is_local_stream = loader_pass.start_state is None and is_stream(iterator) and not loader_pass.num_workers
+    if loader_pass.pending.load is not None:
+        parts["state"] = loader_pass.pending.state
     elif kind is not None:
         if is_local_stream and kind.prefers_object_graph:
             parts |= _stream_parts(iterator)
@@ -274,8 +276,8 @@ def _view(iterator: LoaderIterator) -> GraphNode:
     elif is_local_stream:
         if registry.find_stream_kind(iterator._dataset_fetcher.dataset) is None:
             parts |= _stream_parts(iterator)
-        parts["state"] = streams.state_of(iterator._dataset_fetcher)
-    return GraphNode(Kind.PASS, label, list(parts), list(parts.values()), data=list(loader_pass.place(iterator)))
+        parts["state"] = streams.get_state(iterator._dataset_fetcher)
+    return GraphNode(Kind.PASS, label, list(parts), list(parts.values()), data=list(loader_pass.position(iterator)))
 
 
 def _stream_parts(iterator: LoaderIterator) -> dict[str, object]:
@@ -283,77 +285,77 @@ def _stream_parts(iterator: LoaderIterator) -> dict[str, object]:
     return {"stream": fetcher.dataset_iter, "ended": fetcher.ended}
 
 
-class Passes:
+class LoaderTracker:
     """Patches torch's iterators, and knows those that are in use."""
 
     def __init__(self, engine: Memory) -> None:
-        self._next_move: tuple[PassMove, int] | None = None
-        self._held = HELD_BATCHES
+        self._next_restore: tuple[PendingLoaderRestore, int] | None = None
+        self._retained_batches = HELD_BATCHES
         self._on_error: Callable[[], None] = lambda: None
         self._engine = engine
         self._numbers = itertools.count()
         self._iterators: weakref.WeakValueDictionary[int, LoaderIterator] = weakref.WeakValueDictionary()
 
-        views.SPECIAL[LoaderIterator] = _view
-        views.show_only(_IterableDatasetFetcher, ("dataset_iter", "ended"))
-        patches.wrap(table.LOADERS, LoaderIterator, "__init__", self._init)
-        patches.wrap(table.LOADERS, LoaderIterator, "_next_index", self._next_index)
-        patches.wrap(table.LOADERS, LoaderIterator, "__next__", self._next)
+        views.SPECIAL[LoaderIterator] = _iterator_node
+        views.walk_only(_IterableDatasetFetcher, ("dataset_iter", "ended"))
+        patches.wrap(table.LOADERS, LoaderIterator, "__init__", self._wrap_init)
+        patches.wrap(table.LOADERS, LoaderIterator, "_next_index", self._wrap_next_index)
+        patches.wrap(table.LOADERS, LoaderIterator, "__next__", self._wrap_next)
 
     def __iter__(self) -> Iterator[LoaderIterator]:
         return iter(list(self._iterators.values()))
 
-    def hold(self, count: int) -> None:
+    def retain_batches(self, count: int) -> None:
         """Keep so many of the last batches of each later pass, during a resume."""
-        self._held = count
+        self._retained_batches = count
 
     def drop_batches(self) -> None:
         """Drop the batches that were kept during the resume."""
-        for loader_pass in filter(None, map(pass_of, self)):
+        for loader_pass in filter(None, map(get_loader_pass, self)):
             loader_pass.batches.clear()
 
-    def note_error(self) -> None:
+    def report_load_error(self) -> None:
         """Note that a stream could not load its state."""
         self._on_error()
 
-    def report_errors(self, on_error: Callable[[], None]) -> None:
+    def set_error_callback(self, on_error: Callable[[], None]) -> None:
         """Call this function when a pass raises soon after it was set to its place."""
         self._on_error = on_error
 
-    def move_next(self, move: PassMove, first_batch: int) -> None:
-        """Let the next pass that begins be a moved one. ``first_batch``: as in ``Pass``."""
-        self._next_move = move, first_batch
+    def restore_next_pass(self, move: PendingLoaderRestore, first_batch_hash: int) -> None:
+        """Let the next pass that begins be a moved one. ``first_batch_hash``: as in ``LoaderPass``."""
+        self._next_restore = move, first_batch_hash
 
-    def _begin(self, iterator: LoaderIterator, loader: DataLoader, made: bytes) -> Pass:
-        if pass_of(iterator) is None:
+    def _start_pass(self, iterator: LoaderIterator, loader: DataLoader, rng_at_creation: bytes) -> LoaderPass:
+        if get_loader_pass(iterator) is None:
             self._iterators[next(self._numbers)] = iterator
-        loader_pass = Pass(loader, made)
-        vars(iterator)[_PASS] = loader_pass
-        loader_pass.batches = deque(maxlen=self._held)
+        loader_pass = LoaderPass(loader, rng_at_creation)
+        vars(iterator)[_PASS_ATTRIBUTE] = loader_pass
+        loader_pass.batches = deque(maxlen=self._retained_batches)
 
-        roots = sampled(loader)
+        roots = sampling_objects(loader)
         excluded = () if "dataset" in roots else [loader.dataset]
         try:
-            loader_pass.sampler, _ = freeze(roots, left_out=excluded)
+            loader_pass.sampler, _ = serialize_objects(roots, excluded=excluded)
         except Exception as error:  # the hash of the indices shows whether that matters
-            pass_on(error)
+            reraise_if_from_signal(error)
 
         if self._engine.phase == "seek" and self._engine.lost_times:  # a checkpoint of a lost step may be incomplete
             last_lost_interval = self._engine.lost_times[-1]
-            loader_pass.move.began_s = last_lost_interval[0]
-        if self._next_move is not None:
-            loader_pass.move, loader_pass.first_batch = self._next_move
-            loader_pass.notes = dict(loader_pass.move.goals)
-            self._next_move = None
+            loader_pass.pending.start_time_s = last_lost_interval[0]
+        if self._next_restore is not None:
+            loader_pass.pending, loader_pass.first_batch_hash = self._next_restore
+            loader_pass.worker_states = dict(loader_pass.pending.worker_states)
+            self._next_restore = None
         return loader_pass
 
-    def _init(self, original: Callable[..., object]) -> Callable[..., object]:
+    def _wrap_init(self, original: Callable[..., object]) -> Callable[..., object]:
         def call(iterator: LoaderIterator, loader: DataLoader, *args: object, **kwargs: object) -> None:
             # fastai makes these iterators for an object of its own. Without workers, their streams are walked.
             if self._engine.is_protected and isinstance(loader, DataLoader) and "sampler" in vars(loader):
-                self._begin(iterator, loader, rng.pack(rng.get_rng()))
-                if loader.persistent_workers and not patches.is_installed(table.KEPT_WORKERS):
-                    patches.wrap(table.KEPT_WORKERS, LoaderIterator, "_reset", self._reset)
+                self._start_pass(iterator, loader, rng.pack(rng.get_rng()))
+                if loader.persistent_workers and not patches.is_installed(table.PERSISTENT_WORKERS):
+                    patches.wrap(table.PERSISTENT_WORKERS, LoaderIterator, "_reset", self._wrap_reset)
             previous_dataset = vars(iterator).get("_dataset")
             original(iterator, loader, *args, **kwargs)
             if previous_dataset is not None and previous_dataset is vars(loader).get("dataset"):
@@ -361,78 +363,82 @@ class Passes:
 
         return call
 
-    def _reset(self, original: Callable[..., object]) -> Callable[..., object]:
+    def _wrap_reset(self, original: Callable[..., object]) -> Callable[..., object]:
         def call(
             iterator: LoaderIterator, loader: DataLoader, first_iter: bool = False, *args: object, **kwargs: object
         ) -> None:
-            old_pass = pass_of(iterator)
+            old_pass = get_loader_pass(iterator)
             if old_pass is not None and not first_iter:  # workers that persist carry their state into the next pass
-                new_pass = self._begin(iterator, loader, old_pass.made)
-                new_pass.first = rng.pack(rng.get_rng())
+                new_pass = self._start_pass(iterator, loader, old_pass.rng_at_creation)
+                new_pass.rng_at_first_index = rng.pack(rng.get_rng())
                 if new_pass.kind is not None:  # each batch has a note. Such a loader saves its seed, so it must stay
-                    new_pass.notes = {worker: WorkerNote(0, note.data) for worker, note in old_pass.notes.items()}
+                    new_pass.worker_states = {
+                        worker: WorkerNote(0, note.data) for worker, note in old_pass.worker_states.items()
+                    }
                     unloaded = (
-                        worker for worker, goal in old_pass.move.goals.items() if goal is old_pass.notes[worker]
+                        worker
+                        for worker, goal in old_pass.pending.worker_states.items()
+                        if goal is old_pass.worker_states[worker]
                     )
-                    new_pass.move.goals = {worker: new_pass.notes[worker] for worker in unloaded}
+                    new_pass.pending.worker_states = {worker: new_pass.worker_states[worker] for worker in unloaded}
                 elif not isinstance(loader.dataset, torch.utils.data.IterDataPipe):
-                    iterator._shared_seed = Restart(new_pass.notes, old_pass.move.goals)
+                    iterator._shared_seed = Restart(new_pass.worker_states, old_pass.pending.worker_states)
             original(iterator, loader, first_iter, *args, **kwargs)
 
         return call
 
-    def _next_index(self, original: Callable[..., object]) -> Callable[..., object]:
+    def _wrap_next_index(self, original: Callable[..., object]) -> Callable[..., object]:
         def call(iterator: LoaderIterator) -> object:
-            loader_pass: Pass | None = vars(iterator).get(_PASS)
+            loader_pass: LoaderPass | None = vars(iterator).get(_PASS_ATTRIBUTE)
             if loader_pass is None:
                 return original(iterator)
-            if not loader_pass.first or loader_pass.move.before_first is not None:
-                loader_pass.begin_order()
-            indices = loader_pass.draws.draw(lambda: original(iterator), loader_pass.move.draws)
+            if not loader_pass.rng_at_first_index or loader_pass.pending.before_first_index is not None:
+                loader_pass.before_index()
+            indices = loader_pass.draws.draw(lambda: original(iterator), loader_pass.pending.draws)
             loader_pass.indices = indices
-            loader_pass.asked += 1
-            if loader_pass.workers:
-                return loader_pass.task(iterator, indices)
+            loader_pass.requested += 1
+            if loader_pass.num_workers:
+                return loader_pass.make_task(iterator, indices)
             return indices
 
         return call
 
-    def _next(self, original: Callable[..., object]) -> Callable[..., object]:
+    def _wrap_next(self, original: Callable[..., object]) -> Callable[..., object]:
         engine = self._engine
 
         def call(iterator: LoaderIterator) -> object:
-            loader_pass: Pass | None = vars(iterator).get(_PASS)
+            loader_pass: LoaderPass | None = vars(iterator).get(_PASS_ATTRIBUTE)
             if loader_pass is None:
                 return original(iterator)
             loader_pass.is_in_thread = not training_thread.is_current()
             try:
                 with engine.ours:
-                    if loader_pass.move.load is None:
+                    if loader_pass.pending.load is None:
                         batch = original(iterator)
                     else:
-                        load = loader_pass.move.load
-                        loader_pass.move.load = None
-                        batch = streams.first_fetch(iterator._dataset, load, functools.partial(original, iterator))
+                        load = loader_pass.pending.load
+                        loader_pass.pending.load = None
+                        batch = streams.load_and_fetch(iterator._dataset, load, functools.partial(original, iterator))
             except StopIteration:
-                finished_pass: Pass = vars(iterator)[_PASS]
-                if finished_pass.origin is None:
-                    finished_pass.origin = streams.origin_of(iterator._dataset)
+                finished_pass: LoaderPass = vars(iterator)[_PASS_ATTRIBUTE]
+                if finished_pass.start_state is None:
+                    finished_pass.start_state = streams.get_start_state(iterator._dataset)
                 finished_pass.is_over = True
                 raise
             except Exception:  # the program may go on with the next batch
-                vars(iterator)[_PASS].delivered += 1
-                if loader_pass.delivered <= loader_pass.move.set_until:
+                vars(iterator)[_PASS_ATTRIBUTE].delivered += 1
+                if loader_pass.delivered <= loader_pass.pending.probation_end:
                     self._on_error()
                 raise
 
-            current_pass: Pass = vars(iterator)[_PASS]  # a load may have begun it anew
+            current_pass: LoaderPass = vars(iterator)[_PASS_ATTRIBUTE]  # a load may have begun it anew
             current_pass.delivered += 1
             if type(batch) is WorkerAnswer:
-                batch = current_pass.take(batch)
+                batch = current_pass.unwrap_answer(batch)
             if current_pass.delivered == 1 and is_stream(iterator):
-                batch_hash = hash_of_batch(((batch,), {}))
+                batch_hash = hash_batch(((batch,), {}))
                 if type(batch_hash) is int:
-                    current_pass.first_batch = batch_hash % 2**32 or current_pass.first_batch
+                    current_pass.first_batch_hash = batch_hash % 2**32 or current_pass.first_batch_hash
             if engine.phase != "live" and engine.resume_step:
                 current_pass.batches.append(batch)
             return batch

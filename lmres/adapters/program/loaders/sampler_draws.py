@@ -26,17 +26,17 @@ class SamplerDraws:
         self.position = 0
         self.states: dict[int, bytes] = {}
 
-    def draw(self, take: Callable[[], object], recorded: Mapping[int, bytes]) -> object:
+    def draw(self, next_indices: Callable[[], object], recorded: Mapping[int, bytes]) -> object:
         """Return the next indices from ``take``. ``recorded`` has the ``states`` of the pass that a resume repeats."""
         position = self.position
         self.position += 1
         if position in recorded:
             rng.set_rng(rng.unpack(recorded[position]))
         elif not self.states and position != _PROBED_POSITION:
-            return take()
+            return next_indices()
 
         rng_before = rng.pack(rng.get_rng())
-        indices = take()
+        indices = next_indices()
         if self.states or rng_before != rng.pack(rng.get_rng()):
             self.states[position] = rng_before
             self.states.pop(position - MAX_STATES, None)

@@ -10,13 +10,13 @@ from torch.utils.data._utils.fetch import _BaseDatasetFetcher as Fetcher
 from lmres.adapters.program.loaders.kinds import registry
 from lmres.adapters.variables.names import is_walked
 from lmres.errors import ResumeError
-from lmres.system.torch_names import describe
+from lmres.system.torch_support import explain_error
 
-_DEPTH = 4
+_MAX_WRAPPER_DEPTH = 4
 _MAX_WRAPPED_DATASETS = 64
 
 
-def has_state(value: object) -> bool:
+def has_state_dict(value: object) -> bool:
     cls = type(value)
     return hasattr(cls, "state_dict") and hasattr(cls, "load_state_dict") and not isinstance(value, torch.nn.Module)
 
@@ -26,7 +26,7 @@ def is_stateful(loader: DataLoader) -> bool:
     return registry.find_loader_kind(loader) is not None
 
 
-def state_of(fetcher: Fetcher) -> object:
+def get_state(fetcher: Fetcher) -> object:
     """Return the state of a fetcher's dataset for ``load``, or None if no state gives its position."""
     dataset = fetcher.dataset
     kind = registry.find_stream_kind(dataset)
@@ -36,12 +36,12 @@ def state_of(fetcher: Fetcher) -> object:
     iterator = fetcher.dataset_iter
     if iterator is dataset:
         iterator = None
-    if not (has_state(dataset) or has_state(iterator)):
+    if not (has_state_dict(dataset) or has_state_dict(iterator)):
         return None
-    if lacks_buffer(dataset) or _loads_states_of_all_ranks(dataset):
+    if omits_shuffle_buffer(dataset) or _loads_states_of_all_ranks(dataset):
         return None
     try:
-        return [part.state_dict() if has_state(part) else None for part in (dataset, iterator)]
+        return [part.state_dict() if has_state_dict(part) else None for part in (dataset, iterator)]
     except TypeError:  # it needs arguments
         return None
 
@@ -52,7 +52,7 @@ def _loads_states_of_all_ranks(dataset: object) -> bool:
     return code is not None and code.co_varnames[1:2] == ("state_dicts",)
 
 
-def origin_of(dataset: IterableDataset) -> dict[str, Any] | None:
+def get_start_state(dataset: IterableDataset) -> dict[str, Any] | None:
     """Return the state at which the current pass started, or None unless the dataset has a ``SeekableStreamKind``."""
     kind = registry.find_seekable_kind(dataset)
     if kind is None:
@@ -60,7 +60,7 @@ def origin_of(dataset: IterableDataset) -> dict[str, Any] | None:
     return kind.get_start_state(dataset)
 
 
-def load(fetcher: Fetcher, state: Any) -> None:
+def set_state(fetcher: Fetcher, state: Any) -> None:
     kind = registry.find_stream_kind(fetcher.dataset)
     if kind is not None:
         kind.set_state(fetcher.dataset, state)
@@ -75,15 +75,15 @@ def load(fetcher: Fetcher, state: Any) -> None:
         fetcher.dataset_iter.load_state_dict(iterator_state)
 
 
-def first_fetch(dataset: IterableDataset, load_state: Callable[[], None], fetch: Callable[[], object]) -> object:
+def load_and_fetch(dataset: IterableDataset, load_state: Callable[[], None], fetch: Callable[[], object]) -> object:
     """Load a state and return the next batch. What the load has set, and the fetch has left as it is, is taken back:
     many streams would begin each later pass there too."""
-    old_attributes = [(owner, dict(getattr(owner, "__dict__", {}))) for owner in _owners(dataset)]
+    old_attributes = [(owner, dict(getattr(owner, "__dict__", {}))) for owner in _nested_datasets(dataset)]
     try:
         load_state()
     except Exception as error:
         raise ResumeError(
-            f"the iterable dataset {type(dataset).__name__} failed to load its saved state: {describe(error)}"
+            f"the iterable dataset {type(dataset).__name__} failed to load its saved state: {explain_error(error)}"
         ) from error
 
     changes = []
@@ -103,7 +103,7 @@ def first_fetch(dataset: IterableDataset, load_state: Callable[[], None], fetch:
                 vars(owner)[name] = old_value
 
 
-def _owners(dataset: IterableDataset, depth: int = _DEPTH) -> Iterator[object]:
+def _nested_datasets(dataset: IterableDataset, depth: int = _MAX_WRAPPER_DEPTH) -> Iterator[object]:
     """Yield the stream, and the streams with a state that it wraps."""
     yield dataset
     if not depth:
@@ -114,10 +114,10 @@ def _owners(dataset: IterableDataset, depth: int = _DEPTH) -> Iterator[object]:
         else:
             candidates = [value]
         for candidate in candidates:
-            if has_state(candidate) and hasattr(candidate, "__iter__"):
-                yield from _owners(candidate, depth - 1)
+            if has_state_dict(candidate) and hasattr(candidate, "__iter__"):
+                yield from _nested_datasets(candidate, depth - 1)
 
 
-def lacks_buffer(dataset: IterableDataset) -> bool:
+def omits_shuffle_buffer(dataset: IterableDataset) -> bool:
     """Return whether this dataset, or one that it wraps, has a shuffle buffer that its state leaves out."""
-    return any(map(registry.omits_shuffle_buffer, _owners(dataset)))
+    return any(map(registry.omits_shuffle_buffer, _nested_datasets(dataset)))

@@ -36,23 +36,23 @@ from lmres.adapters.interpose import patches, table
 from lmres.adapters.program.loaders import streams
 from lmres.adapters.program.loaders.kinds import registry
 from lmres.adapters.program.outputs import clearing
-from lmres.adapters.runtime.signals import HOLD_S, inherited
+from lmres.adapters.runtime.signals import MAX_DEFER_S, inherited_handlers
 from lmres.adapters.variables import nodes
 from lmres.adapters.variables.baseline import Baseline
 from lmres.adapters.variables.frames import MISSING
-from lmres.adapters.variables.frozen import freeze, thaw
-from lmres.adapters.variables.opaque import hides
+from lmres.adapters.variables.opaque import has_opaque_source
+from lmres.adapters.variables.serialization import restore_objects, serialize_objects
 from lmres.adapters.variables.walk import walk
-from lmres.system.linux import END_SIGNALS, USER_SIGNALS
-from lmres.system.torch_names import describe
+from lmres.system.linux import TERMINATION_SIGNALS, USER_SIGNALS
+from lmres.system.torch_support import explain_error
 
-NOTES_SHARE = 0.01
+STATE_TIME_BUDGET = 0.01
 """Of a worker's time."""
-MAX_NOTE_BYTES = 16 << 20
-OUTLIVES_S = HOLD_S + 30
-_DEFAULTS = (signal.SIG_DFL, signal.default_int_handler)
+MAX_STATE_BYTES = 16 << 20
+SIGNAL_GRACE_S = MAX_DEFER_S + 30
+_DEFAULT_HANDLERS = (signal.SIG_DFL, signal.default_int_handler)
 _POLL_S = 0.02
-_STARTS = frozenset({"subprocess.Popen", "os.system", "os.posix_spawn", "os.exec", "os.fork", "os.forkpty"})
+_SPAWN_EVENTS = frozenset({"subprocess.Popen", "os.system", "os.posix_spawn", "os.exec", "os.fork", "os.forkpty"})
 
 
 class WorkerNote(NamedTuple):
@@ -62,11 +62,11 @@ class WorkerNote(NamedTuple):
     data: bytes
 
 
-def skippable_batches(notes: Mapping[int, WorkerNote], num_workers: int) -> int:
+def skippable_batches(worker_states: Mapping[int, WorkerNote], num_workers: int) -> int:
     """Return how many batches at the start of a pass are covered by the saved states of all workers."""
-    if any(worker not in notes for worker in range(num_workers)):
+    if any(worker not in worker_states for worker in range(num_workers)):
         return 0
-    return min(notes[worker].count for worker in range(num_workers)) * num_workers
+    return min(worker_states[worker].count for worker in range(num_workers)) * num_workers
 
 
 @dataclass(slots=True)
@@ -145,131 +145,133 @@ def _take_note(key: int, worker: int, note: WorkerNote | None) -> None:
         restart.notes[worker] = note
 
 
-class _Reader:
+class _TaskRunner:
     """The one data set of this worker, which may read it in several passes."""
 
     def __init__(self) -> None:
         self._baseline: Baseline | None = None
         self._fetcher: Fetcher | None = None
-        self._goal: WorkerNote | None = None
+        self._pending_state: WorkerNote | None = None
         self._count = 0
-        self._next_note_s = 0.0
+        self._next_save_s = 0.0
 
-    def answer(self, task: Task, fetcher: Fetcher, fetch: Callable[[], object]) -> WorkerAnswer:
+    def run(self, task: Task, fetcher: Fetcher, fetch: Callable[[], object]) -> WorkerAnswer:
         """Raises only what ``fetch`` raises."""
         answer = WorkerAnswer(torch.utils.data.get_worker_info().id)
         if self._baseline is None:
             self._baseline = Baseline()
             with contextlib.suppress(Exception):  # then each note fails too, and the batches are read again
-                walk(_held(fetcher), self._baseline)
+                walk(_dataset_roots(fetcher), self._baseline)
         if fetcher is not self._fetcher:
             self._fetcher = fetcher
             self._count = task.count
             if task.notes:
-                self._goal = task.notes.get(answer.worker, self._goal)
+                self._pending_state = task.notes.get(answer.worker, self._pending_state)
 
-        pending = self._goal
+        pending = self._pending_state
         self._count += 1
         if pending is not None and self._count <= pending.count:
             return answer
 
-        self._goal = None
+        self._pending_state = None
         state = None
         if pending is not None:
             try:
-                state = _load(fetcher, pending)
+                state = _load_worker_state(fetcher, pending)
             except Exception as error:
-                answer.problem = f"{describe(error):.200}"
+                answer.problem = f"{explain_error(error):.200}"
 
         if pending is None and task.began_s:
-            answer.batch = _fetch_as_at(task.began_s, fetch)
+            answer.batch = _fetch_hiding_newer_files(task.began_s, fetch)
         elif state is None:
             answer.batch = fetch()
         else:
-            answer.batch = streams.first_fetch(fetcher.dataset, functools.partial(streams.load, fetcher, state), fetch)
-        if task.must_note or time.monotonic() >= self._next_note_s:
-            answer.note = self._note(fetcher, is_bare=task.is_bare)
+            answer.batch = streams.load_and_fetch(
+                fetcher.dataset, functools.partial(streams.set_state, fetcher, state), fetch
+            )
+        if task.must_note or time.monotonic() >= self._next_save_s:
+            answer.note = self._save_state(fetcher, rng_only=task.is_bare)
         return answer
 
-    def restart(self, goal: WorkerNote | None) -> WorkerNote | None:
+    def restart(self, saved_state: WorkerNote | None) -> WorkerNote | None:
         """Return the note for the beginning of a pass. That is the goal of the last one if no fetch has loaded it."""
-        pending = self._goal
+        pending = self._pending_state
         if pending is None and self._fetcher is None:
-            pending = goal
+            pending = saved_state
         if pending is not None:
-            self._goal = WorkerNote(0, pending.data)
-            return self._goal
+            self._pending_state = WorkerNote(0, pending.data)
+            return self._pending_state
 
         self._count = 0
         if self._fetcher is None:
             return None
-        return self._note(self._fetcher)
+        return self._save_state(self._fetcher)
 
-    def _note(self, fetcher: Fetcher, *, is_bare: bool = False) -> WorkerNote | None:
+    def _save_state(self, fetcher: Fetcher, *, rng_only: bool = False) -> WorkerNote | None:
         """Return None if the worker's state is not known. Its batches are read again then."""
         start_s = time.thread_time()
         data = None
         with contextlib.suppress(Exception):
-            frozen = self._serialize(fetcher, is_bare=is_bare)
-            if 0 < len(frozen) <= MAX_NOTE_BYTES:
+            frozen = self._serialize(fetcher, rng_only=rng_only)
+            if 0 < len(frozen) <= MAX_STATE_BYTES:
                 data = nodes.encode((rng.pack(rng.get_rng()), frozen, getattr(fetcher, "ended", False)))
 
         cost_s = time.thread_time() - start_s
-        self._next_note_s = time.monotonic() + cost_s / NOTES_SHARE
+        self._next_save_s = time.monotonic() + cost_s / STATE_TIME_BUDGET
         if data is None:
             return None
         return WorkerNote(self._count, data)
 
-    def _serialize(self, fetcher: Fetcher, *, is_bare: bool) -> bytes:
+    def _serialize(self, fetcher: Fetcher, *, rng_only: bool) -> bytes:
         """Serialize the dataset and the position of its stream. The result is empty if that position is unknown."""
         roots = {}
-        if not is_bare:
-            roots = _held(fetcher)
+        if not rng_only:
+            roots = _dataset_roots(fetcher)
             if self._count:
-                roots |= _stream(fetcher)
+                roots |= _stream_roots(fetcher)
 
         has_stream = "stream" in roots
         if not has_stream or registry.find_stream_kind(fetcher.dataset) is None:
-            frozen, graph = freeze(roots, self._baseline)
-            if not has_stream or not hides(graph, graph[0].parts()["stream"]):
+            frozen, graph = serialize_objects(roots, self._baseline)
+            if not has_stream or not has_opaque_source(graph, graph[0].parts()["stream"]):
                 return frozen
 
-        state = streams.state_of(fetcher)
+        state = streams.get_state(fetcher)
         if state is None:
             return b""
-        frozen, _ = freeze(_held(fetcher) | {"<state": state}, self._baseline)
+        frozen, _ = serialize_objects(_dataset_roots(fetcher) | {"<state": state}, self._baseline)
         return frozen
 
 
-def _fetch_as_at(began_s: float, fetch: Callable[[], object]) -> object:
+def _fetch_hiding_newer_files(cutoff_s: float, fetch: Callable[[], object]) -> object:
     """Fetch the first batch without the checkpoints that were written after a time. A stream may load the newest one by
     itself, and would then not begin where it did."""
 
     def is_newer(path: Path) -> bool:
-        return os.path.lexists(path) and path.lstat().st_mtime > began_s
+        return os.path.lexists(path) and path.lstat().st_mtime > cutoff_s
 
-    clearing.hide(is_newer, lambda: True)
+    clearing.hide_checkpoints(is_newer, lambda: True)
     try:
         return fetch()
     finally:
-        patches.remove(table.HIDING)
+        patches.remove(table.HIDDEN_CHECKPOINTS)
 
 
-def _held(fetcher: Fetcher) -> dict[str, object]:
+def _dataset_roots(fetcher: Fetcher) -> dict[str, object]:
     return {"dataset": fetcher.dataset, "collate_fn": fetcher.collate_fn}
 
 
-def _stream(fetcher: Fetcher) -> dict[str, object]:
+def _stream_roots(fetcher: Fetcher) -> dict[str, object]:
     if hasattr(fetcher, "dataset_iter"):
         return {"stream": fetcher.dataset_iter}
     return {}
 
 
-def _load(fetcher: Fetcher, note: WorkerNote) -> Any:
+def _load_worker_state(fetcher: Fetcher, state: WorkerNote) -> Any:
     """Load a note. Return the stream's own state, if that is still to be loaded."""
-    rng_state, frozen, ended = nodes.decode(note.data, tuple[bytes, bytes, bool])
-    stream = _stream(fetcher) if note.count else {}  # else the note is from the end of the pass before
-    restored = thaw(frozen, _held(fetcher) | stream)
+    rng_state, frozen, ended = nodes.decode(state.data, tuple[bytes, bytes, bool])
+    stream = _stream_roots(fetcher) if state.count else {}  # else the note is from the end of the pass before
+    restored = restore_objects(frozen, _dataset_roots(fetcher) | stream)
     if restored.get("stream") is MISSING:
         raise ValueError("the position of its iterable dataset could not be restored")
     if stream and "stream" in restored:
@@ -277,9 +279,9 @@ def _load(fetcher: Fetcher, note: WorkerNote) -> Any:
         fetcher.ended = ended
     rng.set_rng(rng.unpack(rng_state))
 
-    if note.count:
+    if state.count:
         return restored.get("<state")
-    if "dataset" in restored and _stream(fetcher):  # it was made from the data set as that was set up
+    if "dataset" in restored and _stream_roots(fetcher):  # it was made from the data set as that was set up
         fetcher.dataset_iter = iter(fetcher.dataset)
     return None
 
@@ -291,15 +293,15 @@ def _received(*fields: Any) -> Task:
 
 
 @functools.cache
-def _patch_worker() -> _Reader:
-    reader = _Reader()
-    _outlive_signals()
+def _patch_worker() -> _TaskRunner:
+    reader = _TaskRunner()
+    _defer_termination_signals()
 
     def wrap_fetch(original: Callable[..., object]) -> Callable[..., object]:
         def fetch_batch(fetcher: Fetcher, indices: object) -> object:
             if type(indices) is not Task:
                 return original(fetcher, indices)
-            return reader.answer(indices, fetcher, lambda: original(fetcher, indices.indices))
+            return reader.run(indices, fetcher, lambda: original(fetcher, indices.indices))
 
         return fetch_batch
 
@@ -308,17 +310,19 @@ def _patch_worker() -> _Reader:
     return reader
 
 
-def _outlive_signals() -> None:
+def _defer_termination_signals() -> None:
     """Call it in a loader worker, before that has other threads. What it has set for itself stays in force."""
     parent = multiprocessing.parent_process()
     if parent is None:
         return
-    handlers = {signum: signal.getsignal(signum) for signum in (*END_SIGNALS, *USER_SIGNALS)}
-    blocked = {signum for signum, action in handlers.items() if action in (*_DEFAULTS, inherited.get(signum))}
-    fatal = {signum for signum in END_SIGNALS if handlers[signum] in _DEFAULTS}
+    handlers = {signum: signal.getsignal(signum) for signum in (*TERMINATION_SIGNALS, *USER_SIGNALS)}
+    blocked = {
+        signum for signum, action in handlers.items() if action in (*_DEFAULT_HANDLERS, inherited_handlers.get(signum))
+    }
+    fatal = {signum for signum in TERMINATION_SIGNALS if handlers[signum] in _DEFAULT_HANDLERS}
 
     def on_audit_event(event: str, arguments: object) -> None:
-        if event in _STARTS:
+        if event in _SPAWN_EVENTS:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, blocked)
 
     def wait(first_parent: int) -> None:
@@ -326,10 +330,10 @@ def _outlive_signals() -> None:
         received: signal.struct_siginfo | None = signal.sigwaitinfo(blocked)
         deadline_s = math.inf
         while os.getppid() == first_parent:
-            if received is not None and received.si_pid == parent.pid and received.si_signo in END_SIGNALS:
+            if received is not None and received.si_pid == parent.pid and received.si_signo in TERMINATION_SIGNALS:
                 break
             if received is not None and received.si_signo in fatal:
-                deadline_s = min(deadline_s, time.monotonic() + OUTLIVES_S)
+                deadline_s = min(deadline_s, time.monotonic() + SIGNAL_GRACE_S)
             if time.monotonic() > deadline_s:
                 os._exit(1)
             received = signal.sigtimedwait(blocked, _POLL_S)

@@ -11,10 +11,10 @@ from typing import Any
 class _Tasks(dict[object, object]):
     def __init__(self, progress: Any) -> None:
         super().__init__(progress._tasks)
-        self._spare = progress._tasks.pop(progress.add_task("", visible=False))
+        self._placeholder = progress._tasks.pop(progress.add_task("", visible=False))
 
     def __missing__(self, number: object) -> object:
-        return next(reversed(self.values()), self._spare)
+        return next(reversed(self.values()), self._placeholder)
 
     def __delitem__(self, number: object) -> None:
         if number not in self:
@@ -22,11 +22,11 @@ class _Tasks(dict[object, object]):
         self.pop(number, None)
 
 
-def accept_old_tasks(found: Iterable[Any]) -> None:
+def accept_old_tasks(objects: Iterable[Any]) -> None:
     """``found``: the objects that the program holds."""
     progress_class: Any = getattr(sys.modules.get("rich.progress"), "Progress", None)
     if progress_class is None:
         return
-    for value in found:
+    for value in objects:
         if issubclass(type(value), progress_class) and type(getattr(value, "_tasks", None)) is dict:
             value._tasks = _Tasks(value)

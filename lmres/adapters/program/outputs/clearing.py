@@ -25,39 +25,44 @@ from lmres.adapters.interpose import patches, table
 from lmres.adapters.program.outputs import places
 from lmres.adapters.spi.engine import Memory
 from lmres.adapters.variables.scopes import module_of
-from lmres.system.log_output import say
+from lmres.system.log_output import write_log_line
 
-MIN_BYTES = 64
-_DATABASES = (".db", ".sqlite", ".sqlite3")
-_CHECKPOINTS = (".pt", ".pth", ".ckpt", ".safetensors", ".distcp")
+MIN_PROTECTED_BYTES = 64
+_DATABASE_SUFFIXES = (".db", ".sqlite", ".sqlite3")
+_CHECKPOINT_SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".distcp")
 
 
-def patch_os(row: table.Patch, name: str, call: Callable[..., object]) -> None:
+def patch_os(patch: table.Patch, name: str, wrapper: Callable[..., object]) -> None:
     """Let ``call`` get a function of ``os`` and its arguments. In Python 3.10 ``pathlib`` has them too."""
     original = getattr(os, name)
-    patched = functools.wraps(original)(functools.partial(call, original))
+    patched = functools.wraps(original)(functools.partial(wrapper, original))
     for owner in (os, getattr(pathlib, "_normal_accessor", None)):
         if hasattr(owner, name):
-            patches.put(row, owner, name, patched)
+            patches.set_attribute(patch, owner, name, patched)
 
 
-def spare(engine: Memory, is_in_set_up: Callable[[], bool]) -> None:
+def protect_outputs(engine: Memory, is_in_setup: Callable[[], bool]) -> None:
     """Patch the functions until the sandbox ends."""
     kept_files: set[Path] = set()
     kept_dirs: set[Path] = set()
     cleared_dirs: set[Path] = set()
 
     def intercept_unlink(path: Path) -> bool:
-        if path in kept_files or path.suffix in _DATABASES or not places.is_of_loop(engine, path) or path.is_symlink():
+        if (
+            path in kept_files
+            or path.suffix in _DATABASE_SUFFIXES
+            or not places.is_loop_output(engine, path)
+            or path.is_symlink()
+        ):
             return False
-        if not path.is_file() or path.stat().st_size < MIN_BYTES:
+        if not path.is_file() or path.stat().st_size < MIN_PROTECTED_BYTES:
             return False
         is_lost = re.search(r"\d", path.parent.name + path.name) and engine.is_lost(str(path))
         if is_lost and not ("tfevents" in path.name or places.is_text(path)):
             return False
 
         if not kept_files:
-            say(f"lmres: the setup code tried to delete earlier training output, such as {path}; keeping it")
+            write_log_line(f"lmres: the setup code tried to delete earlier training output, such as {path}; keeping it")
         kept_files.add(path)
         kept_dirs.update(path.parents)
         return True
@@ -77,13 +82,13 @@ def spare(engine: Memory, is_in_set_up: Callable[[], bool]) -> None:
     def call_unless_intercepted(
         intercept: Callable[[Path], bool], original: Callable[..., object], path: str, *args: object, **kwargs: Any
     ) -> None:
-        if is_in_set_up() and intercept(_named(path, kwargs.get("dir_fd"))):
+        if is_in_setup() and intercept(_resolve_path(path, kwargs.get("dir_fd"))):
             return
         original(path, *args, **kwargs)
 
     def move(original: Callable[..., object], src: str, dst: str, **kwargs: Any) -> None:
-        if is_in_set_up():
-            target = _named(dst, kwargs.get("dst_dir_fd"))
+        if is_in_setup():
+            target = _resolve_path(dst, kwargs.get("dst_dir_fd"))
             if target in cleared_dirs:
                 subdirs = {path for path in kept_dirs if path.is_relative_to(target)}
                 kept_dirs.difference_update(subdirs)
@@ -103,8 +108,8 @@ def spare(engine: Memory, is_in_set_up: Callable[[], bool]) -> None:
         patch_os(table.SANDBOX, name, move)
 
 
-def _named(path: str, folder: int | None) -> Path:
-    base = "" if folder is None else f"/proc/self/fd/{folder}"
+def _resolve_path(path: str, dir_fd: int | None) -> Path:
+    base = "" if dir_fd is None else f"/proc/self/fd/{dir_fd}"
     full_path = Path(base, os.fsdecode(path))
     return full_path.parent.resolve() / full_path.name
 
@@ -124,19 +129,19 @@ class _Entries(contextlib.nullcontext[Any]):
         return next(self._entries)
 
 
-def hide(is_of_loop: Callable[[Path], bool], is_in_set_up: Callable[[], bool]) -> None:
-    """Hide the loop's checkpoints and their folders, until the patch ``table.HIDING`` is removed."""
+def hide_checkpoints(is_loop_output: Callable[[Path], bool], is_in_setup: Callable[[], bool]) -> None:
+    """Hide the loop's checkpoints and their folders, until the patch ``table.HIDDEN_CHECKPOINTS`` is removed."""
     visible_dirs = {Path.cwd(), *Path.cwd().parents}
 
     def is_hidden(path: Path) -> bool:
-        if path in visible_dirs or not is_of_loop(path):
+        if path in visible_dirs or not is_loop_output(path):
             return False
-        has_checkpoint = path.suffix in _CHECKPOINTS
+        has_checkpoint = path.suffix in _CHECKPOINT_SUFFIXES
         if path.is_dir():
             for entry in path.rglob("*"):
-                if not is_of_loop(entry):
+                if not is_loop_output(entry):
                     return False
-                has_checkpoint |= entry.suffix in _CHECKPOINTS
+                has_checkpoint |= entry.suffix in _CHECKPOINT_SUFFIXES
         return has_checkpoint
 
     def patched(name: str, original: Callable[..., Any], path: Any = ".", *args: object, **kwargs: object) -> object:
@@ -145,7 +150,7 @@ def hide(is_of_loop: Callable[[Path], bool], is_in_set_up: Callable[[], bool]) -
         while caller.f_back is not None and module_of(caller).partition(".")[0] in sys.stdlib_module_names:
             caller = caller.f_back
         is_plain_path = isinstance(path, (str, os.PathLike)) and kwargs.get("dir_fd") is None
-        if not is_plain_path or module_of(caller).startswith("lmres.") or not is_in_set_up():
+        if not is_plain_path or module_of(caller).startswith("lmres.") or not is_in_setup():
             return call_original()
 
         path = Path(path).absolute()
@@ -164,4 +169,4 @@ def hide(is_of_loop: Callable[[Path], bool], is_in_set_up: Callable[[], bool]) -
         return call_original()
 
     for name in ("stat", "lstat", "listdir", "scandir", "mkdir"):
-        patch_os(table.HIDING, name, functools.partial(patched, name))
+        patch_os(table.HIDDEN_CHECKPOINTS, name, functools.partial(patched, name))

@@ -33,45 +33,45 @@ from lmres.adapters.program.outputs import tensorboard
 from lmres.adapters.runtime import agent_link
 from lmres.adapters.spi.engine import Memory
 from lmres.adapters.variables.nodes import Graph
-from lmres.adapters.variables.scopes import is_program, stack
-from lmres.system.linux import dividing_time
-from lmres.system.log_output import say
+from lmres.adapters.variables.scopes import is_user_file, program_stack
+from lmres.system.linux import mtime_barrier
+from lmres.system.log_output import write_log_line
 
-LOOP_BEGAN = "time at which the loop first began"
-SET_UPS = "times of the later set-ups"
-ENVIRONMENT = "paths in the environment"
-WORKING_FOLDERS = "working directories at the start and in the loop"
-FOLDERS = "folders that the loop has made"
+LOOP_START_KEY = "time at which the loop first began"
+SETUP_INTERVALS_KEY = "times of the later set-ups"
+ENVIRONMENT_PATHS_KEY = "paths in the environment"
+WORKING_DIRS_KEY = "working directories at the start and in the loop"
+CREATED_DIRS_KEY = "folders that the loop has made"
 """Keys of ``learned``."""
-_LOGS = (".log", ".txt", ".csv", ".jsonl")
-MAX_SET_UPS = 16
+_LOG_SUFFIXES = (".log", ".txt", ".csv", ".jsonl")
+MAX_SETUP_INTERVALS = 16
 MAX_FILES = 32
-MIN_NAME = 4
+MIN_NAME_LENGTH = 4
 """A shorter text that differs is not looked for inside of names."""
-PIECE_BYTES = 1 << 24
+CHUNK_BYTES = 1 << 24
 POLL_S = 0.05
-PREFIX = ".lmres-"
+TEMPORARY_PREFIX = ".lmres-"
 """Begins the names of locks, and of copies that are not complete yet."""
 
 
-def note_loop(engine: Memory) -> None:
+def record_loop_start(engine: Memory) -> None:
     """Note that the program's loop begins, or goes on."""
-    now_s = dividing_time()
-    engine.learned.setdefault(LOOP_BEGAN, now_s)
+    now_s = mtime_barrier()
+    engine.learned.setdefault(LOOP_START_KEY, now_s)
 
     # Variables that the running files of the program do not name are none of its outputs. Other values may be secrets.
-    files = {frame.f_code.co_filename for frame in stack(sys._getframe())}
-    source = "".join(line for file in filter(is_program, files) for line in linecache.getlines(file))
+    files = {frame.f_code.co_filename for frame in program_stack(sys._getframe())}
+    source = "".join(line for file in filter(is_user_file, files) for line in linecache.getlines(file))
     quoted_names = set(re.findall(r"""["'](?!LMRES_|LM_RESILIENCY_|TORCHELASTIC_)(\w+)["']""", source))
-    engine.learned[ENVIRONMENT] = {
+    engine.learned[ENVIRONMENT_PATHS_KEY] = {
         name: value for name, value in os.environ.items() if name in quoted_names and _looks_like_path(value)
     }
-    engine.learned[WORKING_FOLDERS] = _working_folders()
+    engine.learned[WORKING_DIRS_KEY] = _working_folders()
 
     if engine.lost_times:
         _, restart_s = engine.lost_times[-1]
-        setup_intervals = [*engine.learned.get(SET_UPS, ()), (restart_s, now_s)]
-        engine.learned[SET_UPS] = setup_intervals[-MAX_SET_UPS:]
+        setup_intervals = [*engine.learned.get(SETUP_INTERVALS_KEY, ()), (restart_s, now_s)]
+        engine.learned[SETUP_INTERVALS_KEY] = setup_intervals[-MAX_SETUP_INTERVALS:]
 
 
 def _looks_like_path(value: str) -> bool:
@@ -84,7 +84,7 @@ def _working_folders() -> list[str]:
     return [getattr(agent_link.current(), "start_folder", cwd), cwd]
 
 
-def coming_folders(graph: Graph) -> list[str]:
+def find_pending_dirs(graph: Graph) -> list[str]:
     """Return the folders that the set-up has named and not made. A logger may make its own at its first use."""
     paths = set()
     for node in graph:
@@ -94,24 +94,24 @@ def coming_folders(graph: Graph) -> list[str]:
     return [path for path in sorted(paths)[:MAX_FILES] if not os.path.lexists(path)]
 
 
-def note_folders(engine: Memory, coming: list[str]) -> None:
+def record_created_dirs(engine: Memory, pending: list[str]) -> None:
     """Note those that exist by now, and take them off the list."""
-    created = [path for path in coming if os.path.isdir(path)]  # noqa: PTH112
+    created = [path for path in pending if os.path.isdir(path)]  # noqa: PTH112
     for path in created:
-        coming.remove(path)
-        engine.learned[FOLDERS] = sorted({*engine.learned.get(FOLDERS, ()), path})
+        pending.remove(path)
+        engine.learned[CREATED_DIRS_KEY] = sorted({*engine.learned.get(CREATED_DIRS_KEY, ()), path})
 
 
-def is_of_loop(engine: Memory, path: str | Path) -> bool:
+def is_loop_output(engine: Memory, path: str | Path) -> bool:
     """Return whether a file was last written while the loop of an earlier process ran."""
     try:
         modified_s = os.lstat(path).st_mtime
     except (OSError, ValueError):
         return False
-    if modified_s < engine.learned.get(LOOP_BEGAN, math.inf):
+    if modified_s < engine.learned.get(LOOP_START_KEY, math.inf):
         return False
 
-    setup_intervals = list(engine.learned.get(SET_UPS, ()))
+    setup_intervals = list(engine.learned.get(SETUP_INTERVALS_KEY, ()))
     if engine.lost_times:
         _, restart_s = engine.lost_times[-1]
         setup_intervals.append((restart_s, math.inf))
@@ -137,63 +137,73 @@ def written_files() -> list[str]:
     return paths[:MAX_FILES]
 
 
-def renames(engine: Memory, names: Mapping[str, str], known: Collection[str] = ()) -> dict[str, str]:
+def find_moved_paths(
+    engine: Memory, changed_strings: Mapping[str, str], known_targets: Collection[str] = ()
+) -> dict[str, str]:
     """Return those pairs of an old and a new text that name a new place, the longest first. ``known``: new places that
     another rank may be filling already."""
-    paths = {old: os.environ.get(name, old) for name, old in engine.learned.get(ENVIRONMENT, {}).items()}
+    paths = {old: os.environ.get(name, old) for name, old in engine.learned.get(ENVIRONMENT_PATHS_KEY, {}).items()}
     start_dir, cwd = _working_folders()
-    old_start_dir, old_cwd = engine.learned.get(WORKING_FOLDERS, (start_dir, cwd))
+    old_start_dir, old_cwd = engine.learned.get(WORKING_DIRS_KEY, (start_dir, cwd))
     if start_dir == old_start_dir:  # the program itself has changed into another folder, as Hydra does
         paths[old_cwd] = cwd
 
     candidates = {old: new for old, new in paths.items() if old != new}
-    candidates.update(names)
+    candidates.update(changed_strings)
     moves = {}
     for old in sorted(candidates, key=len, reverse=True):
         new = candidates[old]
-        if len(old) < MIN_NAME or not new:
+        if len(old) < MIN_NAME_LENGTH or not new:
             continue
-        if new in known or not _was_used(engine, new):
+        if new in known_targets or not _has_loop_output(engine, new):
             moves[old] = new
     return moves
 
 
-def _was_used(engine: Memory, path: str) -> bool:
+def _has_loop_output(engine: Memory, path: str) -> bool:
     entries = Path(path).iterdir() if os.path.isdir(path) else ()  # noqa: PTH112
-    return is_of_loop(engine, path) or any(is_of_loop(engine, entry) for entry in entries)
+    return is_loop_output(engine, path) or any(is_loop_output(engine, entry) for entry in entries)
 
 
-def complete(engine: Memory, names: Mapping[str, str], then: Sequence[str], now: Sequence[str]) -> None:
+def copy_previous_outputs(
+    engine: Memory, moves: Mapping[str, str], old_open_files: Sequence[str], new_open_files: Sequence[str]
+) -> None:
     """Copy the earlier outputs. ``names``: from ``renames``. ``then``, ``now``: ``written_files`` of both set-ups."""
     pairs = {}
     if engine.lost_times:  # the times tell what to copy
-        pairs = dict(_pairs(names, then, now))
+        pairs = dict(_path_pairs(moves, old_open_files, new_open_files))
 
     num_copied = 0
     for old, new in sorted(pairs.items()):
         try:
-            num_copied += _copy(engine, old, new)
+            num_copied += _copy_missing(engine, old, new)
         except OSError as error:
-            say(f"lmres: cannot copy the earlier output from {old} to {new}: {error}. Training continues")
+            write_log_line(f"lmres: cannot copy the earlier output from {old} to {new}: {error}. Training continues")
             break
 
-    engine.learned[FOLDERS] = [names.get(folder, folder) for folder in engine.learned.get(FOLDERS, ())]
+    engine.learned[CREATED_DIRS_KEY] = [
+        moves.get(folder, folder) for folder in engine.learned.get(CREATED_DIRS_KEY, ())
+    ]
     # this disk may lack them, and the restored program knows that it has made them
-    for folder in engine.learned[FOLDERS]:
+    for folder in engine.learned[CREATED_DIRS_KEY]:
         with contextlib.suppress(OSError):  # the program meets that error itself
             Path(folder).mkdir(parents=True, exist_ok=True)
 
-    tensorboard.follow(engine, pairs)
+    tensorboard.update_log_dirs(engine, pairs)
     if num_copied:
         old, new = min(pairs.items())
-        say(f"lmres: the program's output path changed: earlier files were copied ({num_copied}), from {old} to {new}")
+        write_log_line(
+            f"lmres: the program's output path changed: earlier files were copied ({num_copied}), from {old} to {new}"
+        )
 
 
-def _pairs(names: Mapping[str, str], then: Sequence[str], now: Sequence[str]) -> Iterator[tuple[Path, Path]]:
-    unmatched = [path for path in then if path not in now]
-    moves = list(names.items())
-    for new in now:
-        if new in then:
+def _path_pairs(
+    moved_paths: Mapping[str, str], old_open_files: Sequence[str], new_open_files: Sequence[str]
+) -> Iterator[tuple[Path, Path]]:
+    unmatched = [path for path in old_open_files if path not in new_open_files]
+    moves = list(moved_paths.items())
+    for new in new_open_files:
+        if new in old_open_files:
             continue
         for old in difflib.get_close_matches(new, unmatched, n=1, cutoff=0.5):
             unmatched.remove(old)
@@ -227,16 +237,16 @@ def _substitute_in_names(folders: Collection[Path], old: str, new: str) -> Itera
                 yield str(entry), str(renamed)
 
 
-def _copy(engine: Memory, old: Path, new: Path) -> int:
+def _copy_missing(engine: Memory, old: Path, new: Path) -> int:
     """Copy what is missing, unless another rank does. Return the number of files."""
-    if not any(_missing(engine, old, new)):
+    if not any(_plan_copies(engine, old, new)):
         return 0
 
     target_dir = new if old.is_dir() else new.parent
-    with _turn(old, target_dir) as should_copy:
+    with _copy_lock(old, target_dir) as should_copy:
         if not should_copy:
             return 0
-        operations = list(_missing(engine, old, new))
+        operations = list(_plan_copies(engine, old, new))
         for copy, source, target in operations:
             copy(source, target)
 
@@ -245,9 +255,9 @@ def _copy(engine: Memory, old: Path, new: Path) -> int:
     return sum(1 for copy, _, _ in operations if copy is not _copy_folder)
 
 
-def _missing(engine: Memory, old: Path, new: Path) -> Iterator[tuple[Callable[[Path, Path], None], Path, Path]]:
+def _plan_copies(engine: Memory, old: Path, new: Path) -> Iterator[tuple[Callable[[Path, Path], None], Path, Path]]:
     """Yield what must be done, each with its source and its target."""
-    loop_start_s = engine.learned.get(LOOP_BEGAN, 0)
+    loop_start_s = engine.learned.get(LOOP_START_KEY, 0)
     is_input = new.is_dir() and any(
         entry.is_file() and entry.lstat().st_ctime < loop_start_s for entry in new.iterdir()
     )
@@ -258,18 +268,18 @@ def _missing(engine: Memory, old: Path, new: Path) -> Iterator[tuple[Callable[[P
         is_folder = stat.S_ISDIR(source_stat.st_mode)
         is_numbered = re.search(r"\d", str(relative_path)) and "tfevents" not in source.name
         if not os.path.lexists(target):
-            is_lost = is_numbered and engine.is_lost(str(source)) and source.suffix not in _LOGS
+            is_lost = is_numbered and engine.is_lost(str(source)) and source.suffix not in _LOG_SUFFIXES
             if source_stat.st_mtime < loop_start_s or is_lost or is_input or source.name.endswith("lock"):
                 continue
             if is_folder:
                 yield _copy_folder, source, target
             else:
                 yield copy_file, source, target
-        elif stat.S_ISREG(source_stat.st_mode) and target.is_file() and is_of_loop(engine, source):
+        elif stat.S_ISREG(source_stat.st_mode) and target.is_file() and is_loop_output(engine, source):
             _, restart_s = engine.lost_times[-1]
             is_from_setup = target.stat().st_mtime >= restart_s
-            if is_from_setup and _shared_bytes(source, target) < source_stat.st_size and is_text(source):
-                yield _put_before, source, target
+            if is_from_setup and _common_prefix_bytes(source, target) < source_stat.st_size and is_text(source):
+                yield _prepend_lines, source, target
 
 
 def is_text(path: Path) -> bool:
@@ -283,19 +293,19 @@ def _walk(old: Path) -> Iterator[Path]:
     is_folder = old.is_dir() and not old.is_symlink()
     if is_folder:
         for entry in sorted(old.iterdir()):
-            if not entry.name.startswith(PREFIX):
+            if not entry.name.startswith(TEMPORARY_PREFIX):
                 yield from _walk(entry)
     if is_folder or old.is_file() or old.is_symlink():
         yield old
 
 
 @contextlib.contextmanager
-def _turn(old: Path, folder: Path) -> Iterator[bool]:
+def _copy_lock(old: Path, folder: Path) -> Iterator[bool]:
     """Yield True if this process must copy ``old`` into ``folder``, False once another rank has done so.
 
     The wait ends when that rank ends. If it hangs, it shows no progress, and its agent ends it."""
     folder.mkdir(parents=True, exist_ok=True)
-    path = folder / f"{PREFIX}{zlib.crc32(bytes(old)):08x}"
+    path = folder / f"{TEMPORARY_PREFIX}{zlib.crc32(bytes(old)):08x}"
     with path.open("a+b") as lock:
         is_first = True
         while True:
@@ -326,7 +336,7 @@ def _copy_folder(old: Path, new: Path) -> None:
 def copy_file(old: Path, new: Path) -> None:
     """Copy a file or a link with its times. It appears under its name when it is complete."""
     new.parent.mkdir(parents=True, exist_ok=True)
-    temporary_path = new.with_name(PREFIX + uuid.uuid4().hex)
+    temporary_path = new.with_name(TEMPORARY_PREFIX + uuid.uuid4().hex)
     try:
         if old.is_symlink():
             temporary_path.symlink_to(old.readlink())
@@ -334,18 +344,18 @@ def copy_file(old: Path, new: Path) -> None:
             os.utime(temporary_path, ns=(status.st_atime_ns, status.st_mtime_ns), follow_symlinks=False)
         else:
             with temporary_path.open("wb") as target:
-                target.writelines(_pieces(old))
+                target.writelines(_read_chunks(old))
             shutil.copystat(old, temporary_path)
         temporary_path.replace(new)
     finally:
         temporary_path.unlink(missing_ok=True)
 
 
-def _shared_bytes(old: Path, new: Path) -> int:
+def _common_prefix_bytes(old: Path, new: Path) -> int:
     """Return the length of the lines with which both files begin."""
     prefix_bytes = 0
     with old.open("rb") as old_file, new.open("rb") as new_file:
-        while line := old_file.readline(PIECE_BYTES):
+        while line := old_file.readline(CHUNK_BYTES):
             if new_file.read(len(line)) != line:
                 break
             prefix_bytes += len(line)
@@ -353,24 +363,24 @@ def _shared_bytes(old: Path, new: Path) -> int:
     return prefix_bytes
 
 
-def _put_before(old: Path, new: Path) -> None:
+def _prepend_lines(old: Path, new: Path) -> None:
     """Put the lines of ``old`` before those of ``new``. Lines with which both begin, such as a header, stay once.
 
     The file is changed in place, because the program may have it open."""
     with new.open("r+b") as new_file:
-        new_file.seek(_shared_bytes(old, new))
+        new_file.seek(_common_prefix_bytes(old, new))
         new_lines = new_file.read()
         # The file grows first: a full disk then destroys nothing, and other ranks append behind the moved lines.
         new_file.seek(old.stat().st_size)
         os.posix_fallocate(new_file.fileno(), 0, new_file.tell() + len(new_lines))
         new_file.write(new_lines)
         new_file.seek(0)
-        new_file.writelines(_pieces(old))
+        new_file.writelines(_read_chunks(old))
 
 
-def _pieces(path: Path) -> Iterator[bytes]:
+def _read_chunks(path: Path) -> Iterator[bytes]:
     with path.open("rb") as file:
-        while chunk := file.read(PIECE_BYTES):
+        while chunk := file.read(CHUNK_BYTES):
             yield chunk
             mark_progress()
 

@@ -21,17 +21,17 @@ from typing import Any
 
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.imports import when_imported
-from lmres.adapters.runtime.interrupts import pass_on
-from lmres.adapters.spi.engine import NO_REPEAT, Memory
+from lmres.adapters.runtime.interrupts import reraise_if_from_signal
+from lmres.adapters.spi.engine import NO_REPEATED_STEPS_KEY, Memory
 
 MAX_EVENTS = 64
 MAX_EVENT_BYTES = 256
-MAX_OTHER_BYTES = 1 << 20
+MAX_SCAN_BYTES = 1 << 20
 """Larger files of other writers are not searched, and prevent the purge."""
-_HIGHEST = "highest step in "
-_WRITERS = "processes that wrote to TensorBoard"
-_HEAD_BYTES = 12
-_TAIL_BYTES = 4
+_MAX_STEP_KEY_PREFIX = "highest step in "
+_WRITERS_KEY = "processes that wrote to TensorBoard"
+_HEADER_BYTES = 12
+_FOOTER_BYTES = 4
 """Around each event in a file: its length in 8 bytes and a checksum, and another checksum."""
 
 
@@ -41,16 +41,21 @@ def install(engine: Memory) -> None:
         when_imported("torch.utils.tensorboard.writer", patch, "TensorBoard may show duplicate steps after a restart")
 
 
-def follow(engine: Memory, places: Mapping[Path, Path]) -> None:
+def update_log_dirs(engine: Memory, moves: Mapping[Path, Path]) -> None:
     """Purge in the folders to which the earlier events were copied. ``places``: each old one with the new one."""
-    keys = [key for key in engine.learned if key.startswith(_HIGHEST)]
+    keys = [key for key in engine.learned if key.startswith(_MAX_STEP_KEY_PREFIX)]
     for key in keys:
-        log_dir = Path(os.path.abspath(key.removeprefix(_HIGHEST)))  # noqa: PTH100
-        for old, new in places.items():
+        log_dir = Path(os.path.abspath(key.removeprefix(_MAX_STEP_KEY_PREFIX)))  # noqa: PTH100
+        for old, new in moves.items():
             if log_dir.is_relative_to(old):
                 new_log_dir = str(new / log_dir.relative_to(old))
                 entry = engine.learned.pop(key)
-                engine.learned.update({_HIGHEST + new_log_dir: entry, _HIGHEST + os.path.relpath(new_log_dir): entry})
+                engine.learned.update(
+                    {
+                        _MAX_STEP_KEY_PREFIX + new_log_dir: entry,
+                        _MAX_STEP_KEY_PREFIX + os.path.relpath(new_log_dir): entry,
+                    }
+                )
                 break
 
 
@@ -68,7 +73,7 @@ def _purge_lost_steps(engine: Memory, module: ModuleType) -> None:
         if engine.phase == "seek":  # it was written before the snapshot
             return None
 
-        key = _HIGHEST + os.path.normpath(self.get_logdir())
+        key = _MAX_STEP_KEY_PREFIX + os.path.normpath(self.get_logdir())
         step = int(step)
         max_step, events = engine.learned.get(key, (-1, None))
         if engine.phase == "setup":
@@ -83,12 +88,16 @@ def _purge_lost_steps(engine: Memory, module: ModuleType) -> None:
         if step != max_step:
             events = []
         if not resumed_keys:
-            writers = engine.learned.setdefault(_WRITERS, {})
+            writers = engine.learned.setdefault(_WRITERS_KEY, {})
             writers.setdefault(f"{socket.gethostname()}.{os.getpid()}", imported_s)
 
-        is_repeated = key in engine.learned and key not in resumed_keys and NO_REPEAT not in engine.learned
+        is_repeated = key in engine.learned and key not in resumed_keys and NO_REPEATED_STEPS_KEY not in engine.learned
         is_past_setup = max_setup_steps.get(key, -1) < step
-        if is_repeated and is_past_setup and _is_alone(module, self.get_logdir(), step, engine.learned[_WRITERS]):
+        if (
+            is_repeated
+            and is_past_setup
+            and _is_safe_to_purge(module, self.get_logdir(), step, engine.learned[_WRITERS_KEY])
+        ):
             for _ in range(2):  # one of TensorBoard's readers ignores the first start in a folder
                 original(self, module.Event(session_log=session_start), step)
             for event_hex in events:
@@ -103,7 +112,7 @@ def _purge_lost_steps(engine: Memory, module: ModuleType) -> None:
         return None
 
 
-def _is_alone(module: ModuleType, folder: str, step: int, writers: dict[str, int]) -> bool:
+def _is_safe_to_purge(module: ModuleType, folder: str, step: int, writers: dict[str, int]) -> bool:
     """Return whether only these processes have written values from this step on."""
     try:
         scanned_bytes = 0
@@ -115,7 +124,7 @@ def _is_alone(module: ModuleType, folder: str, step: int, writers: dict[str, int
             if any(origin.startswith(f"{name}.") and int(created_s) >= start_s for name, start_s in writers.items()):
                 continue
             scanned_bytes += file.stat().st_size
-            if scanned_bytes > MAX_OTHER_BYTES:
+            if scanned_bytes > MAX_SCAN_BYTES:
                 return False
             for record in _read_records(file):
                 event = module.Event.FromString(record)
@@ -123,7 +132,7 @@ def _is_alone(module: ModuleType, folder: str, step: int, writers: dict[str, int
                     return False
         return True
     except Exception as error:  # the folder is not on a disk, or a file is damaged
-        pass_on(error)
+        reraise_if_from_signal(error)
         return False
 
 
@@ -132,6 +141,6 @@ def _read_records(file: Path) -> Iterator[bytes]:
     offset = 0
     while offset < len(data):
         length = int.from_bytes(data[offset : offset + 8], "little")
-        start = offset + _HEAD_BYTES
+        start = offset + _HEADER_BYTES
         yield data[start : start + length]
-        offset = start + length + _TAIL_BYTES
+        offset = start + length + _FOOTER_BYTES

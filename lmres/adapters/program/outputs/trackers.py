@@ -14,49 +14,49 @@ from typing import Any
 
 from lmres.adapters.interpose import patches, table
 from lmres.adapters.interpose.imports import when_imported
-from lmres.adapters.program.source import function_of
-from lmres.adapters.runtime.interrupts import pass_on
+from lmres.adapters.program.source import function_for_frame
+from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.spi.engine import Memory
-from lmres.system.log_output import say
+from lmres.system.log_output import write_log_line
 
-FLUSH_S = "0.02"
+WANDB_FLUSH_INTERVAL_S = "0.02"
 """W&B's helper process drops what it has not written when the worker dies. By default that is 15 s of steps."""
 
 
-class Trackers:
+class ExperimentTrackers:
     """Patches the functions that begin a run."""
 
     def __init__(self, engine: Memory) -> None:
         self._engine = engine
-        self._begun: set[str] = set()
-        self._params: dict[str, set[str]] = {}
+        self._seen_call_sites: set[str] = set()
+        self._logged_params: dict[str, set[str]] = {}
         """For each continued run of MLflow, the parameters that it had."""
         when_imported("wandb", self._patch_wandb, "Weights & Biases will start a new run after each restart")
         when_imported("mlflow", self._patch_mlflow, "MLflow will start a new run after each restart")
 
-    def _earlier(self, caller: FrameType) -> tuple[str, str]:
+    def _find_previous_run(self, caller: FrameType) -> tuple[str, str]:
         """Return the key of this call in ``learned``, and the id of the run to continue, if any."""
-        statement = function_of(caller).statement_at(caller.f_lineno)
-        source_text = statement.text.text if statement else ""
+        statement = function_for_frame(caller).statement_at(caller.f_lineno)
+        source_text = statement.id.text if statement else ""
         key = f"tracker in {caller.f_code.co_name}: {source_text}"
-        if key in self._begun:
+        if key in self._seen_call_sites:
             return key, ""
-        self._begun.add(key)
+        self._seen_call_sites.add(key)
         return key, self._engine.learned.get(key, "")
 
     def _patch_wandb(self, wandb: ModuleType) -> None:
-        os.environ.setdefault("WANDB_X_TRANSACTION_LOG_FLUSH_INTERVAL", FLUSH_S)
+        os.environ.setdefault("WANDB_X_TRANSACTION_LOG_FLUSH_INTERVAL", WANDB_FLUSH_INTERVAL_S)
         original = wandb.init
 
         @patches.replacing(table.TRACKERS, wandb, "init")
         def init(*args: object, **kwargs: object) -> object:
-            key, previous_id = self._earlier(sys._getframe(1))
+            key, previous_id = self._find_previous_run(sys._getframe(1))
             has_explicit_run = (
                 any(map(kwargs.get, ("id", "resume_from", "fork_from"))) or "WANDB_SWEEP_ID" in os.environ
             )
             run = None
             if previous_id and not has_explicit_run and os.environ.get("WANDB_RUN_ID", previous_id) == previous_id:
-                run = _continue_wandb(wandb, previous_id, functools.partial(original, *args, **kwargs))
+                run = _resume_wandb(wandb, previous_id, functools.partial(original, *args, **kwargs))
             if run is None:
                 run = original(*args, **kwargs)
             self._engine.learned[key] = str(getattr(run, "id", ""))
@@ -67,34 +67,34 @@ class Trackers:
 
         @patches.replacing(table.TRACKERS, mlflow, "start_run", sys.modules.get("mlflow.tracking.fluent"))
         def start_run(*args: object, **kwargs: object) -> object:
-            key, previous_id = self._earlier(sys._getframe(1))
+            key, previous_id = self._find_previous_run(sys._getframe(1))
             run = None
             if previous_id and not (any(args[:1]) or kwargs.get("run_id") or "MLFLOW_RUN_ID" in os.environ):
                 try:
-                    with _variables(MLFLOW_RUN_ID=previous_id):
+                    with _default_environment(MLFLOW_RUN_ID=previous_id):
                         run = original(*args, **kwargs)
                 except Exception as error:  # the run is gone, damaged, or of another experiment
-                    pass_on(error)
-                    say(f"lmres: failed to resume MLflow run {previous_id}; starting a new run: {error}")
+                    reraise_if_from_signal(error)
+                    write_log_line(f"lmres: failed to resume MLflow run {previous_id}; starting a new run: {error}")
 
             if run is not None and hasattr(mlflow, "MlflowClient"):
-                if not self._params:
-                    _keep_params(mlflow.MlflowClient, self._params)
-                self._params[run.info.run_id] = set(run.data.params)
+                if not self._logged_params:
+                    _skip_logged_params(mlflow.MlflowClient, self._logged_params)
+                self._logged_params[run.info.run_id] = set(run.data.params)
             if not run:
                 run = original(*args, **kwargs)
             self._engine.learned[key] = run.info.run_id
             return run
 
 
-def _continue_wandb(wandb: ModuleType, run_id: str, init: Callable[..., object]) -> object:
+def _resume_wandb(wandb: ModuleType, run_id: str, init: Callable[..., object]) -> object:
     """Return the continued run, or None if W&B refuses it, as it does after the run was deleted."""
     try:
-        with _variables(WANDB_RUN_ID=run_id, WANDB_RESUME="allow"):  # ignored after a login
+        with _default_environment(WANDB_RUN_ID=run_id, WANDB_RESUME="allow"):  # ignored after a login
             return init(id=run_id, resume="allow")
     except Exception as error:  # if the id is not the cause, the program's own call raises it again
-        pass_on(error)
-        say(f"lmres: failed to resume Weights & Biases run {run_id}; starting a new run: {error}")
+        reraise_if_from_signal(error)
+        write_log_line(f"lmres: failed to resume Weights & Biases run {run_id}; starting a new run: {error}")
         return None
     finally:
         with contextlib.suppress(AttributeError):  # else W&B would keep the variables for all later runs
@@ -103,14 +103,14 @@ def _continue_wandb(wandb: ModuleType, run_id: str, init: Callable[..., object])
             settings.resume = os.environ.get("WANDB_RESUME")
 
 
-def _keep_params(client: Any, known: dict[str, set[str]]) -> None:
+def _skip_logged_params(client: Any, logged_params: dict[str, set[str]]) -> None:
     """MLflow raises if a parameter gets another value, such as a port or the time. So each keeps its first one."""
     original_log_param = client.log_param
     original_log_batch = client.log_batch
 
     @patches.replacing(table.TRACKERS, client, "log_param")
     def log_param(self: object, run_id: str, key: str, value: object, *args: object, **kwargs: object) -> object:
-        if key in known.get(run_id, ()):
+        if key in logged_params.get(run_id, ()):
             return value
         return original_log_param(self, run_id, key, value, *args, **kwargs)
 
@@ -118,12 +118,12 @@ def _keep_params(client: Any, known: dict[str, set[str]]) -> None:
     def log_batch(
         self: object, run_id: str, metrics: object = (), params: Any = (), *args: object, **kw: object
     ) -> object:
-        new_params = [param for param in params if param.key not in known.get(run_id, ())]
+        new_params = [param for param in params if param.key not in logged_params.get(run_id, ())]
         return original_log_batch(self, run_id, metrics, new_params, *args, **kw)
 
 
 @contextlib.contextmanager
-def _variables(**values: str) -> Iterator[None]:
+def _default_environment(**values: str) -> Iterator[None]:
     """Set those that the program has not set."""
     added = {name: value for name, value in values.items() if name not in os.environ}
     os.environ.update(added)

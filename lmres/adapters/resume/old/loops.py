@@ -26,36 +26,36 @@ from torch.utils.data.dataloader import DataLoader
 from torch.utils.data.dataloader import _BaseDataLoaderIter as LoaderIterator
 
 from lmres.adapters.capture import rng
-from lmres.adapters.interpose.patches import untraced
-from lmres.adapters.program.loaders.mover import Mover, overwrite
-from lmres.adapters.program.loaders.passes import PassPlace, is_stream, pass_of
+from lmres.adapters.interpose.patches import skip_compilation
+from lmres.adapters.program.loaders.mover import LoaderRestorer, overwrite_batch
+from lmres.adapters.program.loaders.passes import LoaderPosition, get_loader_pass, is_stream
 from lmres.adapters.program.loaders.streams import is_stateful
-from lmres.adapters.program.source import RANGE_ITERATOR, SourceLoop, function_of, stored_names
-from lmres.adapters.resume.old.notes import IteratorNote, notes_of
-from lmres.adapters.resume.old.paths import function_name, in_library, read_path, running_in, variable
-from lmres.adapters.snapshots.captured import Captured
+from lmres.adapters.program.source import RANGE_ITERATOR, SourceLoop, assigned_names, function_for_frame
+from lmres.adapters.resume.old.notes import LegacyIteratorState, iterator_states
+from lmres.adapters.resume.old.paths import function_name, in_library, read_path, running_functions, variable_path
+from lmres.adapters.snapshots.captured import SnapshotReader
 from lmres.adapters.spi.framework import Counters
 from lmres.adapters.variables import frames
-from lmres.adapters.variables.bytecode import flow_of
-from lmres.adapters.variables.nodes import same
-from lmres.adapters.variables.scopes import Scope, is_own_module, is_program, module_of, scope_of
+from lmres.adapters.variables.bytecode import control_flow
+from lmres.adapters.variables.nodes import same_value
+from lmres.adapters.variables.scopes import Scope, is_user_file, is_user_module, module_of, scope_of
 
 MAX_EPOCHS = 256
 """So many epochs are tried for a sampler, after the program's counters."""
-MAX_ROUNDS = 1 << 20
+MAX_ITERATIONS = 1 << 20
 _tracers: list[Any] = []
-"""The trace function from before ``begin_at_rounds``, and ours."""
-SEQUENCES: tuple[type, ...] = (RANGE_ITERATOR, type(iter([])), type(iter(())))
+"""The trace function from before ``start_at_saved_iterations``, and ours."""
+SEQUENCE_ITERATORS: tuple[type, ...] = (RANGE_ITERATOR, type(iter([])), type(iter(())))
 
 
-def _place(captured: Captured, iterators: Iterable[object]) -> tuple[float, float]:
+def _loader_position(captured: SnapshotReader, iterators: Iterable[object]) -> tuple[float, float]:
     """Return how many batches of a loader's pass come before the step, and how many it has. NaN: it is not known."""
-    loader_pass = next(filter(None, map(pass_of, iterators)), None)
+    loader_pass = next(filter(None, map(get_loader_pass, iterators)), None)
     if loader_pass is None:
         return math.nan, math.nan
 
     position = math.nan
-    candidates = [note for note in notes_of(captured) if note.length == loader_pass.length]
+    candidates = [note for note in iterator_states(captured) if note.length == loader_pass.length]
     if candidates:
         first_used = min(candidates, key=lambda note: note.loader)
         position = first_used.delivered - loader_pass.delivered
@@ -77,58 +77,60 @@ class ForLoop:
         self._frame = scope.frame
         self._slot = slot
         self.text = f"for {ast.unparse(node.target)} in {ast.unparse(node.iter):.80}"
-        self.names = loop.names
-        self.parts = list(inside(frames.on_stack(self._frame, slot)))
+        self.names = loop.target_names
+        self.iterators = list(nested_iterators(frames.read_stack(self._frame, slot)))
 
-    def take_until(self, is_there: Callable[[dict[str, Any]], bool], limit: int) -> dict[str, Any] | None:
+    def advance_until(self, is_target: Callable[[dict[str, Any]], bool], limit: int) -> dict[str, Any] | None:
         """Take items until the target's variables are right, and return these. None: they never are."""
-        iterator = self.parts[0]
+        iterator = self.iterators[0]
         variables = self.scope.variables()
-        if type(iterator) in SEQUENCES:
+        if type(iterator) in SEQUENCE_ITERATORS:
             iterator = copy.copy(iterator)
         items = map(next, itertools.repeat(iterator, limit))
-        if not self.loop.take_until(items, variables, lambda: is_there(variables)):
+        if not self.loop.advance_until(items, variables, lambda: is_target(variables)):
             return None
-        frames.put_on_stack(self._frame, self._slot, iterator)
+        frames.write_stack(self._frame, self._slot, iterator)
         return {name: variables[name] for name in self.names if name in variables}
 
     def end(self) -> None:
         """Make the present round the last one."""
-        items = evaluated(ast.unparse(self.node.iter), self.scope, {})
+        items = evaluate_bound(ast.unparse(self.node.iter), self.scope, {})
         if items and isinstance(self.node.target, ast.Name):
             self.scope.assign(self.node.target.id, items[-1])
-        frames.put_on_stack(self._frame, self._slot, iter(()))
+        frames.write_stack(self._frame, self._slot, iter(()))
 
-    def renew(self, changed: Mapping[str, object]) -> None:
+    def rebuild_range(self, changed: Mapping[str, object]) -> None:
         """Make the range again if it depends on variables that had changed, as the epochs on the stage."""
-        assigned = set(stored_names(self.node))
+        assigned = set(assigned_names(self.node))
         used = {node.id for node in ast.walk(self.node.iter) if isinstance(node, ast.Name)} - assigned
         saved_values = self.select_values(used, changed)
         expression = ast.unparse(self.node.iter)
-        live_range = evaluated(expression, self.scope, {})
-        saved_range = evaluated(expression, self.scope, saved_values)
+        live_range = evaluate_bound(expression, self.scope, {})
+        saved_range = evaluate_bound(expression, self.scope, saved_values)
         if type(live_range) is type(saved_range) is range and live_range and live_range.stop != saved_range.stop:
-            self.parts = [iter(range(live_range.start, saved_range.stop, saved_range.step)[1:])]
+            self.iterators = [iter(range(live_range.start, saved_range.stop, saved_range.step)[1:])]
 
     def select_values(self, names: Iterable[str], values: Mapping[str, Any]) -> dict[str, Any]:
         """Look up variables of this loop's scope in ``values``, which is keyed by path. Return them by name."""
         paths = {name: f"{self.path}.{name}" for name in names}
         return {name: values[path] for name, path in paths.items() if path in values}
 
-    def count_on(self, goals: Mapping[str, Any], batches: int) -> bool:
+    def advance_counters(self, saved_values: Mapping[str, Any], batches: int) -> bool:
         """Move the iterators beside a data loader that has moved by so many batches. Return whether all only count."""
         variables = self.scope.variables()
         saved_by_current = {
-            variables[name]: saved for name, saved in goals.items() if type(saved) is type(variables.get(name)) is int
+            variables[name]: saved
+            for name, saved in saved_values.items()
+            if type(saved) is type(variables.get(name)) is int
         }
         are_counters = True
-        for iterator in self.parts:
+        for iterator in self.iterators:
             if type(iterator) is enumerate:  # another iterator may hold it
                 arguments: Any = iterator.__reduce__()[1]
                 _, next_count = arguments
                 current = next_count - 1
-                frames.set_count(iterator, saved_by_current.get(current, current + batches) + 1)
-            elif type(iterator) in (*SEQUENCES, itertools.count):
+                frames.set_enumerate_count(iterator, saved_by_current.get(current, current + batches) + 1)
+            elif type(iterator) in (*SEQUENCE_ITERATORS, itertools.count):
                 if type(iterator) is RANGE_ITERATOR:
                     next_text = str(next(copy.copy(iterator), ""))
                 else:
@@ -151,33 +153,33 @@ def for_loops(path: str, scope: Scope) -> list[ForLoop]:
     frame = scope.frame
     if frame is None or frame.f_lasti < 0:
         return []
-    loops = [loop for loop in function_of(frame).running(frame) if loop.target is not None]
-    slots = flow_of(frame.f_code).iterators(frame.f_lasti)
+    loops = [loop for loop in function_for_frame(frame).active_loops(frame) if loop.target is not None]
+    slots = control_flow(frame.f_code).iterator_slots(frame.f_lasti)
     return [ForLoop(path, scope, loop, slot) for loop, slot in zip(loops, slots, strict=False)]
 
 
-def evaluated(text: str, scope: Scope, given: Mapping[str, object]) -> Any:
+def evaluate_bound(text: str, scope: Scope, overrides: Mapping[str, object]) -> Any:
     """Return the value of a range, of a literal list, or of a bound. None: it is something else, or makes calls."""
     assert scope.frame is not None
     with contextlib.suppress(Exception):
         node = ast.parse(text, mode="eval").body
         callees = {ast.unparse(child.func) for child in ast.walk(node) if isinstance(child, ast.Call)}
         if callees <= {"range", "len"}:
-            value = eval(text, {**scope.frame.f_globals, **scope.variables(), **given})
+            value = eval(text, {**scope.frame.f_globals, **scope.variables(), **overrides})
             if type(value) in (int, range) or isinstance(node, (ast.List, ast.Tuple)):
                 return value
     return None
 
 
-def _counted(node: ast.AST, scope: Scope) -> tuple[str, Any]:
+def _loop_counter(node: ast.AST, scope: Scope) -> tuple[str, Any]:
     """Return the counter of a loop and its values in all rounds, None if they are not known."""
     assert scope.frame is not None
     match node:
         case ast.For(target=ast.Name(id=name)):
-            return name, evaluated(ast.unparse(node.iter), scope, {})
+            return name, evaluate_bound(ast.unparse(node.iter), scope, {})
         case ast.While(test=ast.Compare(left=ast.Name(id=name), ops=[ast.Lt() | ast.LtE() as op], comparators=[end])):
             current = scope.variables().get(name)
-            bound = evaluated(ast.unparse(end), scope, {})
+            bound = evaluate_bound(ast.unparse(end), scope, {})
             increments = [statement for statement in node.body if ast.unparse(statement) == f"{name} += 1"]
             if type(current) is type(bound) is int and len(increments) == 1:
                 stop = bound
@@ -189,8 +191,8 @@ def _counted(node: ast.AST, scope: Scope) -> tuple[str, Any]:
     return "", None
 
 
-def count_rounds(
-    scopes: Mapping[str, Scope], captured: Captured, values: Mapping[str, Any], first: Mapping[str, Any]
+def count_iterations(
+    scopes: Mapping[str, Scope], captured: SnapshotReader, values: Mapping[str, Any], initial: Mapping[str, Any]
 ) -> list[tuple[float, float]]:
     """Return for each running loop how many rounds the snapshot had made if it is of that loop, and how many there are.
     NaN: it is not known. ``first``: what the counters began with, unless the program has loaded its own checkpoint."""
@@ -198,12 +200,12 @@ def count_rounds(
     for path, scope in scopes.items():
         if scope.frame is None:
             continue
-        iterators = {loop.node: loop.parts for loop in for_loops(path, scope)}
-        for loop in function_of(scope.frame).running(scope.frame):
-            name, items = _counted(loop.statement.node, scope)
-            position, count = _place(captured, iterators.get(loop.statement.node, ()))
+        iterators = {loop.node: loop.iterators for loop in for_loops(path, scope)}
+        for loop in function_for_frame(scope.frame).active_loops(scope.frame):
+            name, items = _loop_counter(loop.statement.node, scope)
+            position, count = _loader_position(captured, iterators.get(loop.statement.node, ()))
             key = f"{path}.{name}"
-            if items and same(first.get(key, items[0]), items[0]):
+            if items and same_value(initial.get(key, items[0]), items[0]):
                 is_comparable = type(values.get(key)) is type(items[0]) and type(items[0]) in (int, float, str)
                 if is_comparable and values[key] in items:
                     position = items.index(values[key])
@@ -214,11 +216,13 @@ def count_rounds(
     return progress
 
 
-def library_counters(scopes: Mapping[str, Scope], captured: Captured, passes: Iterable[object]) -> Counters | None:
+def library_counters(
+    scopes: Mapping[str, Scope], captured: SnapshotReader, passes: Iterable[object]
+) -> Counters | None:
     """Compute the counters of a library that runs the loops and has no adapter. They are known by their names, and the
     data loader's place must confirm them. None: the outermost loop would begin again."""
-    running = running_in(scopes)
-    loops = [(path, loop) for path, _, frame in running for loop in function_of(frame).running(frame)]
+    running = running_functions(scopes)
+    loops = [(path, loop) for path, _, frame in running for loop in function_for_frame(frame).active_loops(frame)]
     numbers = _integer_variables(scopes)
 
     def named(pattern: str) -> dict[str, int]:
@@ -226,7 +230,7 @@ def library_counters(scopes: Mapping[str, Scope], captured: Captured, passes: It
 
     accumulation_steps = max([1, *named(r"\w*accum\w*(steps|counts|factor|batches|iter)").values()])
     batches = captured.step * accumulation_steps
-    position, length = _place(captured, passes)
+    position, length = _loader_position(captured, passes)
     declared_length = max(named("epoch_length").values(), default=length)
     if declared_length != length and declared_length > 0:
         position = batches % declared_length
@@ -256,13 +260,15 @@ def library_counters(scopes: Mapping[str, Scope], captured: Captured, passes: It
 
     scope_path, outermost = loops[0]
     trainer = read_path(scopes, f"{scope_path}.self")
-    is_user_trainer = is_own_module(type(trainer).__module__)
+    is_user_trainer = is_user_module(type(trainer).__module__)
     if outermost.target is None:
         counter_names = {path.rpartition(".")[2] for path in values if path.startswith(f"{scope_path}.")}
         is_moved = _condition_may_read(outermost, counter_names) or is_user_trainer
     else:
         loop = for_loops(scope_path, scopes[scope_path])[0]
-        is_moved = any(f"{scope_path}.{name}" in values for name in loop.names) or any(map(pass_of, loop.parts))
+        is_moved = any(f"{scope_path}.{name}" in values for name in loop.names) or any(
+            map(get_loader_pass, loop.iterators)
+        )
     _advance_schedules(trainer, batches, int(epoch))
     if not is_moved:
         return None
@@ -277,7 +283,7 @@ def library_counters(scopes: Mapping[str, Scope], captured: Captured, passes: It
 def _integer_variables(scopes: Mapping[str, Scope]) -> dict[str, int]:
     """Return the integers in the variables of the running functions, and in the attributes of these, by path."""
     values: dict[str, Any] = {}
-    for scope_path, scope, _ in running_in(scopes):
+    for scope_path, scope, _ in running_functions(scopes):
         holders = {f"{scope_path}.{name}": value for name, value in scope.variables().items()}
         state_path = f"{scope_path}.self.state"
         holders[state_path] = read_path(scopes, state_path)
@@ -318,50 +324,50 @@ def _advance_schedules(trainer: Any, batches: int, epochs: int) -> None:
                     handler(trainer)
 
 
-def begin_at_rounds(values: Mapping[str, object]) -> None:
+def start_at_saved_iterations(values: Mapping[str, object]) -> None:
     """Let each outer loop begin with its captured round, so that its body makes the model of that round. ``values``:
     those that had changed, by path. Call ``stop_tracing`` at the first training forward."""
     saved_values = {}
     for path, value in values.items():
-        if path == variable(path):
+        if path == variable_path(path):
             variable_name = path.partition(".")[2]
             saved_values[function_name(path), variable_name] = value
     started: set[SourceLoop] = set()
 
     def on_line(frame: FrameType, event: str, _: object) -> Any:
         scope = scope_of(frame)
-        function = function_of(frame)
+        function = function_for_frame(frame)
         if scope.names is frame.f_globals:
             owner = module_of(frame).replace(".", "/")
         else:
             owner = frame.f_code.co_name
 
         for source_loop in function.loops:
-            if source_loop.head != frame.f_lasti or not source_loop.target or source_loop in started:
+            if source_loop.head_offset != frame.f_lasti or not source_loop.target or source_loop in started:
                 continue
             started.add(source_loop)
             loop = for_loops("", scope)[-1]
             loop_values = {name: saved_values[owner, name] for name in loop.names if (owner, name) in saved_values}
-            targets = [name for other in function.loops for name in other.names]
+            targets = [name for other in function.loops for name in other.target_names]
             if (
                 loop_values
                 and all(targets.count(name) == 1 for name in loop_values)
-                and not any(map(pass_of, loop.parts))
+                and not any(map(get_loader_pass, loop.iterators))
             ):
-                reached = loop.take_until(functools.partial(has_values, loop_values), MAX_ROUNDS) or {}
+                reached = loop.advance_until(functools.partial(has_values, loop_values), MAX_ITERATIONS) or {}
                 for name, value in reached.items():
                     scope.assign(name, value)
         return on_line
 
     def on_call(frame: FrameType, event: str, _: object) -> Any:
         code = frame.f_code
-        if (code.co_name == "<module>" or code.co_name in names) and is_program(code.co_filename):
+        if (code.co_name == "<module>" or code.co_name in names) and is_user_file(code.co_filename):
             return on_line
         return None
 
     names = {owner for owner, _ in saved_values}
     for traced in (on_line, on_call):
-        untraced(traced.__code__, all_below=True)
+        skip_compilation(traced.__code__, recursive=True)
     _tracers[:] = sys.gettrace(), on_line
     sys.settrace(on_call)
 
@@ -381,14 +387,14 @@ def untrace(tracer: object) -> None:
             frame.f_trace_opcodes = False
 
 
-def has_values(goals: Mapping[str, object], found: Mapping[str, object]) -> bool:
-    return all(found.get(name) == value for name, value in goals.items())
+def has_values(expected: Mapping[str, object], variables: Mapping[str, object]) -> bool:
+    return all(variables.get(name) == value for name, value in expected.items())
 
 
-def inside(iterator: object, depth: int = 6) -> Iterator[Any]:
+def nested_iterators(iterator: object, depth: int = 6) -> Iterator[Any]:
     """Yield an iterator, and those that it takes its items from. A generator's own counters are left out."""
     yield iterator
-    if not depth or pass_of(iterator) is not None or type(iterator) in SEQUENCES:
+    if not depth or get_loader_pass(iterator) is not None or type(iterator) in SEQUENCE_ITERATORS:
         return
 
     referents = gc.get_referents(iterator)
@@ -403,58 +409,58 @@ def inside(iterator: object, depth: int = 6) -> Iterator[Any]:
 
     for referent in referents:
         if hasattr(type(referent), "__next__") and not (
-            type(iterator) is GeneratorType and type(referent) in SEQUENCES
+            type(iterator) is GeneratorType and type(referent) in SEQUENCE_ITERATORS
         ):
-            yield from inside(referent, depth - 1)
+            yield from nested_iterators(referent, depth - 1)
 
 
 def move_loader(
-    mover: Mover,
+    mover: LoaderRestorer,
     iterator: LoaderIterator,
-    note: IteratorNote,
+    note: LegacyIteratorState,
     epochs: Sequence[int],
     counts: Sequence[int],
     *,
-    before: int | None,
-    is_others: bool,
+    batches_before_step: int | None,
+    from_other_rank: bool,
 ) -> int:
     """Move an iterator, and give the batches that it has delivered the contents of those at its new place. Return by
     how many batches it has moved. ``epochs``: those that its sampler has probably had. ``counts``: other ones to try.
     ``before``: the batches of the pass before the present step, if the framework knows that."""
-    loader_pass = pass_of(iterator)
+    loader_pass = get_loader_pass(iterator)
     assert loader_pass is not None
     loader = loader_pass.loader()
     stale_batches = list(loader_pass.batches)
     delivered = loader_pass.delivered
     if loader.persistent_workers and note.length:  # its passes were counted as one
         note = note._replace(delivered=(note.delivered - 1) % (note.length + 1) + 1)
-    if before is None:
-        before = note.delivered - delivered
-    start = max(0, before)
+    if batches_before_step is None:
+        batches_before_step = note.delivered - delivered
+    start = max(0, batches_before_step)
 
-    holders = [value for value in gc.get_objects() if type(value) is GeneratorType and _holds(value, iterator)]
+    holders = [value for value in gc.get_objects() if type(value) is GeneratorType and _holds_iterator(value, iterator)]
     if is_stream(iterator) or is_stateful(loader) or not note.states:  # a new pass may not begin at the beginning
         batches = deque(itertools.chain(stale_batches, itertools.islice(iterator, start)), maxlen=len(stale_batches))
     else:
         owners = [Scope(holder.gi_frame).variables().get("self") for holder in holders]
-        if is_others:
+        if from_other_rank:
             note = note._replace(indices=0)
-        if not _set_order(loader, owners, note, epochs, counts):
+        if not _restore_sampler_order(loader, owners, note, epochs, counts):
             mover.differences.append(
                 "the data order differs: a data loader returned different samples at the restored position"
             )
         if note.length not in (0, loader_pass.length):
-            mover.note_length(note.length, loader_pass.length)
-            start = min(int(start * mover.stretch), loader_pass.length - 1)
+            mover.record_length_change(note.length, loader_pass.length)
+            start = min(int(start * mover.length_ratio), loader_pass.length - 1)
 
         first_index_rng = b""
         if 0 < note.delivered < len(note.states) and not loader.num_workers:
             first_index_rng = note.states[1]
-        position = PassPlace(
+        position = LoaderPosition(
             delivered=start,
             is_over=False,
-            made=note.states[0],
-            first=first_index_rng,
+            rng_at_creation=note.states[0],
+            rng_at_first_index=first_index_rng,
             sampler=b"",
             length=0,
             batch_size=0,
@@ -466,7 +472,7 @@ def move_loader(
 
         batches = deque()
         for number in range(start + 1, start + delivered + 1):
-            if 0 <= note.delivered - number < len(note.states) - 1 and not is_others:  # the data set may draw
+            if 0 <= note.delivered - number < len(note.states) - 1 and not from_other_rank:  # the data set may draw
                 rng.set_rng(rng.unpack(note.states[number - note.delivered - 1]))
             batches.extend(itertools.islice(iterator, 1))
         if holders and len(batches) < delivered:  # it has fetched ahead, and must notice the end
@@ -477,11 +483,11 @@ def move_loader(
         replacements = [copy.deepcopy(batch) for batch in replacements[-len(stale_batches) :]]
     if iterator._auto_collation or is_stream(iterator):
         for stale_batch, replacement in zip(stale_batches, replacements, strict=False):
-            overwrite(stale_batch, replacement)
+            overwrite_batch(stale_batch, replacement)
     return start
 
 
-def _holds(generator: Any, iterator: object) -> bool:
+def _holds_iterator(generator: Any, iterator: object) -> bool:
     is_suspended = generator.gi_frame is not None and not generator.gi_running
     return is_suspended and any(value is iterator for value in frames.variables(generator.gi_frame).values())
 
@@ -496,8 +502,8 @@ def _samplers(outer: object, depth: int = 4) -> Iterator[Any]:
             yield from _samplers(inner, depth - 1)
 
 
-def _set_order(
-    loader: DataLoader, owners: Iterable[Any], note: IteratorNote, epochs: Sequence[int], counts: Sequence[int]
+def _restore_sampler_order(
+    loader: DataLoader, owners: Iterable[Any], note: LegacyIteratorState, epochs: Sequence[int], counts: Sequence[int]
 ) -> bool:
     """Set the generators and the epoch of a loader's samplers. Return False if no epoch gives the noted indices."""
     attributes = (value for sampler in _samplers(loader) for value in getattr(sampler, "__dict__", {}).values())

@@ -8,10 +8,10 @@ from typing import Any, NamedTuple
 import msgspec
 
 from lmres.adapters.capture import upgrade
-from lmres.adapters.snapshots.captured import Captured
+from lmres.adapters.snapshots.captured import SnapshotReader
 
 
-class OldNotes(NamedTuple):
+class LegacyMetadata(NamedTuple):
     """The program's variables, by their ``paths``."""
 
     changed: dict[str, Any]
@@ -35,16 +35,16 @@ class OldNotes(NamedTuple):
     may_lack_tensors: bool = False
 
     @staticmethod
-    def of(captured: Captured) -> OldNotes:
-        stored = captured.stored_notes
-        return OldNotes(**{name: stored[name] for name in OldNotes._fields if name in stored})
+    def from_snapshot(captured: SnapshotReader) -> LegacyMetadata:
+        stored = captured.raw_metadata
+        return LegacyMetadata(**{name: stored[name] for name in LegacyMetadata._fields if name in stored})
 
     def recent_optimizers(self, step: int) -> list[int]:
         """Return the numbers of the optimizers that were in use at this step."""
         return [number for number, last_used in self.living["optimizers"] if last_used >= step - 1]
 
 
-class IteratorNote(NamedTuple):
+class LegacyIteratorState(NamedTuple):
     """Of one iterator. ``delivered`` counts the attempt at the end too. ``states``: the process's packed generators
     when it was made, and before its last batches. ``loader``: a number, in the order of their first use. ``indices``: a
     hash of the last ones. ``generators``: the states of the loader's own. What is not known is 0."""
@@ -57,9 +57,9 @@ class IteratorNote(NamedTuple):
     generators: Sequence[bytes] = ()
 
 
-def notes_of(captured: Captured) -> list[IteratorNote]:
-    rng_notes = msgspec.msgpack.decode(captured.note(upgrade.GENERATORS))
+def iterator_states(captured: SnapshotReader) -> list[LegacyIteratorState]:
+    rng_notes = msgspec.msgpack.decode(captured.read_blob(upgrade.GENERATORS))
     by_iterator = rng_notes[1]
     numbers = [number for number in sorted(by_iterator) if number]  # 0 has the notes of bookmarks
-    field_count = len(IteratorNote._fields)
-    return [IteratorNote(*by_iterator[number][:field_count]) for number in numbers]
+    field_count = len(LegacyIteratorState._fields)
+    return [LegacyIteratorState(*by_iterator[number][:field_count]) for number in numbers]

@@ -27,34 +27,36 @@ from typing import Any
 import torch
 
 from lmres.adapters.variables import frames, views
-from lmres.adapters.variables.bytecode import flow_of
+from lmres.adapters.variables.bytecode import control_flow
 from lmres.adapters.variables.frames import MISSING
-from lmres.adapters.variables.scopes import Scope, is_program, module_of, scope_of, scopes, stack
+from lmres.adapters.variables.scopes import Scope, is_user_file, module_of, program_stack, scope_of, scopes
 
-LIBRARY = "~"
+LIBRARY_PREFIX = "~"
 MAX_ITEMS = 256
 """Of a longer list only the last items were stored."""
 _PART = re.compile(r"""^[^.]+|\.[^.\[<]+|<[^.]*>|\[(?:'(?:[^'\\]|\\.)*'|"[^"]*"|\(.*?\)|[^\]]*)\]""")
 _LISTS = (list, tuple, deque)
 
-Functions = list[tuple[str, Scope, FrameType]]
+RunningFunctions = list[tuple[str, Scope, FrameType]]
 """Functions that run, outermost first, each with its path."""
 Setter = Callable[[Any], Any]
 """Gets what is in a place, and returns what belongs there; ``MISSING`` if it cannot be restored."""
 
 
-def old_scopes(frame: FrameType) -> dict[str, Scope]:
+def legacy_scopes(frame: FrameType) -> dict[str, Scope]:
     """Return the scopes up to this frame by their old names: the running ones first, from the outside."""
-    running = [caller for caller in stack(frame) if not caller.f_code.co_filename.startswith("<")]
+    running = [caller for caller in program_stack(frame) if not caller.f_code.co_filename.startswith("<")]
     by_name: dict[str, Scope] = {}
     for position, caller in enumerate(running):
         scope = scope_of(caller)
-        is_user_code = is_program(caller.f_code.co_filename)
+        is_user_code = is_user_file(caller.f_code.co_filename)
         if is_user_code and scope.names is caller.f_globals:
             name = module_of(caller).replace(".", "/")
         else:
-            depth = sum(1 for inner in running[position + 1 :] if is_program(inner.f_code.co_filename) is is_user_code)
-            prefix = "" if is_user_code else LIBRARY
+            depth = sum(
+                1 for inner in running[position + 1 :] if is_user_file(inner.f_code.co_filename) is is_user_code
+            )
+            prefix = "" if is_user_code else LIBRARY_PREFIX
             name = f"{prefix}{depth}:{caller.f_code.co_name}"
         by_name[name] = scope
 
@@ -62,22 +64,22 @@ def old_scopes(frame: FrameType) -> dict[str, Scope]:
     return by_name | modules
 
 
-def running_in(roots: Mapping[str, Scope]) -> Functions:
+def running_functions(roots: Mapping[str, Scope]) -> RunningFunctions:
     return [(path, scope, scope.frame) for path, scope in roots.items() if scope.frame is not None]
 
 
-def assigned_in(running: Functions) -> set[str]:
+def loop_variable_paths(running: RunningFunctions) -> set[str]:
     """Return the paths of the variables that the running loops of these functions assign."""
     paths: set[str] = set()
     for path, _, frame in running:
-        assigned, _ = flow_of(frame.f_code).variables(frame.f_lasti)
+        assigned, _ = control_flow(frame.f_code).assigned_and_dead(frame.f_lasti)
         paths.update(f"{path}.{name}" for name in assigned)
     return paths
 
 
 def in_library(path: str) -> bool:
     """Return whether a path starts at a library's function rather than in the user's code."""
-    return path.startswith(LIBRARY)
+    return path.startswith(LIBRARY_PREFIX)
 
 
 def function_name(path: str) -> str:
@@ -86,7 +88,7 @@ def function_name(path: str) -> str:
     return scope_path.rpartition(":")[2]
 
 
-def variable(path: str) -> str:
+def variable_path(path: str) -> str:
     """Return the part of a path that names a variable."""
     return "".join(_PART.findall(path)[:2])
 
@@ -96,7 +98,7 @@ def read_path(roots: Mapping[str, Scope], path: str) -> Any:
     return functools.reduce(_get, parts, roots.get(root, MISSING))
 
 
-def write_paths(roots: Mapping[str, Scope], setters: Mapping[str, Setter], passing: set[str]) -> set[str]:
+def write_paths(roots: Mapping[str, Scope], setters: Mapping[str, Setter], loop_variables: set[str]) -> set[str]:
     """Call each setter for its place. Return the paths that are not restored. ``passing``: the variables that a loop
     assigns. Their lists and dictionaries are copied first, since they may be rows of a data set."""
     tree: dict[str, Any] = {}
@@ -117,7 +119,7 @@ def write_paths(roots: Mapping[str, Scope], setters: Mapping[str, Setter], passi
             value = [] if ".len" in node else {}
         elif type(value) is tuple:
             return tuple(restore_children(list(value), node, path))
-        elif type(value) in (list, dict) and variable(path) in passing and not in_library(path):
+        elif type(value) in (list, dict) and variable_path(path) in loop_variables and not in_library(path):
             value = copy.copy(value)
         return restore_children(value, node, path)
 
@@ -143,16 +145,16 @@ def write_paths(roots: Mapping[str, Scope], setters: Mapping[str, Setter], passi
     return unrestored
 
 
-def plain(then: Any, now: Any) -> Any:
-    """The setter of a plain value. Of a long text only a hash was stored, and a ``Path`` was stored as a text."""
-    if type(then) is list:
+def restore_plain(saved: Any, live: Any) -> Any:
+    """The setter of a plain value. Of a long text only a hash was stored, and a ``ValuePath`` was stored as a text."""
+    if type(saved) is list:
         return MISSING
-    if type(then) is dict:
-        return complex(then["real"], then["imag"])
-    is_number = type(now).__module__ == "numpy" and not hasattr(now, "__len__") and type(then) in (bool, int, float)
-    if is_number or (isinstance(now, PurePath) and type(then) is str):
-        return type(now)(then)
-    return then
+    if type(saved) is dict:
+        return complex(saved["real"], saved["imag"])
+    is_number = type(live).__module__ == "numpy" and not hasattr(live, "__len__") and type(saved) in (bool, int, float)
+    if is_number or (isinstance(live, PurePath) and type(saved) is str):
+        return type(live)(saved)
+    return saved
 
 
 def _is_plain(node: dict[str, Any] | None) -> bool:
@@ -183,7 +185,7 @@ def _get(owner: Any, part: str) -> Any:
             return inspect.unwrap(owner)
         if type(owner) is FunctionType:
             cells = owner.__closure__ or ()
-            return frames.contents(cells[owner.__code__.co_freevars.index(name)])
+            return frames.cell_contents(cells[owner.__code__.co_freevars.index(name)])
         if isinstance(owner, dict):
             return dict.get(owner, _key(owner, part), MISSING)
         if isinstance(owner, _LISTS):

@@ -19,51 +19,58 @@ from collections.abc import Iterable, Mapping
 from types import FrameType
 from typing import Any, NoReturn
 
-from lmres.adapters.interpose.patches import untraced
-from lmres.adapters.program.source import SourceLoop, function_of, stored_names
+from lmres.adapters.interpose.patches import skip_compilation
+from lmres.adapters.program.source import SourceLoop, assigned_names, function_for_frame
 from lmres.adapters.resume.attempt import ResumeAttempt
-from lmres.adapters.resume.old.loops import count_rounds, evaluated, for_loops, untrace
-from lmres.adapters.resume.old.notes import OldNotes
-from lmres.adapters.resume.old.paths import Functions, assigned_in, function_name, in_library, running_in, variable
-from lmres.adapters.variables.nodes import same
-from lmres.adapters.variables.scopes import Scope, is_program
+from lmres.adapters.resume.old.loops import count_iterations, evaluate_bound, for_loops, untrace
+from lmres.adapters.resume.old.notes import LegacyMetadata
+from lmres.adapters.resume.old.paths import (
+    RunningFunctions,
+    function_name,
+    in_library,
+    loop_variable_paths,
+    running_functions,
+    variable_path,
+)
+from lmres.adapters.variables.nodes import same_value
+from lmres.adapters.variables.scopes import Scope, is_user_file
 from lmres.errors import StateMismatch
 
 
-def refuse(step: int, why: str) -> NoReturn:
+def refuse_resume(step: int, reason: str) -> NoReturn:
     raise StateMismatch(
-        f"cannot resume: an older lmres version saved the state of step {step} without loop positions, and {why}."
+        f"cannot resume: an older lmres version saved the state of step {step} without loop positions, and {reason}."
         " The state is unchanged. Finish the run with that version, or set workers.resume: env and start the loop at"
         " LMRES_RESUME_STEP"
     )
 
 
-class Phases:
+class PhaseSkipper:
     """Leaves the training loops that had ended. ``first``, ``values``: the plain values at the first forward of the
     earlier process, and in the snapshot."""
 
     def __init__(
-        self, attempt: ResumeAttempt, notes: OldNotes, first: Mapping[str, object], values: Mapping[str, object]
+        self, attempt: ResumeAttempt, notes: LegacyMetadata, initial: Mapping[str, object], values: Mapping[str, object]
     ) -> None:
-        self.left: list[str] = []
+        self.skipped_loops: list[str] = []
         """The loops that were left."""
         self._engine = attempt.engine
         self._captured = attempt.captured
         self._sandbox = attempt.sandbox
         self._notes = notes
-        self._first = first
+        self._initial = initial
         self._values = values
-        self._before: float = math.nan if notes.started_at else 0
+        self._skipped_steps: float = math.nan if notes.started_at else 0
         """The steps of these loops. NaN: they cannot be counted."""
-        self._excused: set[str] = set()
+        self._ignored_paths: set[str] = set()
         self._leaving: dict[FrameType, list[SourceLoop]] = {}
         self._attempts = 0
-        self._tracer: Any = None
+        self._previous_tracer: Any = None
 
-    def ended(self, scopes: Mapping[str, Scope], *, has_new_settings: bool) -> int:
+    def count_finished_loops(self, scopes: Mapping[str, Scope], *, has_new_settings: bool) -> int:
         """Return how many of the running loops had ended at the snapshot. Raises StateMismatch if that is not known."""
         step = self._captured.step
-        stack = running_in(scopes)
+        stack = running_functions(scopes)
         outer = _up_to_first_loop(stack)
         is_user_loop = False
         if outer:
@@ -74,49 +81,55 @@ class Phases:
 
         recent_optimizers = self._notes.recent_optimizers(step)
         has_later_optimizer = min(recent_optimizers, default=0) > self._engine.objects.optimizers.count > 0
-        has_later_variables = self._variables_show(outer)
+        has_later_variables = self._has_later_variables(outer)
         if not is_user_loop:
             if has_later_variables or has_later_optimizer:
-                refuse(step, "it belongs to a later training phase, but the loop of the first one cannot be skipped")
+                refuse_resume(
+                    step, "it belongs to a later training phase, but the loop of the first one cannot be skipped"
+                )
             return 0
 
-        if has_new_settings or (self.left and self._engine.attempts != self._attempts + 1):
-            self._before = math.nan
-        progress = count_rounds(scopes, self._captured, self._values, self._first)
-        iterations = _done(progress)
+        if has_new_settings or (self.skipped_loops and self._engine.attempts != self._attempts + 1):
+            self._skipped_steps = math.nan
+        progress = count_iterations(scopes, self._captured, self._values, self._initial)
+        iterations = _completed_iterations(progress)
         total = math.prod(count for _, count in progress)
-        steps = step - self._before
-        has_similar_loop = _has_twin(outer, running)
-        self._before += total
+        steps = step - self._skipped_steps
+        has_similar_loop = _has_similar_loop(outer, running)
+        self._skipped_steps += total
         if has_later_variables:
             return len(progress)
 
         # The first step of a further optimizer is not counted. With accumulation a step takes several rounds.
-        matches_steps = steps <= iterations <= steps + len(self.left)
+        matches_steps = steps <= iterations <= steps + len(self.skipped_loops)
         matches_with_accumulation = 0 < steps < iterations and iterations % steps == 0
         if iterations < total and (matches_steps or matches_with_accumulation):
             return 0
 
         siblings = []
         if len(progress) > 1 and len(recent_optimizers) == 1:
-            siblings = _siblings(running)
+            siblings = _sibling_loop_lengths(running)
         if siblings:
-            self._before = math.nan
+            self._skipped_steps = math.nan
             ended = self._ended_among_siblings(progress, siblings, steps)
             if ended is not None:
                 return ended
-        elif (has_similar_loop or has_later_optimizer) and steps + len(self.left) >= total:
+        elif (has_similar_loop or has_later_optimizer) and steps + len(self.skipped_loops) >= total:
             return len(progress)
 
-        holders = {f"{path}.{name}" for path, scope, _ in outer for name in self._holders_of_optimizers(scope)}
-        known_functions = {function_name(path) for path in (*scopes, *self._first)}
+        holders = {f"{path}.{name}" for path, scope, _ in outer for name in self._optimizer_variables(scope)}
+        known_functions = {function_name(path) for path in (*scopes, *self._initial)}
         has_other_functions = any(
             not in_library(path) and function_name(path) not in known_functions for path in self._values
         )
-        if (has_similar_loop or has_other_functions) and has_later_optimizer and holders.isdisjoint(assigned_in(outer)):
+        if (
+            (has_similar_loop or has_other_functions)
+            and has_later_optimizer
+            and holders.isdisjoint(loop_variable_paths(outer))
+        ):
             return len(progress)
         if has_similar_loop and holders:
-            refuse(step, "it could belong to either of two loops with the same variables")
+            refuse_resume(step, "it could belong to either of two loops with the same variables")
         return 0
 
     def _ended_among_siblings(
@@ -124,7 +137,7 @@ class Phases:
     ) -> int | None:
         """Like ``ended``, for inner loops that alternate within an outer one. Return None if the steps do not tell."""
         position, length = progress[-1]
-        outer_iterations = _done(progress[:-1])
+        outer_iterations = _completed_iterations(progress[:-1])
         steps_per_outer_iteration = length + sum(sibling_lengths)
         offset = steps - outer_iterations * steps_per_outer_iteration
         if offset == position:
@@ -134,38 +147,40 @@ class Phases:
 
         is_mid_loop = position < length - 1  # false if either is NaN
         if steps >= (outer_iterations + 1) * length and not is_mid_loop:
-            refuse(self._captured.step, "it could belong to either of two loops that take turns with one optimizer")
+            refuse_resume(
+                self._captured.step, "it could belong to either of two loops that take turns with one optimizer"
+            )
         return None
 
-    def _variables_show(self, outer: Functions) -> bool:
+    def _has_later_variables(self, outer: RunningFunctions) -> bool:
         """Return whether the snapshot has other functions, or variables that the running loops cannot have assigned."""
-        paths = {variable(path) for path in (*self._values, *self._notes.tensors)}
+        paths = {variable_path(path) for path in (*self._values, *self._notes.tensors)}
         saved_functions = {function_name(path) for path in paths}
-        initial_functions = {function_name(path) for path in self._first}
+        initial_functions = {function_name(path) for path in self._initial}
         for path, scope, frame in outer:
             variables = scope.variables()
             code = frame.f_code
             function = function_name(path)
             has_values = any(type(value) in (int, float, str) for value in variables.values())
-            if has_values and function not in saved_functions and (self.left or function in initial_functions):
+            if has_values and function not in saved_functions and (self.skipped_loops or function in initial_functions):
                 return True
 
-            assigned_later = {name for node in _later(frame) for name in stored_names(node)}
+            assigned_later = {name for node in _later_statements(frame) for name in assigned_names(node)}
             arguments = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
-            statements = (statement.node for statement in function_of(frame).statements)
-            nonlocals = {name for node in _walk(statements, ast.Global, ast.Nonlocal) for name in node.names}
+            statements = (statement.node for statement in function_for_frame(frame).statements)
+            nonlocals = {name for node in _find_nodes(statements, ast.Global, ast.Nonlocal) for name in node.names}
             for name in {*assigned_later, *arguments} - nonlocals:
                 key = f"{path}.{name}"
-                if key not in paths or key in self._excused | assigned_in(outer):
+                if key not in paths or key in self._ignored_paths | loop_variable_paths(outer):
                     continue
-                if name not in variables and key not in self._first:
+                if name not in variables and key not in self._initial:
                     return True
-                has_changed = key in self._first and key in self._notes.changed
-                if has_changed and not self.left and same(self._first[key], variables.get(name)):
+                has_changed = key in self._initial and key in self._notes.changed
+                if has_changed and not self.skipped_loops and same_value(self._initial[key], variables.get(name)):
                     return True
         return False
 
-    def _holders_of_optimizers(self, scope: Scope) -> list[str]:
+    def _optimizer_variables(self, scope: Scope) -> list[str]:
         optimizers = self._engine.objects.optimizers
         names = []
         for name, value in scope.variables().items():
@@ -176,13 +191,15 @@ class Phases:
 
     # -- leaving -------------------------------------------------------------------------------------------------------
 
-    def leave(self, count: int, scopes: Mapping[str, Scope], innermost: FrameType) -> None:
+    def skip_loops(self, count: int, scopes: Mapping[str, Scope], innermost: FrameType) -> None:
         """Let so many of the innermost loops end after this round. Call ``stop`` at the arrival."""
-        running = running_in(scopes)
-        ending = self._engine.loops.place(innermost).loops[-count:]
-        self._engine.loops.recall([entry.site for entry in ending], [{}] * count)  # the next routes need them
-        self.left.append(str(ending[0].site))
-        self._excused |= assigned_in(running)
+        running = running_functions(scopes)
+        ending = self._engine.loops.inspect_stack(innermost).loops[-count:]
+        self._engine.loops.restore_ended_loops(
+            [entry.site for entry in ending], [{}] * count
+        )  # the next routes need them
+        self.skipped_loops.append(str(ending[0].site))
+        self._ignored_paths |= loop_variable_paths(running)
         self._attempts = self._engine.attempts
         self._leaving = {
             frame: [entry.loop for entry in ending if entry.code is frame.f_code] for _, _, frame in running
@@ -193,60 +210,64 @@ class Phases:
                 if any(entry.statement.node is loop.node for entry in self._leaving[frame]):
                     loop.end()
             frame.f_trace = self._trace
-            frame.f_trace_opcodes = is_program(frame.f_code.co_filename)
+            frame.f_trace_opcodes = is_user_file(frame.f_code.co_filename)
 
-        if len(self.left) == 1:
-            untraced(Phases._trace.__code__, all_below=True)
-            self._tracer = sys.gettrace()
-            self._sandbox.after_refusals(lambda: sys.settrace(self._trace))
+        if len(self.skipped_loops) == 1:
+            skip_compilation(PhaseSkipper._trace.__code__, recursive=True)
+            self._previous_tracer = sys.gettrace()
+            self._sandbox.set_blocked_call_hook(lambda: sys.settrace(self._trace))
             self._sandbox.begin()
-        self._sandbox.excuse()
+        self._sandbox.record_skip()
         sys.settrace(self._trace)
 
     @property
     def is_leaving(self) -> bool:
         return any(self._leaving.values())
 
-    def stepped(self) -> None:
+    def on_step(self) -> None:
         """Raise StateMismatch unless this step is of the first round of a loop that is left."""
         steps = self._engine.attempts - self._attempts
         if not self.is_leaving or steps > max(1, len(self._engine.objects.optimizers)):
-            refuse(self._captured.step, f"the loop {self.left[-1]}, which had already finished, cannot be skipped")
+            refuse_resume(
+                self._captured.step, f"the loop {self.skipped_loops[-1]}, which had already finished, cannot be skipped"
+            )
 
     def _trace(self, frame: FrameType, event: str, _: object) -> Any:
         if event == "call":
             if frame.f_code.co_name in self._sandbox.WATCHED:
-                self._sandbox.at_call(frame)
-            frame.f_trace_opcodes = self._sandbox.is_guarding and is_program(frame.f_code.co_filename)
+                self._sandbox.on_call(frame)
+            frame.f_trace_opcodes = self._sandbox.is_guarding and is_user_file(frame.f_code.co_filename)
             return self._trace if frame.f_trace_opcodes else None
         if event == "opcode":
             self._sandbox.guard_call(frame)
         elif loops := self._leaving.get(frame):
-            self._engine.count_evaluations(counts=False)  # a step during a resume sets it
+            self._engine.set_eval_is_training(enabled=False)  # a step during a resume sets it
             if event == "return":
                 loops.clear()
-            loops[:] = [loop for loop in loops if loop.has(frame.f_lineno or loop.end)]
+            loops[:] = [loop for loop in loops if loop.contains_line(frame.f_lineno or loop.end_line)]
             for loop in loops:
-                if event == "line" and loop.target is None and loop.head == frame.f_lasti:
+                if event == "line" and loop.target is None and loop.head_offset == frame.f_lasti:
                     loop.jump_out(frame)
-            loops[:] = [loop for loop in loops if loop.has(frame.f_lineno or loop.end)]  # a jump gives no new event
+            loops[:] = [
+                loop for loop in loops if loop.contains_line(frame.f_lineno or loop.end_line)
+            ]  # a jump gives no new event
         return self._trace
 
     def stop(self) -> None:
-        if self.left and sys.gettrace() == self._trace:
-            sys.settrace(self._tracer)
+        if self.skipped_loops and sys.gettrace() == self._trace:
+            sys.settrace(self._previous_tracer)
             untrace(self._trace)
         self._leaving = {}
 
 
-def _done(rounds: Iterable[tuple[float, float]]) -> float:
+def _completed_iterations(progress: Iterable[tuple[float, float]]) -> float:
     completed = 0.0
-    for position, length in rounds:
+    for position, length in progress:
         completed = completed * length + position
     return completed
 
 
-def _up_to_first_loop(running: Functions) -> Functions:
+def _up_to_first_loop(running: RunningFunctions) -> RunningFunctions:
     """Return the outermost function that runs a loop, preceded by its callers. Empty if no loop runs."""
     for depth, (_, scope, _) in enumerate(running):
         if scope.is_in_loop:
@@ -254,37 +275,39 @@ def _up_to_first_loop(running: Functions) -> Functions:
     return []
 
 
-def _user_functions(running: Functions) -> Functions:
+def _user_functions(running: RunningFunctions) -> RunningFunctions:
     return [(path, scope, frame) for path, scope, frame in running if not in_library(path)]
 
 
-def _walk(nodes: Iterable[ast.AST], *kinds: type) -> list[Any]:
+def _find_nodes(nodes: Iterable[ast.AST], *kinds: type) -> list[Any]:
     return [child for node in nodes for child in ast.walk(node) if isinstance(child, kinds)]
 
 
-def _later(frame: FrameType, level: int = 0) -> list[Any]:
+def _later_statements(frame: FrameType, level: int = 0) -> list[Any]:
     """Return the statements that can follow a frame's running loop of this level, or else its present statement."""
-    function = function_of(frame)
-    loops = function.running(frame)
+    function = function_for_frame(frame)
+    loops = function.active_loops(frame)
     current = function.statement_at(frame.f_lineno or 0)
     if current is None:
         return []
-    end = loops[level].end if loops else current.last
+    end = loops[level].end_line if loops else current.last_line
     following = (
-        statement for statement in function.statements if statement.first > end and not current.excludes(statement)
+        statement
+        for statement in function.statements
+        if statement.first_line > end and not current.is_exclusive_with(statement)
     )
     return [
         statement.node for statement in following if not isinstance(statement.node, (ast.FunctionDef, ast.ClassDef))
     ]
 
 
-def _trains(node: ast.AST, frame: FrameType, running: Functions) -> bool:
+def _may_train(node: ast.AST, frame: FrameType, running: RunningFunctions) -> bool:
     """Return whether a statement calls ``backward``, or the function that the frame calls now."""
     running_names = {other.f_code.co_name for _, _, other in running if other is not frame}
-    current = function_of(frame).statement_at(frame.f_lineno or 0)
+    current = function_for_frame(frame).statement_at(frame.f_lineno or 0)
 
     def calls_in(node: ast.AST) -> set[tuple[type, str]]:
-        return {(type(call.func), ast.unparse(call.func).rpartition(".")[2]) for call in _walk([node], ast.Call)}
+        return {(type(call.func), ast.unparse(call.func).rpartition(".")[2]) for call in _find_nodes([node], ast.Call)}
 
     training_calls: set[tuple[type, str]] = {(ast.Attribute, "backward")}
     if current is not None:
@@ -292,27 +315,27 @@ def _trains(node: ast.AST, frame: FrameType, running: Functions) -> bool:
     return not calls_in(node).isdisjoint(training_calls)
 
 
-def _has_twin(outer: Functions, running: Functions) -> bool:
+def _has_similar_loop(outer: RunningFunctions, running: RunningFunctions) -> bool:
     """Return whether a later statement may train, and assign no other variables than the running loop has."""
     *callers, (_, scope, loop_frame) = outer
-    for node in _later(loop_frame):
-        if isinstance(node, (ast.For, ast.While)) and _trains(node, loop_frame, running):
+    for node in _later_statements(loop_frame):
+        if isinstance(node, (ast.For, ast.While)) and _may_train(node, loop_frame, running):
             target = getattr(node, "target", ast.Pass())
-            if set(stored_names(target)) <= scope.variables().keys():
+            if set(assigned_names(target)) <= scope.variables().keys():
                 return True
-    return any(_trains(node, frame, running) for _, _, frame in callers for node in _later(frame))
+    return any(_may_train(node, frame, running) for _, _, frame in callers for node in _later_statements(frame))
 
 
-def _siblings(running: Functions) -> list[float]:
+def _sibling_loop_lengths(running: RunningFunctions) -> list[float]:
     """Return the lengths of the training loops that follow the innermost one, in the same round of an outer loop."""
     in_loops = [(scope, frame) for _, scope, frame in running if scope.is_in_loop]
     scope, frame = in_loops[-1]
-    outer_loops = function_of(frame).running(frame)[:-1]
-    last_line = min((loop.end for loop in outer_loops), default=math.inf)
+    outer_loops = function_for_frame(frame).active_loops(frame)[:-1]
+    last_line = min((loop.end_line for loop in outer_loops), default=math.inf)
 
     lengths = []
-    for node in _later(frame, -1):
-        if isinstance(node, (ast.For, ast.While)) and node.lineno <= last_line and _trains(node, frame, running):
+    for node in _later_statements(frame, -1):
+        if isinstance(node, (ast.For, ast.While)) and node.lineno <= last_line and _may_train(node, frame, running):
             iterable = ast.unparse(getattr(node, "iter", node))
-            lengths.append(evaluated(f"len({iterable})", scope, {}) or math.nan)
+            lengths.append(evaluate_bound(f"len({iterable})", scope, {}) or math.nan)
     return lengths

@@ -30,32 +30,39 @@ from torch.utils import _pytree as pytree
 
 from lmres.adapters.capture import rng, upgrade
 from lmres.adapters.capture.program import class_name
-from lmres.adapters.capture.tensors import bits
-from lmres.adapters.program import generators, tuning
-from lmres.adapters.program.engine import Arguments, ProgramEngine
-from lmres.adapters.program.loaders.mover import Mover
-from lmres.adapters.program.loaders.passes import pass_of
+from lmres.adapters.capture.tensors import view_as_bits
+from lmres.adapters.program import hyperparameters, rng_seeds
+from lmres.adapters.program.engine import ForwardArguments, ProgramEngine
+from lmres.adapters.program.loaders.mover import LoaderRestorer
+from lmres.adapters.program.loaders.passes import get_loader_pass
 from lmres.adapters.program.outputs import places
-from lmres.adapters.program.registry import KINDS, ProgramObjects
+from lmres.adapters.program.registry import REGISTRY_NAMES, ProgramObjects
 from lmres.adapters.resume import restore
-from lmres.adapters.resume.attempt import MAX_ITEMS_A_STEP, ResumeAttempt, VariableWriter
-from lmres.adapters.resume.changes import Changes
+from lmres.adapters.resume.attempt import MAX_ITEMS_PER_STEP, ResumeAttempt, VariableWriter
 from lmres.adapters.resume.old import loops as old_loops
 from lmres.adapters.resume.old import paths
-from lmres.adapters.resume.old.loops import SEQUENCES, ForLoop, for_loops, has_values, inside, move_loader
-from lmres.adapters.resume.old.notes import IteratorNote, OldNotes, notes_of
-from lmres.adapters.resume.old.paths import Setter, in_library, read_path, running_in
-from lmres.adapters.resume.old.phases import Phases, refuse
+from lmres.adapters.resume.old.loops import (
+    SEQUENCE_ITERATORS,
+    ForLoop,
+    for_loops,
+    has_values,
+    move_loader,
+    nested_iterators,
+)
+from lmres.adapters.resume.old.notes import LegacyIteratorState, LegacyMetadata, iterator_states
+from lmres.adapters.resume.old.paths import Setter, in_library, read_path, running_functions
+from lmres.adapters.resume.old.phases import PhaseSkipper, refuse_resume
 from lmres.adapters.resume.seeker import Seeker
-from lmres.adapters.snapshots.contents import LEFT
+from lmres.adapters.resume.setup_changes import SetupChanges
+from lmres.adapters.snapshots.contents import ENDED_LOOPS_ROOT
 from lmres.adapters.spi.framework import Counters
 from lmres.adapters.spi.registry import used_frameworks
-from lmres.adapters.variables.bytecode import flow_of
+from lmres.adapters.variables.bytecode import control_flow
 from lmres.adapters.variables.compare import VariableDifference
 from lmres.adapters.variables.frames import MISSING
-from lmres.adapters.variables.nodes import BESIDE, same
+from lmres.adapters.variables.nodes import SYNTHETIC_PREFIX, same_value
 from lmres.adapters.variables.scopes import Scope
-from lmres.adapters.variables.walk import Walk
+from lmres.adapters.variables.walk import WalkResult
 from lmres.adapters.variables.write import TooShort
 from lmres.errors import StateMismatch
 
@@ -63,122 +70,134 @@ HELD_BATCHES = 1024
 """The program may hold all batches of its first step when it begins the first forward."""
 _ARGUMENT = "argument "
 _PLAIN = (bool, int, float, str)
-_attempts_at: dict[int, int] = {}
+_attempts_by_location: dict[int, int] = {}
 """For each place of a forward outside of loops, the steps before the first one."""
 
 
-class OldWriter(VariableWriter):
+class LegacyWriter(VariableWriter):
     """Writes the variables of formats 1 to 4. It is made at the first training forward in a loop."""
 
-    def __init__(self, attempt: ResumeAttempt, frame: FrameType, changes: Changes) -> None:
+    def __init__(self, attempt: ResumeAttempt, frame: FrameType, changes: SetupChanges) -> None:
         engine = attempt.engine
         captured = attempt.captured
         contents = attempt.contents
         old_loops.stop_tracing()
-        self._is_others = attempt.is_shared or attempt.resharding is not None
+        self._from_other_rank = attempt.is_snapshot_shared or attempt.resharding is not None
         """Whether another rank has taken the snapshot."""
-        super().__init__(captured, Mover(contents.passes, [], is_others=self._is_others))
+        super().__init__(captured, LoaderRestorer(contents.passes, [], from_other_rank=self._from_other_rank))
         self._attempt = attempt
         self._engine = engine
         self._captured = captured
-        self._notes = OldNotes.of(captured)
-        self._differences = attempt.proof.findings.differences
-        self._scopes = paths.old_scopes(frame)
-        self._lent: list[tuple[torch.Tensor, torch.Tensor]] = []
+        self._notes = LegacyMetadata.from_snapshot(captured)
+        self._differences = attempt.verifier.findings.differences
+        self._scopes = paths.legacy_scopes(frame)
+        self._overridden: list[tuple[torch.Tensor, torch.Tensor]] = []
         self._stepped: set[int] = set()
-        register_optimizer_step_post_hook(functools.partial(_after_step, self._lent, self._stepped))
+        register_optimizer_step_post_hook(functools.partial(_after_step, self._overridden, self._stepped))
 
-        last_steps = self._captured.notes.used["optimizers"]
+        last_steps = self._captured.metadata.used["optimizers"]
         self._early_steps = 0
         """With several optimizers the snapshot may be from the middle of a round, after so many of them had stepped."""
         if captured.step > 1 and last_steps.count(captured.step - 1) > 1:
             self._early_steps = engine.attempts + 1 + last_steps.count(captured.step)
 
-        initial = json.loads(captured.note(upgrade.FIRST_VALUES))
+        initial = json.loads(captured.read_blob(upgrade.BASELINE_VALUES))
         changed = self._notes.changed
         self._values = {path: initial[path] for path in initial.keys() - self._notes.gone} | changed
-        self._phases = Phases(attempt, self._notes, initial, self._values)
+        self._phases = PhaseSkipper(attempt, self._notes, initial, self._values)
 
-        self._steady: dict[str, Any] = {}
+        self._unchanged_values: dict[str, Any] = {}
         differences = []
         for path, saved in self._values.items():
             if type(saved) not in _PLAIN:
                 continue
             live = read_path(self._scopes, path)
-            if same(saved, live):
-                self._steady[path] = saved
+            if same_value(saved, live):
+                self._unchanged_values[path] = saved
             elif type(live) in _PLAIN:
                 name = path.partition(":")[2] or path
                 differences.append(
                     VariableDifference(name, saved, live, initial.get(path, MISSING), path not in changed)
                 )
-        self.at_set_up = differences
+        self.setup_differences = differences
 
-        self._settings = changes.settled(self.at_set_up, "setting")
-        self.has_new_settings = bool(self._settings) and not changes.has_read_step(self.at_set_up)
-        new_names = {change.then: change.now for change in changes.settled(self.at_set_up, "name")}
-        self.renames = places.renames(engine, new_names)
+        self._settings = changes.select(self.setup_differences, "setting")
+        self.has_new_settings = bool(self._settings) and not changes.has_read_resume_step(self.setup_differences)
+        new_names = {change.saved: change.live for change in changes.select(self.setup_differences, "name")}
+        self.renames = places.find_moved_paths(engine, new_names)
 
     @classmethod
-    def prepare(cls, attempt: ResumeAttempt, seeker: Seeker, *, moves: bool) -> None:
-        attempt.contents.passes.hold(HELD_BATCHES)
-        notes = OldNotes.of(attempt.captured)
+    def prepare(cls, attempt: ResumeAttempt, seeker: Seeker, *, move_iterators: bool) -> None:
+        attempt.contents.passes.retain_batches(HELD_BATCHES)
+        notes = LegacyMetadata.from_snapshot(attempt.captured)
         recent = notes.recent_optimizers(attempt.captured.step)
-        if moves and max(recent, default=0) > len(recent):  # optimizers have come and gone, as in a loop over folds
-            old_loops.begin_at_rounds({path: value for path, value in notes.changed.items() if type(value) in _PLAIN})
+        if move_iterators and max(recent, default=0) > len(
+            recent
+        ):  # optimizers have come and gone, as in a loop over folds
+            old_loops.start_at_saved_iterations(
+                {path: value for path, value in notes.changed.items() if type(value) in _PLAIN}
+            )
 
     @classmethod
     def trains_without_loop(cls, engine: ProgramEngine, frame: FrameType) -> bool:
         """It does if ``map`` or a recursion makes the steps, or if the program is here again after a step."""
-        place = engine.loops.place(frame)
+        place = engine.loops.inspect_stack(frame)
         if place.problem:
             return True
-        attempts_at_first_visit = _attempts_at.setdefault(id(place), engine.attempts)
+        attempts_at_first_visit = _attempts_by_location.setdefault(id(place), engine.attempts)
         return attempts_at_first_visit < engine.attempts
 
     @classmethod
-    def after_set_up(cls, attempt: ResumeAttempt, frame: FrameType, fresh: Walk, changes: Changes) -> OldWriter:
+    def after_setup(
+        cls, attempt: ResumeAttempt, frame: FrameType, setup_walk: WalkResult, changes: SetupChanges
+    ) -> LegacyWriter:
         return cls(attempt, frame, changes)
 
-    def is_due(self, frame: FrameType, *, moves: bool) -> bool:
+    def is_restore_point(self, frame: FrameType, *, move_iterators: bool) -> bool:
         """If the snapshot is of a later loop, leave the running ones."""
         phases = self._phases
         engine = self._engine
         if phases.is_leaving:
             return False
-        self._scopes = paths.old_scopes(frame)
+        self._scopes = paths.legacy_scopes(frame)
         ended = 0
-        if moves and not engine.loops.place(frame).problem:
-            ended = phases.ended(self._scopes, has_new_settings=self.has_new_settings or self._is_others)
+        if move_iterators and not engine.loops.inspect_stack(frame).problem:
+            ended = phases.count_finished_loops(
+                self._scopes, has_new_settings=self.has_new_settings or self._from_other_rank
+            )
         if not ended:
             return engine.attempts >= self._early_steps
         if self._early_steps:
-            refuse(self._captured.step, "it belongs to a later loop and was taken between the steps of two optimizers")
+            refuse_resume(
+                self._captured.step, "it belongs to a later loop and was taken between the steps of two optimizers"
+            )
 
-        phases.leave(ended, self._scopes, frame)
-        objects = {kind: [MISSING] * len(self._captured.notes.used[kind]) for kind in KINDS}
-        for index, root in self._counterparts("roots"):
+        phases.skip_loops(ended, self._scopes, frame)
+        objects = {kind: [MISSING] * len(self._captured.metadata.used[kind]) for kind in REGISTRY_NAMES}
+        for index, root in self._match_objects("roots"):
             objects["roots"][index] = root
-        with contextlib.suppress(StateMismatch), rng.kept_rng():  # the code between the loops needs a trained model
+        with contextlib.suppress(StateMismatch), rng.preserve_rng():  # the code between the loops needs a trained model
             attempt = self._attempt
-            restore.put(self._captured, objects, attempt.contents, ProgramObjects(), {}, [], attempt.resharding)
+            restore.load_state(self._captured, objects, attempt.contents, ProgramObjects(), {}, [], attempt.resharding)
         return False
 
     def may_step(self) -> bool:
-        if self._phases.left:
-            self._phases.stepped()
-        return bool(self._phases.left) or self._engine.attempts <= self._early_steps
+        if self._phases.skipped_loops:
+            self._phases.on_step()
+        return bool(self._phases.skipped_loops) or self._engine.attempts <= self._early_steps
 
-    def write(self, frame: FrameType, arguments: Arguments | None, *, moves: bool) -> dict[str, Any]:
+    def write(self, frame: FrameType, arguments: ForwardArguments | None, *, move_iterators: bool) -> dict[str, Any]:
         self._phases.stop()
-        loops = [loop for path, scope in self._with_generators() for loop in for_loops(path, scope)]
+        loops = [loop for path, scope in self._scopes_and_generators() for loop in for_loops(path, scope)]
         values = dict(self._notes.changed)
-        if self._phases.left:
-            values = self._steady | values
+        if self._phases.skipped_loops:
+            values = self._unchanged_values | values
 
         running = [(path.rpartition(":")[2], scope.variables()) for path, scope in self._scopes.items() if scope.frame]
         frameworks = used_frameworks(self._engine.objects.roots)
-        counters = self._counters([framework.move_to(self._captured.step, running) for framework in frameworks], moves)
+        counters = self._choose_counters(
+            [framework.move_to(self._captured.step, running) for framework in frameworks], move_iterators
+        )
         values |= {path: value for path, value in counters.variables.items() if in_library(path)}
         for name, path in itertools.product(counters.variables, self._scopes):
             function = path.partition(":")[2]
@@ -186,28 +205,30 @@ class OldWriter(VariableWriter):
                 variable = name.partition(".")[2]
                 values[f"{path}.{variable}"] = counters.variables[name]
 
-        if moves:
-            with rng.kept_rng():
-                values |= self._move(loops, self._values | values, counters)
+        if move_iterators:
+            with rng.preserve_rng():
+                values |= self._move_loops(loops, self._values | values, counters)
         self._write_variables(values, arguments)
         for framework in frameworks:
             framework.after_move(running)
 
-        written: dict[str, object] = {LEFT: []}
-        for kind in KINDS:
-            written |= {f"{BESIDE}{kind} {index}": instance for index, instance in self._counterparts(kind)}
-        optimizers = self._counterparts("optimizers")
-        self.stepped = [index for index, optimizer in optimizers if id(optimizer) in self._stepped]
-        if self._early_steps or self._phases.left:
-            self._engine.count_evaluations(counts=False)
+        written: dict[str, object] = {ENDED_LOOPS_ROOT: []}
+        for kind in REGISTRY_NAMES:
+            written |= {f"{SYNTHETIC_PREFIX}{kind} {index}": instance for index, instance in self._match_objects(kind)}
+        optimizers = self._match_objects("optimizers")
+        self.stepped_optimizers = [index for index, optimizer in optimizers if id(optimizer) in self._stepped]
+        if self._early_steps or self._phases.skipped_loops:
+            self._engine.set_eval_is_training(enabled=False)
         return written
 
-    def _counterparts(self, kind: str) -> Iterable[tuple[int, Any]]:
+    def _match_objects(self, kind: str) -> Iterable[tuple[int, Any]]:
         """Pair the known objects with the captured ones that were used last: the others may have been garbage."""
         tracked = getattr(self._engine.objects, kind)
         live = list(tracked)
-        last_steps = self._captured.notes.used[kind]
-        if kind == "roots" and not self._phases.left:  # the others have not been called yet, and are searched for
+        last_steps = self._captured.metadata.used[kind]
+        if (
+            kind == "roots" and not self._phases.skipped_loops
+        ):  # the others have not been called yet, and are searched for
             classes = [entry["class"] for entry in self._captured.loaded.meta[kind]]
             recent = next((index for index, step in enumerate(last_steps) if step >= self._captured.step - 1), None)
             if recent is not None and classes[recent] == class_name(live[0]) and len(live) == 1:
@@ -221,13 +242,15 @@ class OldWriter(VariableWriter):
         most_recent = by_last_use[len(last_steps) - len(live) :]
         return zip(sorted(most_recent), live, strict=True)
 
-    def own_generators(self) -> list[Callable[[], object]]:
-        if not self._attempt.is_shared:
+    def save_rank_local_rng(self) -> list[Callable[[], object]]:
+        if not self._attempt.is_snapshot_shared:
             return []
-        return generators.kept_by_rank(self._attempt.contents.set_up.generators, self._notes.first_generators)
+        return rng_seeds.rank_local_restorers(
+            self._attempt.contents.setup_metadata.generators, self._notes.first_generators
+        )
 
-    def check(self, frame: FrameType, arguments: Arguments | None, *, moves: bool) -> None:
-        reports_settings = self.has_new_settings and not self._is_others  # much follows from the rank
+    def check(self, frame: FrameType, arguments: ForwardArguments | None, *, move_iterators: bool) -> None:
+        reports_settings = self.has_new_settings and not self._from_other_rank  # much follows from the rank
         self._differences += self.mover.differences
         if reports_settings:
             self._differences += map(str, self._settings)
@@ -239,20 +262,24 @@ class OldWriter(VariableWriter):
             self._differences.append(
                 "an older lmres version saved this state and omitted tensors whose dict keys are not strings or numbers"
             )
-        self._differences += [f"one iteration of the finished loop {loop} was run again" for loop in self._phases.left]
-        if moves:
-            problem = self._engine.loops.place(frame).problem
+        self._differences += [
+            f"one iteration of the finished loop {loop} was run again" for loop in self._phases.skipped_loops
+        ]
+        if move_iterators:
+            problem = self._engine.loops.inspect_stack(frame).problem
             if problem:
                 self._differences.append(f"{problem}, so the program may run more steps than intended")
-        self._differences.append(self._captured.notes.unsought)
+        self._differences.append(self._captured.metadata.unsought)
 
-        hyperparameter_changes = tuning.changes(self._captured.notes.set_up.built, self._attempt.contents.set_up.built)
+        hyperparameter_changes = hyperparameters.diff_settings(
+            self._captured.metadata.set_up.built, self._attempt.contents.setup_metadata.built
+        )
         if not reports_settings and not hyperparameter_changes:
-            self._attempt.proof.allow_lower_level()  # else no job with the policy ``exact`` could upgrade
+            self._attempt.verifier.allow_lower_level()  # else no job with the policy ``exact`` could upgrade
 
     # -- loops ---------------------------------------------------------------------------------------------------------
 
-    def _with_generators(self) -> Iterator[tuple[str, Scope]]:
+    def _scopes_and_generators(self) -> Iterator[tuple[str, Scope]]:
         yield from self._scopes.items()
         generator_paths = (path[: path.rindex(">.") + 1] for path in self._values if ">." in path)
         for path in dict.fromkeys(generator_paths):
@@ -261,48 +288,50 @@ class OldWriter(VariableWriter):
                 if type(scope) is Scope:
                     yield path, scope
 
-    def _counters(self, found: list[Counters], moves: bool) -> Counters:
+    def _choose_counters(self, candidates: list[Counters], moves: bool) -> Counters:
         in_loops = [path for path, scope in self._scopes.items() if scope.is_in_loop]
-        if moves and in_loops and in_library(in_loops[0]) and not any(counters.is_of_loop for counters in found):
+        if moves and in_loops and in_library(in_loops[0]) and not any(counters.is_of_loop for counters in candidates):
             function = in_loops[0].partition(":")[2]
             lacks = f"lacks the counters of the loop in {function}"
             if not all(map(in_library, in_loops)):  # it may only be a launcher
-                found.append(Counters(lost=f"the state {lacks}, so the program may run more steps than intended"))
+                candidates.append(Counters(lost=f"the state {lacks}, so the program may run more steps than intended"))
             else:
                 computed = old_loops.library_counters(self._scopes, self._captured, self._attempt.contents.passes)
                 if computed is None:
-                    refuse(self._captured.step, f"it {lacks}, which would restart from the beginning")
-                found.append(computed)
+                    refuse_resume(self._captured.step, f"it {lacks}, which would restart from the beginning")
+                candidates.append(computed)
 
-        self._differences += [counters.lost for counters in found if counters.lost]
-        return next((counters for counters in found if counters.is_of_loop), Counters())
+        self._differences += [counters.lost for counters in candidates if counters.lost]
+        return next((counters for counters in candidates if counters.is_of_loop), Counters())
 
-    def _move(self, loops: list[ForLoop], values: Mapping[str, Any], counters: Counters) -> dict[str, Any]:
+    def _move_loops(self, loops: list[ForLoop], values: Mapping[str, Any], counters: Counters) -> dict[str, Any]:
         """Move all iterators. Return the new values of the loops' targets, by path."""
         moved = self._move_loaders(values, counters)
         targets = dict[str, Any]()
-        limit = MAX_ITEMS_A_STEP * (self._captured.step + 1)
+        limit = MAX_ITEMS_PER_STEP * (self._captured.step + 1)
         for loop in loops:
             saved_values = loop.select_values(loop.names, values)
             saved_values = {name: saved for name, saved in saved_values.items() if type(saved) in _PLAIN}
-            batches = [moved.get(id(iterator), 0) for iterator in loop.parts if pass_of(iterator) is not None]
+            batches = [
+                moved.get(id(iterator), 0) for iterator in loop.iterators if get_loader_pass(iterator) is not None
+            ]
             is_restored = True
             if batches:
-                is_restored = loop.count_on(saved_values, batches[0])
-            elif saved_values or (not in_library(loop.path) and type(loop.parts[0]) in SEQUENCES):
+                is_restored = loop.advance_counters(saved_values, batches[0])
+            elif saved_values or (not in_library(loop.path) and type(loop.iterators[0]) in SEQUENCE_ITERATORS):
                 live_values = [loop.scope.variables().get(name) for name in loop.names]
                 is_target = functools.partial(self._has_batch, loop.names)
                 if saved_values:
-                    loop.renew(self._notes.changed)
+                    loop.rebuild_range(self._notes.changed)
                     is_target = functools.partial(has_values, saved_values)
 
                 reached: dict[str, Any] | None = {}
                 if saved_values or _tensors(live_values):
-                    reached = loop.take_until(is_target, limit)
+                    reached = loop.advance_until(is_target, limit)
                 if reached is None and saved_values and loop is loops[0]:
                     raise TooShort(f"its loop '{loop.text}' does not reach {saved_values}")
                 if loop is loops[-1] and reached:
-                    self._lend(live_values, [reached.get(name) for name in loop.names])
+                    self._override_until_step(live_values, [reached.get(name) for name in loop.names])
                 is_restored = bool(reached)
                 saved_values = (reached or {}) | saved_values
 
@@ -315,12 +344,12 @@ class OldWriter(VariableWriter):
 
     def _move_loaders(self, values: Mapping[str, Any], counters: Counters) -> dict[int, int]:
         """Return by how many batches each iterator has moved, by its id."""
-        notes = notes_of(self._captured)
+        notes = iterator_states(self._captured)
         epoch_values = [
             value for path, value in values.items() if path.lower().endswith("epoch") and type(value) is int
         ]
         sets_epoch = any(
-            "set_epoch" in scope.frame.f_code.co_names for _, scope in self._with_generators() if scope.frame
+            "set_epoch" in scope.frame.f_code.co_names for _, scope in self._scopes_and_generators() if scope.frame
         )
         if counters.epoch is not None:
             epochs = [counters.epoch]
@@ -331,7 +360,7 @@ class OldWriter(VariableWriter):
 
         active = []
         for iterator in self._attempt.contents.passes:
-            loader_pass = pass_of(iterator)
+            loader_pass = get_loader_pass(iterator)
             if loader_pass is not None and not loader_pass.is_over:
                 active.append((iterator, loader_pass))
         cycles = [candidate for candidate in gc.get_objects() if type(candidate) is itertools.cycle]
@@ -339,9 +368,9 @@ class OldWriter(VariableWriter):
 
         moved = {}
         for iterator, loader_pass in active:
-            cycle = next((candidate for candidate in cycles if iterator in inside(candidate)), None)
+            cycle = next((candidate for candidate in cycles if iterator in nested_iterators(candidate)), None)
             if cycle is not None:
-                self._lend(list(loader_pass.batches), list(loader_pass.batches))
+                self._override_until_step(list(loader_pass.batches), list(loader_pass.batches))
                 moved[id(iterator)] = self._move_cycle(cycle, loader_pass.length)
                 continue
 
@@ -352,12 +381,18 @@ class OldWriter(VariableWriter):
             if note is not None:
                 notes.remove(note)
             elif counters.batches is not None or counters.steps is not None:
-                note = IteratorNote(loader_pass.delivered * ((counters.steps or 0) + 1), ())
+                note = LegacyIteratorState(loader_pass.delivered * ((counters.steps or 0) + 1), ())
 
             if note is not None and not loader_pass.is_in_thread:
                 position = counters.batches if len(active) == 1 else None
                 moved[id(iterator)] = move_loader(
-                    self.mover, iterator, note, epochs, counts, before=position, is_others=self._is_others
+                    self.mover,
+                    iterator,
+                    note,
+                    epochs,
+                    counts,
+                    batches_before_step=position,
+                    from_other_rank=self._from_other_rank,
                 )
             else:
                 self._differences.append("the data order differs: the state lacks the position of a data loader")
@@ -374,19 +409,22 @@ class OldWriter(VariableWriter):
             self._differences.append("the data may differ: the state lacks the batches that itertools.cycle had cached")
         return step
 
-    def _has_batch(self, names: list[str], found: Mapping[str, object]) -> bool:
+    def _has_batch(self, names: list[str], variables: Mapping[str, object]) -> bool:
         """Return whether the largest tensor in these variables was captured."""
-        largest = max(_tensors([found.get(name) for name in names]), key=torch.numel, default=None)
+        largest = max(_tensors([variables.get(name) for name in names]), key=torch.numel, default=None)
         if largest is None:
             return False
-        stored = map(self._tensor, self._notes.tensors)
-        return any(saved.dtype == largest.dtype and torch.equal(bits(saved), bits(largest.cpu())) for saved in stored)
+        stored = map(self._saved_tensor, self._notes.tensors)
+        return any(
+            saved.dtype == largest.dtype and torch.equal(view_as_bits(saved), view_as_bits(largest.cpu()))
+            for saved in stored
+        )
 
     # -- variables -----------------------------------------------------------------------------------------------------
 
-    def _write_variables(self, values: Mapping[str, object], arguments: Arguments | None) -> None:
+    def _write_variables(self, values: Mapping[str, object], arguments: ForwardArguments | None) -> None:
         notes = self._notes
-        assigned = paths.assigned_in(running_in(self._scopes))
+        assigned = paths.loop_variable_paths(running_functions(self._scopes))
         scopes = list(self._scopes.values())
         callees = list(itertools.dropwhile(lambda scope: not scope.is_in_loop, scopes))[1:]
         callee_variables = [scope.variables() for scope in callees if scope.frame is not None]
@@ -394,106 +432,110 @@ class OldWriter(VariableWriter):
         batch_tensor_ids = set(map(id, _tensors([arguments, callee_variables, loop_values])))
         del loop_values  # do not keep the replaced tensors alive
 
-        setters: dict[str, Setter] = {path: functools.partial(self._plain, saved) for path, saved in values.items()}
-        setters |= {path: functools.partial(self._put_tensor, path, batch_tensor_ids) for path in notes.tensors}
+        setters: dict[str, Setter] = {
+            path: functools.partial(self._restore_plain, saved) for path, saved in values.items()
+        }
+        setters |= {path: functools.partial(self._restore_tensor, path, batch_tensor_ids) for path in notes.tensors}
         torch_generators = zip(notes.generators, self._captured.loaded.meta["generators"], strict=True)
         for path, state in (*notes.python_generators.items(), *torch_generators):
-            setters[path] = functools.partial(self._put_generator, path, state)
+            setters[path] = functools.partial(self._restore_generator, path, state)
         for index, leaf in enumerate(pytree.tree_leaves(arguments)):
             path = f"{_ARGUMENT}{index}"
             setter = setters.pop(path, None)
-            if setter is not None and not self._is_others:
-                self._lend(leaf, self._tensor(path))
+            if setter is not None and not self._from_other_rank:
+                self._override_until_step(leaf, self._saved_tensor(path))
 
         unrestored = paths.write_paths(self._scopes, setters, assigned)
-        lost = {paths.variable(path) for path in unrestored if not in_library(path)}
-        for path, _, frame in running_in(self._scopes):  # the present values of these are never read
-            _, dead = flow_of(frame.f_code).variables(frame.f_lasti)
+        lost = {paths.variable_path(path) for path in unrestored if not in_library(path)}
+        for path, _, frame in running_functions(self._scopes):  # the present values of these are never read
+            _, dead = control_flow(frame.f_code).assigned_and_dead(frame.f_lasti)
             lost -= {f"{path}.{name}" for name in dead}
         names = sorted(path.partition(":")[2] or path for path in lost)
         self._differences += [f"{name} could not be restored" for name in names]
 
-    def _plain(self, then: Any, now: Any) -> object:
-        if type(then) is str:
+    def _restore_plain(self, saved: Any, live: Any) -> object:
+        if type(saved) is str:
             for old, new in self.renames.items():
-                then = then.replace(old, new)
-        if any(_tensors(then)):
-            return then
-        return paths.plain(then, now)
+                saved = saved.replace(old, new)
+        if any(_tensors(saved)):
+            return saved
+        return paths.restore_plain(saved, live)
 
-    def _tensor(self, path: str) -> torch.Tensor:
-        return self._captured.loaded.tensors[self._captured.items[path]]
+    def _saved_tensor(self, path: str) -> torch.Tensor:
+        return self._captured.loaded.tensors[self._captured.item_names[path]]
 
-    def _put_tensor(self, path: str, passing: set[int], now: Any) -> object:
+    def _restore_tensor(self, path: str, batch_tensor_ids: set[int], live: Any) -> object:
         """What passes through the loop gets new memory, since its own may be that of a data set. With another rank's
         state it is this rank's data, and stays."""
-        saved = self._tensor(path)
+        saved = self._saved_tensor(path)
         resharding = self._attempt.resharding
         shape, dtype = self._notes.tensors[path]
         parameters = (parameter for root in self._engine.objects.roots for parameter in root.parameters())
-        if type(now).__name__ == "ndarray":
-            return self._restore_array(path, saved.numpy(), now)
-        if not isinstance(now, torch.Tensor):
-            can_replace = type(now) in (int, float) or ((now is None or now is MISSING) and not in_library(path))
+        if type(live).__name__ == "ndarray":
+            return self._restore_array(path, saved.numpy(), live)
+        if not isinstance(live, torch.Tensor):
+            can_replace = type(live) in (int, float) or ((live is None or live is MISSING) and not in_library(path))
             device = next(parameters, torch.empty(0)).device  # the snapshot lacks it, but most are with the model
             if can_replace and list(saved.shape) == shape:
                 return saved.to(device, copy=True)
             return MISSING
 
-        is_plain = type(now) is torch.Tensor
-        has_moved = is_plain and now._base is not None and now.storage_offset() != self._notes.offsets.get(path, 0)
-        if is_plain and (id(now) in passing or has_moved or (list(now.shape), str(now.dtype)) != (shape, dtype)):
-            if not self._is_others or not saved.dim():
-                now.data = saved.to(now.device, copy=True)
-            return now
+        is_plain = type(live) is torch.Tensor
+        has_moved = is_plain and live._base is not None and live.storage_offset() != self._notes.offsets.get(path, 0)
+        if is_plain and (
+            id(live) in batch_tensor_ids or has_moved or (list(live.shape), str(live.dtype)) != (shape, dtype)
+        ):
+            if not self._from_other_rank or not saved.dim():
+                live.data = saved.to(live.device, copy=True)
+            return live
 
         if resharding is not None:
-            item = self._captured.items[path]
-            is_shard = resharding.is_like_parameter(item) and not resharding.has_donors_boxes(list(parameters))
-            if is_shard or not resharding.fits(item, now):
+            item = self._captured.item_names[path]
+            is_shard = resharding.has_shard_shape(item) and not resharding.has_same_shards_as_donor(list(parameters))
+            if is_shard or not resharding.can_fill(item, live):
                 return MISSING
-        self.shards[path] = now.detach()
-        return now
+        self.shards[path] = live.detach()
+        return live
 
     def _restore_array(self, path: str, saved: Any, live: Any) -> object:
-        setup_digests = json.loads(self._captured.note(upgrade.FIRST_SAMPLES))
+        setup_digests = json.loads(self._captured.read_blob(upgrade.BASELINE_SAMPLES))
         if xxhash.xxh3_64_hexdigest(saved.tobytes()) == setup_digests.get(path):  # it is a setting
             return live
         if live.base is None and live.shape == saved.shape and live.flags.writeable:
             live[...] = saved
             return live
-        if self._is_others:
+        if self._from_other_rank:
             return live
         return saved.copy()
 
-    def _put_generator(self, path: str, state: Any, now: Any) -> object:
-        if not rng.is_generator(now):
+    def _restore_generator(self, path: str, state: Any, live: Any) -> object:
+        if not rng.is_generator(live):
             return MISSING
-        if self._attempt.is_shared:
-            digests = generators.digests(generators.states({path: now}))
+        if self._attempt.is_snapshot_shared:
+            digests = rng_seeds.state_digests(rng_seeds.collect_states({path: live}))
             if digests[path] != self._notes.first_generators.get(path):
-                return now  # it is seeded by the rank
-        if isinstance(now, torch.Generator):
+                return live  # it is seeded by the rank
+        if isinstance(live, torch.Generator):
             tensor_name = state[1]
-            now.set_state(self._captured.loaded.tensors[tensor_name].clone())
+            live.set_state(self._captured.loaded.tensors[tensor_name].clone())
         else:
-            rng.set_state_of(now, state)
-        return now
+            rng.set_generator_state(live, state)
+        return live
 
-    def _lend(self, batch: object, right: object) -> None:
+    def _override_until_step(self, batch: object, replacement: object) -> None:
         """Give the tensors of a batch other values until the next step. They may be those of a data set."""
-        for old, new in zip(_tensors(batch), _tensors(right), strict=False):
+        for old, new in zip(_tensors(batch), _tensors(replacement), strict=False):
             if type(old) is torch.Tensor and old.dtype == new.dtype:
-                self._lent.append((old, old.data))
+                self._overridden.append((old, old.data))
                 old.data = new.detach().to(old.device, copy=True)
 
 
 def _after_step(
-    lent: list[tuple[torch.Tensor, torch.Tensor]], stepped: set[int], optimizer: object, *_: object
+    overridden: list[tuple[torch.Tensor, torch.Tensor]], stepped: set[int], optimizer: object, *_: object
 ) -> None:
     stepped.add(id(optimizer))
-    while lent:
-        tensor, original_data = lent.pop()
+    while overridden:
+        tensor, original_data = overridden.pop()
         tensor.data = original_data
 
 

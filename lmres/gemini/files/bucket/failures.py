@@ -10,21 +10,23 @@ import re
 from collections.abc import Iterator
 from typing import Literal
 
-from lmres.gemini.files.place import Url
+from lmres.gemini.files.storage_path import Url
 from lmres.system.storage_url import SERVICES
 
-Kind = Literal["absent", "no bucket", "no login", "refused", "full", "throttled", "unreachable", "failed", "rejected"]
-PASSING: frozenset[Kind] = frozenset({"no login", "throttled", "unreachable", "failed"})
+FailureKind = Literal[
+    "absent", "no bucket", "no login", "refused", "full", "throttled", "unreachable", "failed", "rejected"
+]
+TRANSIENT_KINDS: frozenset[FailureKind] = frozenset({"no login", "throttled", "unreachable", "failed"})
 """Worth another try. A login may be missing only because the host's metadata service was busy."""
 
-_CODES: dict[Kind, str] = {
+_CODES: dict[FailureKind, str] = {
     "no bucket": "NoSuchBucket InvalidBucketName ContainerNotFound InvalidResourceName",
     "full": "QuotaExceeded InsufficientStorage XMinioStorageFull XMinioAdminBucketQuotaExceeded storage_cap_exceeded",
     "refused": "ExpiredToken InvalidToken TokenRefreshRequired AuthorizationHeaderMalformed PermanentRedirect",
     "throttled": "SlowDown ServerBusy Throttling ThrottlingException RequestLimitExceeded",
     "failed": "RequestTimeout BadDigest IncompleteBody XAmzContentSHA256Mismatch NoSuchUpload InternalError",
 }
-_STATUSES: dict[int, Kind] = {
+_STATUSES: dict[int, FailureKind] = {
     401: "refused",
     403: "refused",
     404: "absent",
@@ -33,8 +35,8 @@ _STATUSES: dict[int, Kind] = {
     503: "throttled",
     507: "full",
 }
-_NO_LOGIN = re.compile("Credential|Authentication|ProfileNotFound|RefreshError|SSO|TokenRetrieval|ConfigParse")
-_NO_ANSWER = re.compile("Timeout|Connect|ServiceRequest|ServiceResponse|HTTPClient|Transport|Proxy|SSL|gaierror")
+_CREDENTIAL_ERRORS = re.compile("Credential|Authentication|ProfileNotFound|RefreshError|SSO|TokenRetrieval|ConfigParse")
+_NETWORK_ERRORS = re.compile("Timeout|Connect|ServiceRequest|ServiceResponse|HTTPClient|Transport|Proxy|SSL|gaierror")
 _SECRET_NAME = re.compile("SECRET|TOKEN|PASSWORD|_KEY|CONNECTION_STRING")
 
 
@@ -61,7 +63,7 @@ def _causes(error: BaseException | None) -> Iterator[BaseException]:
             error = error.__cause__ or error.__context__
 
 
-def _answer(error: BaseException) -> tuple[int, str, str]:
+def _parse_response(error: BaseException) -> tuple[int, str, str]:
     """Return the HTTP status, the service's code and its message. The status is 0 if there was no answer."""
     for cause in _causes(error):
         response = getattr(cause, "response", None)
@@ -78,9 +80,9 @@ def _answer(error: BaseException) -> tuple[int, str, str]:
     return 0, "", str(error)
 
 
-def kind_of(error: BaseException, *, may_be_absent: bool = True) -> Kind:
+def classify_error(error: BaseException, *, may_be_absent: bool = True) -> FailureKind:
     """``may_be_absent``: false if a FileNotFoundError without an answer means a file of this host, such as a token."""
-    status, code, _ = _answer(error)
+    status, code, _ = _parse_response(error)
     for kind, codes in _CODES.items():
         if code in codes.split():
             return kind
@@ -90,9 +92,11 @@ def kind_of(error: BaseException, *, may_be_absent: bool = True) -> Kind:
         return "rejected" if 300 <= status < 500 else "failed"
 
     type_names = " ".join(base.__name__ for cause in _causes(error) for base in type(cause).__mro__)
-    if _NO_LOGIN.search(type_names):
+    if _CREDENTIAL_ERRORS.search(type_names):
         return "no login"
-    if _NO_ANSWER.search(type_names):  # also with a FileNotFoundError: a back end may have taken silence for absence
+    if _NETWORK_ERRORS.search(
+        type_names
+    ):  # also with a FileNotFoundError: a back end may have taken silence for absence
         return "unreachable"
     if isinstance(error, FileNotFoundError):
         return "absent" if may_be_absent else "no login"
@@ -105,7 +109,7 @@ def kind_of(error: BaseException, *, may_be_absent: bool = True) -> Kind:
     return "failed"
 
 
-def without_secrets(text: str) -> str:
+def redact_secrets(text: str) -> str:
     """Return the first line, without the queries and logins of URLs, and without secrets of the environment."""
     for name, value in os.environ.items():
         if len(value) >= 8 and _SECRET_NAME.search(name):
@@ -118,8 +122,8 @@ def without_secrets(text: str) -> str:
 
 def _summarize(error: BaseException) -> str:
     """Return the HTTP status, the error code and the message of an error, without secrets."""
-    status, code, message = _answer(error)
-    details = filter(None, (str(status or ""), code, without_secrets(message)))
+    status, code, message = _parse_response(error)
+    details = filter(None, (str(status or ""), code, redact_secrets(message)))
     if summary := " ".join(dict.fromkeys(details)):
         return summary
     if "Timeout" in type(error).__name__:
@@ -127,7 +131,7 @@ def _summarize(error: BaseException) -> str:
     return type(error).__name__
 
 
-def failure(kind: Kind, error: BaseException, url: Url) -> OSError:
+def translate_error(kind: FailureKind, error: BaseException, url: Url) -> OSError:
     """Return the error for the caller. It does not lead to ``error``, whose text may hold a signed URL."""
     if kind == "absent":
         return FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(url))
@@ -136,8 +140,8 @@ def failure(kind: Kind, error: BaseException, url: Url) -> OSError:
     service = SERVICES.get(url.scheme)
     root = url.root
     if service:
-        credentials = service.login
-        server = f"the network, and {service.endpoint}"
+        credentials = service.credentials_hint
+        server = f"the network, and {service.endpoint_hint}"
     else:
         credentials = "the fsspec configuration"
         server = "the network and the server"

@@ -11,87 +11,87 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Iterator, Sequence
 
-from lmres.gemini.files.bucket.client import Client, Fill, part_bytes
-from lmres.gemini.files.bucket.parallel import in_parallel
-from lmres.gemini.files.place import Url
-from lmres.gemini.memory import host_room
+from lmres.gemini.files.bucket.client import BucketClient, FillCallback, part_bytes
+from lmres.gemini.files.bucket.parallel import run_in_parallel
+from lmres.gemini.files.storage_path import Url
+from lmres.gemini.memory import measure_headroom
 
-LEAST_IN_FLIGHT = 8
-MOST_IN_FLIGHT = 64
+MIN_IN_FLIGHT = 8
+MAX_IN_FLIGHT = 64
 """Parts, for all uploads of a client together."""
-QUICK_S = 4.0
+FAST_PART_S = 4.0
 _MEMORY_SHARE = 1 / 16
-_COPIES = 3  # of each part, in our memory and in that of the back end
+_COPIES_PER_PART = 3  # of each part, in our memory and in that of the back end
 
 
 class PartWindow:
     """Bounds the parts in flight. Each quick part allows one more, up to ``most``, and each slow one takes one away."""
 
-    def __init__(self, most: int) -> None:
-        self.size = LEAST_IN_FLIGHT
-        self.most = most
-        self._used = 0
+    def __init__(self, max_size: int) -> None:
+        self.size = MIN_IN_FLIGHT
+        self.max_size = max_size
+        self._in_flight = 0
         self._changed = threading.Condition()
 
-    def enter(self) -> None:
+    def acquire(self) -> None:
         with self._changed:
-            self._changed.wait_for(lambda: self._used < self.size)
-            self._used += 1
+            self._changed.wait_for(lambda: self._in_flight < self.size)
+            self._in_flight += 1
 
-    def leave(self, *, was_quick: bool) -> None:
+    def release(self, *, was_fast: bool) -> None:
         with self._changed:
-            self._used -= 1
-            change = 1 if was_quick else -1
-            self.size = max(LEAST_IN_FLIGHT, min(self.most, self.size + change))
+            self._in_flight -= 1
+            change = 1 if was_fast else -1
+            self.size = max(MIN_IN_FLIGHT, min(self.max_size, self.size + change))
             self._changed.notify_all()
 
 
-class MultipartClient(Client, ABC):
+class MultipartClient(BucketClient, ABC):
     """A client whose uploads share one window. It allows no more parts than a small share of the free memory holds."""
 
     def __init__(self, root: Url) -> None:
         super().__init__(root)
-        parts_in_budget = host_room(0, _MEMORY_SHARE).limit // (_COPIES * part_bytes(0))
-        self.window = PartWindow(max(LEAST_IN_FLIGHT, min(MOST_IN_FLIGHT, parts_in_budget)))
-        self._unaborted: deque[tuple[Url, str]] = deque(maxlen=1000)
+        parts_in_budget = measure_headroom(0, _MEMORY_SHARE).limit // (_COPIES_PER_PART * part_bytes(0))
+        self.window = PartWindow(max(MIN_IN_FLIGHT, min(MAX_IN_FLIGHT, parts_in_budget)))
+        self._pending_aborts: deque[tuple[Url, str]] = deque(maxlen=1000)
 
     @abstractmethod
-    def _create(self, url: Url) -> str | None:
+    def _create_upload(self, url: Url) -> str | None:
         """Begin an upload and return its id. Return None to have the parts sent one after another instead."""
 
     @abstractmethod
-    def _send(self, url: Url, upload: str, number: int, data: bytearray) -> str:
+    def _upload_part(self, url: Url, upload_id: str, number: int, data: bytearray) -> str:
         """Send a part and return its tag."""
 
     @abstractmethod
-    def _complete(self, url: Url, upload: str, tags: Sequence[tuple[int, str]]) -> None:
+    def _complete_upload(self, url: Url, upload_id: str, etags: Sequence[tuple[int, str]]) -> None:
         """Make the object from the parts with these numbers and tags."""
 
     @abstractmethod
-    def _cancel(self, url: Url, upload: str) -> None:
+    def _abort_upload(self, url: Url, upload_id: str) -> None:
         """Free the parts, with one short try."""
 
-    def upload(self, url: Url, length: int, fill: Fill) -> None:
+    def upload(self, url: Url, length: int, fill: FillCallback) -> None:
         super().upload(url, length, fill)
         with contextlib.suppress(IndexError):
-            for _ in range(len(self._unaborted)):  # the store answers again
-                self._abort(*self._unaborted.popleft())
+            for _ in range(len(self._pending_aborts)):  # the store answers again
+                self._abort_or_defer(*self._pending_aborts.popleft())
 
-    def upload_parts(self, url: Url, length: int, size: int, fill: Fill) -> None:
-        upload_id = self._create(url)
+    def upload_parts(self, url: Url, length: int, part_size: int, fill: FillCallback) -> None:
+        upload_id = self._create_upload(url)
         etags = dict[int, str]()
         if upload_id is None:
-            super().upload_parts(url, length, size, fill)
+            super().upload_parts(url, length, part_size, fill)
             return
 
         def read_parts() -> Iterator[tuple[int, bytearray]]:
-            for number, start in enumerate(range(0, length, size), 1):
-                self.window.enter()
+            for number, start in enumerate(range(0, length, part_size), 1):
+                self.window.acquire()
                 try:
-                    data = bytearray(min(size, length - start))
+                    data = bytearray(min(part_size, length - start))
                     fill(memoryview(data))
                 except BaseException:
-                    self.window.leave(was_quick=False)
+                    self.window.release(was_fast=False)
                     raise
                 yield number, data
 
@@ -99,21 +99,21 @@ class MultipartClient(Client, ABC):
             number, data = part
             start_s = time.monotonic()
             try:
-                etags[number] = self._send(url, upload_id, number, data)
+                etags[number] = self._upload_part(url, upload_id, number, data)
             finally:
-                self.window.leave(was_quick=number in etags and time.monotonic() - start_s < QUICK_S)
+                self.window.release(was_fast=number in etags and time.monotonic() - start_s < FAST_PART_S)
 
         try:
-            in_parallel(send, read_parts(), self.window.most)
-            self._complete(url, upload_id, sorted(etags.items()))
+            run_in_parallel(send, read_parts(), self.window.max_size)
+            self._complete_upload(url, upload_id, sorted(etags.items()))
         except BaseException:
-            self._abort(url, upload_id)
+            self._abort_or_defer(url, upload_id)
             raise
 
-    def _abort(self, url: Url, upload: str) -> None:
+    def _abort_or_defer(self, url: Url, upload_id: str) -> None:
         """Free the parts of an upload, now or after the next upload that works. They are billed until then."""
         try:
-            self._cancel(url, upload)
+            self._abort_upload(url, upload_id)
         except OSError as error:
             if "NoSuchUpload" not in str(error) and not isinstance(error, (FileNotFoundError, PermissionError)):
-                self._unaborted.append((url, upload))
+                self._pending_aborts.append((url, upload_id))

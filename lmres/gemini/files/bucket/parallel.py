@@ -6,12 +6,12 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import wait
 from typing import TypeVar
 
-from lmres.system.sockets import in_thread
+from lmres.system.sockets import run_in_daemon_thread
 
 T = TypeVar("T")
 
 
-def in_parallel(work: Callable[[T], object], items: Iterable[T], threads: int) -> None:
+def run_in_parallel(work: Callable[[T], object], items: Iterable[T], max_threads: int) -> None:
     """Do the work for each item, in this thread and others. One thread at a time takes the next item.
 
     After an error no more work begins. It is raised when all that has begun is over.
@@ -28,7 +28,7 @@ def in_parallel(work: Callable[[T], object], items: Iterable[T], threads: int) -
                     if errors:
                         return
                     item = next(remaining)
-                    if len(started) + 1 < threads:
+                    if len(started) + 1 < max_threads:
                         with contextlib.suppress(RuntimeError):  # no more threads: those that run do the work
                             thread = threading.Thread(target=run, name="lmres-bucket", daemon=True)
                             thread.start()
@@ -47,9 +47,9 @@ def in_parallel(work: Callable[[T], object], items: Iterable[T], threads: int) -
         raise errors[0]
 
 
-def within(limit_s: float, call: Callable[[], T]) -> T:
+def call_with_timeout(timeout_s: float, call: Callable[[], T]) -> T:
     """Return the result of a call that cannot be interrupted. Raises TimeoutError, and leaves the call to itself."""
-    future = in_thread(call)
-    if not wait([future], limit_s).done:
+    future = run_in_daemon_thread(call)
+    if not wait([future], timeout_s).done:
         raise TimeoutError
     return future.result()

@@ -16,34 +16,34 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, TypeVar
 
 from lmres.errors import RecordError
-from lmres.gemini.files.bucket.client import BucketEntry, Client, Fill
+from lmres.gemini.files.bucket.client import BucketClient, BucketEntry, FillCallback
 from lmres.gemini.files.bucket.gcs import GcsClient
-from lmres.gemini.files.bucket.parallel import in_parallel
+from lmres.gemini.files.bucket.parallel import run_in_parallel
 from lmres.gemini.files.bucket.s3 import S3Client
-from lmres.gemini.files.mount import Probed
-from lmres.gemini.files.place import Url
+from lmres.gemini.files.mount import StorageProbeResult
+from lmres.gemini.files.storage_path import Url
 from lmres.system.storage_url import SERVICES
 
 T = TypeVar("T")
-REQUESTS_AT_ONCE = 16
+MAX_CONCURRENT_REQUESTS = 16
 RANGE_BYTES = 8 << 20
-_RANGES_AT_ONCE = 4
-_REMEMBERED_FILES = 1 << 15
+_MAX_CONCURRENT_RANGES = 4
+_MAX_CACHED_FILES = 1 << 15
 
 
 @functools.cache
-def client_of(root: Url, pid: int) -> Client:
+def get_client(root: Url, pid: int) -> BucketClient:
     """A forked process gets its own. It keeps that of its parent, since closing it would wait for a thread."""
     service = SERVICES.get(root.scheme)
     if service is SERVICES["s3"]:
         return S3Client(root)
     if service is SERVICES["gs"]:
         return GcsClient(root)
-    return Client(root)
+    return BucketClient(root)
 
 
-@functools.lru_cache(_REMEMBERED_FILES)
-def _content(client: Client, path: Url, size: int, version: str) -> bytes:
+@functools.lru_cache(_MAX_CACHED_FILES)
+def _read_cached(client: BucketClient, path: Url, size: int, version: str) -> bytes:
     return client.get(path, 0, size) if size else b""
 
 
@@ -51,39 +51,39 @@ class Bucket:
     """One look at the files under a URL. ``place``: any URL in the bucket."""
 
     def __init__(self, place: Url) -> None:
-        self._client = client_of(place.root, os.getpid())
-        self._answers: dict[tuple[str, Url], Any] = {}
+        self._client = get_client(place.root, os.getpid())
+        self._responses: dict[tuple[str, Url], Any] = {}
         self._failure: OSError | None = None
-        self.is_atomic = self._client.is_flat
+        self.is_atomic = self._client.is_object_store
         """Whether a file appears with all its bytes, or not at all."""
 
-    def _once(self, what: str, path: Url, ask: Callable[[Url], T]) -> T:
-        if (what, path) not in self._answers:
+    def _cached_request(self, operation: str, path: Url, request: Callable[[Url], T]) -> T:
+        if (operation, path) not in self._responses:
             if self._failure is not None:
                 raise self._failure.with_traceback(None)
             try:
-                self._answers[what, path] = ask(path)
+                self._responses[operation, path] = request(path)
             except OSError as error:
-                self._answers[what, path] = error
-                affects_one_file = what == "read" and isinstance(error, PermissionError)  # it may be archived
+                self._responses[operation, path] = error
+                affects_one_file = operation == "read" and isinstance(error, PermissionError)  # it may be archived
                 if not affects_one_file and not isinstance(error, FileNotFoundError):
                     self._failure = error
 
-        response: T = self._answers[what, path]
+        response: T = self._responses[operation, path]
         if isinstance(response, OSError):
             raise response.with_traceback(None)
         return response
 
     def _entry(self, path: Url) -> BucketEntry:
-        if ("list", path.parent) not in self._answers:
-            return self._once("entry", path, self._client.entry)
-        entry = self._once("list", path.parent, self._client.list).get(path.name)
+        if ("list", path.parent) not in self._responses:
+            return self._cached_request("entry", path, self._client.entry)
+        entry = self._cached_request("list", path.parent, self._client.list).get(path.name)
         if entry is None:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(path))
         return entry
 
     def list(self, folder: Url) -> Sequence[Url]:
-        return [folder / name for name in sorted(self._once("list", folder, self._client.list))]
+        return [folder / name for name in sorted(self._cached_request("list", folder, self._client.list))]
 
     def look(self, path: Url) -> None:
         self._entry(path)
@@ -100,8 +100,8 @@ class Bucket:
     def read_small(self, path: Url) -> bytes:
         size = self.size(path)
         version = self._entry(path).version
-        read = _content if version else _content.__wrapped__
-        return self._once("read", path, lambda _: read(self._client, path, size, version))
+        read = _read_cached if version else _read_cached.__wrapped__
+        return self._cached_request("read", path, lambda _: read(self._client, path, size, version))
 
     def read(self, path: Url, offset: int, into: memoryview, reached: Callable[[int], None] = lambda _: None) -> None:
         lock = threading.Lock()
@@ -122,25 +122,25 @@ class Bucket:
                 reached(min(contiguous_bytes, len(into)))
 
         starts = range(0, len(into), RANGE_BYTES)
-        in_parallel(read_range, starts, min(_RANGES_AT_ONCE, len(starts)))
+        run_in_parallel(read_range, starts, min(_MAX_CONCURRENT_RANGES, len(starts)))
 
     def ahead(self, call: Callable[[Url], object], paths: Iterable[Url]) -> None:
         def prefetch(path: Url) -> None:
             with contextlib.suppress(OSError, RecordError):  # the call that was announced raises it
                 call(path)
 
-        in_parallel(prefetch, paths, REQUESTS_AT_ONCE)
+        run_in_parallel(prefetch, paths, MAX_CONCURRENT_REQUESTS)
 
     def put(self, path: Url, data: bytes = b"") -> None:
-        self._answers.clear()
+        self._responses.clear()
         self._client.put(path, data)
 
-    def upload(self, path: Url, length: int, fill: Fill) -> None:
-        self._answers.clear()
+    def upload(self, path: Url, length: int, fill: FillCallback) -> None:
+        self._responses.clear()
         self._client.upload(path, length, fill)
 
     def remove(self, path: Url) -> None:
-        self._answers.clear()
+        self._responses.clear()
         self._client.remove(path)
 
     def remove_folder(self, folder: Url, first: Callable[[str], bool]) -> None:
@@ -148,8 +148,8 @@ class Bucket:
         early = [path for path in paths if first(path.name)]
         late = [path for path in paths if not first(path.name)]
         for group in (early[1:], early[:1], late):
-            in_parallel(self._client.remove, group, REQUESTS_AT_ONCE)
-        self._answers["list", folder] = {}
+            run_in_parallel(self._client.remove, group, MAX_CONCURRENT_REQUESTS)
+        self._responses["list", folder] = {}
         self._client.remove_empty(folder)
         if not paths:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(folder))
@@ -157,7 +157,7 @@ class Bucket:
     def sweep(self, parent: Url) -> Sequence[str]:
         return ()
 
-    def probe(self, directory: Url) -> Probed:
+    def probe(self, directory: Url) -> StorageProbeResult:
         """Try each right that snapshots need. The listing is first, since some servers create a bucket for a write."""
         path = directory / f".probe-{secrets.token_hex(8)}"
         data = secrets.token_bytes(64)
@@ -174,5 +174,7 @@ class Bucket:
             finally:
                 self.remove(path)
         except OSError as error:
-            return Probed(problem=f"cannot {operation} in {directory}: {error.strerror or error}", renames=False)
-        return Probed(renames=False)
+            return StorageProbeResult(
+                problem=f"cannot {operation} in {directory}: {error.strerror or error}", renames=False
+            )
+        return StorageProbeResult(renames=False)

@@ -4,7 +4,7 @@ Rules:
 
 1. The owner announces a snapshot (a manifest), and the holder fetches the parts it lacks. Nothing is pushed.
 2. An announcement is repeated until it is answered, so a lost message costs only time.
-3. If a peer cannot be reached for ``OUT_OF_REACH_S``, the vault no longer waits for it. Captures go on with fewer
+3. If a peer cannot be reached for ``UNREACHABLE_TIMEOUT_S``, the vault no longer waits for it. Captures go on with fewer
    copies, which is reported once. The peer counts again when it is back. One without memory counts again in the next
    generation.
 """
@@ -17,13 +17,13 @@ from functools import partial
 
 from lmres.gemini import vault_events
 from lmres.gemini.protocol import messages
-from lmres.gemini.protocol.inventory import Copy, Key
+from lmres.gemini.protocol.inventory import SnapshotInfo, SnapshotKey
 from lmres.gemini.protocol.messages import Assignment, VaultMessage, VaultPeer
 from lmres.gemini.vault.ranks import LocalRank
 from lmres.gemini.vault.replication.links import VaultLink
-from lmres.gemini.vault.services import Services
+from lmres.gemini.vault.services import VaultServices
 
-OUT_OF_REACH_S = 2.0
+UNREACHABLE_TIMEOUT_S = 2.0
 UNREACHABLE = "cannot be reached"
 """Says in ``VaultSummary.problem`` that another vault does not answer."""
 _MAX_KEYS = 8
@@ -46,12 +46,12 @@ class _Holder:
     """
 
     link: VaultLink
-    since_s: float  # since when it has been disconnected
-    excluded: str = ""  # why the vault does not wait for it
-    full: str = ""  # why it has no memory for copies
-    answers: defaultdict[int, dict[Key, bool]] = field(default_factory=lambda: defaultdict(dict))
+    disconnected_since_s: float  # since when it has been disconnected
+    exclusion_reason: str = ""  # why the vault does not wait for it
+    no_memory_reason: str = ""  # why it has no memory for copies
+    answers: defaultdict[int, dict[SnapshotKey, bool]] = field(default_factory=lambda: defaultdict(dict))
 
-    def note(self, rank: int, key: Key, *, is_held: bool) -> None:
+    def record_answer(self, rank: int, key: SnapshotKey, *, is_held: bool) -> None:
         answers = {**self.answers[rank], key: is_held}
         newest = sorted(answers.items())[-_MAX_KEYS:]
         self.answers[rank] = dict(newest)
@@ -60,14 +60,14 @@ class _Holder:
 class CopyAnnouncer:
     """Has the snapshots of the local ``ranks`` copied to other vaults, which fetch them from ``parts_port``."""
 
-    def __init__(self, services: Services, ranks: Mapping[int, LocalRank], parts_port: int) -> None:
+    def __init__(self, services: VaultServices, ranks: Mapping[int, LocalRank], parts_port: int) -> None:
         self._services = services
         self._ranks = ranks
         self._parts_port = parts_port
         self._holders: dict[VaultPeer, _Holder] = {}
         self._generation = 0
-        self._reported: tuple[int, int] | None = None
-        services.loop.at_tick(self._announce_again)
+        self._reported_counts: tuple[int, int] | None = None
+        services.loop.call_at_next_tick(self._announce_periodically)
 
     def assign(self, assignment: Assignment) -> None:
         is_new_generation = assignment.generation != self._generation
@@ -84,8 +84,8 @@ class CopyAnnouncer:
         if is_new_generation:
             for holder in self._holders.values():
                 holder.answers.clear()
-                holder.full = ""
-                holder.since_s = self._services.loop.attended_s
+                holder.no_memory_reason = ""
+                holder.disconnected_since_s = self._services.loop.active_time_s
 
         for peer in peers:
             if peer not in self._holders:
@@ -93,44 +93,44 @@ class CopyAnnouncer:
                 link = VaultLink(
                     self._services,
                     peer,
-                    on_up=partial(self._up, peer),
-                    on_down=partial(self._down, peer),
-                    on_message=partial(self._receive, peer),
+                    on_connected=partial(self._on_connected, peer),
+                    on_disconnected=partial(self._on_disconnected, peer),
+                    on_message=partial(self._on_message, peer),
                 )
-                self._holders[peer] = _Holder(link, self._services.loop.attended_s)
+                self._holders[peer] = _Holder(link, self._services.loop.active_time_s)
 
-        self._reported = None
+        self._reported_counts = None
         if self._holders:
-            self._services.loop.after(OUT_OF_REACH_S + 0.05, self._check_peers)
+            self._services.loop.call_later(UNREACHABLE_TIMEOUT_S + 0.05, self._check_peers)
         self.announce_all()
 
-    def announce(self, copy: Copy) -> None:
+    def announce(self, copy: SnapshotInfo) -> None:
         """Announce a sealed snapshot to every peer that lacks it."""
         for holder in self._holders.values():
-            if not holder.full and copy.key not in holder.answers[copy.rank]:
-                holder.link.send(self._message(copy))
+            if not holder.no_memory_reason and copy.key not in holder.answers[copy.rank]:
+                holder.link.send(self._build_manifest(copy))
 
     def announce_all(self) -> None:
         for rank in self._ranks.values():
-            for copy in rank.copies():
+            for copy in rank.snapshots():
                 self.announce(copy)
 
-    def announce_anew(self, key: Key) -> None:
+    def reannounce(self, key: SnapshotKey) -> None:
         """Forget the answers about this key, since peers drop the copies of a key while it is dead."""
         for holder in self._holders.values():
             for answers in holder.answers.values():
                 answers.pop(key, None)
         self.announce_all()
 
-    def withdrawn(self, copy: Copy) -> None:
+    def announce_withdrawal(self, copy: SnapshotInfo) -> None:
         """Tell every peer that holds this snapshot that it must not be used."""
         for holder in self._holders.values():
             if holder.answers[copy.rank].get(copy.key):
-                holder.link.send(self._message(copy))
+                holder.link.send(self._build_manifest(copy))
 
-    def verdict(self, rank: int, key: Key) -> ReplicationState:
+    def replication_state(self, rank: int, key: SnapshotKey) -> ReplicationState:
         """Return whether the required peers hold this snapshot."""
-        answers = [holder.answers[rank].get(key) for holder in self._holders.values() if not holder.excluded]
+        answers = [holder.answers[rank].get(key) for holder in self._holders.values() if not holder.exclusion_reason]
         if False in answers:
             return ReplicationState.FAILED
         if all(answers):
@@ -138,9 +138,10 @@ class CopyAnnouncer:
         return ReplicationState.PENDING
 
     def status(self) -> dict[str, object]:
-        actual_copies, desired_copies = self._counts()
+        actual_copies, desired_copies = self._copy_counts()
         peers = {
-            peer.node_id: {"up": holder.link.up, "problem": holder.excluded} for peer, holder in self._holders.items()
+            peer.node_id: {"up": holder.link.is_connected, "problem": holder.exclusion_reason}
+            for peer, holder in self._holders.items()
         }
         return {"wanted": desired_copies, "held": actual_copies, "peers": peers}
 
@@ -150,14 +151,14 @@ class CopyAnnouncer:
             holder.link.close()
         self._holders.clear()
 
-    def _counts(self) -> tuple[int, int]:
+    def _copy_counts(self) -> tuple[int, int]:
         """Return how many copies of the state are held and how many are wanted, this vault's own included."""
-        available_peers = sum(1 for holder in self._holders.values() if not holder.excluded)
+        available_peers = sum(1 for holder in self._holders.values() if not holder.exclusion_reason)
         return 1 + available_peers, 1 + len(self._holders)
 
-    def _message(self, copy: Copy) -> messages.Manifest:
+    def _build_manifest(self, copy: SnapshotInfo) -> messages.Manifest:
         if copy.rank in self._ranks:
-            need = self._ranks[copy.rank].memory.need
+            need = self._ranks[copy.rank].memory.required_size
         else:
             need = None
         return messages.Manifest(
@@ -165,63 +166,65 @@ class CopyAnnouncer:
             copy=copy,
             parts_address=self._services.options.address,
             parts_port=self._parts_port,
-            own_bytes=0 if need is None else need.own,
+            own_bytes=0 if need is None else need.local_bytes,
             copy_address=self._services.options.copy_address,
         )
 
-    def _announce_again(self) -> None:
+    def _announce_periodically(self) -> None:
         self.announce_all()
-        self._services.loop.at_tick(self._announce_again)
+        self._services.loop.call_at_next_tick(self._announce_periodically)
 
-    def _up(self, peer: VaultPeer) -> None:
+    def _on_connected(self, peer: VaultPeer) -> None:
         self._holders[peer].answers.clear()  # it may be a new process that holds nothing
         self.announce_all()
         self._check_peers()
 
-    def _down(self, peer: VaultPeer) -> None:
-        self._holders[peer].since_s = self._services.loop.attended_s
-        self._services.loop.after(OUT_OF_REACH_S + 0.05, self._check_peers)
+    def _on_disconnected(self, peer: VaultPeer) -> None:
+        self._holders[peer].disconnected_since_s = self._services.loop.active_time_s
+        self._services.loop.call_later(UNREACHABLE_TIMEOUT_S + 0.05, self._check_peers)
 
-    def _receive(self, peer: VaultPeer, message: VaultMessage) -> None:
+    def _on_message(self, peer: VaultPeer, message: VaultMessage) -> None:
         holder = self._holders[peer]
         match message:
             case messages.CopyHeld():
-                holder.note(message.rank, message.key, is_held=True)
+                holder.record_answer(message.rank, message.key, is_held=True)
             case messages.CopyNotHeld(full=True):
-                holder.full = message.why
+                holder.no_memory_reason = message.why
                 self._check_peers()
             case messages.CopyNotHeld():
                 if message.final:
-                    holder.note(message.rank, message.key, is_held=False)
+                    holder.record_answer(message.rank, message.key, is_held=False)
                 next_action = "not retrying" if message.final else "retrying"
                 self._services.log(
                     f"failed to replicate the snapshot of rank {message.rank}, {message.key}, to {peer.node_id}:"
                     f" {message.why}; {next_action}"
                 )
-        self._services.changed()
+        self._services.notify_changed()
 
     def _check_peers(self) -> None:
         """Exclude peers that are away for too long, include those that are back, and report changes to the agent."""
-        now_s = self._services.loop.attended_s
+        now_s = self._services.loop.active_time_s
         for holder in self._holders.values():
-            if holder.full:
-                holder.excluded = holder.full
-            elif not holder.link.up and now_s - holder.since_s >= OUT_OF_REACH_S:
-                holder.excluded = f"{UNREACHABLE} ({holder.link.reason})"
+            if holder.no_memory_reason:
+                holder.exclusion_reason = holder.no_memory_reason
+            elif not holder.link.is_connected and now_s - holder.disconnected_since_s >= UNREACHABLE_TIMEOUT_S:
+                holder.exclusion_reason = f"{UNREACHABLE} ({holder.link.disconnect_reason})"
             else:
-                holder.excluded = ""
+                holder.exclusion_reason = ""
 
-        actual_copies, desired_copies = self._counts()
-        previous_counts = self._reported or (desired_copies, desired_copies)
+        actual_copies, desired_copies = self._copy_counts()
+        previous_counts = self._reported_counts or (desired_copies, desired_copies)
         if (actual_copies, desired_copies) != previous_counts:
             reasons = [
-                f"{peer.node_id}: {holder.excluded}" for peer, holder in self._holders.items() if holder.excluded
+                f"{peer.node_id}: {holder.exclusion_reason}"
+                for peer, holder in self._holders.items()
+                if holder.exclusion_reason
             ]
             self._services.emit(
                 vault_events.CopyCountChanged(held=actual_copies, wanted=desired_copies, reason="; ".join(reasons))
             )
-        self._reported = actual_copies, desired_copies
+        self._reported_counts = actual_copies, desired_copies
 
-        if any(not holder.link.up and not holder.excluded for holder in self._holders.values()):
-            self._services.loop.after(0.5, self._check_peers)
-        self._services.changed()
+        if any(not holder.link.is_connected and not holder.exclusion_reason for holder in self._holders.values()):
+            self._services.loop.call_later(0.5, self._check_peers)
+        self._services.notify_changed()

@@ -11,9 +11,9 @@ from functools import partial
 from itertools import pairwise
 from typing import TypeAlias
 
-from lmres.gemini.memory import Segment, SegmentPool, Wish, whole_pages
+from lmres.gemini.memory import BufferRequest, Segment, SegmentPool, round_up_to_pages
 from lmres.gemini.protocol.budget import MemoryBudget, match_sizes
-from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.inventory import SnapshotKey
 from lmres.gemini.protocol.messages import Manifest
 
 Owner: TypeAlias = tuple[str, int]
@@ -22,7 +22,7 @@ _MAX_KEYS = 8
 
 
 @dataclass(frozen=True, slots=True)
-class _Sizes:
+class _PeerRankSizes:
     owner: Owner
     own: int
     shared: int
@@ -33,46 +33,48 @@ class CopyBuffers:
 
     def __init__(self, memory: SegmentPool) -> None:
         self._memory = memory
-        self._sizes: dict[int, _Sizes] = {}
-        self._lacked: dict[Key, dict[int, str]] = {}  # by rank, the digests of shared parts that no local rank has
+        self._sizes: dict[int, _PeerRankSizes] = {}
+        self._missing_shared_digests: dict[
+            SnapshotKey, dict[int, str]
+        ] = {}  # by rank, the digests of shared parts that no local rank has
         self._owners: list[Owner] = []  # in the order in which they get memory
-        self._wanted: list[int] = []
-        self._all: list[Segment] = []
+        self._budgeted_sizes: list[int] = []
+        self._segments: list[Segment] = []
         self.free: list[Segment] = []
-        self._allocating: list[int] = []
+        self._pending_sizes: list[int] = []
         self.refused: dict[Owner, str] = {}
         """The owners whose copies do not fit in this generation, and why."""
-        self.count = 0
+        self.buffers_per_rank = 0
         """How many snapshots of a rank can be held."""
 
-    def begin(self) -> None:
+    def begin_generation(self) -> None:
         """Forget the needs, since a generation begins. The buffers stay."""
         self._sizes.clear()
-        self._lacked.clear()
+        self._missing_shared_digests.clear()
         self.refused.clear()
-        self._wanted = []
+        self._budgeted_sizes = []
 
-    def note(self, manifest: Manifest, *, lacks_shared: bool) -> bool:
+    def record_manifest(self, manifest: Manifest, *, lacks_shared: bool) -> bool:
         """Note what an announced snapshot needs. Return whether the needs have changed."""
         copy = manifest.copy
         owner = (manifest.parts_address, manifest.parts_port)
-        previous_needs = self._one_each(None)
+        previous_needs = self._sizes_per_snapshot(None)
 
         previous = self._sizes.get(copy.rank)
-        own_bytes = whole_pages(max(copy.own.length, manifest.own_bytes))
-        shared_bytes = whole_pages(copy.shared.length)
+        own_bytes = round_up_to_pages(max(copy.own.length, manifest.own_bytes))
+        shared_bytes = round_up_to_pages(copy.shared.length)
         if previous is not None:
             own_bytes = max(own_bytes, previous.own)
             shared_bytes = max(shared_bytes, previous.shared)
-        self._sizes[copy.rank] = _Sizes(owner, own_bytes, shared_bytes)
+        self._sizes[copy.rank] = _PeerRankSizes(owner, own_bytes, shared_bytes)
 
-        missing_digests = self._lacked.setdefault(copy.key, {})
+        missing_digests = self._missing_shared_digests.setdefault(copy.key, {})
         if lacks_shared:
             missing_digests[copy.rank] = copy.shared.digest
-        self._lacked = dict(sorted(self._lacked.items())[-_MAX_KEYS:])
-        return previous is None or previous.owner != owner or self._one_each(None) != previous_needs
+        self._missing_shared_digests = dict(sorted(self._missing_shared_digests.items())[-_MAX_KEYS:])
+        return previous is None or previous.owner != owner or self._sizes_per_snapshot(None) != previous_needs
 
-    def needs(self, after: int) -> tuple[int, ...]:
+    def bytes_per_owner(self, last_local_rank: int) -> tuple[int, ...]:
         """Return the bytes of one buffer for each owner, without what those before it need too.
 
         The owner of the ranks ``after`` the local ones is first. So if each vault holds only some, every owner has one.
@@ -80,7 +82,7 @@ class CopyBuffers:
 
         def priority(rank: int) -> tuple[bool, bool, int]:
             is_refused = self._sizes[rank].owner in self.refused
-            wraps_around = rank <= after
+            wraps_around = rank <= last_local_rank
             return is_refused, wraps_around, rank
 
         ranks = sorted(self._sizes, key=priority)
@@ -88,35 +90,35 @@ class CopyBuffers:
 
         cumulative_bytes = []
         for owner_count in range(len(self._owners) + 1):
-            sizes = self._one_each(self._owners[:owner_count])
+            sizes = self._sizes_per_snapshot(self._owners[:owner_count])
             cumulative_bytes.append(sum(sizes.elements()))
         return tuple(total - previous for previous, total in pairwise(cumulative_bytes))
 
-    def fit(
-        self, found: MemoryBudget, why: str, *, apart: Collection[Segment], trim: bool, is_starved: bool
-    ) -> list[Wish]:
+    def apply_budget(
+        self, budget: MemoryBudget, refusal_reason: str, *, excluded: Collection[Segment], trim: bool, is_starved: bool
+    ) -> list[BufferRequest]:
         """Apply a budget that was made from the last ``needs``, and return the buffers that are missing.
 
         ``why``: for the owners that do not fit. ``apart``: buffers that will not be free soon. ``trim``: all needs are
         known, so buffers beyond them are freed. ``is_starved``: a copy waits for a buffer.
         """
-        self.count = found.buffers
-        for owner in self._owners[found.hosts :]:
-            self.refused.setdefault(owner, why)
+        self.buffers_per_rank = budget.buffers
+        for owner in self._owners[budget.hosts :]:
+            self.refused.setdefault(owner, refusal_reason)
         accepted_owners = [owner for owner in self._owners if owner not in self.refused]
-        self._wanted = list(self._one_each(accepted_owners).elements()) * found.buffers
+        self._budgeted_sizes = list(self._sizes_per_snapshot(accepted_owners).elements()) * budget.buffers
         if trim:
-            self.free_unwanted(apart)
+            self.free_surplus(excluded)
 
-        existing_sizes = [segment.capacity for segment in self._all if segment not in apart]
-        missing_sizes, _ = match_sizes(self._wanted, [*existing_sizes, *self._allocating])
+        existing_sizes = [segment.capacity for segment in self._segments if segment not in excluded]
+        missing_sizes, _ = match_sizes(self._budgeted_sizes, [*existing_sizes, *self._pending_sizes])
         return [
-            Wish(
+            BufferRequest(
                 size=size,
-                what="a buffer for the copy of another host's state",
+                purpose="a buffer for the copy of another host's state",
                 is_urgent=is_starved and all(segment.capacity != size for segment in self.free),
-                on_begin=partial(self._allocating.append, size),
-                on_done=partial(self._allocated, size),
+                on_begin=partial(self._pending_sizes.append, size),
+                on_done=partial(self._on_allocated, size),
             )
             for size in missing_sizes
         ]
@@ -125,27 +127,27 @@ class CopyBuffers:
         return rank in self._sizes and self._sizes[rank].owner in self.refused
 
     @property
-    def is_tidy(self) -> bool:
+    def is_trimmed(self) -> bool:
         """Whether every buffer is wanted."""
-        _, surplus_sizes = match_sizes(self._wanted, (segment.capacity for segment in self._all))
+        _, surplus_sizes = match_sizes(self._budgeted_sizes, (segment.capacity for segment in self._segments))
         return not surplus_sizes
 
-    def free_unwanted(self, apart: Collection[Segment]) -> None:
+    def free_surplus(self, excluded: Collection[Segment]) -> None:
         """Give back the free buffers that the budget does not give."""
-        existing_sizes = (segment.capacity for segment in self._all if segment not in apart)
-        _, surplus_sizes = match_sizes(self._wanted, existing_sizes)
+        existing_sizes = (segment.capacity for segment in self._segments if segment not in excluded)
+        _, surplus_sizes = match_sizes(self._budgeted_sizes, existing_sizes)
         for size in surplus_sizes:
             segment = next((candidate for candidate in self.free if candidate.capacity == size), None)
             if segment is not None:
                 self.free.remove(segment)
-                self._all.remove(segment)
-                self._memory.give_back(segment)
+                self._segments.remove(segment)
+                self._memory.free(segment)
 
-    def hand_over(self) -> list[Segment]:
+    def take_all_free(self) -> list[Segment]:
         """Return all free buffers. They belong to the caller from now on."""
         free = self.free
         self.free = []
-        self._all = [segment for segment in self._all if segment not in free]
+        self._segments = [segment for segment in self._segments if segment not in free]
         return free
 
     def take(self, rank: int, names: Iterable[str]) -> dict[str, Segment] | None:
@@ -161,17 +163,17 @@ class CopyBuffers:
         self.free = [segment for segment in self.free if segment not in taken.values()]
         return taken
 
-    def _allocated(self, size: int, segment: Segment | None) -> None:
-        self._allocating.remove(size)
+    def _on_allocated(self, size: int, segment: Segment | None) -> None:
+        self._pending_sizes.remove(size)
         if segment is not None:
-            self._all.append(segment)
+            self._segments.append(segment)
             self.free.append(segment)
 
-    def _one_each(self, owners: Collection[Owner] | None) -> Counter[int]:
+    def _sizes_per_snapshot(self, owners: Collection[Owner] | None) -> Counter[int]:
         """Return the sizes of the buffers for one snapshot of each rank of these owners, None for all."""
         sizes_by_rank = {rank: sizes for rank, sizes in self._sizes.items() if owners is None or sizes.owner in owners}
         shared_sizes: Counter[int] = Counter()
-        for missing_digests in self._lacked.values():
+        for missing_digests in self._missing_shared_digests.values():
             distinct = {
                 (digest, sizes_by_rank[rank].shared)
                 for rank, digest in missing_digests.items()

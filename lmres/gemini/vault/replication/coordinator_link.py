@@ -13,21 +13,21 @@ import msgspec
 
 from lmres.gemini import vault_events
 from lmres.gemini.protocol import messages
-from lmres.gemini.protocol.calm import CalmKeys
-from lmres.gemini.protocol.certify import Certifier, LearnedChecks
+from lmres.gemini.protocol.certify import Certifier, CheckHistory
 from lmres.gemini.protocol.coordinator import Coordinator, GroupVerdict, VaultReport
-from lmres.gemini.protocol.inventory import Key
+from lmres.gemini.protocol.inventory import SnapshotKey
 from lmres.gemini.protocol.messages import Assignment, VaultMessage
+from lmres.gemini.protocol.pre_spike import PreSpikeKeys
 from lmres.gemini.vault.replication.links import VaultLink
-from lmres.gemini.vault.services import Services
+from lmres.gemini.vault.services import VaultServices
 from lmres.gemini.wire.channel import VaultChannel
 
-_MAX_EARLY = 4096
+_MAX_EARLY_REPORTS = 4096
 _MAX_ANCHORS = 8
-_ONE_BY_ONE = 32
-"""A larger group's reports are collected for ``_COLLECT_S``. Else the work would grow with the group's square."""
-_COLLECT_S = 0.02
-_CHECK_HOLD_S = 1.0
+_MAX_UNBATCHED_MEMBERS = 32
+"""A larger group's reports are collected for ``_BATCH_WINDOW_S``. Else the work would grow with the group's square."""
+_BATCH_WINDOW_S = 0.02
+_HOLD_CHECK_INTERVAL_S = 1.0
 FIRST_WRITE_S = 60.0
 FIRST_WRITE_BYTES = 256 << 20
 """A vault that holds so much orders its first checkpoint early. Its time shows whether the last one would fit."""
@@ -39,7 +39,7 @@ class CoordinatorLink:
     ``on_verdict`` gets each new verdict, and the one before.
     """
 
-    def __init__(self, services: Services, *, on_verdict: Callable[[GroupVerdict, GroupVerdict], None]) -> None:
+    def __init__(self, services: VaultServices, *, on_verdict: Callable[[GroupVerdict, GroupVerdict], None]) -> None:
         self._services = services
         self._on_verdict = on_verdict
         self.verdict = GroupVerdict()
@@ -47,35 +47,35 @@ class CoordinatorLink:
         self.local: Coordinator | None = None
         """The coordinator of this generation, if it is in this vault."""
         self._link: VaultLink | None = None
-        self._listeners: dict[VaultChannel, str] = {}
-        self._early: dict[str, tuple[messages.Report, VaultChannel]] = {}
-        self._collected: list[tuple[Coordinator, VaultReport, VaultChannel | None]] = []
-        self._reported: VaultReport | None = None
-        self._sent_number = -1
-        self._anchors: set[Key] = set()
+        self._subscribers: dict[VaultChannel, str] = {}
+        self._early_reports: dict[str, tuple[messages.Report, VaultChannel]] = {}
+        self._batch: list[tuple[Coordinator, VaultReport, VaultChannel | None]] = []
+        self._last_report: VaultReport | None = None
+        self._sent_verdict_number = -1
+        self._anchors: set[SnapshotKey] = set()
         self._certifier: Certifier | None = None  # also kept while another vault is the coordinator
         self._world_size = 0
-        self._ordered_s = 0.0  # when files were last ordered, in any generation
-        self._has_ordered = False
+        self._last_checkpoint_request_s = 0.0  # when files were last ordered, in any generation
+        self._has_requested_checkpoint = False
 
     @property
-    def safe(self) -> Key | None:
+    def safe(self) -> SnapshotKey | None:
         return self.verdict.safe
 
     @property
     def connected(self) -> bool:
-        return self.local is not None or (self._link is not None and self._link.up)
+        return self.local is not None or (self._link is not None and self._link.is_connected)
 
-    def assign(self, assignment: Assignment, safe: Key | None, *, new: bool) -> None:
+    def assign(self, assignment: Assignment, safe: SnapshotKey | None, *, is_new_generation: bool) -> None:
         """Become the coordinator, or connect to it. ``new``: the assignment begins a generation, from ``safe``."""
-        if not self._ordered_s:
-            self._start_clock()
-        if new:
+        if not self._last_checkpoint_request_s:
+            self._restart_checkpoint_timer()
+        if is_new_generation:
             self._reset_for_generation(assignment, safe)
 
         peer = assignment.coordinator
         if peer is None or peer.node_id == self._services.options.node_id:
-            self._lead(assignment, safe)
+            self._become_coordinator(assignment, safe)
             return
 
         self.local = None
@@ -83,24 +83,26 @@ class CoordinatorLink:
             self._send_report()
         else:
             self._disconnect()
-            self._link = VaultLink(self._services, peer, on_up=self._welcomed, on_message=self._receive_verdict)
+            self._link = VaultLink(
+                self._services, peer, on_connected=self._on_connected, on_message=self._receive_verdict
+            )
 
-    def _reset_for_generation(self, assignment: Assignment, safe: Key | None) -> None:
+    def _reset_for_generation(self, assignment: Assignment, safe: SnapshotKey | None) -> None:
         self._generation = assignment.generation
-        pre_spike_keys: tuple[Key, ...] = ()
+        pre_spike_keys: tuple[SnapshotKey, ...] = ()
         if safe is not None and not assignment.is_resized:
             pre_spike_keys = tuple(key for key in self.verdict.calm if key <= safe)
         self.verdict = GroupVerdict(number=-1, safe=safe, kept=pre_spike_keys, calm=pre_spike_keys)
 
-        self._reported = None
-        self._sent_number = -1
+        self._last_report = None
+        self._sent_verdict_number = -1
         self.local = None
-        self._listeners.clear()
+        self._subscribers.clear()
         if assignment.world_size != self._world_size:
             self._world_size = assignment.world_size
             self._certifier = None  # it knows ranks by their numbers
 
-    def _lead(self, assignment: Assignment, safe: Key | None) -> None:
+    def _become_coordinator(self, assignment: Assignment, safe: SnapshotKey | None) -> None:
         options = self._services.options
         members = frozenset(assignment.members or [options.node_id])
         self._disconnect()
@@ -113,11 +115,11 @@ class CoordinatorLink:
                     members=members,
                     origin=self._generation,
                     base=base,
-                    certified=base in self._anchors,
-                    late=assignment.late,
-                    holds_back=options.compare == "hold",
-                    in_files=options.anchors_in_files,
-                    learned=LearnedChecks() if self._certifier is None else self._certifier.hand_on(),
+                    is_base_certified=base in self._anchors,
+                    is_replacement=assignment.late,
+                    rejects_mismatches=options.compare == "hold",
+                    anchors_in_files=options.anchors_in_files,
+                    history=CheckHistory() if self._certifier is None else self._certifier.export_history(),
                 )
                 self._certifier = certifier
             self.local = Coordinator(
@@ -127,54 +129,54 @@ class CoordinatorLink:
                 retention=options.retention,
                 has_files=options.durable_directory is not None,
                 certifier=certifier,
-                calm=CalmKeys(self.verdict.calm) if options.keeps_calm else None,
+                pre_spike=PreSpikeKeys(self.verdict.calm) if options.keeps_calm else None,
             )
 
         self.local.members = members
         if self.local.certifier is not None:
             self.local.certifier.group.members = members
 
-        early_reports = self._early
-        self._early = {}
+        early_reports = self._early_reports
+        self._early_reports = {}
         for message, channel in early_reports.values():
             if not channel.closed:
                 self.receive_report(channel, message)
 
     def report(self, report: VaultReport) -> None:
         """Send the report to the coordinator if it has changed."""
-        if report != self._reported:
-            self._reported = report
+        if report != self._last_report:
+            self._last_report = report
             self._send_report()
 
     def receive_report(self, channel: VaultChannel, message: messages.Report) -> None:
         """Handle the report of another vault. This vault is the coordinator, or will be soon."""
         node_id = message.report.node_id
         if message.generation == self._generation and self.local is not None:
-            new_channel = None if channel in self._listeners else channel
-            self._listeners[channel] = node_id
-            self._collect(self.local, message.report, new_channel)
-        elif message.generation >= self._generation and len(self._early) < _MAX_EARLY:
-            self._early[node_id] = (message, channel)
+            new_channel = None if channel in self._subscribers else channel
+            self._subscribers[channel] = node_id
+            self._enqueue_report(self.local, message.report, new_channel)
+        elif message.generation >= self._generation and len(self._early_reports) < _MAX_EARLY_REPORTS:
+            self._early_reports[node_id] = (message, channel)
 
-    def forget(self, channel: VaultChannel) -> None:
-        self._listeners.pop(channel, None)
+    def unsubscribe(self, channel: VaultChannel) -> None:
+        self._subscribers.pop(channel, None)
 
     def leave_group(self) -> None:
         """Stop reporting and deciding, since this vault has no agent. The next assignment ends that."""
         self._disconnect()
         self.local = None
-        self._listeners.clear()
+        self._subscribers.clear()
 
-    def _start_clock(self) -> None:
+    def _restart_checkpoint_timer(self) -> None:
         """Only a report leads to an order, and the next snapshot may be minutes away. So one is repeated on time."""
-        self._ordered_s = time.monotonic()
+        self._last_checkpoint_request_s = time.monotonic()
         interval_s = self._services.options.durable_every_s
         if interval_s is not None:
-            self._services.loop.after(interval_s, self._send_report)
-            if not self._has_ordered:
-                self._services.loop.after(FIRST_WRITE_S, self._send_report)
+            self._services.loop.call_later(interval_s, self._send_report)
+            if not self._has_requested_checkpoint:
+                self._services.loop.call_later(FIRST_WRITE_S, self._send_report)
 
-    def _welcomed(self) -> None:
+    def _on_connected(self) -> None:
         """Start again, since the coordinator may be a new process. That counts from 0 and has no reports yet."""
         self.verdict = replace(self.verdict, number=-1)
         self._send_report()
@@ -185,43 +187,43 @@ class CoordinatorLink:
             self._link = None
 
     def _send_report(self) -> None:
-        report = self._reported
+        report = self._last_report
         if report is None:
             return
         if self.local is not None:
-            self._collect(self.local, report, None)
+            self._enqueue_report(self.local, report, None)
         elif self._link is not None:
             self._link.send(messages.Report(self._generation, report))
 
-    def _collect(self, coordinator: Coordinator, report: VaultReport, fresh: VaultChannel | None) -> None:
+    def _enqueue_report(self, coordinator: Coordinator, report: VaultReport, new_channel: VaultChannel | None) -> None:
         """Hand a report to the coordinator, now or soon. ``fresh``: its connection, if that has had no verdict yet."""
-        self._collected.append((coordinator, report, fresh))
-        if len(coordinator.members) <= _ONE_BY_ONE:
-            self._judge()
-        elif len(self._collected) == 1:
-            self._services.loop.after(_COLLECT_S, self._judge)
+        self._batch.append((coordinator, report, new_channel))
+        if len(coordinator.members) <= _MAX_UNBATCHED_MEMBERS:
+            self._process_reports()
+        elif len(self._batch) == 1:
+            self._services.loop.call_later(_BATCH_WINDOW_S, self._process_reports)
 
-    def _judge(self) -> None:
-        reports = [(report, channel) for coordinator, report, channel in self._collected if coordinator is self.local]
-        self._collected = []
+    def _process_reports(self) -> None:
+        reports = [(report, channel) for coordinator, report, channel in self._batch if coordinator is self.local]
+        self._batch = []
         if self.local is None or not reports:
             return
 
         if self._is_checkpoint_due():
-            self.local.files.is_time = True
-        verdict = self.local.report(*(report for report, _ in reports))
+            self.local.checkpoints.is_write_due = True
+        verdict = self.local.add_reports(*(report for report, _ in reports))
         new_channels = [channel for _, channel in reports if channel is not None and not channel.closed]
-        self.send_verdict(verdict, to=new_channels)
+        self.send_verdict(verdict, new_channels=new_channels)
 
     def _is_checkpoint_due(self) -> bool:
         interval_s = self._services.options.durable_every_s
         if interval_s is None:
             return False
-        if not self._has_ordered and self._services.memory.held >= FIRST_WRITE_BYTES:
+        if not self._has_requested_checkpoint and self._services.memory.held_bytes >= FIRST_WRITE_BYTES:
             interval_s = min(interval_s, FIRST_WRITE_S)
-        return time.monotonic() - self._ordered_s >= interval_s
+        return time.monotonic() - self._last_checkpoint_request_s >= interval_s
 
-    def _report_news(self, coordinator: Coordinator) -> None:
+    def _emit_events(self, coordinator: Coordinator) -> None:
         """Tell this vault's agent, for the whole group, what the checks have found and how the writes go."""
         if coordinator.certifier is not None:
             self._emit_corruption_events(coordinator.certifier)
@@ -240,17 +242,17 @@ class CoordinatorLink:
             coverage = certifier.group.coverage.pop(0)
             self._services.emit(
                 vault_events.CheckCoverageChanged(
-                    check=coverage.check, ranks=coverage.ranks, alone=coverage.alone, reason=coverage.reason
+                    check=coverage.check, ranks=coverage.ranks, alone=coverage.uncovered, reason=coverage.reason
                 )
             )
 
     def _emit_checkpoint_events(self, coordinator: Coordinator) -> None:
-        while coordinator.files.news:
-            update = coordinator.files.news.pop(0)
-            if update.in_files is None:
+        while coordinator.checkpoints.health_changes:
+            update = coordinator.checkpoints.health_changes.pop(0)
+            if update.newest_checkpoint is None:
                 newest = "there is no complete checkpoint"
             else:
-                newest = f"step {update.in_files.step} is the newest complete checkpoint"
+                newest = f"step {update.newest_checkpoint.step} is the newest complete checkpoint"
 
             if update.problem:
                 reason = (
@@ -263,29 +265,29 @@ class CoordinatorLink:
                 reason = f"checkpoints are written again: {newest} in {directory}"
                 self._services.emit(vault_events.CheckpointsResumed(reason=reason))
 
-        while coordinator.not_kept:
-            self._services.emit(vault_events.CheckpointMissed(step=coordinator.not_kept.pop(0)))
+        while coordinator.missed_permanent_steps:
+            self._services.emit(vault_events.CheckpointMissed(step=coordinator.missed_permanent_steps.pop(0)))
 
-    def send_verdict(self, verdict: GroupVerdict, to: Sequence[VaultChannel]) -> None:
+    def send_verdict(self, verdict: GroupVerdict, new_channels: Sequence[VaultChannel]) -> None:
         """Send a new verdict to all vaults. If it is not new, send it only to ``to``."""
-        if self.local is None or not self.local.has_heard_all:
+        if self.local is None or not self.local.has_all_reports:
             return
-        self._report_news(self.local)
+        self._emit_events(self.local)
 
-        is_new = verdict.number != self._sent_number
-        self._sent_number = verdict.number
-        channels = list(self._listeners) if is_new else to
+        is_new = verdict.number != self._sent_verdict_number
+        self._sent_verdict_number = verdict.number
+        channels = list(self._subscribers) if is_new else new_channels
         for channel in channels:
-            node_id = self._listeners.get(channel, "")
+            node_id = self._subscribers.get(channel, "")
             channel.send(messages.Verdict(self._generation, self.local.verdict_for(node_id)))
         if is_new:
-            self._apply(self.local.verdict_for(self._services.options.node_id))
+            self._apply_verdict(self.local.verdict_for(self._services.options.node_id))
 
     def _receive_verdict(self, message: VaultMessage) -> None:
         if isinstance(message, messages.Verdict) and message.generation == self._generation:
-            self._apply(message.verdict)
+            self._apply_verdict(message.verdict)
 
-    def _apply(self, verdict: GroupVerdict) -> None:
+    def _apply_verdict(self, verdict: GroupVerdict) -> None:
         if verdict.number <= self.verdict.number:
             return
 
@@ -293,8 +295,8 @@ class CoordinatorLink:
         if verdict.accepted_step < previous.accepted_step:  # a new coordinator has not heard of that step yet
             verdict = replace(verdict, accepted_step=previous.accepted_step)
         if verdict.persist and verdict.persist != self.verdict.persist:
-            self._has_ordered = True
-            self._start_clock()
+            self._has_requested_checkpoint = True
+            self._restart_checkpoint_timer()
 
         self.verdict = verdict
         if verdict.anchor is not None:
@@ -302,7 +304,9 @@ class CoordinatorLink:
         self._on_verdict(verdict, previous)
 
 
-def sum_up_keys(by_rank: Sequence[tuple[int, dict[Key, bool]]]) -> tuple[frozenset[Key], frozenset[Key], int]:
+def summarize_keys(
+    by_rank: Sequence[tuple[int, dict[SnapshotKey, bool]]],
+) -> tuple[frozenset[SnapshotKey], frozenset[SnapshotKey], int]:
     """Return ``complete``, ``seen`` and ``settled_step`` of a ``VaultReport``.
 
     ``by_rank``: for each local rank the last step it sealed, and its keys of this generation. The value of a key is
@@ -323,8 +327,8 @@ def sum_up_keys(by_rank: Sequence[tuple[int, dict[Key, bool]]]) -> tuple[frozens
 class _ReaderHold:
     coordinator: Coordinator
     step: int | None
-    key: Key | None
-    heard_s: float
+    key: SnapshotKey | None
+    renewed_s: float
 
 
 class ReaderHolds:
@@ -336,7 +340,7 @@ class ReaderHolds:
     4. A hold gives way if a forced step needs the buffer, since a drain or a stop would lose steps otherwise.
     """
 
-    def __init__(self, services: Services, link: CoordinatorLink) -> None:
+    def __init__(self, services: VaultServices, link: CoordinatorLink) -> None:
         self._services = services
         self._link = link
         self._holds: dict[VaultChannel, _ReaderHold] = {}
@@ -357,21 +361,21 @@ class ReaderHolds:
                     step = candidate.step
                     break
 
-        hold = _ReaderHold(coordinator=coordinator, step=step, key=key, heard_s=self._services.loop.attended_s)
+        hold = _ReaderHold(coordinator=coordinator, step=step, key=key, renewed_s=self._services.loop.active_time_s)
         self._holds[channel] = hold
         self._apply()
         channel.send(messages.StepHeld(key, self._services.options.durable_directory))
-        self._check(channel, hold)
+        self._check_expiry(channel, hold)
 
     def renew(self, channel: VaultChannel) -> None:
         if channel in self._holds:
-            self._holds[channel].heard_s = self._services.loop.attended_s
+            self._holds[channel].renewed_s = self._services.loop.active_time_s
 
     def remove(self, channel: VaultChannel) -> None:
         if self._holds.pop(channel, None) is not None:
             self._apply()
 
-    def give_way(self) -> None:
+    def revoke_memory_holds(self) -> None:
         """End the holds of keys in memory."""
         for channel, hold in list(self._holds.items()):
             if hold.key is not None:
@@ -383,14 +387,14 @@ class ReaderHolds:
             keys = frozenset(hold.key for hold in holds if hold.key is not None)
             steps = frozenset(hold.step for hold in holds if hold.step is not None)
             self._link.local.hold(keys, steps)
-            self._link.send_verdict(self._link.local.verdict(), to=())
+            self._link.send_verdict(self._link.local.verdict(), new_channels=())
 
-    def _check(self, channel: VaultChannel, hold: _ReaderHold) -> None:
+    def _check_expiry(self, channel: VaultChannel, hold: _ReaderHold) -> None:
         if self._holds.get(channel) is not hold:
             return
         if hold.coordinator is not self._link.local:
             channel.refuse("the workers restarted")
-        elif self._services.loop.attended_s - hold.heard_s > messages.HOLD_S:
-            channel.refuse(f"the reader sent no heartbeat for {messages.HOLD_S:g} s")
+        elif self._services.loop.active_time_s - hold.renewed_s > messages.HOLD_TIMEOUT_S:
+            channel.refuse(f"the reader sent no heartbeat for {messages.HOLD_TIMEOUT_S:g} s")
         else:
-            self._services.loop.after(_CHECK_HOLD_S, lambda: self._check(channel, hold))
+            self._services.loop.call_later(_HOLD_CHECK_INTERVAL_S, lambda: self._check_expiry(channel, hold))

@@ -13,37 +13,37 @@ from lmres.gemini import vault_events
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.messages import VaultMessage, VaultPeer
 from lmres.gemini.vault.replication.transfer import Puller, PullLimits
-from lmres.gemini.vault.services import Services
+from lmres.gemini.vault.services import VaultServices
 from lmres.gemini.wire.channel import VaultChannel
-from lmres.system.handshake import VAULT, shake_hands
+from lmres.system.handshake import VAULT, perform_handshake
 
-RETRY_S = 1.0
-SILENCE_S = 2.0
-_CONNECT_S = 2.0
+RECONNECT_INTERVAL_S = 1.0
+IDLE_TIMEOUT_S = 2.0
+_CONNECT_TIMEOUT_S = 2.0
 
 
 @dataclass(eq=False)
 class VaultLink:
-    """A connection to one vault. ``on_up`` is called after each handshake, ``on_down`` when the connection is lost."""
+    """A connection to one vault. ``on_connected`` is called after each handshake, ``on_disconnected`` when the connection is lost."""
 
-    services: Services
+    services: VaultServices
     peer: VaultPeer
     _: KW_ONLY
-    on_up: Callable[[], None]
+    on_connected: Callable[[], None]
     on_message: Callable[[VaultMessage], None]
-    on_down: Callable[[], None] = lambda: None
-    up: bool = False
-    reason: str = "no connection yet"
+    on_disconnected: Callable[[], None] = lambda: None
+    is_connected: bool = False
+    disconnect_reason: str = "no connection yet"
     _channel: VaultChannel | None = None
     _closed: bool = False
-    _heard_s: float = 0.0
+    _last_message_s: float = 0.0
 
     def __post_init__(self) -> None:
         self._connect()
 
     def send(self, message: VaultMessage) -> None:
-        """Send a message. It is dropped while there is no connection, since ``on_up`` sends everything again."""
-        if self._channel is not None and self.up:
+        """Send a message. It is dropped while there is no connection, since ``on_connected`` sends everything again."""
+        if self._channel is not None and self.is_connected:
             self._channel.send(message)
 
     def close(self) -> None:
@@ -53,43 +53,43 @@ class VaultLink:
 
     def _connect(self) -> None:
         if not self._closed:
-            self.services.connecting.run(self._open, self._connected)
+            self.services.connect_executor.run(self._open_socket, self._on_socket_opened)
 
-    def _open(self) -> socket.socket:
+    def _open_socket(self) -> socket.socket:
         """Connect, in a thread. Raises OSError."""
-        with socket.create_connection((self.peer.address, self.peer.port), _CONNECT_S) as sock:
+        with socket.create_connection((self.peer.address, self.peer.port), _CONNECT_TIMEOUT_S) as sock:
             if sock.getsockname() == sock.getpeername():
                 # The socket has connected to itself on a free local port.
                 raise ConnectionRefusedError("no vault is listening on this port")
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            shake_hands(sock, VAULT, self.services.secret)
+            perform_handshake(sock, VAULT, self.services.secret)
             return sock.dup()
 
-    def _connected(self, sock: socket.socket | None, error: Exception | None) -> None:
+    def _on_socket_opened(self, sock: socket.socket | None, error: Exception | None) -> None:
         if sock is None:
-            self._failed(f"{getattr(error, 'strerror', None) or error}")
+            self._on_failure(f"{getattr(error, 'strerror', None) or error}")
             return
         if self._closed:
             sock.close()
             return
 
-        self._heard_s = self.services.loop.attended_s
+        self._last_message_s = self.services.loop.active_time_s
         self._channel = VaultChannel(
-            self.services.loop, sock, on_message=self._receive, on_close=lambda _, reason: self._failed(reason)
+            self.services.loop, sock, on_message=self._receive, on_close=lambda _, reason: self._on_failure(reason)
         )
         options = self.services.options
         self._channel.send(messages.VaultHello(run_id=options.run_id, node_id=options.node_id))
-        self.services.loop.at_tick(partial(self._ping, self._channel))
+        self.services.loop.call_at_next_tick(partial(self._ping, self._channel))
 
     def _receive(self, channel: VaultChannel, message: VaultMessage) -> None:
-        self._heard_s = self.services.loop.attended_s
+        self._last_message_s = self.services.loop.active_time_s
         match message:
             case messages.VaultWelcome() if message.node_id != self.peer.node_id:
                 channel.close(f"the vault at this address belongs to {message.node_id}")
             case messages.VaultWelcome():
-                self.up = True
-                self.reason = ""
-                self.on_up()
+                self.is_connected = True
+                self.disconnect_reason = ""
+                self.on_connected()
             case messages.ClientRefused():
                 channel.close(message.why)
             case messages.Ping():
@@ -100,18 +100,18 @@ class VaultLink:
     def _ping(self, channel: VaultChannel) -> None:
         if channel.closed:
             return
-        silent_s = self.services.loop.attended_s - self._heard_s
-        if silent_s > SILENCE_S:
+        silent_s = self.services.loop.active_time_s - self._last_message_s
+        if silent_s > IDLE_TIMEOUT_S:
             channel.close(f"no message received for {silent_s:.1f} s")
             return
         channel.send(messages.Ping())
-        self.services.loop.at_tick(partial(self._ping, channel))
+        self.services.loop.call_at_next_tick(partial(self._ping, channel))
 
-    def _failed(self, reason: str) -> None:
-        was_up = self.up
-        previous_reason = self.reason
-        self.up = False
-        self.reason = reason
+    def _on_failure(self, reason: str) -> None:
+        was_up = self.is_connected
+        previous_reason = self.disconnect_reason
+        self.is_connected = False
+        self.disconnect_reason = reason
         self._channel = None
         if self._closed:
             return
@@ -120,11 +120,13 @@ class VaultLink:
             peer = self.peer
             self.services.log(f"no connection to {peer.node_id} at {peer.address}:{peer.port}: {reason}. Trying again")
         if was_up:
-            self.on_down()
-        self.services.loop.after(RETRY_S, self._connect)
+            self.on_disconnected()
+        self.services.loop.call_later(RECONNECT_INTERVAL_S, self._connect)
 
 
-def puller_for(services: Services, address: str, port: int, copy_address: str | None, *, is_copy: bool) -> Puller:
+def create_puller(
+    services: VaultServices, address: str, port: int, copy_address: str | None, *, is_copy: bool
+) -> Puller:
     """Return a client for the parts of another vault. It uses the network for copies if both vaults have it."""
     options = services.options
     is_rate_limited = is_copy and options.copy_bytes_per_s is not None
@@ -132,7 +134,7 @@ def puller_for(services: Services, address: str, port: int, copy_address: str | 
         copy_address = None
 
     def report_fallback(reason: str) -> None:
-        services.loop.call(partial(services.emit, vault_events.CopyNetworkFailed(reason=reason)))
+        services.loop.call_soon(partial(services.emit, vault_events.CopyNetworkFailed(reason=reason)))
 
     return Puller(
         address,
@@ -141,6 +143,6 @@ def puller_for(services: Services, address: str, port: int, copy_address: str | 
         secret=services.secret,
         limits=PullLimits(total_s=math.inf) if is_rate_limited else PullLimits(),
         copy_address=copy_address,
-        on_detour=report_fallback,
+        on_fallback=report_fallback,
         is_copy=is_copy,
     )

@@ -14,13 +14,13 @@ from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.messages import VaultPeer
 from lmres.gemini.wire.channel import pack, read_message
 from lmres.system.auth import Secret
-from lmres.system.handshake import VAULT, shake_hands
+from lmres.system.handshake import VAULT, perform_handshake
 
-ASK_S = 3.0
+QUERY_TIMEOUT_S = 3.0
 _Answer = TypeVar("_Answer")
 
 
-class VaultVisit:
+class VaultQueryClient:
     """A reader's connection to the control port of a vault. All methods raise VaultAway."""
 
     def __init__(self, peer: VaultPeer, *, run_id: str, secret: Secret | None, timeout_s: float) -> None:
@@ -31,8 +31,8 @@ class VaultVisit:
             raise VaultAway(f"{self._name} is unreachable ({error})") from error
 
         try:
-            shake_hands(self._sock, VAULT, secret, timeout_s=timeout_s)
-            welcome = self.ask(messages.VaultHello(run_id=run_id, node_id=""), messages.VaultWelcome)
+            perform_handshake(self._sock, VAULT, secret, timeout_s=timeout_s)
+            welcome = self.request(messages.VaultHello(run_id=run_id, node_id=""), messages.VaultWelcome)
         except OSError as error:
             self.close()
             raise VaultAway(f"{self._name} did not accept the connection ({error})") from error
@@ -43,7 +43,7 @@ class VaultVisit:
         self.parts_port = welcome.parts_port
         self.copy_address = welcome.copy_address
 
-    def ask(self, message: messages.VaultMessage, expected: type[_Answer]) -> _Answer:
+    def request(self, message: messages.VaultMessage, expected: type[_Answer]) -> _Answer:
         try:
             self._sock.sendall(pack(message))
             answer = read_message(self._sock.recv, messages.MAX_MESSAGE_BYTES)
@@ -71,24 +71,24 @@ class PartHolder:
 
 
 class PartLocator:
-    """Asks all vaults at once when it is first needed, and waits at most ``ASK_S`` for them. Any thread."""
+    """Asks all vaults at once when it is first needed, and waits at most ``QUERY_TIMEOUT_S`` for them. Any thread."""
 
     def __init__(
         self, sources: Iterable[VaultPeer], digests: Iterable[str], *, run_id: str, secret: Secret | None
     ) -> None:
-        self._visit = partial(VaultVisit, run_id=run_id, secret=secret, timeout_s=ASK_S)
-        self._question = messages.WhoHas(sorted(set(digests)))
+        self._connect = partial(VaultQueryClient, run_id=run_id, secret=secret, timeout_s=QUERY_TIMEOUT_S)
+        self._request = messages.FindParts(sorted(set(digests)))
         self._lock = threading.Lock()
-        self.rounds = 0
+        self.query_count = 0
         """How often the vaults were asked."""
-        self.silent = tuple(sources)
+        self.unresponsive = tuple(sources)
         """The vaults that did not answer. They may be stopped or cut off, and may have a missing part."""
-        self._found: dict[str, list[PartHolder]] = {}
+        self._holders: dict[str, list[PartHolder]] = {}
         self._problems: dict[VaultPeer, str] = {}
 
     def holders(self, digest: str) -> list[PartHolder]:
-        self.ask(0)
-        return list(self._found.get(digest, ()))
+        self.query(0)
+        return list(self._holders.get(digest, ()))
 
     @property
     def problems(self) -> list[str]:
@@ -97,30 +97,30 @@ class PartLocator:
             f"{peer.node_id} at {peer.address}:{peer.port}: {reason}" for peer, reason in list(self._problems.items())
         ]
 
-    def ask(self, rounds: int) -> None:
+    def query(self, seen_query_count: int) -> None:
         """Ask the vaults that have not answered, unless more than ``rounds`` rounds were already made."""
         with self._lock:
-            if self.rounds > rounds:
+            if self.query_count > seen_query_count:
                 return
 
-            pool = ThreadPoolExecutor(max(1, len(self.silent)), "vault-ask")
-            futures = {peer: pool.submit(self._ask, peer) for peer in self.silent}
-            wait(futures.values(), ASK_S)
+            pool = ThreadPoolExecutor(max(1, len(self.unresponsive)), "vault-ask")
+            futures = {peer: pool.submit(self._query_peer, peer) for peer in self.unresponsive}
+            wait(futures.values(), QUERY_TIMEOUT_S)
             pool.shutdown(wait=False)
 
             unresponsive = []
             for peer, future in futures.items():
-                if not self._take_answer(peer, future):
+                if not self._record_answer(peer, future):
                     unresponsive.append(peer)
-            self.silent = tuple(unresponsive)
-            self.rounds += 1
+            self.unresponsive = tuple(unresponsive)
+            self.query_count += 1
 
-    def _take_answer(self, peer: VaultPeer, answer: Future[dict[str, PartHolder]]) -> bool:
+    def _record_answer(self, peer: VaultPeer, answer: Future[dict[str, PartHolder]]) -> bool:
         """Store an answer. Return whether it settles what this vault has."""
         if answer.done():
             error = answer.exception()
         else:
-            error = TimeoutError(f"no answer in {ASK_S:g} s")
+            error = TimeoutError(f"no answer in {QUERY_TIMEOUT_S:g} s")
 
         if error is not None:
             if isinstance(error, VaultAway) and error.__cause__:
@@ -131,12 +131,12 @@ class PartLocator:
 
         self._problems.pop(peer, None)
         for digest, holder in answer.result().items():
-            self._found.setdefault(digest, []).append(holder)
+            self._holders.setdefault(digest, []).append(holder)
         return True
 
-    def _ask(self, peer: VaultPeer) -> dict[str, PartHolder]:
-        with closing(self._visit(peer)) as connection:
-            ranks_by_digest = connection.ask(self._question, messages.Holders).ranks
+    def _query_peer(self, peer: VaultPeer) -> dict[str, PartHolder]:
+        with closing(self._connect(peer)) as connection:
+            ranks_by_digest = connection.request(self._request, messages.PartHolders).ranks
         return {
             digest: PartHolder(peer, connection.parts_port, ranks, connection.copy_address)
             for digest, ranks in ranks_by_digest.items()

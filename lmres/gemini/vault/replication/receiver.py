@@ -20,31 +20,31 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 
 from lmres.errors import VaultError
-from lmres.gemini.memory import PartPlace, Segment, Wish
+from lmres.gemini.memory import BufferRequest, PartLocation, Segment
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.budget import MemoryBudget
 from lmres.gemini.protocol.buffer_table import BUFFERS_WITH_ANCHORS
 from lmres.gemini.protocol.coordinator import GroupVerdict
-from lmres.gemini.protocol.inventory import PART_NAMES, Copy, Key, StatePart
+from lmres.gemini.protocol.inventory import PART_NAMES, SnapshotInfo, SnapshotKey, StatePart
 from lmres.gemini.protocol.messages import Assignment
 from lmres.gemini.vault.replication.buffers import CopyBuffers
-from lmres.gemini.vault.replication.links import puller_for
+from lmres.gemini.vault.replication.links import create_puller
 from lmres.gemini.vault.replication.transfer import Puller
-from lmres.gemini.vault.services import Services
+from lmres.gemini.vault.services import VaultServices
 from lmres.gemini.wire.channel import VaultChannel
 
 _MAX_OFFERS = 8
-_TIMED_BYTES = 1 << 20
+_MIN_TIMED_BYTES = 1 << 20
 """The time of a smaller part says little about the network."""
 
 
 @dataclass(slots=True, eq=False)
-class _Record:
+class _PeerCopy:
     """A complete snapshot held for another vault. Parts without a segment are stored with another snapshot."""
 
-    copy: Copy
+    copy: SnapshotInfo
     segments: dict[str, Segment] = field(default_factory=dict)
-    places: list[PartPlace] = field(default_factory=list)
+    locations: list[PartLocation] = field(default_factory=list)
 
 
 @dataclass(slots=True, eq=False)
@@ -53,34 +53,36 @@ class _Offer:
 
     manifest: messages.Manifest
     channel: VaultChannel
-    is_noted: bool = False
+    is_size_recorded: bool = False
 
     @property
-    def copy(self) -> Copy:
+    def copy(self) -> SnapshotInfo:
         return self.manifest.copy
 
     def answer_held(self) -> None:
         self.channel.send(messages.CopyHeld(rank=self.copy.rank, key=self.copy.key))
 
-    def answer_not_held(self, why: str, *, final: bool = False, full: bool = False) -> None:
-        self.channel.send(messages.CopyNotHeld(rank=self.copy.rank, key=self.copy.key, why=why, final=final, full=full))
+    def answer_not_held(self, reason: str, *, final: bool = False, full: bool = False) -> None:
+        self.channel.send(
+            messages.CopyNotHeld(rank=self.copy.rank, key=self.copy.key, why=reason, final=final, full=full)
+        )
 
 
 @dataclass(slots=True, eq=False)
-class _HeldRank:
+class _PeerRank:
     """The copies of one rank of another vault. ``generation``: in which its owner has last announced a snapshot."""
 
     rank: int
-    records: list[_Record] = field(default_factory=list)
-    offers: dict[Key, _Offer] = field(default_factory=dict)  # the oldest first
-    pulling: bool = False
+    records: list[_PeerCopy] = field(default_factory=list)
+    offers: dict[SnapshotKey, _Offer] = field(default_factory=dict)  # the oldest first
+    is_pulling: bool = False
     generation: int = 0
 
     @property
     def is_empty(self) -> bool:
-        return not self.records and not self.offers and not self.pulling
+        return not self.records and not self.offers and not self.is_pulling
 
-    def has_snapshot(self, copy: Copy) -> bool:
+    def has_snapshot(self, copy: SnapshotInfo) -> bool:
         identity = (copy.key, copy.shared, copy.own)
         return any((record.copy.key, record.copy.shared, record.copy.own) == identity for record in self.records)
 
@@ -89,19 +91,19 @@ class _HeldRank:
 class CopyReceiver:
     """All copies for other vaults.
 
-    ``local_parts``: returns the shared parts of the local ranks at a key, None until all have sealed it. ``on_need``:
+    ``local_shared_parts``: returns the shared parts of the local ranks at a key, None until all have sealed it. ``on_memory_needed``:
     asks for a call of ``buffers.needs`` and ``fit``.
     """
 
-    services: Services
-    local_parts: Callable[[Key], Collection[StatePart] | None]
-    on_need: Callable[[], None]
+    services: VaultServices
+    local_shared_parts: Callable[[SnapshotKey], Collection[StatePart] | None]
+    on_memory_needed: Callable[[], None]
 
     def __post_init__(self) -> None:
         self.buffers = CopyBuffers(self.services.memory)
         self._is_budgeted = False
         self._is_starved = False  # a copy waits for a buffer
-        self._held: dict[tuple[int, int], _HeldRank] = {}  # by the size of its group, and its number
+        self._peer_ranks: dict[tuple[int, int], _PeerRank] = {}  # by the size of its group, and its number
         self._pullers: dict[tuple[str, int], Puller] = {}
         self._in_flight: set[str] = set()
         self._generation = 0
@@ -112,7 +114,7 @@ class CopyReceiver:
         self.bytes_per_s = 0
         """How fast the newest large part has arrived, 0 before the first one."""
 
-    def manifest(self, channel: VaultChannel, message: messages.Manifest) -> None:
+    def on_manifest(self, channel: VaultChannel, message: messages.Manifest) -> None:
         """Handle the announcement of a sealed snapshot."""
         copy = message.copy
         offer = _Offer(message, channel)
@@ -120,7 +122,7 @@ class CopyReceiver:
             offer.answer_not_held(f"generation {message.generation} is over", final=True)
             return
 
-        peer_rank = self._held.setdefault((copy.world_size, copy.rank), _HeldRank(copy.rank))
+        peer_rank = self._peer_ranks.setdefault((copy.world_size, copy.rank), _PeerRank(copy.rank))
         for record in peer_rank.records:
             if record.copy.key == copy.key and not copy.finite:  # its owner has withdrawn it
                 record.copy = replace(record.copy, finite=False)
@@ -131,13 +133,13 @@ class CopyReceiver:
         offers = {**peer_rank.offers, copy.key: offer}
         newest_offers = sorted(offers.items())[-_MAX_OFFERS:]
         peer_rank.offers = dict(newest_offers)
-        self._advance_rank(peer_rank)
+        self._process_rank_offers(peer_rank)
 
-    def _is_past(self, key: Key) -> bool:
+    def _is_obsolete(self, key: SnapshotKey) -> bool:
         """Return whether a copy is not needed any more. With two buffers, older keys are not kept for replay."""
         safe = self._verdict.safe
         is_old = safe is not None and key < safe
-        return self._verdict.reusable(key) or (is_old and 0 < self.buffers.count < BUFFERS_WITH_ANCHORS)
+        return self._verdict.is_reusable(key) or (is_old and 0 < self.buffers.buffers_per_rank < BUFFERS_WITH_ANCHORS)
 
     def assign(self, assignment: Assignment) -> None:
         if assignment.generation != self._generation:
@@ -145,64 +147,66 @@ class CopyReceiver:
             self._verdict = GroupVerdict()
             self.has_new_key = False
             self._is_starved = False
-            self.buffers.begin()
+            self.buffers.begin_generation()
             self.close()  # snapshots of the old generation are no longer needed
-            for peer_rank in self._held.values():
+            for peer_rank in self._peer_ranks.values():
                 offers = peer_rank.offers.items()
                 peer_rank.offers = {
                     key: offer for key, offer in offers if offer.manifest.generation >= self._generation
                 }
-        self.advance_all()
+        self.process_offers()
 
-    def advance(self, verdict: GroupVerdict) -> None:
+    def on_verdict(self, verdict: GroupVerdict) -> None:
         """Apply a verdict of the coordinator: drop old copies, and fetch those that were waiting for a buffer."""
         if verdict is not self._verdict:
             self._verdict = verdict
-            for rank_id, peer_rank in list(self._held.items()):
-                self._drop_where(peer_rank, self._is_past)
+            for rank_id, peer_rank in list(self._peer_ranks.items()):
+                self._drop_where(peer_rank, self._is_obsolete)
                 if peer_rank.generation < self._generation and peer_rank.is_empty:
-                    del self._held[rank_id]
-        self.advance_all()
+                    del self._peer_ranks[rank_id]
+        self.process_offers()
 
-    def drop_except(self, keep: Callable[[Key], bool]) -> None:
-        for rank_id, peer_rank in list(self._held.items()):
+    def drop_except(self, keep: Callable[[SnapshotKey], bool]) -> None:
+        for rank_id, peer_rank in list(self._peer_ranks.items()):
             self._drop_where(peer_rank, lambda key: not keep(key))
             if peer_rank.is_empty:
-                del self._held[rank_id]
+                del self._peer_ranks[rank_id]
 
-    def fit(self, found: MemoryBudget, why: str, *, trim: bool) -> list[Wish]:
-        """See ``CopyBuffers.fit``."""
-        requests = self.buffers.fit(found, why, apart=self._former_buffers(), trim=trim, is_starved=self._is_starved)
+    def apply_budget(self, budget: MemoryBudget, refusal_reason: str, *, trim: bool) -> list[BufferRequest]:
+        """See ``CopyBuffers.apply_budget``."""
+        requests = self.buffers.apply_budget(
+            budget, refusal_reason, excluded=self._stale_buffers(), trim=trim, is_starved=self._is_starved
+        )
         if not self._is_budgeted:
             self._is_budgeted = True
-            self.services.loop.call(self.advance_all)
+            self.services.loop.call_soon(self.process_offers)
         return requests
 
-    def free_spare(self) -> None:
+    def free_surplus(self) -> None:
         """Free the buffers that hold no copy and that the budget does not give."""
-        self.buffers.free_unwanted(self._former_buffers())
+        self.buffers.free_surplus(self._stale_buffers())
 
-    def drop_former(self, ranks: Collection[int] | None) -> None:
+    def drop_stale(self, ranks: Collection[int] | None) -> None:
         """Drop the copies of these ranks (None: of any), if they are left over from an earlier generation."""
-        for peer_rank in self._held.values():
+        for peer_rank in self._peer_ranks.values():
             if peer_rank.generation < self._generation and (ranks is None or peer_rank.rank in ranks):
                 self._drop_where(peer_rank, lambda _: True)
 
-    def _former_buffers(self) -> list[Segment]:
+    def _stale_buffers(self) -> list[Segment]:
         segments: list[Segment] = []
-        for peer_rank in self._held.values():
+        for peer_rank in self._peer_ranks.values():
             if peer_rank.generation < self._generation:
                 for record in peer_rank.records:
                     segments.extend(record.segments.values())
         return segments
 
-    def _records(self) -> list[_Record]:
-        return [record for peer_rank in self._held.values() for record in peer_rank.records]
+    def _records(self) -> list[_PeerCopy]:
+        return [record for peer_rank in self._peer_ranks.values() for record in peer_rank.records]
 
-    def copies(self) -> list[Copy]:
+    def copies(self) -> list[SnapshotInfo]:
         snapshots = []
         for record in self._records():
-            available_parts = tuple(name for name, part in record.copy.parts() if self.services.contents.has(part))
+            available_parts = tuple(name for name, part in record.copy.parts() if self.services.part_index.has(part))
             snapshots.append(replace(record.copy, has=available_parts))
         return snapshots
 
@@ -212,50 +216,50 @@ class CopyReceiver:
             _, puller = self._pullers.popitem()
             puller.close()
 
-    def advance_all(self) -> None:
+    def process_offers(self) -> None:
         """Continue with the copies that wait, for example for a part that is sealed here now."""
         was_starved = self._is_starved
         self._is_starved = False
-        for peer_rank in list(self._held.values()):
-            self._advance_rank(peer_rank, was_starved=was_starved)
+        for peer_rank in list(self._peer_ranks.values()):
+            self._process_rank_offers(peer_rank, was_starved=was_starved)
 
-    def _advance_rank(self, held: _HeldRank, *, was_starved: bool = False) -> None:
-        if held.pulling or not held.offers:
+    def _process_rank_offers(self, peer_rank: _PeerRank, *, was_starved: bool = False) -> None:
+        if peer_rank.is_pulling or not peer_rank.offers:
             return
-        self._drop_where(held, self._is_past)
-        ready = [offer for offer in list(held.offers.values()) if self._is_ready(held, offer)]
-        if not ready or not self._is_budgeted or len(held.records) >= self.buffers.count:
+        self._drop_where(peer_rank, self._is_obsolete)
+        ready = [offer for offer in list(peer_rank.offers.values()) if self._triage_offer(peer_rank, offer)]
+        if not ready or not self._is_budgeted or len(peer_rank.records) >= self.buffers.buffers_per_rank:
             return
 
         offer = ready[0]
         copy = offer.copy
-        missing_parts = [name for name in PART_NAMES if not self.services.contents.has(copy.part(name))]
+        missing_parts = [name for name in PART_NAMES if not self.services.part_index.has(copy.part(name))]
         digests = {copy.part(name).digest for name in missing_parts}
         if digests & self._in_flight:
             return
 
-        segments = self.buffers.take(held.rank, missing_parts)
+        segments = self.buffers.take(peer_rank.rank, missing_parts)
         if segments is not None:
-            self._start_pull(held, offer, _Record(copy, segments), digests)
+            self._start_pull(peer_rank, offer, _PeerCopy(copy, segments), digests)
         elif self._drop_refused():
-            self._advance_rank(held, was_starved=was_starved)
+            self._process_rank_offers(peer_rank, was_starved=was_starved)
         else:
             if not was_starved and not self._is_starved:
-                self.on_need()
+                self.on_memory_needed()
             self._is_starved = True
 
-    def _start_pull(self, held: _HeldRank, offer: _Offer, record: _Record, digests: set[str]) -> None:
-        del held.offers[offer.copy.key]
-        held.pulling = True
+    def _start_pull(self, peer_rank: _PeerRank, offer: _Offer, record: _PeerCopy, digests: set[str]) -> None:
+        del peer_rank.offers[offer.copy.key]
+        peer_rank.is_pulling = True
         self._in_flight |= digests
 
         owner = (offer.manifest.parts_address, offer.manifest.parts_port)
         if owner not in self._pullers:
-            self._pullers[owner] = puller_for(self.services, *owner, offer.manifest.copy_address, is_copy=True)
+            self._pullers[owner] = create_puller(self.services, *owner, offer.manifest.copy_address, is_copy=True)
         pull = partial(self._pull, self._pullers[owner], record)
-        self.services.pulling.run(pull, partial(self._pulled, held, offer, record, digests))
+        self.services.pull_executor.run(pull, partial(self._on_pulled, peer_rank, offer, record, digests))
 
-    def _is_ready(self, held: _HeldRank, offer: _Offer) -> bool:
+    def _triage_offer(self, peer_rank: _PeerRank, offer: _Offer) -> bool:
         """Return whether this offer is to be fetched now. Drop one that is out of date or can be answered at once."""
         manifest = offer.manifest
         copy = offer.copy
@@ -263,47 +267,53 @@ class CopyReceiver:
             return False  # this vault will enter that generation in a moment
 
         refusal = self.buffers.refused.get((manifest.parts_address, manifest.parts_port))
-        if held.has_snapshot(copy):
+        if peer_rank.has_snapshot(copy):
             offer.answer_held()
         elif refusal is not None:
             offer.answer_not_held(refusal, full=True)
-        elif not offer.channel.closed and not self._is_past(copy.key):
-            if offer.is_noted:
+        elif not offer.channel.closed and not self._is_obsolete(copy.key):
+            if offer.is_size_recorded:
                 return True
-            return self._note(offer)
-        del held.offers[copy.key]
+            return self._record_size(offer)
+        del peer_rank.offers[copy.key]
         return False
 
-    def _note(self, offer: _Offer) -> bool:
+    def _record_size(self, offer: _Offer) -> bool:
         """Tell the budget what an offer needs. Return False if that is not known yet."""
-        local_parts = self.local_parts(offer.copy.key)
+        local_parts = self.local_shared_parts(offer.copy.key)
         if local_parts is not None:
-            offer.is_noted = True
-            if self.buffers.note(offer.manifest, lacks_shared=offer.copy.shared not in local_parts):
+            offer.is_size_recorded = True
+            if self.buffers.record_manifest(offer.manifest, lacks_shared=offer.copy.shared not in local_parts):
                 self._is_budgeted = False
-                self.on_need()
-        return offer.is_noted
+                self.on_memory_needed()
+        return offer.is_size_recorded
 
-    def verified(self, keys: Collection[Key]) -> None:
+    def mark_certified(self, keys: Collection[SnapshotKey]) -> None:
         """Mark the copies of these keys as verified by the group."""
         for record in self._records():
             if record.copy.key in keys:
                 record.copy = replace(record.copy, trust="verified")
 
-    def _pull(self, puller: Puller, record: _Record) -> None:
+    def _pull(self, puller: Puller, record: _PeerCopy) -> None:
         """Fetch the missing parts, in a thread."""
         for name, segment in record.segments.items():
             part = record.copy.part(name)
             start_s = time.monotonic()
             with segment.view(0, part.length) as view:
                 puller.pull(part, view)
-            if part.length >= _TIMED_BYTES:
+            if part.length >= _MIN_TIMED_BYTES:
                 self.bytes_per_s = round(part.length / (time.monotonic() - start_s))
 
-    def _pulled(
-        self, held: _HeldRank, offer: _Offer, record: _Record, digests: set[str], _: None, error: Exception | None
+    def _on_pulled(
+        self,
+        peer_rank: _PeerRank,
+        offer: _Offer,
+        record: _PeerCopy,
+        digests: set[str],
+        _: None,
+        error: Exception | None,
     ) -> None:
-        held.pulling = False
+        peer_rank.is_pulling = False
         self._in_flight -= digests
 
         copy = record.copy
@@ -314,41 +324,41 @@ class CopyReceiver:
                 offer.answer_not_held(str(error) if isinstance(error, VaultError) else repr(error))
         else:
             self.pulled_bytes += sum(copy.part(name).length for name in record.segments)
-            contents = self.services.contents
-            record.places = [
+            contents = self.services.part_index
+            record.locations = [
                 contents.add(copy.part(name), segment, copy.rank) for name, segment in record.segments.items()
             ]
-            held.records.append(record)
+            peer_rank.records.append(record)
             # A part that was already here may have been overwritten in the meantime.
             if all(contents.has(part) for _, part in copy.parts()):
                 offer.answer_held()
             else:
-                self._drop(held, record)
+                self._drop(peer_rank, record)
                 offer.answer_not_held("one part of the snapshot was overwritten during the transfer")
 
-        self._drop_where(held, self._is_past)
-        self.advance_all()
-        self.services.changed()
+        self._drop_where(peer_rank, self._is_obsolete)
+        self.process_offers()
+        self.services.notify_changed()
 
     def _drop_refused(self) -> bool:
         """Drop the copies of owners that have lost their place in the budget. Return whether there were any.
 
         Their buffers belong to other owners now, and without these no newer key could become safe.
         """
-        current = (peer_rank for peer_rank in self._held.values() if peer_rank.generation >= self._generation)
+        current = (peer_rank for peer_rank in self._peer_ranks.values() if peer_rank.generation >= self._generation)
         refused = [peer_rank for peer_rank in current if peer_rank.records and self.buffers.is_refused(peer_rank.rank)]
         for peer_rank in refused:
             self._drop_where(peer_rank, lambda _: True)
         return bool(refused)
 
-    def _drop_where(self, held: _HeldRank, is_unwanted: Callable[[Key], bool]) -> None:
-        for record in [record for record in held.records if is_unwanted(record.copy.key)]:
-            self._drop(held, record)
+    def _drop_where(self, peer_rank: _PeerRank, is_unwanted: Callable[[SnapshotKey], bool]) -> None:
+        for record in [record for record in peer_rank.records if is_unwanted(record.copy.key)]:
+            self._drop(peer_rank, record)
 
-    def _drop(self, held: _HeldRank, record: _Record) -> None:
+    def _drop(self, peer_rank: _PeerRank, record: _PeerCopy) -> None:
         """Drop a copy. A part that another copy needs too is handed to that copy."""
-        held.records.remove(record)
-        contents = self.services.contents
+        peer_rank.records.remove(record)
+        contents = self.services.part_index
         for name, segment in record.segments.items():
             part = record.copy.part(name)
             sharing_records = (
@@ -359,5 +369,5 @@ class CopyReceiver:
                 self.buffers.free.append(segment)
             else:
                 new_owner.segments[name] = segment
-                new_owner.places.append(contents.add(part, segment, new_owner.copy.rank))
-        contents.remove(record.places)
+                new_owner.locations.append(contents.add(part, segment, new_owner.copy.rank))
+        contents.remove(record.locations)

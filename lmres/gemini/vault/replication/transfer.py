@@ -27,21 +27,21 @@ from functools import partial
 import xxhash
 
 from lmres.errors import DigestMismatch, NotTrusted, PartMissing, RecordError, TransferError
-from lmres.gemini.memory import PartIndex, add_to
+from lmres.gemini.memory import PartIndex, update_hash
 from lmres.gemini.protocol import messages
 from lmres.gemini.protocol.inventory import StatePart
-from lmres.gemini.protocol.limits import size_text
-from lmres.gemini.vault.copy_rate import CopyRate
+from lmres.gemini.protocol.limits import format_size
+from lmres.gemini.vault.copy_rate import CopyRateLimiter
 from lmres.gemini.wire.channel import pack, read_message
 from lmres.system.auth import Secret
-from lmres.system.handshake import PARTS, TIMEOUT_S, shake_hands
+from lmres.system.handshake import PARTS, TIMEOUT_S, perform_handshake
 
 CHUNK_BYTES = 16 << 20
 STREAMS = 4  # on idle processors one stream is as fast, on busy ones less than half as fast
 _MAX_MESSAGE_BYTES = 64 << 10
 _SEND_BYTES = 4 << 20
-_PROGRESS_BYTES = 64 << 10  # a connection that brought less was useless
-_COPY_NETWORK_TRIES = 2
+_MIN_PROGRESS_BYTES = 64 << 10  # a connection that brought less was useless
+_COPY_NETWORK_ATTEMPTS = 2
 _BACKOFF_S = 0.05
 _MAX_BACKOFF_S = 1.0
 
@@ -68,15 +68,15 @@ class _Chunk:
 
     start: int
     end: int
-    have: int
-    base: int  # the place in the part at which the receiving memory begins
+    received_end: int
+    base_offset: int  # the place in the part at which the receiving memory begins
 
 
 @dataclass(eq=False)
 class Puller(AbstractContextManager["Puller"]):
     """Fetches parts from one vault and reuses its connections. Any number of threads may pull at once.
 
-    ``copy_address``: the vault's second address, which is tried first. ``on_detour`` gets the reason if only the other
+    ``copy_address``: the vault's second address, which is tried first. ``on_fallback`` gets the reason if only the other
     one has worked. ``is_copy``: see ``GetPart``.
     """
 
@@ -87,13 +87,13 @@ class Puller(AbstractContextManager["Puller"]):
     secret: Secret | None = None
     limits: PullLimits = PullLimits()
     copy_address: str | None = None
-    on_detour: Callable[[str], None] = lambda _: None
+    on_fallback: Callable[[str], None] = lambda _: None
     is_copy: bool = False
 
     def __post_init__(self) -> None:
         self._lock = threading.Lock()
-        self._open: set[socket.socket] = set()
-        self._idle: list[socket.socket] = []
+        self._active_sockets: set[socket.socket] = set()
+        self._idle_sockets: list[socket.socket] = []
         self._closed = threading.Event()
 
     def pull(self, part: StatePart, into: memoryview, *, on_progress: Callable[[], None] = lambda: None) -> None:
@@ -105,7 +105,7 @@ class Puller(AbstractContextManager["Puller"]):
 
         def hash_chunk(chunk: _Chunk) -> None:
             with into[chunk.start : chunk.end] as view:
-                add_to(hasher, view, on_progress)
+                update_hash(hasher, view, on_progress)
 
         self._fetch_range(part, 0, part.length, into, hash_chunk)
         if hasher.hexdigest() != part.digest:
@@ -125,12 +125,12 @@ class Puller(AbstractContextManager["Puller"]):
         """End running pulls with ``TransferError``, and close all connections."""
         self._closed.set()
         with self._lock:
-            for sock in self._open:
+            for sock in self._active_sockets:
                 with contextlib.suppress(OSError):
                     sock.shutdown(socket.SHUT_RDWR)
-            for sock in self._idle:
+            for sock in self._idle_sockets:
                 sock.close()
-            self._idle.clear()
+            self._idle_sockets.clear()
 
     def __str__(self) -> str:
         return f"{self.address}:{self.port}"
@@ -139,68 +139,74 @@ class Puller(AbstractContextManager["Puller"]):
         self.close()
 
     def _fetch_range(
-        self, part: StatePart, start: int, end: int, into: memoryview, arrived: Callable[[_Chunk], None]
+        self, part: StatePart, start: int, end: int, into: memoryview, on_chunk: Callable[[_Chunk], None]
     ) -> None:
         """Fetch a range of the part, several chunks at once. ``arrived`` gets the chunks in their order."""
         chunks = [
-            _Chunk(start=offset, end=min(offset + CHUNK_BYTES, end), have=offset, base=start)
+            _Chunk(start=offset, end=min(offset + CHUNK_BYTES, end), received_end=offset, base_offset=start)
             for offset in range(start, end, CHUNK_BYTES)
         ]
         if len(chunks) == 1:
-            arrived(self._fetch(part, into, chunks[0]))
+            on_chunk(self._fetch_chunk(part, into, chunks[0]))
             return
 
         pool = ThreadPoolExecutor(STREAMS, "parts-pull")
         try:
-            for chunk in pool.map(partial(self._fetch, part, into), chunks):
-                arrived(chunk)
+            for chunk in pool.map(partial(self._fetch_chunk, part, into), chunks):
+                on_chunk(chunk)
         finally:
             pool.shutdown(cancel_futures=True)
 
-    def _fetch(self, part: StatePart, into: memoryview, chunk: _Chunk) -> _Chunk:
+    def _fetch_chunk(self, part: StatePart, into: memoryview, chunk: _Chunk) -> _Chunk:
         failed_attempts = 0
         deadline_s = time.monotonic() + self.limits.total_s
         copy_address = self.copy_address
         fallback_reason = ""
         while True:
-            start_offset = chunk.have
-            remaining_s = self._left_s(part, deadline_s)
+            start_offset = chunk.received_end
+            remaining_s = self._check_deadline(part, deadline_s)
             try:
                 with self._connection(copy_address or self.address, remaining_s, may_reuse=not fallback_reason) as sock:
-                    self._receive(sock, part, into, deadline_s, chunk)
+                    self._request_chunk(sock, part, into, deadline_s, chunk)
                 if fallback_reason:
-                    self.on_detour(fallback_reason)
+                    self.on_fallback(fallback_reason)
                 return chunk
             except (OSError, RecordError) as error:  # a new connection may work
-                if chunk.have - start_offset < _PROGRESS_BYTES:
+                if chunk.received_end - start_offset < _MIN_PROGRESS_BYTES:
                     failed_attempts += 1
                 else:
                     failed_attempts = 0
-                if copy_address is not None and failed_attempts >= _COPY_NETWORK_TRIES:
-                    fallback_reason = f"{copy_address}:{self.port} {_what_failed(error)}"
+                if copy_address is not None and failed_attempts >= _COPY_NETWORK_ATTEMPTS:
+                    fallback_reason = f"{copy_address}:{self.port} {_describe_failure(error)}"
                     copy_address = None
                 if failed_attempts >= self.limits.attempts:
-                    reason = f"{self} {_what_failed(error)}, {failed_attempts} times in a row"
+                    reason = f"{self} {_describe_failure(error)}, {failed_attempts} times in a row"
                     raise TransferError(f"snapshot part {part.digest} could not be fetched: {reason}") from None
 
             backoff_s = min(_MAX_BACKOFF_S, _BACKOFF_S * 2**failed_attempts)
-            self._closed.wait(min(backoff_s, self._left_s(part, deadline_s)))
+            self._closed.wait(min(backoff_s, self._check_deadline(part, deadline_s)))
 
-    def _left_s(self, part: StatePart, end_s: float) -> float:
+    def _check_deadline(self, part: StatePart, deadline_s: float) -> float:
         """Return the seconds that a chunk has left. Raises ``TransferError`` if there are none."""
-        remaining_s = end_s - time.monotonic()
+        remaining_s = deadline_s - time.monotonic()
         if remaining_s <= 0:
-            description = f"the next {size_text(min(CHUNK_BYTES, part.length))} of snapshot part {part.digest}"
+            description = f"the next {format_size(min(CHUNK_BYTES, part.length))} of snapshot part {part.digest}"
             raise TransferError(f"{description} did not arrive from {self} within {self.limits.total_s:g} s")
         return remaining_s
 
-    def _receive(self, sock: socket.socket, part: StatePart, into: memoryview, end_s: float, chunk: _Chunk) -> None:
+    def _request_chunk(
+        self, sock: socket.socket, part: StatePart, into: memoryview, deadline_s: float, chunk: _Chunk
+    ) -> None:
         def receive(count: int) -> bytes:
-            self._left_s(part, end_s)
+            self._check_deadline(part, deadline_s)
             return sock.recv(count)
 
         request = messages.GetPart(
-            self.run_id, part.digest, start=chunk.have, length=chunk.end - chunk.have, is_copy=self.is_copy
+            self.run_id,
+            part.digest,
+            start=chunk.received_end,
+            length=chunk.end - chunk.received_end,
+            is_copy=self.is_copy,
         )
         sock.sendall(pack(request))
         match read_message(receive, _MAX_MESSAGE_BYTES):
@@ -213,16 +219,16 @@ class Puller(AbstractContextManager["Puller"]):
                     f"expected snapshot part {part.digest} of {part.length} bytes from {self}, received {answer!r:.300}"
                 )
 
-        while chunk.have < chunk.end:
-            self._left_s(part, end_s)
-            with into[chunk.have - chunk.base : chunk.end - chunk.base] as view:
-                chunk.have += _receive(sock, view)
+        while chunk.received_end < chunk.end:
+            self._check_deadline(part, deadline_s)
+            with into[chunk.received_end - chunk.base_offset : chunk.end - chunk.base_offset] as view:
+                chunk.received_end += _receive_into(sock, view)
 
     @contextlib.contextmanager
-    def _connection(self, address: str, left_s: float, *, may_reuse: bool) -> Iterator[socket.socket]:
+    def _connection(self, address: str, remaining_s: float, *, may_reuse: bool) -> Iterator[socket.socket]:
         """Lend a connection that ``close`` can end. It is kept for the next request unless there was an error."""
-        timeout_s = min(self.limits.idle_s, left_s)
-        sock = self._kept() if may_reuse else None
+        timeout_s = min(self.limits.idle_s, remaining_s)
+        sock = self._pop_idle_socket() if may_reuse else None
         is_new = sock is None
         if sock is None:
             try:
@@ -231,13 +237,13 @@ class Puller(AbstractContextManager["Puller"]):
                 raise _NotConnected(error) from error
 
         with self._lock:
-            self._open.add(sock)
+            self._active_sockets.add(sock)
         try:
             if self._closed.is_set():
                 raise TransferError(f"the snapshot transfer from {self} was cancelled")
             if is_new:
-                shake_hands(sock, PARTS, self.secret, timeout_s=timeout_s)
-                _prepare(sock, read_s=self.limits.idle_s, write_s=self.limits.idle_s)
+                perform_handshake(sock, PARTS, self.secret, timeout_s=timeout_s)
+                _configure_socket(sock, read_s=self.limits.idle_s, write_s=self.limits.idle_s)
             yield sock
         except BaseException as error:
             sock.close()
@@ -246,21 +252,21 @@ class Puller(AbstractContextManager["Puller"]):
             raise
         finally:
             with self._lock:
-                self._open.discard(sock)
+                self._active_sockets.discard(sock)
 
         with self._lock:
             if self._closed.is_set():
                 sock.close()
             else:
-                self._idle.append(sock)
+                self._idle_sockets.append(sock)
 
-    def _kept(self) -> socket.socket | None:
+    def _pop_idle_socket(self) -> socket.socket | None:
         """Return a kept connection that the other vault has not closed."""
         while True:
             with self._lock:
-                if not self._idle:
+                if not self._idle_sockets:
                     return None
-                sock = self._idle.pop()
+                sock = self._idle_sockets.pop()
             try:
                 sock.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
             except BlockingIOError:
@@ -278,7 +284,7 @@ class PartServer:
     ``max_connections`` wait in the listen queue. ``log`` gets a line for each failure. ``rate``: limits copies.
     """
 
-    contents: PartIndex
+    part_index: PartIndex
     listener: socket.socket
     _: KW_ONLY
     run_id: str
@@ -287,18 +293,18 @@ class PartServer:
     max_connections: int = 128
     idle_s: float = 60.0
     stall_s: float = 30.0
-    rate: CopyRate = field(default_factory=lambda: CopyRate(None))
+    rate_limiter: CopyRateLimiter = field(default_factory=lambda: CopyRateLimiter(None))
 
     def __post_init__(self) -> None:
         self.port: int = self.listener.getsockname()[1]
         self.connections: set[socket.socket] = set()
-        self._free = threading.Semaphore(self.max_connections)
+        self._connection_slots = threading.Semaphore(self.max_connections)
         self._lock = threading.Lock()
         self._closed = threading.Event()
         self._listeners: list[socket.socket] = []
-        self.accept_at(self.listener)
+        self.add_listener(self.listener)
 
-    def accept_at(self, listener: socket.socket) -> None:
+    def add_listener(self, listener: socket.socket) -> None:
         """Serve the clients of this socket too."""
         self._listeners.append(listener)
         threading.Thread(target=self._accept, args=(listener,), name="parts-accept", daemon=True).start()
@@ -314,22 +320,22 @@ class PartServer:
     def _accept(self, listener: socket.socket) -> None:
         with listener:
             while not self._closed.is_set():
-                self._free.acquire()
+                self._connection_slots.acquire()
                 try:
                     sock, _ = listener.accept()
                     threading.Thread(target=self._serve, args=(sock,), name="parts-serve", daemon=True).start()
                 except (OSError, RuntimeError):  # closed, or there is no descriptor or thread now
-                    self._free.release()
+                    self._connection_slots.release()
                     self._closed.wait(0.1)
 
     def _serve(self, sock: socket.socket) -> None:
         with self._lock:
             self.connections.add(sock)
         try:
-            shake_hands(sock, PARTS, self.secret, listens=True, timeout_s=min(self.idle_s, TIMEOUT_S))
-            _prepare(sock, read_s=self.idle_s, write_s=self.stall_s)
+            perform_handshake(sock, PARTS, self.secret, is_server=True, timeout_s=min(self.idle_s, TIMEOUT_S))
+            _configure_socket(sock, read_s=self.idle_s, write_s=self.stall_s)
             while not self._closed.is_set():
-                self._answer(sock, read_message(sock.recv, _MAX_MESSAGE_BYTES))
+                self._handle_request(sock, read_message(sock.recv, _MAX_MESSAGE_BYTES))
         except NotTrusted as error:
             self.log(f"refused to send snapshot data to an untrusted client: {error}")
         except (OSError, RecordError):
@@ -340,9 +346,9 @@ class PartServer:
             with self._lock:
                 self.connections.discard(sock)
             sock.close()
-            self._free.release()
+            self._connection_slots.release()
 
-    def _answer(self, sock: socket.socket, request: messages.VaultMessage) -> None:
+    def _handle_request(self, sock: socket.socket, request: messages.VaultMessage) -> None:
         if not isinstance(request, messages.GetPart):
             raise TransferError(f"expected a request for a snapshot part, received {request!r:.100}")
         if request.run_id != self.run_id:
@@ -350,7 +356,7 @@ class PartServer:
             sock.sendall(pack(messages.ClientRefused(reason)))
             return
 
-        with self.contents.reading(request.digest) as location:
+        with self.part_index.open_part(request.digest) as location:
             if location is None:
                 sock.sendall(pack(messages.NoPart()))
                 return
@@ -362,14 +368,14 @@ class PartServer:
             while offset < end:
                 count = min(end - offset, _SEND_BYTES)
                 if request.is_copy:
-                    count = self.rate.take(count)
+                    count = self.rate_limiter.acquire(count)
                 sent = os.sendfile(sock.fileno(), location.segment.fd, offset, count)
                 if not sent:
                     raise ConnectionError("the snapshot part was truncated while it was being sent")
                 offset += sent
 
 
-def _prepare(sock: socket.socket, *, read_s: float, write_s: float) -> None:
+def _configure_socket(sock: socket.socket, *, read_s: float, write_s: float) -> None:
     """Let the kernel limit the waits. Python's own timeout would cost a poll() before each call."""
     sock.settimeout(None)
     with contextlib.suppress(OSError):  # the peer may be gone already
@@ -381,7 +387,7 @@ def _prepare(sock: socket.socket, *, read_s: float, write_s: float) -> None:
             sock.setsockopt(socket.SOL_SOCKET, option, timeval)
 
 
-def _receive(sock: socket.socket, view: memoryview) -> int:
+def _receive_into(sock: socket.socket, view: memoryview) -> int:
     """Receive at least one byte and at most ``len(view)``, as many as come within the socket's time limit."""
     count = sock.recv_into(view, 0, socket.MSG_WAITALL)
     if not count:
@@ -389,7 +395,7 @@ def _receive(sock: socket.socket, view: memoryview) -> int:
     return count
 
 
-def _what_failed(error: OSError | RecordError) -> str:
+def _describe_failure(error: OSError | RecordError) -> str:
     if isinstance(error, _NotConnected):
         return f"was unreachable ({error})"
     if isinstance(error, NotTrusted):

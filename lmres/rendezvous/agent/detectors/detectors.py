@@ -1,8 +1,8 @@
 """All parts of a node that find failures without a crash, and pass them on as evidence.
 
 - ``HangMonitor``: hangs and paces, from the workers' progress pages.
-- ``SlowRanks`` and ``SlowReplicas``: stragglers in ``mode: restart`` and in ``mode: quorum``.
-- ``RoundTrips``: measures the links to other hosts, for both.
+- ``RankStragglerMonitor`` and ``ReplicaStragglerMonitor``: stragglers in ``mode: restart`` and in ``mode: quorum``.
+- ``RoundTripMonitor``: measures the links to other hosts, for both.
 - ``HealthMonitor``: the health of the host. ``PairChecks``: what it shows in a check with other hosts.
 - The vaults: states or results that differ between replicas (``lmres.rendezvous.protocol.planner.corruption``).
 
@@ -18,17 +18,17 @@ from lmres.gemini import vault_events
 from lmres.rendezvous.agent.context import AgentContext, now_ms
 from lmres.rendezvous.agent.detectors.hang_monitor import HangMonitor
 from lmres.rendezvous.agent.detectors.health_monitor import HealthMonitor, PairChecks
-from lmres.rendezvous.agent.detectors.stragglers import RoundTrips, SlowReplicas
+from lmres.rendezvous.agent.detectors.stragglers import ReplicaStragglerMonitor, RoundTripMonitor
 from lmres.rendezvous.agent.worker_group import WorkerGroup
+from lmres.rendezvous.protocol.control_cycle import CycleOutcome, HostCheckStatus
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner import corruption
-from lmres.rendezvous.protocol.rounds import Checked, Outcome
-from lmres.scout.hangs.report import RankPace
-from lmres.scout.hangs.timeout import History
+from lmres.scout.hangs.report import RankTiming
+from lmres.scout.hangs.timeout import StallHistory
 
 log = logging.getLogger("lmres")
 
-CLOSE_S = 2.0
+CLOSE_TIMEOUT_S = 2.0
 
 
 class Detectors:
@@ -37,22 +37,22 @@ class Detectors:
     def __init__(self, context: AgentContext, worker_group: WorkerGroup) -> None:
         self._context = context
         self._worker_group = worker_group
-        self.is_on = context.attach and context.policy.detection.enabled
-        self._corruption: queue.SimpleQueue[tuple[int, vault_events.CorruptionFound]] = queue.SimpleQueue()
-        self._judge_works = True
+        self.is_enabled = context.attaches_to_workers and context.policy.detection.enabled
+        self._corruption_events: queue.SimpleQueue[tuple[int, vault_events.CorruptionFound]] = queue.SimpleQueue()
+        self._corruption_handling_ok = True
         self._health_monitor = HealthMonitor(context, worker_group)
         self._pair_checks = PairChecks(context, worker_group, self._health_monitor)
-        self._checks_pairs = self.is_on and "network" in context.policy.detection.health.checks
+        self._checks_pairs = self.is_enabled and "network" in context.policy.detection.health.checks
         self._hang_monitor: HangMonitor | None = None
-        self._slow_replicas = SlowReplicas(context, worker_group)
-        self._history = History()
-        self.round_trips = RoundTrips()
+        self._replica_stragglers = ReplicaStragglerMonitor(context, worker_group)
+        self._history = StallHistory()
+        self.round_trips = RoundTripMonitor()
 
     def start(self) -> None:
         """Start the health checks. Returns after the first check of the host, or after a limited time."""
-        if not self.is_on:
+        if not self.is_enabled:
             return
-        if reason := corruption.why_not_compared(self._context.policy):
+        if reason := corruption.comparison_disabled_reason(self._context.policy):
             self._report_off(0, f"replicas are not compared, because {reason}")
         self._health_monitor.start()
         self.round_trips.start()
@@ -62,52 +62,52 @@ class Detectors:
             "protection_off", generation, adapter="corruption", parts=["corruption"], reason=reason
         )
 
-    def begin(self, plan: Plan, slot: int) -> None:
+    def begin_generation(self, plan: Plan, slot: int) -> None:
         """Watch the next workers, which belong to this plan."""
         if self._hang_monitor is not None:
             self._hang_monitor.close()
-        if self.is_on:
+        if self.is_enabled:
             self._hang_monitor = HangMonitor(self._context, self._worker_group, plan, slot, self._history)
             self._hang_monitor.start()
 
-    def follow(self, outcome: Outcome) -> None:
+    def on_cycle(self, outcome: CycleOutcome) -> None:
         """Pass on the result of a round. Called by the control thread."""
-        self.judge_corruption()
-        if not self.is_on:
+        self.process_corruption_events()
+        if not self.is_enabled:
             return
-        self.round_trips.follow(self._context.me, self._context.agent.cache.peers())
+        self.round_trips.set_members(self._context.me, self._context.agent.cache.peers())
         if outcome.plan is not None:
-            self._health_monitor.follow(outcome.plan.generation)
+            self._health_monitor.restart_if_failed(outcome.plan.generation)
         if self._checks_pairs:
-            self._pair_checks.follow(outcome)
-        if self._context.is_replica:
-            self._slow_replicas.look(now_ms())
+            self._pair_checks.on_cycle(outcome)
+        if self._context.is_quorum_mode:
+            self._replica_stragglers.check(now_ms())
         if self._hang_monitor is not None:
-            self._hang_monitor.follow(outcome)
+            self._hang_monitor.on_cycle(outcome)
 
-    def report_corruption(self, found: vault_events.CorruptionFound) -> None:
+    def report_corruption(self, event: vault_events.CorruptionFound) -> None:
         """Accept a report of this node's vault that replicas differ. Called in the vault's thread.
 
         The control thread judges it after the next round, because only that thread may use the records.
         """
-        self._corruption.put((now_ms(), found))
-        self._context.poke()
+        self._corruption_events.put((now_ms(), event))
+        self._context.wake()
 
-    def judge_corruption(self) -> None:
+    def process_corruption_events(self) -> None:
         context = self._context
         generation = self._worker_group.generation
-        while not self._corruption.empty():
-            at_ms, event = self._corruption.get()
-            view = context.agent.own
+        while not self._corruption_events.empty():
+            at_ms, event = self._corruption_events.get()
+            view = context.agent.group_records
             try:
                 plan = view.newest_plan()
                 if plan is None or plan.generation != generation or plan.origin != event.origin:
                     continue  # the report belongs to an older generation
-                charges = corruption.charges(
+                charges = corruption.evidence_from_vault(
                     msgspec.to_builtins(event),
                     view=view,
                     plan=plan,
-                    me=context.me,
+                    reporter=context.me,
                     local_world_size=context.local_world_size,
                     replace=context.policy.detection.corruption.action == "replace",
                 )
@@ -117,32 +117,32 @@ class Detectors:
                 log.warning(
                     "failed to process a corruption report from the vault; ignoring it: %r", event, exc_info=True
                 )
-                if self._judge_works:
-                    self._judge_works = False
+                if self._corruption_handling_ok:
+                    self._corruption_handling_ok = False
                     self._report_off(generation, f"failed to process a corruption report from the vault: {error!r}")
 
-    def look(self, generation: int) -> None:
+    def request_hang_report(self, generation: int) -> None:
         """Another agent asked for a report on our workers."""
         if self._hang_monitor is not None:
-            self._hang_monitor.look(generation)
+            self._hang_monitor.request_report(generation)
 
     @property
-    def facts(self) -> tuple[object, ...]:
+    def reports(self) -> tuple[object, ...]:
         """Records for the other agents."""
         hang_report = None
         if self._hang_monitor is not None:
             hang_report = self._hang_monitor.alarm.report
-        records = (self._health_monitor.record, hang_report, *self._pair_checks.facts)
+        records = (self._health_monitor.record, hang_report, *self._pair_checks.reports)
         return tuple(record for record in records if record is not None)
 
     @property
-    def checked(self) -> Checked | None:
+    def host_check(self) -> HostCheckStatus | None:
         if not self._checks_pairs:
             return None
         return self._pair_checks.state
 
     @property
-    def paces(self) -> tuple[RankPace, ...]:
+    def paces(self) -> tuple[RankTiming, ...]:
         if self._hang_monitor is None:
             return ()
         return self._hang_monitor.paces
@@ -151,5 +151,5 @@ class Detectors:
         self.round_trips.close()
         self._pair_checks.close()
         if self._hang_monitor is not None:
-            self._hang_monitor.close(CLOSE_S)
+            self._hang_monitor.close(CLOSE_TIMEOUT_S)
         self._health_monitor.close()

@@ -23,31 +23,31 @@ import zlib
 
 from lmres.rendezvous.agent.context import AgentContext, now_ms, start_thread
 from lmres.rendezvous.agent.worker_group import WorkerGroup
+from lmres.rendezvous.protocol.control_cycle import CycleOutcome, HostCheckStatus
 from lmres.rendezvous.protocol.plan import Plan
-from lmres.rendezvous.protocol.planner.network import CHECK_MS
-from lmres.rendezvous.protocol.planner.vacancies import candidates
+from lmres.rendezvous.protocol.planner.network import HOST_CHECK_TIMEOUT_MS
+from lmres.rendezvous.protocol.planner.vacancies import healthy_standbys
 from lmres.rendezvous.protocol.records import Epoch, HostHealth
-from lmres.rendezvous.protocol.rounds import Checked, Outcome
 from lmres.scout.health import rdma
 from lmres.scout.health.pairs import PairCheck
 from lmres.scout.health.probes.ring import RingCheck
-from lmres.scout.health.probes.run import CheckedHost, Checks
-from lmres.scout.health.rules import Fitness, HealthMessage, Judge, Reading
+from lmres.scout.health.probes.run import CheckedHost, HealthCheckRunner
+from lmres.scout.health.rules import HealthMessage, HealthTracker, HealthVerdict, Reading
 
 log = logging.getLogger("lmres")
 
-FIRST_S = 10.0
-CLOSE_S = 2.0
-OF_PLAN = "+plan"
+FIRST_CHECK_TIMEOUT_S = 10.0
+CLOSE_TIMEOUT_S = 2.0
+PLAN_REQUESTER = "+plan"
 """Stands for the node that has asked, in the ring of a plan. No node has such an id."""
 RECHECK_INTERVALS = 120
 """Health intervals until a standby is checked again after it passed."""
 RETRY_INTERVALS = 12
 """Health intervals until a standby is checked again after a failed or inconclusive check."""
-NEWCOMER_MS = 60_000
+NEW_NODE_CHECK_TIMEOUT_MS = 60_000
 """A node takes its slot unchecked after this time, which is less than the others wait for it."""
-RECONNECTS = 2
-MAX_SERVED = 4
+RECONNECTS_BEFORE_CHECK = 2
+MAX_CONCURRENT_CHECKS = 4
 """Checks of other nodes in which this one takes part at the same time."""
 
 
@@ -58,9 +58,9 @@ class HealthMonitor:
         self._context = context
         self._worker_group = worker_group
         self._settings = context.policy.detection.health
-        self._fitness = Fitness()
+        self._health = HealthVerdict()
         self._pair_fault = ""
-        self._was_unfit = False
+        self._was_unhealthy = False
         self._generation = 0
         self.host = CheckedHost(
             folder=context.state_dir,
@@ -71,101 +71,101 @@ class HealthMonitor:
                 "LMRES_STATE_DIR": str(context.state_dir),
             },
             on_spawn=context.guardian.register,
-            on_gone=context.guardian.unregister,
+            on_exit=context.guardian.unregister,
             is_busy=lambda: worker_group.alive,
         )
-        self._checks: Checks | None = None
-        self._first_round = threading.Event()
+        self._checks: HealthCheckRunner | None = None
+        self._first_check_done = threading.Event()
         self._closing = threading.Event()
         self._thread = threading.Thread()
 
     @property
     def record(self) -> HostHealth | None:
         """The record for the other agents; None while the host has always been fit."""
-        if not self._was_unfit:
+        if not self._was_unhealthy:
             return None
         me = self._context.me
-        reason = self._fitness.reason or self._pair_fault
+        reason = self._health.reason or self._pair_fault
         return HostHealth(node_id=me.node_id, incarnation=me.incarnation, fit=not reason, reason=reason)
 
     @property
     def port_fault(self) -> str:
         """Why this host is unfit, if an RDMA port is among the reasons; else ""."""
-        if rdma.CHECK in self._fitness.failed:
-            return self._fitness.reason
+        if rdma.CHECK in self._health.failed:
+            return self._health.reason
         return ""
 
     def set_pair_fault(self, fault: str) -> None:
         """Add the verdict of a check with other hosts: what is wrong with this one, or ""."""
         if fault and not self._pair_fault:
             log.warning("this host is unhealthy: %s", fault)
-            self._was_unfit = True
+            self._was_unhealthy = True
         self._pair_fault = fault
 
     def start(self) -> None:
-        """Start the checks. Returns after the first round, or after ``FIRST_S``; the host then counts as fit."""
-        self._thread = start_thread("lmres-health", self._run, self._fail)
-        self._first_round.wait(FIRST_S)
+        """Start the checks. Returns after the first round, or after ``FIRST_CHECK_TIMEOUT_S``; the host then counts as fit."""
+        self._thread = start_thread("lmres-health", self._run, self._on_error)
+        self._first_check_done.wait(FIRST_CHECK_TIMEOUT_S)
 
-    def follow(self, generation: int) -> None:
+    def restart_if_failed(self, generation: int) -> None:
         """Start a failed watch again, once in each new generation."""
         if generation > self._generation:
             self._generation = generation
             if not self._thread.is_alive():
-                self._thread = start_thread("lmres-health", self._run, self._fail)
+                self._thread = start_thread("lmres-health", self._run, self._on_error)
 
     def close(self) -> None:
         self._closing.set()
         if self._checks is not None:
             self._checks.stop()
         if self._thread.is_alive():
-            self._thread.join(CLOSE_S)
+            self._thread.join(CLOSE_TIMEOUT_S)
 
     # -- the thread ---------------------------------------------------------------------------------------------------
 
     def _run(self) -> None:
-        self._checks = Checks(self._settings, self.host)
-        judge = Judge()
+        self._checks = HealthCheckRunner(self._settings, self.host)
+        judge = HealthTracker()
         interval_s = self._settings.interval_s
         is_first = True
         due_s = 0.0
         with contextlib.closing(self._checks) as checks:
             while not self._closing.wait(due_s - time.monotonic()):
                 due_s = time.monotonic() + interval_s
-                readings = checks.read(FIRST_S if is_first else interval_s)
+                readings = checks.read(FIRST_CHECK_TIMEOUT_S if is_first else interval_s)
                 if self._closing.is_set():
                     return
                 if is_first:
-                    self._report_armed(readings)
-                self._judge(judge, readings, is_first=is_first)
+                    self._report_enabled_checks(readings)
+                self._evaluate(judge, readings, is_first=is_first)
                 is_first = False
-                self._first_round.set()
+                self._first_check_done.set()
 
-    def _report_armed(self, readings: list[Reading]) -> None:
+    def _report_enabled_checks(self, readings: list[Reading]) -> None:
         checks = sorted(reading.check for reading in readings if reading.status != "skipped")
         skipped = [reading for reading in readings if reading.status == "skipped"]
         reason = f"every {self._settings.interval_s:g} s"
         if skipped:
-            reason += ", " + "; ".join(f"without {reading.check} ({reading.found})" for reading in skipped)
+            reason += ", " + "; ".join(f"without {reading.check} ({reading.summary})" for reading in skipped)
         self._emit("protection_armed", adapter="health", parts=checks, reason=reason)
         log.debug("health of this host: checking %s %s", ", ".join(checks), reason)
 
-    def _judge(self, judge: Judge, readings: list[Reading], *, is_first: bool) -> None:
+    def _evaluate(self, evaluator: HealthTracker, readings: list[Reading], *, is_first: bool) -> None:
         """Judge readings. Checks skipped at first were reported already, except for the site's command."""
-        fitness, messages = judge.take(readings, now_ms())
+        fitness, messages = evaluator.update(readings, now_ms())
         for message in messages:
             if not is_first or message.kind != "skipped" or message.check == "command":
                 self._report(message)
-        if fitness == self._fitness:
+        if fitness == self._health:
             return
 
-        self._fitness = fitness
-        if fitness.fit:
+        self._health = fitness
+        if fitness.is_healthy:
             log.info("this host is healthy again")
         else:
-            self._was_unfit = True
+            self._was_unhealthy = True
             log.warning("this host is unhealthy: %s", fitness.reason)
-        self._context.poke()
+        self._context.wake()
 
     def _report(self, message: HealthMessage) -> None:
         if message.kind == "warning":
@@ -178,13 +178,13 @@ class HealthMonitor:
             log.warning("health of this host: %s is checked again: %s", message.check, message.text)
             self._emit("protection_armed", adapter="health", parts=[message.check], reason=message.text)
 
-    def _fail(self, error: BaseException) -> None:
+    def _on_error(self, error: BaseException) -> None:
         log.warning(
             "the health monitor failed; this host is no longer checked until the next restart of the workers",
             exc_info=error,
         )
         self._emit("protection_off", adapter="health", parts=["health"], reason=repr(error))
-        self._first_round.set()
+        self._first_check_done.set()
 
     def _emit(self, event: str, **fields: object) -> None:
         self._context.events.emit(event, self._worker_group.generation, **fields)
@@ -199,83 +199,85 @@ class PairChecks:
         self._workers = workers
         self._health = health
         self._host = health.host
-        self._own: RingCheck | None = None
-        self._records: dict[str, RingCheck] = {}
+        self._local_check: RingCheck | None = None
+        self._checks: dict[str, RingCheck] = {}
         """The last check in which this host has taken part, by the node that has asked for it."""
-        self._count = 0
+        self._request_count = 0
         self._due_ms = 0
         self._is_trusted = False
-        self._cleared = 0
+        self._cleared_generation = 0
         self._check_generation = 0
         """The generation whose start waits for this node's check."""
         self._check_deadline_ms = 0
-        self._failed_in = 0
+        self._failed_generation = 0
         self._last_progress: object = None
         """The replicas and this node's step."""
         self._stalled_since_epoch = 0
         """The epoch since which ``_last_progress`` is unchanged."""
 
     @property
-    def facts(self) -> tuple[PairCheck, ...]:
-        return tuple(check.record for check in self._records.values())
+    def reports(self) -> tuple[PairCheck, ...]:
+        return tuple(check.record for check in self._checks.values())
 
     @property
-    def state(self) -> Checked:
-        running = [check for check in self._records.values() if not check.record.is_done]
+    def state(self) -> HostCheckStatus:
+        running = [check for check in self._checks.values() if not check.record.is_done]
         pairs = tuple((check.record.node_id, partner) for check in running for partner in check.partners)
-        return Checked(is_trusted=self._is_trusted, generation=self._cleared, wanted=pairs)
+        return HostCheckStatus(is_trusted=self._is_trusted, generation=self._cleared_generation, needed_pairs=pairs)
 
-    def follow(self, outcome: Outcome) -> None:
+    def on_cycle(self, outcome: CycleOutcome) -> None:
         view = self._agent.view
         plan = outcome.plan
-        if plan is None or outcome.standing == "ended":
+        if plan is None or outcome.status == "ended":
             self.close(0)
             return
 
-        self._serve_others()
+        self._serve_requests()
         self._cancel_if_partner_lost()
-        if outcome.slot is not None and plan.generation not in (self._cleared, self._failed_in):
-            self._before_start(plan)
+        if outcome.slot is not None and plan.generation not in (self._cleared_generation, self._failed_generation):
+            self._check_before_start(plan)
         elif outcome.slot is not None:
-            self._beside_workers(plan.generation)
+            self._check_while_training(plan.generation)
         else:
-            self._as_standby(is_standby=outcome.standing == "standby")
-        for requester, check in self._records.items():
-            check.see(view.get(PairCheck, requester, partner) for partner in check.partners)
+            self._check_while_idle(is_standby=outcome.status == "standby")
+        for requester, check in self._checks.items():
+            check.update_partners(view.get(PairCheck, requester, partner) for partner in check.partners)
 
-    def close(self, wait_s: float = CLOSE_S) -> None:
-        for check in self._records.values():
+    def close(self, wait_s: float = CLOSE_TIMEOUT_S) -> None:
+        for check in self._checks.values():
             check.cancel(wait_s)
 
     def _cancel_if_partner_lost(self) -> None:
-        check = self._own
+        check = self._local_check
         if check is None or not check.record.ring or check.record.is_done:  # the ring of a plan ends with that plan
             return
         if len(self._agent.view.live_among(check.partners)) < len(check.partners):
-            self._drop_own()
+            self._cancel_local_check()
 
-    def _serve_others(self) -> None:
+    def _serve_requests(self) -> None:
         view = self._agent.view
         node_id = self._agent.me.node_id
-        requests = view.derived("pair checks", self._asking)
-        for requester in self._records.keys() - {node_id, OF_PLAN}:
-            if requester not in requests or requests[requester].token != self._records[requester].record.token:
-                self._records.pop(requester).cancel()
+        requests = view.memoize("pair checks", self._open_requests)
+        for requester in self._checks.keys() - {node_id, PLAN_REQUESTER}:
+            if requester not in requests or requests[requester].token != self._checks[requester].record.token:
+                self._checks.pop(requester).cancel()
 
-        running = [check for check in self._records.values() if not check.record.is_done]
-        capacity = max(0, MAX_SERVED - len(running))
-        new_requesters = sorted(requests.keys() - self._records.keys())
+        running = [check for check in self._checks.values() if not check.record.is_done]
+        capacity = max(0, MAX_CONCURRENT_CHECKS - len(running))
+        new_requesters = sorted(requests.keys() - self._checks.keys())
         for requester in new_requesters[:capacity]:
             request = requests[requester]
             record = PairCheck(node_id=requester, by=node_id, token=request.token)
-            self._records[requester] = RingCheck(record, request.ring, self._host, gpus=None, poke=self._context.poke)
+            self._checks[requester] = RingCheck(
+                record, request.ring, self._host, gpus=None, on_change=self._context.wake
+            )
 
-    def _asking(self) -> dict[str, PairCheck]:
+    def _open_requests(self) -> dict[str, PairCheck]:
         """Return the open requests of other nodes for this one as their partner."""
         view = self._agent.view
         node_id = self._agent.me.node_id
         requests = {}
-        for _, check in view.under(PairCheck):
+        for _, check in view.scan(PairCheck):
             if check.by == node_id or node_id not in check.ring or check.is_done:
                 continue
             has_started = check.partner or check.results  # its product may take long
@@ -283,12 +285,12 @@ class PairChecks:
                 requests[check.node_id] = check
         return requests
 
-    def _as_standby(self, *, is_standby: bool) -> None:
-        check = self._own
-        if check is not None and check.record.node_id == OF_PLAN:
-            self._drop_own()
+    def _check_while_idle(self, *, is_standby: bool) -> None:
+        check = self._local_check
+        if check is not None and check.record.node_id == PLAN_REQUESTER:
+            self._cancel_local_check()
         elif check is not None and check.record.is_done:
-            self._conclude(check)
+            self._finish_check(check)
             if check.fault is not None:
                 self._health.set_pair_fault(check.fault)
             interval_s = self._context.policy.detection.health.interval_s
@@ -296,48 +298,50 @@ class PairChecks:
             intervals = RECHECK_INTERVALS if has_passed else RETRY_INTERVALS
             self._due_ms = now_ms() + round(1000 * interval_s * intervals)
 
-        if self._own is None and is_standby and now_ms() >= self._due_ms:
-            self._ask_for_partners()
+        if self._local_check is None and is_standby and now_ms() >= self._due_ms:
+            self._request_check()
 
-    def _before_start(self, plan: Plan) -> None:
+    def _check_before_start(self, plan: Plan) -> None:
         generation = plan.generation
         if not plan.from_generation:  # nothing is checked before the first start
             self._is_trusted = True
         if self.state.allows(plan):
-            self._clear(generation)
+            self._allow_start(generation)
             return
 
         if self._check_generation != generation:
             self._check_generation = generation
             if plan.checks_hosts:
-                self._check_deadline_ms = now_ms() + CHECK_MS - NEWCOMER_MS
+                self._check_deadline_ms = now_ms() + HOST_CHECK_TIMEOUT_MS - NEW_NODE_CHECK_TIMEOUT_MS
             else:
-                self._check_deadline_ms = now_ms() + NEWCOMER_MS
-            if plan.checks_hosts or (self._own is not None and self._own.record.node_id == OF_PLAN):
-                self._drop_own()
+                self._check_deadline_ms = now_ms() + NEW_NODE_CHECK_TIMEOUT_MS
+            if plan.checks_hosts or (
+                self._local_check is not None and self._local_check.record.node_id == PLAN_REQUESTER
+            ):
+                self._cancel_local_check()
 
         if now_ms() >= self._check_deadline_ms:
-            self._clear(generation)
-        elif self._own is not None and self._own.record.is_done:
-            may_shrink = self._context.is_replica or self._context.policy.recovery.on_no_standby == "shrink"
-            can_be_spared = may_shrink or candidates(self._agent.own)
-            is_needed = self._is_trusted and not self._own.record.product and not can_be_spared
-            fault = self._conclude(self._own) or ""
+            self._allow_start(generation)
+        elif self._local_check is not None and self._local_check.record.is_done:
+            may_shrink = self._context.is_quorum_mode or self._context.policy.recovery.on_no_standby == "shrink"
+            can_be_spared = may_shrink or healthy_standbys(self._agent.group_records)
+            is_needed = self._is_trusted and not self._local_check.record.product and not can_be_spared
+            fault = self._finish_check(self._local_check) or ""
             if fault and not is_needed:
-                self._report(fault, generation)
+                self._report_fault(fault, generation)
             else:
-                self._clear(generation, fault)
-        elif self._own is None and not self._workers.alive:
+                self._allow_start(generation, fault)
+        elif self._local_check is None and not self._workers.alive:
             if plan.checks_hosts and len(plan.active) > 2:
-                self._begin(OF_PLAN, plan.plan_id, tuple(node.node_id for node in plan.active))
+                self._start_check(PLAN_REQUESTER, plan.plan_id, tuple(node.node_id for node in plan.active))
             else:
-                self._ask_for_partners()
+                self._request_check()
 
-    def _beside_workers(self, generation: int) -> None:
+    def _check_while_training(self, generation: int) -> None:
         """Check this host if the same replicas keep connecting without a step."""
         epoch = self._agent.view.get(Epoch)
-        check = self._own
-        if epoch is None or generation == self._failed_in:
+        check = self._local_check
+        if epoch is None or generation == self._failed_generation:
             return
 
         incarnations = tuple(member.life for member in epoch.members)
@@ -348,61 +352,65 @@ class PairChecks:
 
         fault = None
         if check is not None and check.record.is_done:
-            fault = self._conclude(check)
+            fault = self._finish_check(check)
         if fault:
-            self._report(fault, generation)
-        elif epoch.number >= self._stalled_since_epoch + RECONNECTS and self._workers.alive:
-            if self._health.port_fault and candidates(self._agent.own):  # no step comes after which it could leave
-                self._report(self._health.port_fault, generation)
+            self._report_fault(fault, generation)
+        elif epoch.number >= self._stalled_since_epoch + RECONNECTS_BEFORE_CHECK and self._workers.alive:
+            if self._health.port_fault and healthy_standbys(
+                self._agent.group_records
+            ):  # no step comes after which it could leave
+                self._report_fault(self._health.port_fault, generation)
             else:
-                self._ask_for_partners()
+                self._request_check()
 
-    def _report(self, fault: str, generation: int) -> None:
-        self._failed_in = generation
-        self._workers.faults.add(self._context.cause("node_unhealthy", fault), generation=generation, fit=False)
+    def _report_fault(self, fault: str, generation: int) -> None:
+        self._failed_generation = generation
+        self._workers.faults.add(
+            self._context.make_cause("node_unhealthy", fault), generation=generation, is_healthy=False
+        )
 
-    def _clear(self, generation: int, fault: str = "") -> None:
+    def _allow_start(self, generation: int, fault: str = "") -> None:
         """Let the workers start. The next time that this node is a standby, it is checked at once."""
-        self._drop_own()
-        self._cleared = generation
+        self._cancel_local_check()
+        self._cleared_generation = generation
         self._is_trusted = True
         self._due_ms = 0
         self._health.set_pair_fault(fault)
-        self._context.poke()
+        self._context.wake()
 
-    def _conclude(self, own: RingCheck) -> str | None:
-        self._own = None
-        self._is_trusted = not own.fault
+    def _finish_check(self, check: RingCheck) -> str | None:
+        self._local_check = None
+        self._is_trusted = not check.fault
 
         pairs = []
-        for partner, result in own.record.results.items():
+        for partner, result in check.record.results.items():
             backend = "nccl" if result.devices else "gloo"
             pairs.append(
                 {"partner": partner, "backend": backend, "bytes_per_s": result.bytes_per_s, "error": result.error}
             )
-        if own.fault is None:
+        if check.fault is None:
             verdict = "inconclusive"
-        elif own.fault:
+        elif check.fault:
             verdict = "failed"
         else:
             verdict = "passed"
         generation = self._agent.generation
-        self._context.events.emit("host_checked", generation, verdict=verdict, reason=own.fault or "", pairs=pairs)
-        self._context.poke()
-        return own.fault
+        self._context.events.emit("host_checked", generation, verdict=verdict, reason=check.fault or "", pairs=pairs)
+        self._context.wake()
+        return check.fault
 
-    def _drop_own(self) -> None:
-        if self._own is not None:
-            self._own.cancel()
-        self._own = None
+    def _cancel_local_check(self) -> None:
+        if self._local_check is not None:
+            self._local_check.cancel()
+        self._local_check = None
 
-    def _ask_for_partners(self) -> None:
+    def _request_check(self) -> None:
         """Only deciders read such a request. Nodes with a slot come first, since their links are known to work."""
         view = self._agent.view
         me = self._agent.me
         plan = view.newest_plan()
-        self._count += 1
-        token = f"{me.incarnation}.{self._count}"
+        self._request_count += 1
+        token = f"{me.incarnation}.{self._request_count}"
 
         active = set()
         if plan is not None:
@@ -411,16 +419,18 @@ class PairChecks:
         usable = [
             node_id
             for node_id in other_deciders
-            if view.unfit_reason(node_id) is None and view.quarantine_reason(node_id) is None
+            if view.unhealthy_reason(node_id) is None and view.quarantine_reason(node_id) is None
         ]
         usable.sort(key=lambda node_id: (node_id not in active, zlib.crc32(f"{node_id} {token}".encode())))
-        self._begin(me.node_id, token, (me.node_id, *usable[:2]))
+        self._start_check(me.node_id, token, (me.node_id, *usable[:2]))
 
-    def _begin(self, asker: str, token: str, ring: tuple[str, ...]) -> None:
-        is_plan_check = asker == OF_PLAN
-        record = PairCheck(node_id=asker, by=self._agent.me.node_id, token=token, ring=() if is_plan_check else ring)
-        free_gpus = 0 if self._workers.alive else self._context.local_world_size
-        self._own = RingCheck(
-            record, ring, self._host, gpus=free_gpus, shares_gpus=is_plan_check, poke=self._context.poke
+    def _start_check(self, requester: str, token: str, ring: tuple[str, ...]) -> None:
+        is_plan_check = requester == PLAN_REQUESTER
+        record = PairCheck(
+            node_id=requester, by=self._agent.me.node_id, token=token, ring=() if is_plan_check else ring
         )
-        self._records[asker] = self._own
+        free_gpus = 0 if self._workers.alive else self._context.local_world_size
+        self._local_check = RingCheck(
+            record, ring, self._host, gpus=free_gpus, shares_gpus=is_plan_check, on_change=self._context.wake
+        )
+        self._checks[requester] = self._local_check

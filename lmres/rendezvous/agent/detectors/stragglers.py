@@ -22,27 +22,27 @@ from statistics import median_low
 from lmres.rendezvous.agent.context import AgentContext, start_thread
 from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.protocol.agent import Agent
-from lmres.rendezvous.protocol.groups import group_of, group_view, training
-from lmres.rendezvous.protocol.peer_loss import neighbours
+from lmres.rendezvous.protocol.groups import group_of, group_view, training_groups
+from lmres.rendezvous.protocol.peer_loss import ring_neighbours
 from lmres.rendezvous.protocol.plan import Cause, Plan
-from lmres.rendezvous.protocol.planner.corruption import Charge
+from lmres.rendezvous.protocol.planner.corruption import CorruptionEvidence
 from lmres.rendezvous.protocol.records import Epoch, Member
-from lmres.scout.hangs.report import RankPace
-from lmres.scout.straggler import FoundStraggler, Measured, StragglerJudge
+from lmres.scout.hangs.report import RankTiming
+from lmres.scout.straggler import RoundTripTimes, StragglerDetector, StragglerVerdict
 
 log = logging.getLogger("lmres")
 
-TURN_MS = 250
-MEASURE_S = 1.0
-CONNECT_S = 0.9
+TICK_MS = 250
+MEASURE_INTERVAL_S = 1.0
+CONNECT_TIMEOUT_S = 0.9
 """Less than the second after which TCP repeats a lost first packet."""
-SAMPLES = 5
-LEAST_MEMBERS = 3
+MAX_SAMPLES = 5
+MIN_MEMBERS = 3
 _RTT = struct.Struct("@68xI")  # tcpi_rtt of Linux's struct tcp_info, in microseconds
 _RESET_ON_CLOSE = struct.pack("@ii", 1, 0)  # leaves no port in TIME_WAIT
 
 
-class SlowRanks:
+class RankStragglerMonitor:
     """Judges the ranks of one generation. The control thread offers their paces, and ``HangMonitor``'s judges them."""
 
     def __init__(self, context: AgentContext, worker_group: WorkerGroup, plan: Plan) -> None:
@@ -51,108 +51,118 @@ class SlowRanks:
         self._generation = plan.generation
         settings = context.policy.detection.straggler
         world_size = len(plan.active) * context.local_world_size
-        self._judge = StragglerJudge(ranks=world_size, slowdown=settings.slowdown, windows=settings.windows)
-        self._offered: tuple[dict[str, tuple[RankPace, ...]], Measured] | None = None
-        self._in_place_of_slow: frozenset[str] | None = None
+        self._detector = StragglerDetector(ranks=world_size, slowdown=settings.slowdown, windows=settings.windows)
+        self._pending_samples: tuple[dict[str, tuple[RankTiming, ...]], RoundTripTimes] | None = None
+        self._replacement_nodes: frozenset[str] | None = None
 
-    def offer(self, plan: Plan, own: tuple[RankPace, ...]) -> None:
+    def collect_samples(self, plan: Plan, local_paces: tuple[RankTiming, ...]) -> None:
         """Take the newest paces and round trips from the leases. ``own``: the paces of this node."""
         agent = self._context.agent
-        if self._in_place_of_slow is None:
-            self._in_place_of_slow = in_place_of_slow(agent.own.plans_after(0))
-        paces = {node.node_id: agent.cache.leases.seen(node.node_id).lease.paces for node in plan.active}
-        paces[agent.me.node_id] = own
-        self._offered = (paces, round_trips_of(agent))
+        if self._replacement_nodes is None:
+            self._replacement_nodes = straggler_replacements(agent.group_records.plans_after(0))
+        paces = {node.node_id: agent.cache.leases.last_seen(node.node_id).lease.paces for node in plan.active}
+        paces[agent.me.node_id] = local_paces
+        self._pending_samples = (paces, reported_round_trips(agent))
 
-    def judge(self, at_ms: int) -> None:
-        samples, self._offered = self._offered, None
+    def check(self, at_ms: int) -> None:
+        samples, self._pending_samples = self._pending_samples, None
         if samples is None:
             return
         paces, round_trips_us = samples
-        for straggler in self._judge.see(paces, at_ms, round_trips_us):
-            may_replace = straggler.is_certain and straggler.node_id not in (self._in_place_of_slow or ())
-            report_straggler(self._context, self._worker_group, straggler, at_ms, self._generation, helps=may_replace)
+        for straggler in self._detector.observe(paces, at_ms, round_trips_us):
+            may_replace = straggler.is_certain and straggler.node_id not in (self._replacement_nodes or ())
+            report_straggler(
+                self._context, self._worker_group, straggler, at_ms, self._generation, may_replace=may_replace
+            )
 
 
-class SlowReplicas:
+class ReplicaStragglerMonitor:
     """Judges the paces in the leases. Only the control thread may use it."""
 
     def __init__(self, context: AgentContext, worker_group: WorkerGroup) -> None:
         self._context = context
         self._worker_group = worker_group
         settings = context.policy.detection.straggler
-        self._judge = StragglerJudge(ranks=0, slowdown=settings.slowdown, windows=settings.windows)
+        self._detector = StragglerDetector(ranks=0, slowdown=settings.slowdown, windows=settings.windows)
         self._epoch: Epoch | None = None
         self._generations: dict[int, int] = {}
         """Those of the groups that are compared."""
         self._due_ms = 0
 
-    def look(self, at_ms: int) -> None:
+    def check(self, at_ms: int) -> None:
         agent = self._context.agent
         if agent.cache.decider_index() != 0 or not agent.cache.has_all_leases:
             self._epoch = None
             return
         if at_ms < self._due_ms:
             return
-        self._due_ms = at_ms + TURN_MS
+        self._due_ms = at_ms + TICK_MS
 
         view = agent.view
         plans = {}
-        for group in training(view):
+        for group in training_groups(view):
             plan = group_view(view, group).newest_plan()
             if plan is not None:
                 plans[group] = plan
-        self._follow(view.get(Epoch), plans)
+        self._update_membership(view.get(Epoch), plans)
 
         paces = {node.node_id: self._paces(node.node_id, plan) for plan in plans.values() for node in plan.active}
-        for straggler in self._judge.see(paces, at_ms, round_trips_of(agent)):
+        for straggler in self._detector.observe(paces, at_ms, reported_round_trips(agent)):
             self._report(straggler, at_ms)
 
-    def _report(self, straggler: FoundStraggler, at_ms: int) -> None:
+    def _report(self, straggler: StragglerVerdict, at_ms: int) -> None:
         view = self._context.agent.view
         replica_view = group_view(view, group_of(view, straggler.node_id))
         plan = replica_view.newest_plan()
         assert plan is not None
-        may_replace = straggler.is_certain and straggler.node_id not in in_place_of_slow(replica_view.plans_after(0))
+        may_replace = straggler.is_certain and straggler.node_id not in straggler_replacements(
+            replica_view.plans_after(0)
+        )
         if straggler.rank is not None:
-            straggler = straggler.numbered(straggler.rank - self._shift(plan))
-        report_straggler(self._context, self._worker_group, straggler, at_ms, plan.generation, helps=may_replace)
+            straggler = straggler.with_rank(straggler.rank - self._rank_offset(plan))
+        report_straggler(self._context, self._worker_group, straggler, at_ms, plan.generation, may_replace=may_replace)
 
-    def _follow(self, epoch: Epoch | None, parts: dict[int, Plan]) -> None:
-        generations = {group: plan.generation for group, plan in parts.items()}
+    def _update_membership(self, epoch: Epoch | None, plans: dict[int, Plan]) -> None:
+        generations = {group: plan.generation for group, plan in plans.items()}
         if (epoch, generations) == (self._epoch, self._generations):
             return
 
         local_world_size = self._context.local_world_size
         unchanged_ranks: set[int] = set()
-        for group, plan in parts.items():
+        for group, plan in plans.items():
             if self._generations.get(group) == plan.generation:
                 for node in plan.active:
                     first_rank = (plan.first_slot + node.slot) * local_world_size
                     unchanged_ranks.update(range(first_rank, first_rank + local_world_size))
 
-        num_nodes = sum(len(plan.active) for plan in parts.values())
-        self._judge.regroup(num_nodes * local_world_size, kept=unchanged_ranks)
+        num_nodes = sum(len(plan.active) for plan in plans.values())
+        self._detector.regroup(num_nodes * local_world_size, kept=unchanged_ranks)
         self._epoch = epoch
         self._generations = generations
 
-    def _shift(self, part: Plan) -> int:
+    def _rank_offset(self, plan: Plan) -> int:
         """Return what makes a rank of this group unique in the run. A program may count those of each from 0."""
-        return part.first_slot * self._context.local_world_size - self._context.first_rank(part)
+        return plan.first_slot * self._context.local_world_size - self._context.first_rank(plan)
 
-    def _paces(self, node_id: str, part: Plan) -> list[RankPace]:
-        offset = self._shift(part)
-        paces = self._context.agent.cache.leases.seen(node_id).lease.paces
+    def _paces(self, node_id: str, plan: Plan) -> list[RankTiming]:
+        offset = self._rank_offset(plan)
+        paces = self._context.agent.cache.leases.last_seen(node_id).lease.paces
         if not offset:
             return list(paces)
         return [replace(pace, rank=pace.rank + offset) for pace in paces]
 
 
 def report_straggler(
-    context: AgentContext, worker_group: WorkerGroup, slow: FoundStraggler, at_ms: int, generation: int, *, helps: bool
+    context: AgentContext,
+    worker_group: WorkerGroup,
+    straggler: StragglerVerdict,
+    at_ms: int,
+    generation: int,
+    *,
+    may_replace: bool,
 ) -> None:
     """Add the evidence. ``generation``: that of the slow workers. ``helps``: another node would be faster."""
-    member = context.agent.view.member(slow.node_id)
+    member = context.agent.view.member(straggler.node_id)
     if member is None:
         return
     cause = Cause(
@@ -160,15 +170,15 @@ def report_straggler(
         node_id=member.node_id,
         incarnation=member.incarnation,
         host=member.host,
-        detail=slow.detail,
-        rank=slow.rank,
+        detail=straggler.detail,
+        rank=straggler.rank,
     )
-    reaction = context.policy.detection.straggler.action if helps else "report"
-    charge = Charge(cause=cause, reaction=reaction, attributed=True)
+    reaction = context.policy.detection.straggler.action if may_replace else "report"
+    charge = CorruptionEvidence(cause=cause, reaction=reaction, attributed=True)
     worker_group.faults.add(cause, at_ms, generation=generation, charge=charge)
 
 
-def in_place_of_slow(plans: Sequence[Plan]) -> frozenset[str]:
+def straggler_replacements(plans: Sequence[Plan]) -> frozenset[str]:
     """Return the active nodes that have taken the slot of a slow node. ``plans``: the plans that are kept, oldest
     first."""
     slots = set()
@@ -182,7 +192,7 @@ def in_place_of_slow(plans: Sequence[Plan]) -> frozenset[str]:
     return frozenset()
 
 
-class RoundTrips:
+class RoundTripMonitor:
     """A thread that measures the round trip to the next two agents of the ring (``lmres.scout.straggler``).
 
     The kernel times the handshake of a new TCP connection, which is then closed without a byte of data. So a busy or
@@ -193,8 +203,8 @@ class RoundTrips:
         self.measured_us: dict[str, int] = {}
         """By node id, the median of the last samples."""
         self._members: tuple[Member, ...] = ()
-        self._others: tuple[Member, ...] = ()
-        self._over = threading.Event()
+        self._neighbours: tuple[Member, ...] = ()
+        self._closing = threading.Event()
 
     def start(self) -> None:
         start_thread("lmres-round-trips", self._run, self._on_error)
@@ -202,45 +212,47 @@ class RoundTrips:
     def _on_error(self, error: BaseException) -> None:
         log.warning("failed to measure network latency: %r; training continues, but slow links are not detected", error)
 
-    def follow(self, me: Member, members: tuple[Member, ...]) -> None:
+    def set_members(self, me: Member, members: tuple[Member, ...]) -> None:
         if members is self._members:
             return
         self._members = members
-        if len(members) >= LEAST_MEMBERS:
-            self._others = neighbours(members, me)
+        if len(members) >= MIN_MEMBERS:
+            self._neighbours = ring_neighbours(members, me)
         else:
-            self._others = ()
+            self._neighbours = ()
 
     def close(self) -> None:
-        self._over.set()
+        self._closing.set()
 
     def _run(self) -> None:
         samples: dict[str, deque[int]] = {}
-        while not self._over.wait(MEASURE_S):
-            peers = self._others
-            samples = {peer.node_id: samples.get(peer.node_id, deque(maxlen=SAMPLES)) for peer in peers}
+        while not self._closing.wait(MEASURE_INTERVAL_S):
+            peers = self._neighbours
+            samples = {peer.node_id: samples.get(peer.node_id, deque(maxlen=MAX_SAMPLES)) for peer in peers}
             for peer in peers:
-                if rtt_us := round_trip_us(peer.address, peer.pulse_port):
+                if rtt_us := measure_round_trip_us(peer.address, peer.pulse_port):
                     samples[peer.node_id].append(rtt_us)
                 elif samples[peer.node_id]:
                     samples[peer.node_id].popleft()
             self.measured_us = {
-                node_id: median_low(times_us) for node_id, times_us in samples.items() if len(times_us) > SAMPLES // 2
+                node_id: median_low(times_us)
+                for node_id, times_us in samples.items()
+                if len(times_us) > MAX_SAMPLES // 2
             }
 
 
-def round_trips_of(agent: Agent) -> dict[str, dict[str, int]]:
+def reported_round_trips(agent: Agent) -> dict[str, dict[str, int]]:
     """Return what the live members have measured, from their leases."""
     return {
-        member.node_id: agent.cache.leases.seen(member.node_id).lease.round_trips_us or {}
+        member.node_id: agent.cache.leases.last_seen(member.node_id).lease.round_trips_us or {}
         for member in agent.view.live_members()
     }
 
 
-def round_trip_us(address: str, port: int) -> int:
+def measure_round_trip_us(address: str, port: int) -> int:
     """Return 0 if there is no answer, which is a matter for the leases, or if the kernel does not tell the time."""
     try:
-        with socket.create_connection((address, port), timeout=CONNECT_S) as connection:
+        with socket.create_connection((address, port), timeout=CONNECT_TIMEOUT_S) as connection:
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
             tcp_info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _RTT.size)
             (rtt_us,) = _RTT.unpack(tcp_info)

@@ -3,8 +3,8 @@
 from dataclasses import replace
 from typing import Literal
 
-from lmres.gemini.protocol.limits import round_limit_s
-from lmres.rendezvous.agent.detectors.pause_inspector import PauseInspector
+from lmres.gemini.protocol.limits import replication_timeout_s
+from lmres.rendezvous.agent.detectors.stall_inspector import StallInspector
 from lmres.rendezvous.workers.process import WorkerProcess
 from lmres.rendezvous.workers.proctree import read_process
 from lmres.rendezvous.workers.progress import PageView
@@ -12,28 +12,28 @@ from lmres.rendezvous.workers.stacks import MAX_WAIT_S, StackReader
 from lmres.scout.hangs import timeout
 from lmres.scout.hangs.activity import Activity
 from lmres.scout.hangs.report import (
+    EMPTY_PAGE_REASON,
     MAX_STACK_LINES,
-    NOT_ARMED,
     WORK_PHASES,
-    DevicePace,
+    DeviceTiming,
     GroupObservation,
-    RankPace,
+    RankTiming,
     WorkerObservation,
 )
 from lmres.scout.hangs.timeout import (
-    SET_UP_MS,
-    History,
-    Quiet,
+    SETUP_TIMEOUT_MS,
+    InactivityTimer,
+    StallHistory,
+    counts_toward_history,
     resume_timeout_ms,
     short_timeout_ms,
-    teaches,
     timeout_ms,
 )
-from lmres.system.stacks import innermost
+from lmres.system.stacks import truncate_stack
 
 _UNKNOWN_COUNT = -1
 """Stands for the progress count of a worker whose progress page cannot be read."""
-_SURE_STATES = frozenset("TtZX")
+_STABLE_STATES = frozenset("TtZX")
 """Process states that count at once. Other states change quickly, so they count only when seen twice in a row."""
 
 
@@ -41,7 +41,7 @@ class WatchedWorker:
     """What the watch knows about one worker."""
 
     def __init__(
-        self, worker: WorkerProcess, at_ms: int, history: History, *, restores: bool, is_replica: bool = False
+        self, worker: WorkerProcess, at_ms: int, history: StallHistory, *, restores: bool, is_replica: bool = False
     ) -> None:
         """``history`` learns from the worker's pauses. ``restores``: the worker begins with a captured state, or with
         that of another replica. The set-up of a replica holds up no other, but may wait for one without a sign."""
@@ -49,94 +49,94 @@ class WatchedWorker:
         self._history = history
         self._restores = restores
         self._is_replica = is_replica
-        self._begin(at_ms)
+        self._reset(at_ms)
 
-    def _begin(self, at_ms: int) -> None:
+    def _reset(self, at_ms: int) -> None:
         """Start to watch the process that trains now. Below a wrapper, a helper may have come before it."""
         self._pid = self.worker.training_pid
-        self.began_ms = at_ms
-        self.quiet = Quiet()
+        self.start_ms = at_ms
+        self.quiet = InactivityTimer()
         self.view: PageView | None = None
-        self.problem = ""
+        self.read_error = ""
         self.state = ""
-        self.ended = False
-        self.excused = False
+        self.has_exited = False
+        self.is_exempt = False
         self.timeout_ms = 0
-        self.pause = PauseInspector()
+        self.stall = StallInspector()
         self._stack_reader: StackReader | None = None
         self._raw_state = ""
-        self._first: PageView | None = None
+        self._first_step_view: PageView | None = None
         self._was_stopped = False
         """Whether the worker was stopped (SIGSTOP) during the current pause."""
 
-    def look(self, at_ms: int, *, excused: bool) -> None:
+    def poll(self, at_ms: int, *, is_exempt: bool) -> None:
         """Read the worker's page and state, and learn from a pause that has just ended.
 
         ``excused``: the worker has failed or is being stopped, so it is not watched.
         """
         worker = self.worker
         if worker.training_pid != self._pid:
-            self._begin(at_ms)
+            self._reset(at_ms)
         attached = worker.attached
-        if not self.ended:
-            self.ended = worker.exit_status() is not None or (attached is not None and attached.has_ended)
-        self.excused = excused
+        if not self.has_exited:
+            self.has_exited = worker.exit_status() is not None or (attached is not None and attached.has_exited)
+        self.is_exempt = is_exempt
         self._update_process_state()
         self._update_progress(at_ms)
 
     def _update_process_state(self) -> None:
         process = read_process(self._pid)
-        if self.ended:
+        if self.has_exited:
             raw_state = "Z"
         elif process is not None:
             raw_state = process.state
         else:
             raw_state = ""
 
-        if raw_state in _SURE_STATES or raw_state == self._raw_state:
+        if raw_state in _STABLE_STATES or raw_state == self._raw_state:
             self.state = raw_state
-        elif not self.state or self.state in _SURE_STATES:
+        elif not self.state or self.state in _STABLE_STATES:
             self.state = "S"
         self._raw_state = raw_state
 
     def _update_progress(self, at_ms: int) -> None:
-        view = self.worker.progress.look(self._pid)
+        view = self.worker.progress.read(self._pid)
         if view is None:
-            self.problem = self.worker.progress.blind or "its progress page cannot be read"
+            self.read_error = self.worker.progress.read_error or "its progress page cannot be read"
             if self.is_stopped:
-                self.quiet.saw(_UNKNOWN_COUNT, at_ms, at_ms)
+                self.quiet.update(_UNKNOWN_COUNT, at_ms, at_ms)
             return
 
-        self.problem = ""
-        has_progressed = self.view is None or _count(view) != _count(self.view)
-        ended_stall_ms = self.quiet.saw(_count(view), view.event_ns // 1_000_000, at_ms)
-        self._learn(ended_stall_ms)
+        self.read_error = ""
+        has_progressed = self.view is None or _progress_count(view) != _progress_count(self.view)
+        ended_stall_ms = self.quiet.update(_progress_count(view), view.event_ns // 1_000_000, at_ms)
+        self._record_stall(ended_stall_ms)
         self.view = view
         if has_progressed:
-            self.pause = PauseInspector()
+            self.stall = StallInspector()
             self._was_stopped = False
         if self.is_stopped:
             self._was_stopped = True
-        if self._first is None and view.first_ns:
-            self._first = view
+        if self._first_step_view is None and view.first_ns:
+            self._first_step_view = view
             self._history.has_stepped = True
 
-    def learn_from_alarm(self) -> None:
+    def record_overdue_stall(self) -> None:
         """Learn from the current pause if it has raised an alarm."""
         if self.overdue:
-            self._learn(self.quiet.quiet_ms, is_alarm=True)
+            self._record_stall(self.quiet.quiet_ms, is_alarm=True)
 
-    def _learn(self, pause_ms: int, *, is_alarm: bool = False) -> None:
+    def _record_stall(self, quiet_ms: int, *, is_alarm: bool = False) -> None:
         view = self.view
         if view is None:
             return
-        if self._first is not None:
-            if teaches(view.phase, stopped=self._was_stopped):
-                self._history.note(pause_ms, self._own_stall_ms(view, pause_ms, is_alarm=is_alarm))
+        if self._first_step_view is not None:
+            if counts_toward_history(view.phase, stopped=self._was_stopped):
+                self._history.record(quiet_ms, self._stuck_ms(view, quiet_ms, is_alarm=is_alarm))
         elif not self._was_stopped:
-            self._history.note_start(pause_ms, phase=view.phase, in_loop=view.in_loop)
+            self._history.record_startup(quiet_ms, phase=view.phase, in_loop=view.in_loop)
 
-    def _own_stall_ms(self, view: PageView, pause_ms: int, *, is_alarm: bool) -> int:
+    def _stuck_ms(self, view: PageView, quiet_ms: int, *, is_alarm: bool) -> int:
         """Return for how much of a pause the worker has looked stuck. Waits for other ranks do not count, because those
         may evaluate. A stall that has raised an alarm counts in any case, so that a false alarm is not repeated."""
         if self.steps < timeout.SETTLED_STEPS - 1:  # the second step may still compile
@@ -144,12 +144,12 @@ class WatchedWorker:
         device = view.device
         if device is not None and (device.state == "works" or (is_alarm and device.state == "waits")):
             return device.quiet_ms
-        has_waited_for_device = device is not None and 2 * device.stall_ms >= pause_ms
-        if has_waited_for_device or self.pause.waits_for_ranks or self.pause.activity is not None:
+        has_waited_for_device = device is not None and 2 * device.stall_ms >= quiet_ms
+        if has_waited_for_device or self.stall.waits_for_ranks or self.stall.activity is not None:
             return 0
-        return pause_ms - self.pause.worked_until_ms
+        return quiet_ms - self.stall.last_activity_ms
 
-    def set_timeout(self, setting_s: float | Literal["auto"]) -> None:
+    def update_timeout(self, setting_s: float | Literal["auto"]) -> None:
         """Set ``timeout_ms`` for what the worker is doing now. This inspects a worker that has been quiet for long."""
         view = self.view
         phase = view.phase if view is not None else "start"
@@ -159,20 +159,20 @@ class WatchedWorker:
         resume_ms = None
         if self.is_resuming and not self.is_stopped:
             # Copying the state into the program shows no progress.
-            restore_ms = round(1000 * round_limit_s(self.worker.reported.restore_bytes))
+            restore_ms = round(1000 * replication_timeout_s(self.worker.reported.restore_bytes))
             if view is not None and (view.in_loop or not self._is_replica):
                 resume_ms = resume_timeout_ms(setting_s, self._history, phase=phase, in_loop=view.in_loop)
         if setting_s == "auto" and resume_ms is not None:  # earlier workers have shown that the setup takes no hours
             limit_ms = max(resume_ms, timeout_ms(setting_s, self._history))
 
-        if self.watched and not self.is_stopped:
+        if self.is_watched and not self.is_stopped:
             # The usual places are known only after the first steps.
             usual_places = None
             if self.steps >= timeout.SETTLED_STEPS:
                 usual_places = self.worker.reported.usual_places
-            self.pause.update(
+            self.stall.update(
                 self._pid,
-                self._reader(),
+                self._get_stack_reader(),
                 quiet_ms=self.quiet.quiet_ms,
                 phase=phase,
                 usual_places=usual_places,
@@ -186,8 +186,8 @@ class WatchedWorker:
 
     def _automatic_timeout_ms(self, long_ms: int, resume_ms: int | None) -> int:
         """Return the short timeout if there is evidence that the worker is stuck, and otherwise the long one."""
-        if self.state == "t" or self.pause.activity is Activity.DEBUGGER:
-            return max(long_ms, SET_UP_MS)
+        if self.state == "t" or self.stall.activity is Activity.DEBUGGER:
+            return max(long_ms, SETUP_TIMEOUT_MS)
         if resume_ms is not None:
             short_ms = resume_ms
         elif self.steps >= timeout.SETTLED_STEPS:
@@ -198,16 +198,16 @@ class WatchedWorker:
                 return short_ms
         else:
             return long_ms
-        if self.pause.is_stuck:
-            return min(long_ms, self.pause.worked_until_ms + short_ms)
+        if self.stall.is_stuck:
+            return min(long_ms, self.stall.last_activity_ms + short_ms)
         return long_ms
 
     @property
     def activity(self) -> Activity | None:
         """The sign of work that keeps this quiet worker from counting as hung. None if there is none."""
-        if self.overdue or not self.watched or self.is_stopped:
+        if self.overdue or not self.is_watched or self.is_stopped:
             return None
-        return self.pause.activity or self.pause.last_activity
+        return self.stall.activity or self.stall.last_activity
 
     @property
     def waits_for_ranks(self) -> bool:
@@ -216,35 +216,35 @@ class WatchedWorker:
             return False
         device = self.view.device
         is_device_waiting = device is not None and device.state == "waits"
-        return is_device_waiting or self.view.phase == "collective" or self.pause.waits_for_ranks
+        return is_device_waiting or self.view.phase == "collective" or self.stall.waits_for_ranks
 
     @property
     def is_resuming(self) -> bool:
         """Whether the worker restores a state and has not completed a new step yet."""
-        return self._restores and self._first is None
+        return self._restores and self._first_step_view is None
 
     @property
     def steps(self) -> int:
         """Number of steps seen in this generation."""
-        if self._first is None or self.view is None:
+        if self._first_step_view is None or self.view is None:
             return 0
         min_steps = 1
         if self.worker.reported.usual_places:  # many may precede the first look
             min_steps = timeout.SETTLED_STEPS
-        return max(min_steps, self.view.step - self._first.step + 1)
+        return max(min_steps, self.view.step - self._first_step_view.step + 1)
 
     @property
-    def watched(self) -> bool:
+    def is_watched(self) -> bool:
         """Whether a lack of progress would count as a hang."""
-        if self.ended or self.excused or self.in_exit_handlers:
+        if self.has_exited or self.is_exempt or self.in_exit_handlers:
             return False
-        return self.is_stopped or (self.view is not None and self.view.armed and not self.problem)
+        return self.is_stopped or (self.view is not None and self.view.armed and not self.read_error)
 
     @property
     def in_exit_handlers(self) -> bool:
         """Whether the program has ended, and its threads or exit handlers still run. They may upload files, so they
         get as much time as a set-up."""
-        is_within_timeout = not self.is_stopped and self.quiet.quiet_ms < SET_UP_MS
+        is_within_timeout = not self.is_stopped and self.quiet.quiet_ms < SETUP_TIMEOUT_MS
         return self.view is not None and self.view.in_exit_handlers and is_within_timeout
 
     @property
@@ -255,29 +255,29 @@ class WatchedWorker:
     @property
     def overdue(self) -> bool:
         """Whether the worker has made no progress for longer than its timeout."""
-        return self.watched and self.quiet.quiet_ms >= self.timeout_ms
+        return self.is_watched and self.quiet.quiet_ms >= self.timeout_ms
 
     @property
-    def pace(self) -> RankPace | None:
+    def pace(self) -> RankTiming | None:
         """Steps and times since the first step; None before it or without a usable page."""
-        first = self._first
+        first = self._first_step_view
         latest = self.view
         if first is None or latest is None or not latest.armed:
             return None
         if latest.device_pace:  # events on the device have measured it
-            return _pace_from_device(self.worker.place.rank, latest)
-        return _pace_from_host(self.worker.place.rank, first, latest)
+            return _pace_from_device(self.worker.identity.rank, latest)
+        return _pace_from_host(self.worker.identity.rank, first, latest)
 
     def observation(self, at_ms: int, stack: tuple[str, ...]) -> WorkerObservation:
         """Return this worker's part of the node's report."""
-        identity = self.worker.place
+        identity = self.worker.identity
         view = self.view
-        if view is None or self.problem:
-            read_error = self.problem
+        if view is None or self.read_error:
+            read_error = self.read_error
         elif view.armed:
             read_error = ""
         else:
-            read_error = NOT_ARMED
+            read_error = EMPTY_PAGE_REASON
 
         phase_ms = 0
         if view is not None and view.phase_ns:
@@ -285,7 +285,7 @@ class WatchedWorker:
         groups: tuple[GroupObservation, ...] = ()
         device = None
         if view is not None and not read_error:
-            groups = _groups(view)
+            groups = _group_observations(view)
             device = view.device
 
         return WorkerObservation(
@@ -298,7 +298,7 @@ class WatchedWorker:
             quiet_ms=self.quiet.quiet_ms,
             state=self.state,
             groups=groups,
-            stack=innermost(stack, MAX_STACK_LINES),
+            stack=truncate_stack(stack, MAX_STACK_LINES),
             blind=read_error[:200],
             timeout_ms=self.timeout_ms,
             on_way_back=self.is_resuming,
@@ -306,10 +306,10 @@ class WatchedWorker:
             activity="" if self.activity is None else self.activity.value,
         )
 
-    def stack(self, timeout_s: float) -> tuple[str, ...]:
+    def read_stack(self, timeout_s: float) -> tuple[str, ...]:
         """Return the stack of the main thread, or an empty tuple if it cannot be read in this time."""
-        reader = self._reader()
-        if reader is None or self.ended or timeout_s <= 0:
+        reader = self._get_stack_reader()
+        if reader is None or self.has_exited or timeout_s <= 0:
             return ()
         timeout_s = min(timeout_s, MAX_WAIT_S)
         if (stacks := reader.inspect(timeout_s)) is not None:
@@ -317,16 +317,16 @@ class WatchedWorker:
         # This can crash the worker. But it has exceeded its timeout and waits for nobody, so it is about to be stopped.
         if self.overdue and not self.waits_for_ranks:
             return reader.force_main_stack(timeout_s)
-        return self.pause.frames
+        return self.stall.frames
 
-    def _reader(self) -> StackReader | None:
-        channel = self.worker.reported.stacks
+    def _get_stack_reader(self) -> StackReader | None:
+        channel = self.worker.reported.stack_dump_target
         if self._stack_reader is None and channel is not None:
             self._stack_reader = StackReader(self._pid, *channel)
         return self._stack_reader
 
 
-def _pace_from_device(rank: int, view: PageView) -> RankPace:
+def _pace_from_device(rank: int, view: PageView) -> RankTiming:
     """Compute a rank's step times from the events that were recorded on its device."""
     measured_steps, *durations_ns = view.device_pace
     waiting_us, kernels_us, *phases_us = (ns // 1000 for ns in durations_ns)
@@ -335,24 +335,24 @@ def _pace_from_device(rank: int, view: PageView) -> RankPace:
     host_us = tuple(phases_us[num_phases : 2 * num_phases])
     held_us = tuple(phases_us[2 * num_phases :])
     input_us = stream_us[WORK_PHASES.index("loader")]
-    return RankPace(
+    return RankTiming(
         rank=rank,
         steps=measured_steps - 1,
         busy_us=sum(stream_us) - input_us,
         input_us=input_us,
         waiting_us=waiting_us,
-        device=DevicePace(kernels_us=kernels_us, stream_us=stream_us, host_us=host_us, held_us=held_us),
+        device=DeviceTiming(kernels_us=kernels_us, stream_us=stream_us, host_us=host_us, held_us=held_us),
         partners=view.partners,
     )
 
 
-def _pace_from_host(rank: int, first: PageView, latest: PageView) -> RankPace:
+def _pace_from_host(rank: int, first: PageView, latest: PageView) -> RankTiming:
     """Compute a rank's step times from the host's clock, between two readings of its progress page."""
     waiting_ns = latest.collective_ns - first.collective_ns
     input_ns = latest.loader_ns - first.loader_ns
     io_ns = latest.io_ns - first.io_ns
     busy_ns = latest.event_ns - first.event_ns - waiting_ns - input_ns - io_ns
-    return RankPace(
+    return RankTiming(
         rank=rank,
         steps=latest.step - first.step,
         busy_us=max(0, busy_ns) // 1000,
@@ -363,7 +363,7 @@ def _pace_from_host(rank: int, first: PageView, latest: PageView) -> RankPace:
     )
 
 
-def _groups(view: PageView) -> tuple[GroupObservation, ...]:
+def _group_observations(view: PageView) -> tuple[GroupObservation, ...]:
     """Return the worker's process groups. The end of DDP's gradient reductions is not recorded, but in a backward on a
     CPU those of earlier steps are certainly complete, so the worker does not wait for them."""
     groups = []
@@ -377,6 +377,6 @@ def _groups(view: PageView) -> tuple[GroupObservation, ...]:
     return tuple(groups)
 
 
-def _count(view: PageView) -> int:
+def _progress_count(view: PageView) -> int:
     """Return a number that grows with every entry on the page. Steps outside the main thread add no event."""
     return view.event_count + view.step

@@ -25,13 +25,13 @@ from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple, TextIO
 
-from lmres.system.words import counted
+from lmres.system.formatting import pluralize
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer
 
 MAX_QUEUED_BYTES = 4 << 20
-STALLED_S = 2.0
+FLUSH_TIMEOUT_S = 2.0
 """The agent's exit waits for queued lines, until nothing was written for this long."""
 _PREFIX = "[lmres "
 
@@ -39,7 +39,7 @@ log = logging.getLogger("lmres")
 
 OnDropped = Callable[[str, int], None]
 """Gets the name of a stream and a number of dropped lines. It must return at once."""
-ALIKE_S = 30.0
+DEDUP_WINDOW_S = 30.0
 """For so long, a line about one rank stands for the other ranks too."""
 
 
@@ -90,16 +90,16 @@ class QueuedOutput(io.RawIOBase):
             lines = self._dropped
             self._dropped = 0
         if lines:
-            log.warning("dropped %s of this agent's %s, because nothing read it", counted(lines, "line"), self.name)
+            log.warning("dropped %s of this agent's %s, because nothing read it", pluralize(lines, "line"), self.name)
             self._on_dropped(self.name, lines)
 
-    def finish(self, stream: TextIO) -> None:
+    def drain(self, stream: TextIO) -> None:
         """Wait until all that was given to the stream is written."""
         if not stream.closed:
             stream.flush()
         with self._changed:
             while self._queued_bytes and os.getpid() == self._pid:
-                if not self._changed.wait(STALLED_S):
+                if not self._changed.wait(FLUSH_TIMEOUT_S):
                     break
 
     def _run(self) -> None:
@@ -112,7 +112,7 @@ class QueuedOutput(io.RawIOBase):
                     text += self._queue.popleft()
 
             if text.startswith(_PREFIX.encode()):
-                self._write_all(_to_new_line(self._descriptor))
+                self._write_all(_line_break_if_needed(self._descriptor))
             unwritten = self._write_all(text)
             if not unwritten and not self._queue:
                 self.report_dropped()
@@ -122,20 +122,20 @@ class QueuedOutput(io.RawIOBase):
                 self._queued_bytes -= len(text)
                 self._changed.notify_all()
 
-    def _write_all(self, rest: bytes) -> bytes:
+    def _write_all(self, data: bytes) -> bytes:
         """Write, however long it takes. Return what could not be written."""
-        while rest:
+        while data:
             try:
-                written = os.write(self._descriptor, rest)
-                rest = rest[written:]
+                written = os.write(self._descriptor, data)
+                data = data[written:]
             except BlockingIOError:  # another process has made it non-blocking
                 select.select([], [self._descriptor], [])
             except OSError:  # the reader is gone, or the disk is full
                 break
-        return rest
+        return data
 
 
-def _to_new_line(descriptor: int) -> bytes:
+def _line_break_if_needed(descriptor: int) -> bytes:
     """Return what ends an unfinished line, such as a worker's progress bar. For a pipe that can not be known."""
     with contextlib.suppress(OSError):
         if os.isatty(descriptor):  # the spaces wrap unless the line is empty
@@ -160,13 +160,13 @@ class _LoggedLine(NamedTuple):
     at_s: float
 
 
-class OneRankForAll(logging.Filter):
+class RankDedupFilter(logging.Filter):
     """Drops a line that differs only in numbers from a recent one about another rank of the same generation."""
 
     def __init__(self) -> None:
         super().__init__()
         self._lock = threading.RLock()
-        self._first: dict[tuple[int, str], _LoggedLine] = {}
+        self._recent: dict[tuple[int, str], _LoggedLine] = {}
 
     def filter(self, record: logging.LogRecord) -> bool:
         worker = getattr(record, "worker", None)
@@ -178,10 +178,12 @@ class OneRankForAll(logging.Filter):
         text_without_numbers = re.sub(r"\b[a-f]*\d[\da-f]*", "", record.getMessage())
         key = (generation, text_without_numbers)
         with self._lock:
-            self._first = {line_key: line for line_key, line in self._first.items() if now_s - line.at_s < ALIKE_S}
-            if key in self._first and self._first[key].rank != rank:
+            self._recent = {
+                line_key: line for line_key, line in self._recent.items() if now_s - line.at_s < DEDUP_WINDOW_S
+            }
+            if key in self._recent and self._recent[key].rank != rank:
                 return False
-            self._first[key] = _LoggedLine(rank, now_s)
+            self._recent[key] = _LoggedLine(rank, now_s)
         return True
 
 
@@ -191,10 +193,10 @@ _outputs: list[QueuedOutput] = []
 def setup_logging(level: str) -> None:
     """Queue this process's output. Send the log of this package to standard error, unless the site has handlers."""
     if not _outputs:
-        log.addFilter(OneRankForAll())
-        _queue(sys.__stderr__, "stderr")
+        log.addFilter(RankDedupFilter())
+        _install_queued_output(sys.__stderr__, "stderr")
         if sys.stdout is sys.__stdout__:  # else other code has taken it over, and may move its descriptor
-            _queue(sys.__stdout__, "stdout")
+            _install_queued_output(sys.__stdout__, "stdout")
     log.setLevel(level.upper())
     if not log.handlers:
         handler = logging.StreamHandler()
@@ -203,10 +205,10 @@ def setup_logging(level: str) -> None:
         log.propagate = False
 
 
-def when_dropped(call: OnDropped) -> None:
+def set_drop_handler(on_dropped: OnDropped) -> None:
     """Call this when output flows again after lines were dropped, and in ``report_dropped``."""
     for output in _outputs:
-        output.set_drop_handler(call)
+        output.set_drop_handler(on_dropped)
 
 
 def report_dropped() -> None:
@@ -215,12 +217,12 @@ def report_dropped() -> None:
         output.report_dropped()
 
 
-def _queue(stream: TextIO | None, name: str) -> None:
+def _install_queued_output(stream: TextIO | None, name: str) -> None:
     if not isinstance(stream, io.TextIOWrapper) or stream.closed:
         return
     output = QueuedOutput(stream.fileno(), name)
     stream.flush()
     # The object stays the same, because torch's log handlers already refer to it.
     io.TextIOWrapper.__init__(stream, output, stream.encoding, stream.errors, "\n", line_buffering=True)
-    atexit.register(output.finish, stream)
+    atexit.register(output.drain, stream)
     _outputs.append(output)

@@ -15,25 +15,33 @@ from lmres.link import messages
 from lmres.link.messages import Participation
 from lmres.rendezvous.agent.context import AgentContext, now_ms
 from lmres.rendezvous.agent.worker_group import WorkerGroup
-from lmres.rendezvous.phases import Marks, combined
-from lmres.rendezvous.protocol.levels import LEVELS, RESTORED, Attempt, Continuation, ResumeMessage, depth, lowest
+from lmres.rendezvous.phases import RecoveryTimestamps, merge_start_parts
+from lmres.rendezvous.protocol.levels import (
+    LEVELS,
+    RESTORED_LEVELS,
+    ReportedResume,
+    ResumeLevelTracker,
+    ResumeMessage,
+    least_exact,
+    level_severity,
+)
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.records import Recovered, Stepped
 from lmres.rendezvous.workers.process import WorkerProcess
-from lmres.scout.failures import CLASSES, traits_of
-from lmres.system.words import counted
+from lmres.scout.failures import FAILURE_CLASSES, failure_traits
+from lmres.system.formatting import pluralize
 
 log = logging.getLogger("lmres")
 
-FIRST_STEP_MS = 120_000
+FIRST_STEP_TIMEOUT_MS = 120_000
 """How long to wait for the first step of a program that has never reported one: it may have no optimizer of torch."""
-REMEDY = (
+LOST_STEPS_ADVICE = (
     "To lose no steps, set workers.resume: env and start the loop at LMRES_RESUME_STEP, or let the program save its own"
     " checkpoints; register further state with lmres.session().add_state(name, object)"
 )
 
 
-class Recoveries:
+class RecoveryReporter:
     """Follows each attempt of this node to recover, from its plan to its first step."""
 
     def __init__(self, context: AgentContext) -> None:
@@ -45,76 +53,78 @@ class Recoveries:
         """For the store, in ``mode: quorum``."""
         self.participation: Participation | None = None
         """For the lease, in ``mode: quorum``."""
-        self._noticed: dict[tuple[int | None, int, str, str], int] = {}
-        self._attempt: Attempt | None = None
-        self._marks: Marks | None = None
+        self._fault_times_ms: dict[tuple[int | None, int, str, str], int] = {}
+        self._attempt: ResumeLevelTracker | None = None
+        self._timestamps: RecoveryTimestamps | None = None
         """Of the attempt, until it is reported."""
-        self._last_marks: Marks | None = None
+        self._last_timestamps: RecoveryTimestamps | None = None
         """Of the newest attempt, also after it was reported or has failed."""
-        self._is_blind = False
+        self._may_miss_steps = False
         """Whether workers have started whose steps may never be seen."""
         self._is_in_loop = False
         """Whether the workers were seen to have reached their first forward."""
-        self._before = "exact"
+        self._previous_level = "exact"
         """The level of the last recovery."""
-        self._reported = "exact"
+        self._reported_level = "exact"
         """The lowest level that was reported for this attempt."""
 
-    def noticed(self, generation: int, node_id: str, failure_class: str, group: int | None = None) -> None:
+    def record_fault(self, generation: int, node_id: str, failure_class: str, group: int | None = None) -> None:
         """Note that this agent has learned of a fault of this node. An empty id stands for any node."""
-        self._noticed.setdefault((group, generation, node_id, failure_class), now_ms())
+        self._fault_times_ms.setdefault((group, generation, node_id, failure_class), now_ms())
 
-    def follow(self, plan: Plan) -> None:
+    def on_plan(self, plan: Plan) -> None:
         """End the last attempt, and begin that of this plan."""
-        self.settle()
-        view = self._context.agent.own
+        self.finish_attempt()
+        view = self._context.agent.group_records
         planned_ms = now_ms()
         cause = plan.cause
         plans = [earlier for earlier in view.plans_after(0) if earlier.generation < plan.generation]
         plans.append(plan)
 
-        stored_records = [record for _, record in view.under(Recovered)]
+        stored_records = [record for _, record in view.scan(Recovered)]
         recoveries = [record for record in (*stored_records, *self.records) if record.generation < plan.generation]
         last_generation = max((record.generation for record in recoveries), default=0)
-        last_recovery = lowest(record for record in recoveries if record.generation == last_generation)
+        last_recovery = least_exact(record for record in recoveries if record.generation == last_generation)
         detected_ms = self._detection_time_ms(plan, default_ms=planned_ms)
 
         with self._lock:
-            self._attempt = Attempt(plans, is_replica=self._context.is_replica)
-            self._before = "exact"
+            self._attempt = ResumeLevelTracker(plans, is_replica=self._context.is_quorum_mode)
+            self._previous_level = "exact"
             if last_recovery is not None and last_recovery.level in LEVELS:
-                self._before = last_recovery.level
-            self._reported = "exact"
-            self._is_blind = False
+                self._previous_level = last_recovery.level
+            self._reported_level = "exact"
+            self._may_miss_steps = False
             self._is_in_loop = False
             self.participation = None
-            self._marks = Marks(
+            self._timestamps = RecoveryTimestamps(
                 generation=plan.generation,
                 cause=cause.headline() if cause is not None else plan.reason,
                 detect_ms=cause.detect_ms if cause is not None else None,
-                noticed_ms=detected_ms,
+                detected_ms=detected_ms,
                 planned_ms=planned_ms,
             )
 
-            previous = self._last_marks
+            previous = self._last_timestamps
             if (
                 previous is not None
                 and previous.generation > last_generation
                 and _made_no_step(plans, previous.generation)
             ):
-                self._marks.attempts = previous.attempts + 1
-                self._marks.first_failure_ms = previous.stopped_since_ms
-            self._last_marks = self._marks
+                self._timestamps.attempts = previous.attempts + 1
+                self._timestamps.first_failure_ms = previous.downtime_start_ms
+            self._last_timestamps = self._timestamps
 
     def _detection_time_ms(self, plan: Plan, *, default_ms: int) -> int:
         """Return when this agent first learned of the fault that led to ``plan``."""
         cause = plan.cause
         plan_class = cause.failure_class if cause is not None else plan.failure_class
         # A fault that was only reported does not begin the recovery from a later one.
-        unrelated_classes = {name for name in CLASSES if traits_of(name).workers == "running"} - {plan_class}
+        unrelated_classes = {name for name in FAILURE_CLASSES if failure_traits(name).worker_state == "running"} - {
+            plan_class
+        }
 
         first_ms_by_node: dict[str, int] = {}
-        for (group, generation, node_id, failure_class), at_ms in self._noticed.copy().items():
+        for (group, generation, node_id, failure_class), at_ms in self._fault_times_ms.copy().items():
             if group == plan.group and generation == plan.from_generation and failure_class not in unrelated_classes:
                 first_ms_by_node.setdefault(node_id, at_ms)
 
@@ -123,68 +133,68 @@ class Recoveries:
             return first_ms_by_node.get(cause.node_id, any_node_ms)
         return any_node_ms
 
-    def settle(self) -> None:
+    def finish_attempt(self) -> None:
         """End the attempt, because a new plan or the end of the run has come."""
         with self._lock:
             attempt = self._attempt
-            timestamps = self._marks
+            timestamps = self._timestamps
             if attempt is None or timestamps is None or timestamps.started_ms is None:
                 return
             if timestamps.first_step_ms is not None:
                 self._complete(attempt, timestamps)
-            elif self._is_blind:
+            elif self._may_miss_steps:
                 self._report_level(attempt)
-            self._marks = None
+            self._timestamps = None
 
-    def formed(self, generation: int) -> None:
+    def on_group_formed(self, generation: int) -> None:
         """Note the time at which the main thread got the group of this generation."""
-        timestamps = self._marks
+        timestamps = self._timestamps
         if timestamps is not None and timestamps.generation == generation:
             timestamps.formed_ms = now_ms()
 
-    def worker_note(self, generation: int, rank: int, message: messages.LinkMessage) -> None:
+    def on_worker_message(self, generation: int, rank: int, message: messages.LinkMessage) -> None:
         with self._lock:
             attempt = self._attempt
-            timestamps = self._marks
+            timestamps = self._timestamps
             if attempt is None or attempt.plan.generation != generation:
                 return
             match message:
                 case messages.WatchStatus() if timestamps is not None:  # torch is imported
-                    timestamps.set_up_ms = now_ms()
+                    timestamps.setup_done_ms = now_ms()
                 case messages.StateRestored() if timestamps is not None:
                     timestamps.restored_ms = now_ms()
                     if not self._is_in_loop:  # the seeking was shorter than a round
-                        timestamps.set_up_ms = timestamps.restored_ms - int(message.duration_ms)
+                        timestamps.setup_done_ms = timestamps.restored_ms - int(message.duration_ms)
                 case messages.StartTimes() if timestamps is not None:
-                    timestamps.note_parts(rank, message.parts, message.monotonic_ms)
-                case messages.ReplicasMet():
+                    timestamps.record_start_parts(rank, message.parts, message.monotonic_ms)
+                case messages.ReplicasReconciled():
                     self.participation = message.participation
 
             if not isinstance(message, ResumeMessage):
                 return
-            attempt.hear(rank, message)
-            if not attempt.stepped:
+            attempt.on_message(rank, message)
+            if not attempt.stepped_ranks:
                 return
 
             self._report_level(attempt)
-            all_stepped = len(attempt.stepped) == self._context.local_world_size
-            if all_stepped and isinstance(message, messages.FirstStep) and self._context.is_replica:
+            all_stepped = len(attempt.stepped_ranks) == self._context.local_world_size
+            if all_stepped and isinstance(message, messages.FirstStep) and self._context.is_quorum_mode:
                 self.stepped = Stepped(generation=generation, node_id="", incarnation="", step=message.step)
             if timestamps is not None and all_stepped and not timestamps.first_step_ms:
                 timestamps.first_step_ms = now_ms()
 
             # A repeated step may show later that the recovery was not exact.
-            resume = attempt.continuation
+            resume = attempt.result
             self.records = tuple(
                 _with_level(record, resume) if record.generation == generation else record for record in self.records
             )
-        self._context.poke()
+        self._context.wake()
 
-    def look(self, worker_group: WorkerGroup) -> None:
+    def check(self, worker_group: WorkerGroup) -> None:
         """Note the times of the attempt, and report it when the new workers have completed their first step."""
         with self._lock:
             attempt = self._attempt
-            timestamps = self._marks
+            timestamps = self._timestamps
             started_ms = worker_group.started_ms
             if attempt is None or timestamps is None:
                 return
@@ -194,32 +204,38 @@ class Recoveries:
                 return
 
             timestamps.started_ms = started_ms
-            was_in_setup = timestamps.restored_ms is None and not attempt.stepped and not self._is_in_loop
+            was_in_setup = timestamps.restored_ms is None and not attempt.stepped_ranks and not self._is_in_loop
             if was_in_setup and worker_group.current and all(map(_is_in_loop, worker_group.current)):
                 self._is_in_loop = True
-                timestamps.set_up_ms = now_ms()
+                timestamps.setup_done_ms = now_ms()
 
-            self._is_blind = attempt.plan.from_generation > 0 and (not attempt.made or worker_group.step is None)
-            has_timed_out = self._is_blind and now_ms() - started_ms > FIRST_STEP_MS and not worker_group.has_failure
-            has_finished = timestamps.restored_ms is not None and worker_group.succeeded == timestamps.generation
-            if has_finished and not attempt.stepped and attempt.plan.from_generation > 0:
-                attempt.ended_without_step()
+            self._may_miss_steps = attempt.plan.from_generation > 0 and (
+                not attempt.completed_steps or worker_group.step is None
+            )
+            has_timed_out = (
+                self._may_miss_steps and now_ms() - started_ms > FIRST_STEP_TIMEOUT_MS and not worker_group.has_failure
+            )
+            has_finished = (
+                timestamps.restored_ms is not None and worker_group.succeeded_generation == timestamps.generation
+            )
+            if has_finished and not attempt.stepped_ranks and attempt.plan.from_generation > 0:
+                attempt.record_exit_without_step()
                 self._complete(attempt, replace(timestamps, first_step_ms=timestamps.restored_ms))
-            elif timestamps.first_step_ms is not None or not self._context.attach or has_timed_out:
+            elif timestamps.first_step_ms is not None or not self._context.attaches_to_workers or has_timed_out:
                 self._complete(attempt, timestamps)
 
-    def _report_level(self, attempt: Attempt) -> None:
+    def _report_level(self, attempt: ResumeLevelTracker) -> None:
         """Report once that the level is lower than ``exact``."""
-        resume = attempt.continuation
+        resume = attempt.result
         plan = attempt.plan
-        if not resume.level or depth(resume.level) <= depth(self._reported):
+        if not resume.level or level_severity(resume.level) <= level_severity(self._reported_level):
             return
 
         previous_level = "exact"
-        if depth(self._before) < depth(resume.level):
-            previous_level = self._before
-        self._before = resume.level
-        self._reported = resume.level
+        if level_severity(self._previous_level) < level_severity(resume.level):
+            previous_level = self._previous_level
+        self._previous_level = resume.level
+        self._reported_level = resume.level
         fields = {
             "from": previous_level,
             "to": resume.level,
@@ -229,46 +245,46 @@ class Recoveries:
         }
         self._context.events.emit("resume_degraded", plan.generation, **fields)
 
-        source = LEVELS[resume.level].continues_from.format(resume.step)
+        source = LEVELS[resume.level].source_text.format(resume.step)
         remedy = ""
-        if plan.fallback.failures and resume.level not in RESTORED:
-            remedy = f". {REMEDY}"
+        if plan.fallback.failures and resume.level not in RESTORED_LEVELS:
+            remedy = f". {LOST_STEPS_ADVICE}"
         if resume.steps_lost is None:
             steps = "its steps"
         else:
-            steps = counted(resume.steps_lost, "step")
+            steps = pluralize(resume.steps_lost, "step")
         log.warning("the program continues from %s and repeats %s: %s%s", source, steps, resume.reason, remedy)
 
-    def _complete(self, attempt: Attempt, marks: Marks) -> None:
-        self._marks = None
+    def _complete(self, attempt: ResumeLevelTracker, timestamps: RecoveryTimestamps) -> None:
+        self._timestamps = None
         self._report_level(attempt)
-        resume = attempt.continuation
-        phases = marks.phases()
-        generation = marks.generation
+        resume = attempt.result
+        phases = timestamps.phase_durations()
+        generation = timestamps.generation
         is_start = attempt.plan.from_generation == 0
         heal_fields = {}
         if self.participation is not None:
             heal_fields["healed_from"] = self.participation.sender
-        start_parts = combined(marks.start_parts.values()) or None
+        start_parts = merge_start_parts(timestamps.start_parts.values()) or None
 
         if resume.level or not is_start:  # a new job that continues from files has tried the resume, too
             record = Recovered(
                 generation=generation,
                 node_id=self._context.me.node_id,
-                cause=marks.cause,
+                cause=timestamps.cause,
                 phases=phases,
                 healed_from=heal_fields.get("healed_from"),
                 start_parts=start_parts,
             )
             self.records = (*self.records, _with_level(record, resume))
-            self._context.poke()
+            self._context.wake()
         if is_start:
             return
 
         self._context.events.emit(
             "recovery_completed",
             generation,
-            cause=marks.cause,
+            cause=timestamps.cause,
             exact=resume.level == "exact",
             level=resume.level,
             reason=resume.reason,
@@ -278,16 +294,20 @@ class Recoveries:
             **heal_fields,
             **phases,
         )
-        if marks.first_step_ms is None and self._context.attach:
-            log.info("generation %d: the workers reported no optimizer step in %d s", generation, FIRST_STEP_MS // 1000)
+        if timestamps.first_step_ms is None and self._context.attaches_to_workers:
+            log.info(
+                "generation %d: the workers reported no optimizer step in %d s",
+                generation,
+                FIRST_STEP_TIMEOUT_MS // 1000,
+            )
         elif phases["total_s"] is not None:
-            self._log_completion(resume, marks, marks.earlier_s + phases["total_s"])
+            self._log_completion(resume, timestamps, timestamps.earlier_attempts_s + phases["total_s"])
 
-    def _log_completion(self, resume: Continuation, timestamps: Marks, total_s: float) -> None:
-        if self._context.is_replica:
+    def _log_completion(self, resume: ReportedResume, timestamps: RecoveryTimestamps, total_s: float) -> None:
+        if self._context.is_quorum_mode:
             headline = "this replica trains again after"
         elif resume.level:
-            headline = LEVELS[resume.level].done
+            headline = LEVELS[resume.level].completion_text
         else:
             headline = "restarted in"
 
@@ -312,16 +332,16 @@ def _made_no_step(plans: Sequence[Plan], generation: int) -> bool:
 
 def _is_in_loop(worker: WorkerProcess) -> bool:
     """Return whether a worker has ended its imports and its set-up. Only a watched worker marks that."""
-    page = worker.progress.look(worker.training_pid)
-    return worker.reported.seeks or (page is not None and page.in_loop)
+    page = worker.progress.read(worker.training_pid)
+    return worker.reported.is_seeking or (page is not None and page.in_loop)
 
 
-def _with_level(record: Recovered, now: Continuation) -> Recovered:
+def _with_level(record: Recovered, resume: ReportedResume) -> Recovered:
     return replace(
         record,
-        level=now.level,
-        reason=now.reason,
-        steps_lost=now.steps_lost,
-        verified=now.verified,
-        proved_by=now.proved_by,
+        level=resume.level,
+        reason=resume.reason,
+        steps_lost=resume.steps_lost,
+        verified=resume.verified,
+        proved_by=resume.proved_by,
     )

@@ -1,7 +1,7 @@
 """Write an agent's events and log lines.
 
 The control thread calls it after each round, the monitor of the workers with each of their reports. Nothing is decided
-here. ``recoveries.py`` reports how each recovery went, and ``coverage.py`` when training goes on without protection.
+here. ``recoveries.py`` reports how each recovery went, and ``protection.py`` when training goes on without protection.
 
 The log says whether the run is protected, what happened, and what a person must do. A healthy start
 has at most four lines, and a recovery five, however many workers there are. All else is at ``debug``.
@@ -15,39 +15,40 @@ from typing import Any
 from msgspec.structs import asdict
 
 from lmres.gemini import vault_events
-from lmres.gemini.files.damage import Damage, skipped
+from lmres.gemini.files.damage import Damage, describe_skipped_steps
 from lmres.link import messages
-from lmres.rendezvous.agent.context import AgentContext, now_ms, of_rank
-from lmres.rendezvous.agent.reporting.coverage import Coverage, UnsoughtReporter
-from lmres.rendezvous.agent.reporting.recoveries import Recoveries
+from lmres.rendezvous.agent.context import AgentContext, now_ms, rank_log_extra
+from lmres.rendezvous.agent.reporting.protection import ProtectionReporter, ResumeWarningReporter
+from lmres.rendezvous.agent.reporting.recoveries import RecoveryReporter
 from lmres.rendezvous.agent.worker_group import WorkerGroup
-from lmres.rendezvous.protocol.plan import Plan, plain_text
-from lmres.rendezvous.protocol.planner.preemption import slow_write, was_stopped
-from lmres.rendezvous.protocol.records import Declined, Member, RollbackDeclined, VaultSummary
-from lmres.rendezvous.protocol.rounds import End, EventNote, Outcome
-from lmres.rendezvous.protocol.view import Stored
+from lmres.rendezvous.protocol.control_cycle import AgentExit, CycleOutcome, PendingEvent
+from lmres.rendezvous.protocol.plan import Plan, sanitize_text
+from lmres.rendezvous.protocol.planner.preemption import slow_write_warning as slow_write
+from lmres.rendezvous.protocol.planner.preemption import was_stopped
+from lmres.rendezvous.protocol.records import Member, RehearsalDeclined, RollbackDeclined, VaultSummary
+from lmres.rendezvous.protocol.view import StoredRecord
 from lmres.rendezvous.workers.process import WorkerProcess
-from lmres.scout.consensus import ranks
-from lmres.scout.failures import traits_of
+from lmres.scout.consensus import format_ranks
+from lmres.scout.failures import failure_traits
 
 log = logging.getLogger("lmres")
 
 LONG_WAIT_MS = 30_000
 """A start says what it waits for after this long, and what has changed after twice the time so far."""
-NOT_KEPT = (
+CHECKPOINT_MISSED_WARNING = (
     "skipped the checkpoint of step %d that checkpoint.durable.keep_every asks for: not all ranks could take a snapshot"
     " of that step"
 )
-OVERDUE = (
+SNAPSHOT_OVERDUE_WARNING = (
     "a failure would lose more steps than planned: rank %d ran %d steps (%.1f s) without a snapshot, because no"
     " snapshot memory was free. Replication to other nodes is too slow, or the state is too large for the memory limit."
     " Training continues; 'lmres status' shows the lag, and this warning is not repeated"
 )
-IN_RESERVE = (
+RESERVE_MESSAGE = (
     "this node is now excluded from training until no other node can fill a slot, or until 'lmres readmit %s': %s"
 )
-OUT_OF_USE = "this node is now excluded from training until it is readmitted with 'lmres readmit %s': %s"
-_FAILED_CHECKS = ("the replay failed", "its state cannot be digested")
+QUARANTINED_MESSAGE = "this node is now excluded from training until it is readmitted with 'lmres readmit %s': %s"
+_FAILED_CHECK_PREFIXES = ("the replay failed", "its state cannot be digested")
 _NO_RANK = -1
 _LOG_LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING}
 
@@ -60,129 +61,137 @@ class AgentReporter:
         self._agent = context.agent
         self._first_rank = 0
         self._events = context.events
-        self.recoveries = Recoveries(context)
-        self._coverage = Coverage(context)
-        self._unsought = UnsoughtReporter(context)
-        self._skipped = SkippedFiles()
-        self._followed = 0
-        self._shown = ""
-        self._told_wait = ""
-        self._began_ms = now_ms()
-        self._wait_ms = LONG_WAIT_MS
+        self.recoveries = RecoveryReporter(context)
+        self._protection = ProtectionReporter(context)
+        self._resume_warnings = ResumeWarningReporter(context)
+        self._skipped_files = SkippedFileLogger()
+        self._plan_generation = 0
+        self._last_status_line = ""
+        self._last_wait_line = ""
+        self._start_ms = now_ms()
+        self._log_wait_after_ms = LONG_WAIT_MS
         self._has_seen_plan = False
-        self._faults: dict[tuple[int | None, str], tuple[int, str]] = {}
+        self._logged_faults: dict[tuple[int | None, str], tuple[int, str]] = {}
         """By replica and class, the generation and the words of the last fault in the log."""
-        self._standing = ""
-        self._started_reported = 0
-        self._warm_reported = 0
-        self._said: set[object] = set()
+        self._status = ""
+        self._started_generation = 0
+        self._warm_generation = 0
+        self._seen_keys: set[object] = set()
 
     @property
-    def facts(self) -> tuple[object, ...]:
+    def reports(self) -> tuple[object, ...]:
         """Records for the store."""
-        records = (self.recoveries.stepped, self._coverage.record, self._unsought.record)
+        records = (self.recoveries.stepped, self._protection.record, self._resume_warnings.record)
         return (*self.recoveries.records, *filter(None, records))
 
-    def report(self, outcome: Outcome, worker_group: WorkerGroup, keeping: VaultSummary | None, *, warm: int) -> None:
+    def on_cycle(
+        self, outcome: CycleOutcome, worker_group: WorkerGroup, summary: VaultSummary | None, *, warm_workers: int
+    ) -> None:
         """Report what a round has changed. ``keeping``: the last status of the vault. ``warm``: the warm workers."""
         self._report_declined()
-        if keeping is not None:
-            self._warn_of_vault(keeping)
-        if self._context.is_replica:
+        if summary is not None:
+            self._log_vault_warnings(summary)
+        if self._context.is_quorum_mode:
             self._update_replica_fields(outcome)
-        for pending in outcome.notes:
-            self._report_note(pending)
-        self._has_seen_plan |= any(pending.event == "plan_committed" for pending in outcome.notes)
-        self._report_standing(outcome)
+        for pending in outcome.events:
+            self._report_event(pending)
+        self._has_seen_plan |= any(pending.event == "plan_committed" for pending in outcome.events)
+        self._report_status(outcome)
 
         plan = outcome.plan
         if plan is not None and outcome.slot is not None:
             self._report_started(plan, outcome.slot, worker_group)
-        self.recoveries.look(worker_group)
-        if plan is not None and plan.action != "stop" and self._followed < plan.generation:
-            self._followed = plan.generation
-            self.recoveries.follow(plan)
-            self.recoveries.look(worker_group)
-            self._coverage.follow(plan, keeping)
-            self._skipped.follow(plan)
+        self.recoveries.check(worker_group)
+        if plan is not None and plan.action != "stop" and self._plan_generation < plan.generation:
+            self._plan_generation = plan.generation
+            self.recoveries.on_plan(plan)
+            self.recoveries.check(worker_group)
+            self._protection.on_plan(plan, summary)
+            self._skipped_files.on_plan(plan)
         elif plan is not None and plan.action == "stop":
-            self._skipped.follow(plan)
-        self._coverage.look(worker_group, keeping, now_ms())
+            self._skipped_files.on_plan(plan)
+        self._protection.check(worker_group, summary, now_ms())
 
-        if outcome.end is not None and outcome.end.run_over and self.is_new("end"):
-            self._report_end(outcome.end)
-        if plan is not None and self._warm_reported != plan.generation and warm >= self._context.local_world_size:
+        if outcome.end is not None and outcome.end.run_over and self.is_first_time("end"):
+            self._report_run_finished(outcome.end)
+        if (
+            plan is not None
+            and self._warm_generation != plan.generation
+            and warm_workers >= self._context.local_world_size
+        ):
             started = worker_group.generation == plan.generation and worker_group.started_ms is not None
-            if started or outcome.standing == "standby":  # otherwise this start is about to use them
-                self._warm_reported = plan.generation
-                self._events.emit("warm_workers_ready", plan.generation, workers=warm)
+            if started or outcome.status == "standby":  # otherwise this start is about to use them
+                self._warm_generation = plan.generation
+                self._events.emit("warm_workers_ready", plan.generation, workers=warm_workers)
 
-    def _update_replica_fields(self, outcome: Outcome) -> None:
+    def _update_replica_fields(self, outcome: CycleOutcome) -> None:
         config = self._agent.view.config
         if config is None:
             return
         if outcome.slot is None:
-            self._events.add_to_each(run_token=config.token)
+            self._events.set_common_fields(run_token=config.token)
         else:
-            self._events.add_to_each(run_token=config.token, replica=outcome.group)
+            self._events.set_common_fields(run_token=config.token, replica=outcome.group)
         if outcome.plan is None:
             self._first_rank = 0
         else:
             self._first_rank = self._context.first_rank(outcome.plan)
 
-    def is_new(self, what: object) -> bool:
+    def is_first_time(self, key: object) -> bool:
         """Return whether this is asked for the first time."""
-        is_known = what in self._said
-        self._said.add(what)
+        is_known = key in self._seen_keys
+        self._seen_keys.add(key)
         return not is_known
 
     def _report_declined(self) -> None:
         """Report each rehearsal and each rollback that does not take place, unless it was before this agent's time."""
         view = self._agent.view
-        declined: list[tuple[Stored, Declined | RollbackDeclined]] = [
-            *view.under(Declined),
-            *view.under(RollbackDeclined),
+        declined: list[tuple[StoredRecord, RehearsalDeclined | RollbackDeclined]] = [
+            *view.scan(RehearsalDeclined),
+            *view.scan(RollbackDeclined),
         ]
         for stored, record in declined:
-            if self.is_new(record) and stored.revision > view.revision_of(Member, self._agent.me.node_id):
-                if isinstance(record, Declined):
+            if self.is_first_time(record) and stored.revision > view.revision_of(Member, self._agent.me.node_id):
+                if isinstance(record, RehearsalDeclined):
                     event = "rehearsal_declined"
                 else:
                     event = "rollback_declined"
                 request = event.removesuffix("_declined")
-                log.warning("%s declined, training continues: %s", request, plain_text(record.reason))
+                log.warning("%s declined, training continues: %s", request, sanitize_text(record.reason))
                 self._events.emit(event, view.generation, reason=record.reason)
 
-    def _report_note(self, note: EventNote) -> None:
-        fields = dict(note.fields)
+    def _report_event(self, pending: PendingEvent) -> None:
+        fields = dict(pending.fields)
         generation = int(fields.pop("generation", self._agent.generation))
-        self._events.emit(note.event, generation, **fields)
-        if note.event == "fault_detected":
+        self._events.emit(pending.event, generation, **fields)
+        if pending.event == "fault_detected":
             for suspect in (*fields["suspects"], {"node_id": ""}):
-                self.recoveries.noticed(generation, suspect["node_id"], fields["failure_class"], fields.get("replica"))
-            self._log_fault(generation, fields, is_report=note.is_report)
-        elif note.event == "agent_refused":
+                self.recoveries.record_fault(
+                    generation, suspect["node_id"], fields["failure_class"], fields.get("replica")
+                )
+            self._log_fault(generation, fields, is_report_only=pending.is_report_only)
+        elif pending.event == "agent_refused":
             log.warning("node %s on host %s cannot join: %s", fields["refused"], fields["host"], fields["reason"])
-        elif note.event == "growth_declined":
+        elif pending.event == "growth_declined":
             log.warning("cannot add nodes to the worker group now, training continues: %s", fields["reason"])
-        elif note.event == "plan_committed":
+        elif pending.event == "plan_committed":
             self._log_plan(generation, fields)
 
-    def _log_fault(self, generation: int, fields: Mapping[str, Any], *, is_report: bool) -> None:
+    def _log_fault(self, generation: int, fields: Mapping[str, Any], *, is_report_only: bool) -> None:
         """Log the first fault of its class, but no echo of another one. The plan names the cause in any case."""
         replica = fields.get("replica")
         failure_class = fields["failure_class"]
         is_primary = all(evidence.get("weight", "primary") == "primary" for evidence in fields["evidence"])
-        last_generation, _ = self._faults.get((replica, failure_class), (None, ""))
+        last_generation, _ = self._logged_faults.get((replica, failure_class), (None, ""))
         is_first = last_generation is None or generation > last_generation
-        should_warn = (is_primary and is_first) or traits_of(
+        should_warn = (is_primary and is_first) or failure_traits(
             failure_class
-        ).workers == "running"  # no plan may follow those
+        ).worker_state == "running"  # no plan may follow those
         if failure_class == "bad_numbers":  # each node reports it
-            should_warn = self.is_new((generation, fields["evidence"][0]["step"], is_report))
+            should_warn = self.is_first_time((generation, fields["evidence"][0]["step"], is_report_only))
         level = logging.DEBUG
         if should_warn:
-            self._faults[replica, failure_class] = generation, fields["detail"]
+            self._logged_faults[replica, failure_class] = generation, fields["detail"]
             level = logging.WARNING
 
         # A replica runs by a plan of its own, which may be older than the last one in the log.
@@ -190,7 +199,7 @@ class AgentReporter:
             scope = f"generation {generation}"
         else:
             scope = f"replica {replica}"
-        label = "observed" if is_report else "fault"
+        label = "observed" if is_report_only else "fault"
         log.log(level, "%s in %s (%s): %s", label, scope, failure_class, fields["detail"])
 
     def _log_plan(self, generation: int, fields: Mapping[str, Any]) -> None:
@@ -199,7 +208,7 @@ class AgentReporter:
         reason = fields["reason"]
         plan = view.get(Plan, generation)
         cause = plan.cause if plan is not None else None
-        if cause is not None and (fields["from_generation"], cause.headline()) in self._faults.values():
+        if cause is not None and (fields["from_generation"], cause.headline()) in self._logged_faults.values():
             reason = reason.replace(f"{cause.headline()}; ", "", 1).replace(f" ({cause.detail})", "")
 
         is_past = not self._has_seen_plan and generation < view.generation  # before this agent joined
@@ -207,24 +216,24 @@ class AgentReporter:
         level = logging.DEBUG if is_routine else logging.INFO
         log.log(level, "plan %s: %s: %s", fields["plan_id"], fields["action"], reason)
 
-    def _report_standing(self, outcome: Outcome) -> None:
+    def _report_status(self, outcome: CycleOutcome) -> None:
         # Before the first plan every node that waits may still become active.
-        status = outcome.standing if self._agent.view.generation > 0 else "joining"
-        if status != self._standing:
-            self._standing = status
+        status = outcome.status if self._agent.view.generation > 0 else "joining"
+        if status != self._status:
+            self._status = status
             if status in ("quarantined", "standby"):
                 self._report_parked(status)
 
         line = f"{status}: {outcome.waiting_for}"
-        waited_ms = now_ms() - self._began_ms
-        is_slow_start = status == "joining" and waited_ms > self._wait_ms
-        reports_wait = is_slow_start and line != self._told_wait and not outcome.alert
+        waited_ms = now_ms() - self._start_ms
+        is_slow_start = status == "joining" and waited_ms > self._log_wait_after_ms
+        reports_wait = is_slow_start and line != self._last_wait_line and not outcome.alert
         if reports_wait:
-            self._told_wait = line
-            self._wait_ms = 2 * waited_ms
+            self._last_wait_line = line
+            self._log_wait_after_ms = 2 * waited_ms
 
-        if (reports_wait or line != self._shown) and outcome.standing != "ended":
-            self._shown = line
+        if (reports_wait or line != self._last_status_line) and outcome.status != "ended":
+            self._last_status_line = line
             if outcome.alert:
                 log.warning("%s", line)
             elif reports_wait:
@@ -240,49 +249,49 @@ class AgentReporter:
         if quarantine_reason is None:
             log.info("this node is now a standby")
         elif me.node_id in view.reserve_ids():
-            log.info(IN_RESERVE, me.node_id, quarantine_reason)
+            log.info(RESERVE_MESSAGE, me.node_id, quarantine_reason)
         else:
-            log.info(OUT_OF_USE, me.node_id, quarantine_reason)
+            log.info(QUARANTINED_MESSAGE, me.node_id, quarantine_reason)
 
     def _report_started(self, plan: Plan, slot: int, worker_group: WorkerGroup) -> None:
         if worker_group.started_ms is None or worker_group.generation != plan.generation:
             return
-        if plan.generation <= self._started_reported:
+        if plan.generation <= self._started_generation:
             return
 
-        self._started_reported = plan.generation
+        self._started_generation = plan.generation
         local_world_size = self._context.local_world_size
-        workers = sorted(worker_group.current, key=lambda worker: worker.place.local_rank)
+        workers = sorted(worker_group.current, key=lambda worker: worker.identity.local_rank)
         self._events.emit(
             "generation_started",
             plan.generation,
             slot=plan.first_slot + slot,
             world_size=self._context.world_nodes(plan) * local_world_size,
-            ranks=[self._first_rank + slot * local_world_size + worker.place.local_rank for worker in workers],
+            ranks=[self._first_rank + slot * local_world_size + worker.identity.local_rank for worker in workers],
             pids=[worker.training_pid for worker in workers],
             resume_step=plan.recovery_step,
         )
 
-    def _report_end(self, end: End) -> None:
-        self.recoveries.settle()
-        outcome = "succeeded" if end.exit_code == 0 else "failed"
+    def _report_run_finished(self, agent_exit: AgentExit) -> None:
+        self.recoveries.finish_attempt()
+        outcome = "succeeded" if agent_exit.exit_code == 0 else "failed"
         view = self._agent.view
-        stopped = was_stopped(view, end.exit_code)
-        self._events.emit("run_finished", view.generation, outcome=outcome, reason=end.reason, stopped=stopped)
-        has_details = self._context.is_replica or self._context.policy.checkpoint.durable.directory is not None
-        if end.exit_code == 0 and has_details:  # which replicas were missing, and which step is in files
-            log.info("the run has succeeded: %s", end.reason)
+        stopped = was_stopped(view, agent_exit.exit_code)
+        self._events.emit("run_finished", view.generation, outcome=outcome, reason=agent_exit.reason, stopped=stopped)
+        has_details = self._context.is_quorum_mode or self._context.policy.checkpoint.durable.directory is not None
+        if agent_exit.exit_code == 0 and has_details:  # which replicas were missing, and which step is in files
+            log.info("the run has succeeded: %s", agent_exit.reason)
 
-    def worker_note(self, worker: WorkerProcess, message: messages.LinkMessage) -> None:
+    def on_worker_message(self, worker: WorkerProcess, message: messages.LinkMessage) -> None:
         """Report what a worker has sent. Runs in the thread of the monitor."""
-        generation = worker.place.generation
-        rank = worker.place.rank
+        generation = worker.identity.generation
+        rank = worker.identity.rank
         emit = self._events.emit
-        for reporter in (self.recoveries, self._coverage, self._unsought):
-            reporter.worker_note(generation, rank, message)
+        for reporter in (self.recoveries, self._protection, self._resume_warnings):
+            reporter.on_worker_message(generation, rank, message)
 
         is_current = generation == self._agent.generation  # older workers lose their vault when they are stopped
-        extra = of_rank(generation, rank)
+        extra = rank_log_extra(generation, rank)
         match message:
             case messages.Attached():
                 parts = ["first_cause", "progress"]
@@ -296,7 +305,7 @@ class AgentReporter:
             case messages.ProtectionStatus(adapter=adapter, reason=reason) if is_current:
                 emit("protection_off", generation, adapter=adapter, parts=[*message.parts], reason=reason, rank=rank)
                 # What a check cannot cover is a property of the program, which 'lmres status' shows.
-                if reason.startswith(_FAILED_CHECKS):
+                if reason.startswith(_FAILED_CHECK_PREFIXES):
                     level = logging.WARNING
                 else:
                     level = logging.DEBUG
@@ -306,24 +315,24 @@ class AgentReporter:
                 log.warning("rank %s: its training state is not protected: %s", rank, reason, extra=extra)
             case messages.FirstStep():
                 emit("training_resumed", generation, rank=rank, step=message.step)
-                self._skipped.stepped()
+                self._skipped_files.on_first_step()
             case messages.LogLine():
                 level = _LOG_LEVELS.get(message.level, logging.ERROR)
-                log.log(level, "rank %d: %s", rank, plain_text(message.text), extra=extra)
+                log.log(level, "rank %d: %s", rank, sanitize_text(message.text), extra=extra)
 
-    def _warn_of_vault(self, keeping: VaultSummary) -> None:
+    def _log_vault_warnings(self, summary: VaultSummary) -> None:
         """Log once what ``lmres status`` warns of while it lasts."""
-        slow_write_warning = slow_write(keeping.write_s, self._context.policy.recovery.leave_within_s)
-        for name, warning in (("detour", keeping.detour), ("slow_write", slow_write_warning)):
-            if warning and self.is_new(name):
+        slow_write_warning = slow_write(summary.write_s, self._context.policy.recovery.leave_within_s)
+        for name, warning in (("detour", summary.detour), ("slow_write", slow_write_warning)):
+            if warning and self.is_first_time(name):
                 log.warning("%s", warning)
 
-    def vault_event(self, event: vault_events.VaultEvent) -> None:
+    def on_vault_event(self, event: vault_events.VaultEvent) -> None:
         """Report an event of the vault. Runs in the thread of the vault."""
         generation = self._agent.generation
         emit = self._events.emit
-        self._coverage.vault_event(event)
-        self._skipped.vault_event(event)
+        self._protection.on_vault_event(event)
+        self._skipped_files.on_vault_event(event)
         match event:
             case vault_events.OperationFailed(rank=int(rank)):
                 self._report_vault_failure(event.reason, generation, rank)
@@ -342,22 +351,22 @@ class AgentReporter:
             case vault_events.SaveFinished():
                 emit("checkpoint_saved", generation, step=event.step, origin=event.origin, problem=event.problem)
             case vault_events.CheckpointMissed():
-                log.warning(NOT_KEPT, event.step)
-            case vault_events.SnapshotOverdue() if self.is_new("overdue"):
-                log.warning(OVERDUE, event.rank, event.steps, event.work_s)
+                log.warning(CHECKPOINT_MISSED_WARNING, event.step)
+            case vault_events.SnapshotOverdue() if self.is_first_time("overdue"):
+                log.warning(SNAPSHOT_OVERDUE_WARNING, event.rank, event.steps, event.work_s)
             case vault_events.CheckCoverageChanged():
-                self._covered_note(event, generation)
+                self._report_check_coverage(event, generation)
             case vault_events.NoMemoryForAnchors():
                 reason = f"no memory for older snapshots, such as the last one checked for corruption: {event.reason}"
                 log.warning("vault: %s", reason)
                 emit("protection_off", generation, adapter="vault", parts=["anchor"], reason=reason)
 
     def _report_vault_failure(self, reason: str, generation: int, rank: int) -> None:
-        level = logging.DEBUG if self._skipped.explains(reason) else logging.WARNING
-        log.log(level, "vault: %s", reason, extra=of_rank(generation, rank))
+        level = logging.DEBUG if self._skipped_files.explains(reason) else logging.WARNING
+        log.log(level, "vault: %s", reason, extra=rank_log_extra(generation, rank))
         self._events.emit("protection_off", generation, adapter="vault", parts=["checkpoint"], reason=reason)
 
-    def _covered_note(self, event: vault_events.CheckCoverageChanged, generation: int) -> None:
+    def _report_check_coverage(self, event: vault_events.CheckCoverageChanged, generation: int) -> None:
         """Report which ranks have a replica to compare their state, or their replays, with."""
         if event.check == "state":
             subject = "the state is"
@@ -366,59 +375,59 @@ class AgentReporter:
         compared = [self._first_rank + rank for rank in event.ranks]
         uncompared = [self._first_rank + rank for rank in event.alone]
         if compared:
-            reason = f"{subject} compared between {ranks(compared)}"
+            reason = f"{subject} compared between {format_ranks(compared)}"
             self._events.emit("protection_armed", generation, adapter="vault", parts=["corruption"], reason=reason)
         if uncompared:
             explanation = event.reason or "no other rank holds the same data"
-            reason = f"{subject} not compared on {ranks(uncompared)}: {explanation}"
+            reason = f"{subject} not compared on {format_ranks(uncompared)}: {explanation}"
             log.debug("vault: %s", reason)
             self._events.emit("protection_off", generation, adapter="vault", parts=["corruption"], reason=reason)
 
 
-class SkippedFiles:
+class SkippedFileLogger:
     """Logs each file that the vault cannot use, once it is known which step is used instead. Any thread may call it."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._listed: list[Damage] = []  # by the newest listing
-        self._read: list[Damage] = []  # by restores, since the last message
-        self._told: set[Damage] = set()
-        self._restored = 0
+        self._listing_damage: list[Damage] = []  # by the newest listing
+        self._restore_damage: list[Damage] = []  # by restores, since the last message
+        self._logged: set[Damage] = set()
+        self._restored_step = 0
 
-    def vault_event(self, event: vault_events.VaultEvent) -> None:
+    def on_vault_event(self, event: vault_events.VaultEvent) -> None:
         with self._lock:
             match event:
                 case vault_events.CheckpointsListed():
-                    self._listed = event.damage
+                    self._listing_damage = event.damage
                 case vault_events.CheckpointDamaged():
-                    self._read.append(Damage(**asdict(event)))
+                    self._restore_damage.append(Damage(**asdict(event)))
 
     def explains(self, problem: str) -> bool:
         """Return whether this problem of the vault is a file that will be logged here."""
         with self._lock:
-            return any(damage.file in problem for damage in self._read)
+            return any(damage.file in problem for damage in self._restore_damage)
 
-    def follow(self, plan: Plan) -> None:
+    def on_plan(self, plan: Plan) -> None:
         """Log what this plan does without. While a run ends, files are still being written."""
         with self._lock:
             if plan.action == "stop":
-                self._restored = 0
-                self._tell([])
+                self._restored_step = 0
+                self._log_skipped([])
             else:
-                self._restored = plan.recovery_step
-                self._tell(self._listed)
+                self._restored_step = plan.recovery_step
+                self._log_skipped(self._listing_damage)
 
-    def stepped(self) -> None:
+    def on_first_step(self) -> None:
         """Log the files for which the restore has found other copies."""
         with self._lock:
-            self._tell([])
+            self._log_skipped([])
 
-    def _tell(self, listed: list[Damage]) -> None:
-        damaged_files = [*self._read, *listed]
-        self._read = []
-        unreported = (damage for damage in damaged_files if damage not in self._told)
-        for line in skipped(unreported, self._restored):
-            log.warning("%s", plain_text(line))
-        self._told.update(
-            damage for damage in damaged_files if damage.kind != "missing" or damage.step > self._restored
+    def _log_skipped(self, listed: list[Damage]) -> None:
+        damaged_files = [*self._restore_damage, *listed]
+        self._restore_damage = []
+        unreported = (damage for damage in damaged_files if damage not in self._logged)
+        for line in describe_skipped_steps(unreported, self._restored_step):
+            log.warning("%s", sanitize_text(line))
+        self._logged.update(
+            damage for damage in damaged_files if damage.kind != "missing" or damage.step > self._restored_step
         )

@@ -23,20 +23,22 @@ from typing import Literal
 
 import msgspec
 
-from lmres.link.messages import Difference
+from lmres.link.messages import ReplicasDiverged
 from lmres.policy.schema import Policy
 from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Plan
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.records import Member
-from lmres.rendezvous.protocol.view import View
-from lmres.scout.consensus import Opinion, judge, ranks
+from lmres.rendezvous.protocol.view import StoreView
+from lmres.scout.consensus import MajorityVote, format_ranks, majority_vote
 from lmres.scout.hangs.localize import Suspect
 
-_DOUBT = "; no snapshot was certified by replay, so the newest is restored: it is unverified and may be corrupted"
+_UNCERTIFIED_WARNING = (
+    "; no snapshot was certified by replay, so the newest is restored: it is unverified and may be corrupted"
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Charge:
+class CorruptionEvidence:
     """One piece of evidence to publish. The fields are those of ``Evidence``."""
 
     cause: Cause
@@ -46,13 +48,13 @@ class Charge:
     trusted: tuple[int, int] | None = None
 
 
-def why_not_compared(policy: Policy) -> str:
+def comparison_disabled_reason(policy: Policy) -> str:
     """Return why a run with this policy cannot compare its replicas, or an empty string."""
     if policy.mode == "quorum":
         if policy.quorum.world == "dynamic":
             return "the program manages its own training state (quorum.world: dynamic)"
         return ""
-    if Checkpointing.of(policy).enabled:
+    if Checkpointing.from_policy(policy).enabled:
         return ""
     return "snapshots are disabled (see checkpoint.enabled and workers.resume in the policy)"
 
@@ -72,9 +74,9 @@ class VaultDifference:
     trusted: tuple[int, int] | None = None
 
 
-def charges(
-    event: Mapping[str, object], *, view: View, plan: Plan, me: Member, local_world_size: int, replace: bool
-) -> tuple[Charge, ...]:
+def evidence_from_vault(
+    event: Mapping[str, object], *, view: StoreView, plan: Plan, reporter: Member, local_world_size: int, replace: bool
+) -> tuple[CorruptionEvidence, ...]:
     """Return the evidence that follows from a vault's event.
 
     ``plan``: of the generation that the event is about. ``replace``: the policy replaces nodes, and not only reports.
@@ -83,7 +85,7 @@ def charges(
     check = difference.check
     step = difference.step
     trusted = difference.trusted
-    subject = _what(check, difference.what, difference.ranks)
+    subject = _describe_subject(check, difference.what, difference.ranks)
     correct_ranks = tuple(sorted(rank for group in difference.groups for rank in group if rank not in difference.ranks))
     reaction: Literal["recover", "replace", "report"]
     if not replace:
@@ -95,73 +97,92 @@ def charges(
 
     def cause_for_rank(rank: int, fault_plan: Plan, detail: str) -> Cause:
         slot, local_rank = divmod(rank, local_world_size)
-        return view.cause(
+        return view.make_cause(
             fault_plan.active[slot], "silent_corruption", detail, rank=rank, local_rank=local_rank, step=step
         )
 
     if check == "again":
         detail = (
-            f"had different parameters or optimizer state than {ranks(correct_ranks)};"
+            f"had different parameters or optimizer state than {format_ranks(correct_ranks)};"
             " when the steps were repeated, the difference disappeared"
         )
         # The plan of the generation in which the difference was first seen.
         fault_plan = next((p for p in view.plans_after(0) if p.origin == difference.then), plan)
         return tuple(
-            Charge(cause=cause_for_rank(rank, fault_plan, detail), reaction=reaction, attributed=True)
+            CorruptionEvidence(cause=cause_for_rank(rank, fault_plan, detail), reaction=reaction, attributed=True)
             for rank in _one_per_node(difference.ranks, fault_plan, local_world_size)
             if fault_plan.active[rank // local_world_size] in plan.active  # a node that has left can not be replaced
         )
     if check == "once":
-        return (Charge(cause=_cause(me, _once(difference.ranks, subject), step), reaction="report"),)
+        return (
+            CorruptionEvidence(
+                cause=_unattributed_cause(reporter, _describe_transient(difference.ranks, subject), step),
+                reaction="report",
+            ),
+        )
 
     previous_plan = view.get(Plan, plan.from_generation)
-    replaced = _replaced(plan, previous_plan)
+    replaced = _replaced_for_tiebreak(plan, previous_plan)
     if check == "cleared":
         if previous_plan is None or replaced is None:
             return ()
         detail = f"differed in {subject}; the difference disappeared after another node took slot {replaced.slot}"
         cause = cause_for_rank(replaced.slot * local_world_size, previous_plan, detail)
-        return (Charge(cause=cause, reaction=reaction, attributed=True),)
+        return (CorruptionEvidence(cause=cause, reaction=reaction, attributed=True),)
 
     is_nonfinite = (
         check == "state" and difference.ranks and correct_ranks
     )  # values that are not finite need no majority
     if is_nonfinite:
-        verdict = Opinion(wrong=difference.ranks, right=correct_ranks)
+        verdict = MajorityVote(wrong=difference.ranks, right=correct_ranks)
     else:
-        verdict = judge(difference.groups)
+        verdict = majority_vote(difference.groups)
     if check == "replay" and not verdict.attributed and replaced is not None:
         new_sides = [
             side for side in difference.groups if any(rank // local_world_size == replaced.slot for rank in side)
         ]
         old_sides = [side for side in difference.groups if side not in new_sides]
         if len(new_sides) == len(old_sides) == 1:  # the same two differ again after one was replaced
-            verdict = Opinion(wrong=old_sides[0], right=new_sides[0])
+            verdict = MajorityVote(wrong=old_sides[0], right=new_sides[0])
 
-    warning = _DOUBT if check == "replay" and trusted is None else ""
+    warning = _UNCERTIFIED_WARNING if check == "replay" and trusted is None else ""
     if not verdict.attributed:
         needs_tiebreak = check == "replay" and replace
         suspects = _suspects(difference.groups, plan, local_world_size) if needs_tiebreak else ()
-        cause = _cause(me, _undecided(difference.groups, subject, step) + warning, step, suspects)
-        return (Charge(cause=cause, reaction=reaction, evict=needs_tiebreak, trusted=trusted),)
+        cause = _unattributed_cause(reporter, _describe_tie(difference.groups, subject, step) + warning, step, suspects)
+        return (CorruptionEvidence(cause=cause, reaction=reaction, evict=needs_tiebreak, trusted=trusted),)
 
-    detail = f"differs from {ranks(verdict.right)} in {subject}{warning}"
+    detail = f"differs from {format_ranks(verdict.right)} in {subject}{warning}"
     causes = (cause_for_rank(rank, plan, detail) for rank in _one_per_node(verdict.wrong, plan, local_world_size))
-    return tuple(Charge(cause=c, reaction=reaction, evict=replace, attributed=True, trusted=trusted) for c in causes)
+    return tuple(
+        CorruptionEvidence(cause=c, reaction=reaction, evict=replace, attributed=True, trusted=trusted) for c in causes
+    )
 
 
-def charge_of_replica(found: Difference, me: Member, *, rank: int, local_rank: int, pid: int) -> Charge:
+def evidence_from_worker(
+    difference: ReplicasDiverged, reporter: Member, *, rank: int, local_rank: int, pid: int
+) -> CorruptionEvidence:
     """Return the evidence that follows from the report of this node's worker. A worker reports no other one."""
-    subject = _what(found.check, found.what)
-    reaction: Literal["recover", "report"] = "recover" if found.leaves else "report"
-    if found.check == "once":
-        return Charge(cause=_cause(me, _once((found.rank,), subject), found.step), reaction="report")
-    verdict = judge(found.groups)
+    subject = _describe_subject(difference.check, difference.what)
+    reaction: Literal["recover", "report"] = "recover" if difference.leaves else "report"
+    if difference.check == "once":
+        return CorruptionEvidence(
+            cause=_unattributed_cause(reporter, _describe_transient((difference.rank,), subject), difference.step),
+            reaction="report",
+        )
+    verdict = majority_vote(difference.groups)
     if not verdict.attributed:
-        return Charge(cause=_cause(me, _undecided(found.groups, subject, found.step), found.step), reaction=reaction)
-    cause = _cause(me, f"differs from {ranks(verdict.right)} in {subject}", found.step)
-    cause = replace(cause, node_id=me.node_id, incarnation=me.incarnation, rank=rank, local_rank=local_rank, pid=pid)
-    return Charge(cause=cause, reaction=reaction, evict=found.leaves, attributed=True)
+        return CorruptionEvidence(
+            cause=_unattributed_cause(
+                reporter, _describe_tie(difference.groups, subject, difference.step), difference.step
+            ),
+            reaction=reaction,
+        )
+    cause = _unattributed_cause(reporter, f"differs from {format_ranks(verdict.right)} in {subject}", difference.step)
+    cause = replace(
+        cause, node_id=reporter.node_id, incarnation=reporter.incarnation, rank=rank, local_rank=local_rank, pid=pid
+    )
+    return CorruptionEvidence(cause=cause, reaction=reaction, evict=difference.leaves, attributed=True)
 
 
 def _suspects(groups: Sequence[Sequence[int]], plan: Plan, local_world_size: int) -> tuple[Suspect, ...]:
@@ -176,51 +197,51 @@ def _suspects(groups: Sequence[Sequence[int]], plan: Plan, local_world_size: int
     return tuple(suspects)
 
 
-def _once(unsteady: Sequence[int], what: str) -> str:
-    return f"{ranks(unsteady)} got two different results in {what}, but the mismatch did not recur; no rank is blamed"
+def _describe_transient(affected_ranks: Sequence[int], subject: str) -> str:
+    return f"{format_ranks(affected_ranks)} got two different results in {subject}, but the mismatch did not recur; no rank is blamed"
 
 
-def _undecided(groups: Sequence[Sequence[int]], what: str, step: int) -> str:
-    sides = " against ".join(map(ranks, groups))
-    return f"mismatch of {sides} in {what}, after step {step}: cannot determine which is wrong"
+def _describe_tie(groups: Sequence[Sequence[int]], subject: str, step: int) -> str:
+    sides = " against ".join(map(format_ranks, groups))
+    return f"mismatch of {sides} in {subject}, after step {step}: cannot determine which is wrong"
 
 
-def _replaced(plan: Plan, before: Plan | None) -> ActiveNode | None:
+def _replaced_for_tiebreak(plan: Plan, previous_plan: Plan | None) -> ActiveNode | None:
     """Return the node whose slot ``plan`` gave to another one for a third opinion, or None."""
-    if before is None or plan.failure_class != "silent_corruption" or plan.verdict != "inconclusive":
+    if previous_plan is None or plan.failure_class != "silent_corruption" or plan.verdict != "inconclusive":
         return None
-    changed = [old for old, new in zip(before.active, plan.active, strict=False) if old != new]
+    changed = [old for old, new in zip(previous_plan.active, plan.active, strict=False) if old != new]
     if len(changed) != 1:
         return None
     return changed[0]
 
 
-def _what(check: str, part: str, not_finite: Sequence[int] = ()) -> str:
+def _describe_subject(check: str, part: str, nonfinite_ranks: Sequence[int] = ()) -> str:
     if check in ("state", "again"):
-        if not_finite:
+        if nonfinite_ranks:
             return "non-finite parameters"
         return "parameters or optimizer state"
     module_name, _, _ = part.partition("|")
     return f"the output of {module_name} for the same inputs"
 
 
-def _one_per_node(wrong: tuple[int, ...], plan: Plan, local_world_size: int) -> list[int]:
+def _one_per_node(faulty_ranks: tuple[int, ...], plan: Plan, local_world_size: int) -> list[int]:
     """Return the lowest of these ranks on each node."""
     lowest_by_slot: dict[int, int] = {}
-    for rank in sorted(wrong):
+    for rank in sorted(faulty_ranks):
         slot = rank // local_world_size
         if slot < len(plan.active):
             lowest_by_slot.setdefault(slot, rank)
     return list(lowest_by_slot.values())
 
 
-def _cause(me: Member, detail: str, step: int, suspects: tuple[Suspect, ...] = ()) -> Cause:
+def _unattributed_cause(reporter: Member, detail: str, step: int, suspects: tuple[Suspect, ...] = ()) -> Cause:
     """Return a cause without a guilty node. ``suspects``: the ranks that differ, where a third opinion is wanted."""
     return Cause(
         failure_class="silent_corruption",
         node_id="",
         incarnation="",
-        host=me.host,
+        host=reporter.host,
         detail=detail,
         step=step,
         suspects=suspects,

@@ -20,20 +20,20 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 
 from lmres.errors import ExitCode
-from lmres.gemini.protocol.inventory import group_shape
-from lmres.link.messages import Trouble
+from lmres.gemini.protocol.inventory import parse_topology
+from lmres.link.messages import NumericalFault
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol import pausing
-from lmres.rendezvous.protocol.plan import ActiveNode, Cause, Fallback, Outage, Plan, Streak, some_names
+from lmres.rendezvous.protocol.plan import ActiveNode, Cause, FailureStreak, Fallback, Outage, Plan, format_names
 from lmres.rendezvous.protocol.planner import (
     blame,
     elastic,
     fallback,
     growth,
     hang_reports,
+    mismatched_hosts,
     network,
-    numbers,
-    odd_hosts,
+    numerical_faults,
     ordering,
     planning,
     preemption,
@@ -42,23 +42,34 @@ from lmres.rendezvous.protocol.planner import (
     signals,
     vacancies,
 )
-from lmres.rendezvous.protocol.planner.decisions import ClockFacts, Commit, Decision, Facts, Wait
-from lmres.rendezvous.protocol.planner.planning import Case, Settle, named, resumed
-from lmres.rendezvous.protocol.planner.resume import Checkpointing, Resume, is_inherited, unknown, unreported
+from lmres.rendezvous.protocol.planner.decisions import ClockObservations, Commit, Decision, PlannerContext, Wait
+from lmres.rendezvous.protocol.planner.planning import EvidenceWait, RecoveryCase, with_plan_id, with_resume_point
+from lmres.rendezvous.protocol.planner.resume import (
+    Checkpointing,
+    ResumePoint,
+    incomplete_inventories,
+    is_from_previous_job,
+    unreported_nodes,
+)
 from lmres.rendezvous.protocol.planner.vacancies import SlotChanges, Vacancy
-from lmres.rendezvous.protocol.records import Done, Finished, Member, OwnCheckpoint, Rehearsal, Rollback
-from lmres.rendezvous.protocol.view import View
-from lmres.system.words import counted
+from lmres.rendezvous.protocol.records import Done, Finished, Member, Rehearsal, Rollback, UserCheckpointUse
+from lmres.rendezvous.protocol.view import StoreView
+from lmres.system.formatting import pluralize
 
-_OFF = Checkpointing()
-SHORT_MS = 10_000
+_NO_CHECKPOINTING = Checkpointing()
+MIN_LOST_WORK_MS = 10_000
 """Where its steps are not known, a generation without a state counts as a loss if it ran at least this long."""
 STANDBY_WAIT = "waiting for a standby to join"
 _MAX_NAMED = 3
 
 
 def decide(
-    view: View, policy: Recovery, observed: ClockFacts, checkpointing: Checkpointing = _OFF, *, watched: bool = False
+    view: StoreView,
+    policy: Recovery,
+    observed: ClockObservations,
+    checkpointing: Checkpointing = _NO_CHECKPOINTING,
+    *,
+    watched: bool = False,
 ) -> Decision:
     """Return the next step for these records. Raises nothing; unreadable records count as absent.
 
@@ -73,7 +84,7 @@ def decide(
 
     rules = RecoveryRules(view, config, policy, observed, checkpointing, watched)
     if newest is None:
-        return _start(rules)
+        return _decide_start(rules)
     if newest.action == "stop":
         return Wait(reason=f"the run was stopped: {newest.reason}")
     unreadable = ", ".join(n.node_id for n in newest.active if n.node_id in observed.unreadable)
@@ -82,28 +93,28 @@ def decide(
 
     spare = vacancies.spare_count(view)
     others_wait = policy.on_no_standby != "fail"
-    shutdown = preemption.shutdown(view, newest, spare=spare, phase=observed.leaving, others_wait=others_wait)
+    shutdown = preemption.pending_shutdown(view, newest, spare=spare, phase=observed.leaving, others_wait=others_wait)
     done = view.by_node(Done, newest.generation)
     if shutdown is not None:
-        is_training = observed.step > newest.recovery_step and not blame.witnesses(view, newest, frozenset(done))
+        is_training = observed.step > newest.recovery_step and not blame.observed_faults(view, newest, frozenset(done))
         pause = is_training and may_pause(rules, newest, shutdown)
         if wait := wait_to_leave(rules, newest, shutdown, pause=pause):
             return wait
-        return last_plan(rules, newest, shutdown, pause=pause)
+        return plan_shutdown(rules, newest, shutdown, pause=pause)
 
     if all(n.node_id in done and done[n.node_id].incarnation == n.incarnation for n in newest.active):
-        reason = f"{counted(len(newest.active), 'node')} of generation {newest.generation} ended with exit code 0"
-        files = final_files(rules, newest)
+        reason = f"{pluralize(len(newest.active), 'node')} of generation {newest.generation} ended with exit code 0"
+        files = plan_final_checkpoint(rules, newest)
         if isinstance(files, Wait):
             return files
-        return succeeded(newest, reason, files)
+        return success_record(newest, reason, files)
 
     if wait := signals.deliver(rules, newest):
         return wait
     return recover(rules, newest, frozenset(done))
 
 
-class RecoveryRules(Facts):
+class RecoveryRules(PlannerContext):
     """The facts, with the rules that may end the run or fill its slots."""
 
     def wait_for_state(self, newest: Plan | None, needed: Collection[str] | None = None) -> Decision | None:
@@ -111,85 +122,87 @@ class RecoveryRules(Facts):
 
         ``needed``: only these nodes count.
         """
-        pending = unknown(self.view, self.known)
+        pending = incomplete_inventories(self.view, self.reports)
         names = sorted(n for n in pending if needed is None or n in needed)
         if not names:
             return None
 
         details = "; ".join(f"{n} {pending[n]}" for n in names[:_MAX_NAMED])
         if len(names) > _MAX_NAMED:
-            details += f"; and {counted(len(names) - _MAX_NAMED, 'more node')}"
+            details += f"; and {pluralize(len(names) - _MAX_NAMED, 'more node')}"
         location = f" in {self.checkpointing.directory}" if newest is None else ""
         if not self.observed.state_overdue:
             reason = f"waiting for the list of restorable steps{location}: {details}"
-            return Wait(reason=reason, for_state=True, freeze=True, unreported=unreported(self.view))
+            return Wait(reason=reason, for_state=True, freeze=True, unreported=unreported_nodes(self.view))
         reason = (
             f"timed out waiting for the list of restorable steps{location}: {details}; "
             "fix the problem and restart the job"
         )
         if newest is None:
-            return _never_started(f"{reason}; {_anew(self)}", ExitCode.INFRASTRUCTURE_LOST)
+            return _startup_failure(f"{reason}; {_fresh_start_advice(self)}", ExitCode.INFRASTRUCTURE_LOST)
         plan = planning.stop_plan(newest, self.observed.generation_ms, reason, ExitCode.INFRASTRUCTURE_LOST)
-        state = self.resume(newest, newest.active)
-        return Commit(plan=_keeping(self, newest, plan, state, made=0), settle="now")
+        state = self.resume_point(newest, newest.active)
+        return Commit(plan=_with_state_preserved(self, newest, plan, state, steps_made=0), settle="now")
 
-    def wait_if_lost(self, newest: Plan, state: Resume | None, made: int, *, has_failed: bool) -> Decision | None:
+    def wait_if_state_lost(
+        self, newest: Plan, state: ResumePoint | None, steps_made: int, *, has_failed: bool
+    ) -> Decision | None:
         """Wait until every report is there if ``state`` would lose all steps. ``has_failed``: training has stopped."""
-        if state is None or state.step or not (state.lost or made) or self.donors:
+        if state is None or state.step or not (state.is_lost or steps_made) or self.donors:
             return None
-        if wait := self.wait_for_holdings():
+        if wait := self.wait_for_inventories():
             return wait
         if has_failed:
             return self.wait_for_state(newest)
         return None
 
-    def fill(self, newest: Plan, case: Case) -> Decision:
+    def fill_slots(self, newest: Plan, case: RecoveryCase) -> Decision:
         """Decide what happens to the vacant slots, and wait for what the plan needs."""
         view = self.view
         silent = self.observed.silent
-        steps_made = self.made(newest, case.first)
-        to_fill = () if case.undone else case.vacancies
-        slots = vacancies.assign(view, newest, to_fill, silent)
-        slots = replace(slots, undone=case.undone)
+        steps_made = self.steps_made(newest, case.first_fault)
+        to_fill = () if case.reverted else case.vacancies
+        slots = vacancies.assign_standbys(view, newest, to_fill, silent)
+        slots = replace(slots, reverted=case.reverted)
         remaining = len(newest.active) - len(slots.empty)
         can_shrink = self.policy.on_no_standby == "shrink" and elastic.may_shrink_to(self.config, remaining)
 
         pause = False
-        if case.first is None:
-            if wait := _put_off(self, slots, steps_made):
+        if case.first_fault is None:
+            if wait := _defer_replacement(self, slots, steps_made):
                 return wait
-            pause = self.checkpointing.enabled and pausing.is_possible(view, newest)
+            pause = self.checkpointing.enabled and pausing.can_pause(view, newest)
             if pause:
                 wait = self.wait_for_pause(newest, slots.filled[0].reason)
                 if wait is not None:
                     return wait
         elif slots.empty and (not can_shrink or any(v.dismissed for v in slots.empty)):
-            return no_standby(newest, self, case, slots.empty, steps_made)
+            return handle_no_standby(newest, self, case, slots.empty, steps_made)
 
         used = {n.node_id for n in newest.active} | {m.node_id for m in slots.chosen.values()}
-        wait = self.wait_for_holdings(silent - used)
+        wait = self.wait_for_inventories(silent - used)
         if wait:
             return replace(wait, pause=pause)
-        return restart(self, newest, case, slots, steps_made, pause=pause)
+        return plan_restart(self, newest, case, slots, steps_made, pause=pause)
 
 
-def final_files(rules: RecoveryRules, newest: Plan) -> Wait | Plan | None:
+def plan_final_checkpoint(rules: RecoveryRules, newest: Plan) -> Wait | Plan | None:
     """Return the orders that write the state of workers that have ended well. None: there is no directory or no state.
 
     The files are marked as finished only if they have the last step, and the program has not stopped itself.
     """
     if rules.checkpointing.directory is None:
         return None
-    if (wait := rules.wait_for_holdings(rules.observed.silent)) is not None:
+    if (wait := rules.wait_for_inventories(rules.observed.silent)) is not None:
         return wait
-    state = rules.resume(newest, newest.active)
+    state = rules.resume_point(newest, newest.active)
     if state is None or not state.step:
         return None
 
     done_reports = rules.view.by_node(Done, newest.generation).values()
     steps_made = max([state.step, *(done.step or 0 for done in done_reports)])
     plan = planning.stop_plan(newest, rules.observed.generation_ms, "", ExitCode.SUCCEEDED)
-    plan = _with_files(rules, newest, plan, state, steps_made)
+    plan = _with_checkpoint(rules, newest, plan, state, steps_made)
     if any(done.has_stopped_itself for done in done_reports):
         reason = f"{plan.reason}; the program exited before its last step, and the next job resumes it"
         return replace(plan, reason=reason, has_stopped_itself=True)
@@ -197,66 +210,66 @@ def final_files(rules: RecoveryRules, newest: Plan) -> Wait | Plan | None:
     return replace(plan, is_finished=has_last_step or None)
 
 
-def succeeded(newest: Plan, reason: str, files: Plan | None) -> Finished:
+def success_record(newest: Plan, reason: str, files: Plan | None) -> Finished:
     if files is not None:
         reason += files.reason
     return Finished(outcome="succeeded", exit_code=0, reason=reason, generation=newest.generation, files=files)
 
 
-def _never_started(reason: str, code: ExitCode) -> Finished:
+def _startup_failure(reason: str, code: ExitCode) -> Finished:
     return Finished(outcome="failed", exit_code=int(code), reason=reason, generation=0)
 
 
-def _anew(rules: RecoveryRules) -> str:
+def _fresh_start_advice(rules: RecoveryRules) -> str:
     directory = rules.checkpointing.directory
-    option = "--id" if rules.config.is_of_prefix else "--rdzv-id"
+    option = "--id" if rules.config.is_from_lmres_run else "--rdzv-id"
     remedies = f"use another {option} or checkpoint.durable.directory, or move the run's directory out of {directory}"
     return f"to start from scratch or from the program's own checkpoint, {remedies}"
 
 
-def _refusal(rules: RecoveryRules, why: str) -> str:
+def _cannot_resume_message(rules: RecoveryRules, cause: str) -> str:
     """Return the last message of a new job that can not continue from the files under its id."""
     return (
         "the job cannot resume from the checkpoint files under its id, and left them unchanged; "
-        f"{_anew(rules)}. Cause: {why}"
+        f"{_fresh_start_advice(rules)}. Cause: {cause}"
     )
 
 
-def _start(rules: RecoveryRules) -> Decision:
+def _decide_start(rules: RecoveryRules) -> Decision:
     if (stop := rules.view.stop_request()) is not None:
         if stop.store_host:
-            return _never_started(f"the run did not start: {stop.reason}", ExitCode.INFRASTRUCTURE_LOST)
-        return _never_started(f"stopped by the operator before it started: {stop.reason}", ExitCode.TRAINING_FAILED)
+            return _startup_failure(f"the run did not start: {stop.reason}", ExitCode.INFRASTRUCTURE_LOST)
+        return _startup_failure(f"stopped by the operator before it started: {stop.reason}", ExitCode.TRAINING_FAILED)
 
-    selection = first_nodes(rules)
+    selection = select_initial_nodes(rules)
     if isinstance(selection, Wait):
         return selection
     ready, reason = selection
     size = elastic.group_size(rules.config, len(ready))
     active = planning.active_nodes(ready[:size])
     standby = tuple(m.node_id for m in ready[size:])
-    return first_plan(rules, active, standby, reason)
+    return plan_start(rules, active, standby, reason)
 
 
-def first_nodes(rules: RecoveryRules) -> Wait | tuple[list[Member], str]:
+def select_initial_nodes(rules: RecoveryRules) -> Wait | tuple[list[Member], str]:
     """Return the nodes in the order in which they get the slots of the first plan, and its reason."""
     view = rules.view
     min_nodes = elastic.nodes_needed(rules.config)
-    usable = view.usable()
-    ready = [m for m in usable if view.unfit_reason(m.node_id) is None]
-    unhealthy = [m for m in usable if view.unfit_reason(m.node_id) is not None]
-    reason = f"{counted(len(ready), 'node has', 'nodes have')} joined, {counted(min_nodes, 'is', 'are')} needed"
+    usable = view.usable_members()
+    ready = [m for m in usable if view.unhealthy_reason(m.node_id) is None]
+    unhealthy = [m for m in usable if view.unhealthy_reason(m.node_id) is not None]
+    reason = f"{pluralize(len(ready), 'node has', 'nodes have')} joined, {pluralize(min_nodes, 'is', 'are')} needed"
     if len(ready) < min_nodes:
-        names = some_names([m.node_id for m in ready]) or "none"
-        reason = f"{len(ready)} of {counted(min_nodes, 'node has', 'nodes have')} joined ({names})"
-        reason += "".join(f"; {m.node_id} is unhealthy ({view.unfit_reason(m.node_id)})" for m in unhealthy)
+        names = format_names([m.node_id for m in ready]) or "none"
+        reason = f"{len(ready)} of {pluralize(min_nodes, 'node has', 'nodes have')} joined ({names})"
+        reason += "".join(f"; {m.node_id} is unhealthy ({view.unhealthy_reason(m.node_id)})" for m in unhealthy)
         has_room = len(usable) < rules.config.max_nodes  # else no healthy node can join
         if len(usable) < min_nodes or (has_room and not rules.observed.healthy_overdue):
             return Wait(reason=reason, freeze=True)
         # Training on unhealthy nodes is better than not training.
         reason += "; too few healthy nodes joined, so the run starts with unhealthy ones"
 
-    if wait := rules.wait_for_holdings():
+    if wait := rules.wait_for_inventories():
         return wait
     if rules.observed.awaits_order and ordering.may_change(view.live_members(), rules.config):
         if rules.config.elastic is not None:
@@ -270,29 +283,33 @@ def first_nodes(rules: RecoveryRules) -> Wait | tuple[list[Member], str]:
     return ordered, reason
 
 
-def first_plan(rules: RecoveryRules, active: tuple[ActiveNode, ...], standby: tuple[str, ...], reason: str) -> Decision:
+def plan_start(rules: RecoveryRules, active: tuple[ActiveNode, ...], standby: tuple[str, ...], reason: str) -> Decision:
     """Start these nodes, from the files of an earlier job if there are any."""
-    state = rules.resume(None, active)
+    state = rules.resume_point(None, active)
     fallback = Fallback()
     if state is not None and rules.checkpointing.directory is not None:
-        if unreadable := rules.known.stock.unreadable:
+        if unreadable := rules.reports.index.unreadable:
             node_id = min(unreadable)
-            return _never_started(_refusal(rules, f"on {node_id}, {unreadable[node_id]}"), ExitCode.BAD_CONFIGURATION)
+            return _startup_failure(
+                _cannot_resume_message(rules, f"on {node_id}, {unreadable[node_id]}"), ExitCode.BAD_CONFIGURATION
+            )
         # A node with a slot must read its state there. A standby matters only if no other node has found one.
         needed = {n.node_id for n in active} if state.step else None
         if wait := rules.wait_for_state(None, needed):
             return wait
 
-    if state is not None and state.refused and rules.policy.on_no_standby == "shrink":
-        state = rules.resume(None, active, by_itself=True)
+    if state is not None and state.has_topology_mismatch and rules.policy.on_no_standby == "shrink":
+        state = rules.resume_point(None, active, without_snapshot=True)
         fallback_reason = "the existing checkpoints have a different world size, so they are kept but not loaded"
         fallback = Fallback(reason=fallback_reason, begins_again=True)
-    if state is not None and state.lost:
-        return _never_started(_refusal(rules, state.words), ExitCode.BAD_CONFIGURATION)
+    if state is not None and state.is_lost:
+        return _startup_failure(_cannot_resume_message(rules, state.description), ExitCode.BAD_CONFIGURATION)
 
-    skipped = numbers.joined(step_range for inventory in rules.known.held for step_range in inventory.skipped)
+    skipped = numerical_faults.merge_step_ranges(
+        step_range for inventory in rules.reports.inventories for step_range in inventory.skipped
+    )
     if skipped:
-        reason += f"; {numbers.left_out(skipped)}, as recorded by the skipped-FIRST-LAST files in the run's directory"
+        reason += f"; {numerical_faults.describe_skipped(skipped)}, as recorded by the skipped-FIRST-LAST files in the run's directory"
     plan = Plan(
         generation=1,
         from_generation=0,
@@ -306,58 +323,64 @@ def first_plan(rules: RecoveryRules, active: tuple[ActiveNode, ...], standby: tu
         is_new_job=state is not None and state.step > 0,
         skipped=skipped,
     )
-    return Commit(plan=named(resumed(plan, state)), settle="now")
+    return Commit(plan=with_plan_id(with_resume_point(plan, state)), settle="now")
 
 
 def may_pause(rules: RecoveryRules, newest: Plan, shutdown: preemption.Shutdown) -> bool:
     """Return whether the workers can still pause at one step whose state is kept. Then no step is lost."""
     has_time = rules.observed.leaving in ("gather", "pause")
-    return has_time and shutdown.keeps_state(rules.checkpointing) and pausing.is_possible(rules.view, newest)
+    return has_time and shutdown.keeps_state(rules.checkpointing) and pausing.can_pause(rules.view, newest)
 
 
 def wait_to_leave(rules: RecoveryRules, newest: Plan, shutdown: preemption.Shutdown, *, pause: bool) -> Wait | None:
     """Decide for nodes that leave without a replacement. None: the last plan is due."""
-    if shutdown.gathering:
+    if shutdown.is_undecided:
         return Wait(reason=shutdown.reason)
     if pause:
         wait = rules.wait_for_pause(newest, shutdown.reason)
         if wait is not None:
             return wait
-    if shutdown.whole:
+    if shutdown.stops_run:
         return None
     reason = f"{shutdown.reason}; not enough standbys are available to take over"
-    return Wait(reason=reason, pause=pause, going=shutdown.nodes)
+    return Wait(reason=reason, pause=pause, may_exit=shutdown.nodes)
 
 
-def last_plan(rules: RecoveryRules, newest: Plan, shutdown: preemption.Shutdown, *, pause: bool) -> Decision:
+def plan_shutdown(rules: RecoveryRules, newest: Plan, shutdown: preemption.Shutdown, *, pause: bool) -> Decision:
     """Stop the workers for good, and order the newest state to be written. ``pause``: they are paused until then."""
     observed = rules.observed
     checkpointing = rules.checkpointing
-    steps_made = rules.made(newest, None)
+    steps_made = rules.steps_made(newest, None)
     plan = planning.stop_plan(newest, observed.generation_ms, shutdown.reason, shutdown.exit_code)
     if not shutdown.keeps_state(checkpointing):
-        plan = replace(plan, reason=plan.reason + preemption.loss_notice(steps_made))
-        return Commit(plan=named(plan), settle="now")
+        plan = replace(plan, reason=plan.reason + preemption.describe_lost_progress(steps_made))
+        return Commit(plan=with_plan_id(plan), settle="now")
 
     has_time = observed.leaving != "over"
     if has_time:
-        wait = rules.wait_for_holdings(observed.silent)
+        wait = rules.wait_for_inventories(observed.silent)
         if wait is not None:
             return replace(wait, pause=pause)
-    state = rules.resume(newest, newest.active)
-    if state is not None and state.is_doubted and has_time:  # the next job would continue from it
-        wait = rules.wait_for_files(newest, state)
+    state = rules.resume_point(newest, newest.active)
+    if state is not None and state.is_suspect and has_time:  # the next job would continue from it
+        wait = rules.wait_for_checkpoint_scan(newest, state)
         if wait is not None:
             return replace(wait, pause=pause)
 
-    plan = _keeping(rules, newest, plan, state, steps_made, is_asked=True)
+    plan = _with_state_preserved(rules, newest, plan, state, steps_made, is_requested=True)
     if checkpointing.directory is None and plan.set_aside is None:
-        plan = named(replace(plan, reason=plan.reason + preemption.loss_notice(steps_made)))
+        plan = with_plan_id(replace(plan, reason=plan.reason + preemption.describe_lost_progress(steps_made)))
     return Commit(plan=plan, settle="now", pause=pause)
 
 
-def _keeping(
-    rules: RecoveryRules, newest: Plan, plan: Plan, state: Resume | None, made: int, *, is_asked: bool = False
+def _with_state_preserved(
+    rules: RecoveryRules,
+    newest: Plan,
+    plan: Plan,
+    state: ResumePoint | None,
+    steps_made: int,
+    *,
+    is_requested: bool = False,
 ) -> Plan:
     """Return the stop plan with the orders that keep the newest state. ``is_asked``: say so even if there is none.
 
@@ -366,39 +389,39 @@ def _keeping(
     """
     if state is None:
         return plan
-    newest_state = state.newest
-    if newest_state is None and state.silence:
-        newest_state = rules.known.newest_in_part()
+    newest_state = state.newest_key
+    if newest_state is None and state.unreported_note:
+        newest_state = rules.reports.newest_partial_key()
 
     persisted = None
     if rules.checkpointing.directory is not None:
-        if is_asked or (state.step and not is_inherited(rules.view, newest, made)):
-            plan = _with_files(rules, newest, plan, state, made)
+        if is_requested or (state.step and not is_from_previous_job(rules.view, newest, steps_made)):
+            plan = _with_checkpoint(rules, newest, plan, state, steps_made)
         persisted = state
 
-    set_aside = _unless_kept(newest_state, persisted)
+    set_aside = _key_to_set_aside(newest_state, persisted)
     if set_aside is not None:
-        notice = planning.aside_notice(set_aside)
-        if state.newest is None:
+        notice = planning.describe_set_aside(set_aside)
+        if state.newest_key is None:
             notice += ", but may be incomplete"
         plan = replace(plan, set_aside=set_aside, reason=f"{plan.reason}; {notice}")
-    return named(plan)
+    return with_plan_id(plan)
 
 
-def _unless_kept(newest: tuple[int, int] | None, kept: Resume | None) -> tuple[int, int] | None:
+def _key_to_set_aside(newest_key: tuple[int, int] | None, resume_state: ResumePoint | None) -> tuple[int, int] | None:
     """Return the state to set aside: the newest one, unless the run continues from it."""
-    if kept is not None and newest == (kept.step, kept.from_origin):
+    if resume_state is not None and newest_key == (resume_state.step, resume_state.from_origin):
         return None
-    return newest
+    return newest_key
 
 
-def _with_files(rules: RecoveryRules, newest: Plan, plan: Plan, state: Resume, made: int) -> Plan:
+def _with_checkpoint(rules: RecoveryRules, newest: Plan, plan: Plan, state: ResumePoint, steps_made: int) -> Plan:
     """Return the stop plan with the order to write this state to files, from which the next run continues."""
     directory = rules.checkpointing.directory
     local_world_size = rules.config.local_world_size
     assert directory is not None
 
-    captured_shape = group_shape(state.topology)
+    captured_shape = parse_topology(state.topology)
     if captured_shape is not None:
         world_size = captured_shape.world_size
     else:
@@ -406,68 +429,72 @@ def _with_files(rules: RecoveryRules, newest: Plan, plan: Plan, state: Resume, m
     node_by_rank = {
         rank: newest.active[rank // local_world_size % len(newest.active)].node_id for rank in range(world_size)
     }
-    inventories = rules.known.held
-    silent = sorted(set(unreported(rules.view)).intersection(node_by_rank.values()))
-    return preemption.with_files(
-        plan, state, inventories, homes=node_by_rank, silent=silent, directory=directory, made=made
+    inventories = rules.reports.inventories
+    silent = sorted(set(unreported_nodes(rules.view)).intersection(node_by_rank.values()))
+    return preemption.with_checkpoint(
+        plan, state, inventories, node_by_rank=node_by_rank, silent=silent, directory=directory, steps_made=steps_made
     )
 
 
-def _run_on(rules: RecoveryRules, newest: Plan) -> Decision:
+def _decide_healthy(rules: RecoveryRules, newest: Plan) -> Decision:
     """Decide for a generation in which nothing is wrong."""
     view = rules.view
     observed = rules.observed
     policy = rules.policy
     checkpointing = rules.checkpointing
-    rehearsal_step = restarts.appointment(view, newest, policy.rehearse_at_step)
+    rehearsal_step = restarts.scheduled_rehearsal_step(view, newest, policy.rehearse_at_step)
     if (request := restarts.due_rehearsal(view, newest, rehearsal_step, observed.step)) is not None:
         return restarts.rehearse(rules, newest, request)
 
-    is_undersized = growth.lacking(view, newest) > 0
+    is_undersized = growth.missing_node_count(view, newest) > 0
     is_formed = view.formed(newest.generation) is not None
     if is_undersized:
-        attempt = growth.requested(view, newest)
+        attempt = growth.pending_attempt(view, newest)
         if attempt is not None:
             return growth.grow(rules, newest, attempt)
-    may_grow = is_undersized and vacancies.candidates(view) and not growth.obstacle(view, newest, policy, checkpointing)
+    may_grow = (
+        is_undersized
+        and vacancies.healthy_standbys(view)
+        and not growth.blocked_reason(view, newest, policy, checkpointing)
+    )
     has_stepped = is_formed and observed.step > newest.recovery_step
     if may_grow and has_stepped:
-        attempt = growth.due(view, newest, policy, observed.standby_ms, observed.silent)
+        attempt = growth.due_attempt(view, newest, policy, observed.standby_ms, observed.silent)
     else:
         attempt = None
 
-    is_pending = not is_formed or rehearsal_step is not None or restarts.requested(view, Rehearsal) is not None
-    is_steady = not (is_pending or may_grow or view.problems or preemption.told_to_leave(view, newest))
+    is_pending = not is_formed or rehearsal_step is not None or restarts.pending_request(view, Rehearsal) is not None
+    is_steady = not (is_pending or may_grow or view.decode_errors or preemption.preempted_nodes(view, newest))
     reason = f"generation {newest.generation} is running"
     pause_at = rehearsal_step if checkpointing.enabled else None
     if pause_at is not None and newest.group is None:
         extra_steps = pausing.REHEARSED_STEPS
     else:
         extra_steps = 0
-    return Wait(reason=reason, pause_at=pause_at, beyond=extra_steps, record=attempt, is_steady=is_steady)
+    return Wait(reason=reason, pause_at=pause_at, extra_steps=extra_steps, record=attempt, is_steady=is_steady)
 
 
 def recover(rules: RecoveryRules, newest: Plan, done: frozenset[str]) -> Decision:
     """Find out what has failed, if anything, and wait for the reports that a plan needs. ``done``: nodes that ended."""
     view = rules.view
     observed = rules.observed
-    newest = numbers.with_outcome_of_repeat(view, newest)
-    faults = blame.witnesses(view, newest, done) + blame.late_witnesses(view, newest, observed.late)
-    vacant = vacancies.missing(view, newest, faults)
+    newest = numerical_faults.with_retry_outcome(view, newest)
+    faults = blame.observed_faults(view, newest, done) + blame.late_node_faults(view, newest, observed.late)
+    vacant = vacancies.find_vacancies(view, newest, faults)
     to_fill = [v for v in vacant if v.node.node_id not in done]
-    has_alarm = rules.watched and hang_reports.alarmed(view, newest) is not None
+    has_alarm = rules.is_monitored and hang_reports.first_alarm_revision(view, newest) is not None
 
     if view.formed(newest.generation) is not None:
-        request = restarts.requested(view, Rollback)
+        request = restarts.pending_request(view, Rollback)
         if request is not None and not faults and not has_alarm and not any(v.hard for v in to_fill):
             return restarts.roll_back(rules, newest, request)
     if not faults and not to_fill and not has_alarm:
-        return _run_on(rules, newest)
+        return _decide_healthy(rules, newest)
 
     first_fault = blame.first_cause(faults)
     is_ambiguous = first_fault is not None and first_fault.weight != "primary"
-    if (has_alarm and first_fault is None) or (rules.watched and is_ambiguous):
-        hang_faults = _look(rules, newest, is_vague=is_ambiguous)
+    if (has_alarm and first_fault is None) or (rules.is_monitored and is_ambiguous):
+        hang_faults = _diagnose_hang(rules, newest, is_ambiguous=is_ambiguous)
         if isinstance(hang_faults, Wait):
             return hang_faults
         faults += hang_faults
@@ -477,7 +504,7 @@ def recover(rules: RecoveryRules, newest: Plan, done: frozenset[str]) -> Decisio
 
     unconfirmed = observed.unconfirmed - {v.node.node_id for v in vacant if v.hard}
     if first_fault is not None and first_fault.weight != "primary" and unconfirmed:
-        names = some_names(sorted(unconfirmed))
+        names = format_names(sorted(unconfirmed))
         return Wait(reason=f"a worker lost the connection to a peer; waiting for a heartbeat from {names}", freeze=True)
     if silent_neighbours := vacancies.silent_neighbours(view, newest, to_fill, observed.silent):
         reason = (
@@ -489,35 +516,40 @@ def recover(rules: RecoveryRules, newest: Plan, done: frozenset[str]) -> Decisio
     is_final = any(w.fit or w.slot is not None for w in faults)
     if is_final:
         silent_standbys = observed.silent - {n.node_id for n in newest.active}
-        if wait := rules.wait_for_holdings(silent_standbys):
+        if wait := rules.wait_for_inventories(silent_standbys):
             return wait
-    state = rules.resume(newest, newest.active)
+    state = rules.resume_point(newest, newest.active)
     if is_final:
-        wait = rules.wait_for_files(newest, state)
+        wait = rules.wait_for_checkpoint_scan(newest, state)
         if wait is not None:
             return wait
 
-    case = planning.calm_case(newest, observed.generation_ms, state, vacant)
-    case = replace(case, first=first_fault, final=is_final, clear=blame.is_clear(first_fault, faults))
+    case = planning.case_without_failure(newest, observed.generation_ms, state, vacant)
+    case = replace(
+        case, first_fault=first_fault, is_final=is_final, is_conclusive=blame.is_conclusive(first_fault, faults)
+    )
     if first_fault is not None and first_fault.cause.trouble:
-        return _judge_numbers(rules, newest, case, first_fault.cause.trouble)
-    return _judge(rules, newest, case)
+        return _handle_numerical_fault(rules, newest, case, first_fault.cause.trouble)
+    return _handle_failure(rules, newest, case)
 
 
-def _judge_numbers(rules: RecoveryRules, newest: Plan, case: Case, trouble: Trouble) -> Decision:
-    """Go back for bad numbers, or end the run (``numbers.py``)."""
+def _handle_numerical_fault(rules: RecoveryRules, newest: Plan, case: RecoveryCase, fault: NumericalFault) -> Decision:
+    """Go back for bad numbers, or end the run (``numerical_faults.py``)."""
     restore_step = case.state.step if case.state is not None else 0
-    response = numbers.answer(newest, trouble, rules.policy, restore_step)
-    newest = response.before
-    first_fault = case.first
+    response = numerical_faults.respond(newest, fault, rules.policy, restore_step)
+    newest = response.base_plan
+    first_fault = case.first_fault
     policy = rules.policy
-    if response.is_again:
-        newest = numbers.without_blame(newest)
-    if response.ends:
+    if response.is_recurrence:
+        newest = numerical_faults.without_blame(newest)
+    if response.stops_run:
         assert case.cause is not None
-        reason = f"{case.cause.headline()}; {response.words}"
+        reason = f"{case.cause.headline()}; {response.description}"
         plan = planning.stop_plan(newest, rules.observed.generation_ms, reason, ExitCode.NO_PROGRESS, case)
-        return Commit(plan=_keeping(rules, newest, plan, case.state, rules.made(newest, first_fault)), settle="brief")
+        return Commit(
+            plan=_with_state_preserved(rules, newest, plan, case.state, rules.steps_made(newest, first_fault)),
+            settle="brief",
+        )
 
     charged = None
     if response.is_new:
@@ -526,38 +558,38 @@ def _judge_numbers(rules: RecoveryRules, newest: Plan, case: Case, trouble: Trou
     strikes = blame.next_strikes(newest, first_fault, charged, case.streak, case.run_ms, policy)
     vacant = list(case.vacancies)
     if charged is not None:
-        vacant += vacancies.struck_out(charged, strikes, policy)
-    case = replace(case, strikes=strikes, vacancies=vacancies.merged(vacant), remark=response.words)
-    return rules.fill(newest, case)
+        vacant += vacancies.evict_for_strikes(charged, strikes, policy)
+    case = replace(case, strikes=strikes, vacancies=vacancies.merge_by_slot(vacant), remark=response.description)
+    return rules.fill_slots(newest, case)
 
 
-def _judge(rules: RecoveryRules, newest: Plan, case: Case) -> Decision:
+def _handle_failure(rules: RecoveryRules, newest: Plan, case: RecoveryCase) -> Decision:
     """Count the failure against the program, a node or the network. End the run if it has come too often."""
     view = rules.view
     policy = rules.policy
     generation_ms = rules.observed.generation_ms
-    first_fault = case.first
+    first_fault = case.first_fault
     cause = case.cause
     state = case.state
     restore_step = state.step if state is not None else 0
 
-    streak = blame.next_streak(newest, first_fault, case.clear, generation_ms, restore_step)
-    if cause and blame.follows_the_step(cause, newest, streak):
-        newest = vacancies.without_cleared(newest)
-    reverted = growth.undone(rules, newest, case)
+    streak = blame.next_streak(newest, first_fault, case.is_conclusive, generation_ms, restore_step)
+    if cause and blame.recurs_across_nodes(cause, newest, streak):
+        newest = vacancies.without_strike_quarantine(newest)
+    reverted = growth.slots_to_revert(rules, newest, case)
     is_network = network.is_at_fault(view, newest, first_fault, streak)
     outage = network.next_outage(newest, restore_step, cause, generation_ms, is_network=is_network)
-    low_progress_count = 0 if is_network else fallback.next_crawls(newest, cause)
-    mismatched = odd_hosts.misfits(view, newest, cause)
+    low_progress_count = 0 if is_network else fallback.next_low_progress_count(newest, cause)
+    mismatched = mismatched_hosts.slots_to_vacate(view, newest, cause)
     if not mismatched:
-        case = replace(case, remark=odd_hosts.remark(view, newest, cause))
+        case = replace(case, remark=mismatched_hosts.describe_mismatches(view, newest, cause))
 
     failed_host_check = newest.checks_hosts and first_fault is not None and not first_fault.fit
     is_avoided = reverted or mismatched or failed_host_check  # by the next plan
     has_progress = restore_step > newest.recovery_step
     if is_avoided or (is_network and has_progress):
-        choice = fallback.uncounted(newest)
-    elif is_network or fallback.is_consequence(newest, cause):
+        choice = fallback.reset_fallback(newest)
+    elif is_network or fallback.is_quorum_restart(newest, cause):
         choice = fallback.same_fallback(newest)
     elif state is None:
         choice = fallback.FallbackChoice(fallback=Fallback(), streak=streak)
@@ -570,227 +602,248 @@ def _judge(rules: RecoveryRules, newest: Plan, case: Case) -> Decision:
     pause_ms = 0
     if outage is not None:
         if is_network:
-            pause_ms = network.pause_ms(outage)
+            pause_ms = network.backoff_ms(outage)
         outage = replace(outage, pause_ms=pause_ms)
-    if cause is not None and choice.is_counted and streak.count > 1 and not fallback.is_from_outside(cause):
+    if cause is not None and choice.is_counted and streak.count > 1 and not fallback.is_external(cause):
         # Its cause may pass by itself, so this warm attempt and the next must not end sooner than cold ones would.
-        pause_ms = max(0, min(2 * (cause.cold_start_ms - generation_ms), network.LONGEST_PAUSE_MS))
+        pause_ms = max(0, min(2 * (cause.cold_start_ms - generation_ms), network.MAX_BACKOFF_MS))
 
     if cause is not None:
         counted_streak = streak if choice.is_counted else None
         counted_outage = outage if is_network else None
-        if ending := _no_progress(rules, cause, counted_streak, counted_outage, low_progress_count):
+        if ending := _check_progress_limits(rules, cause, counted_streak, counted_outage, low_progress_count):
             reason, code = ending
             return _stop_without_progress(rules, newest, replace(case, streak=streak), reason, code)
 
     case = replace(
         case,
         vacancies=[*case.vacancies, *mismatched],
-        undone=reverted,
-        checks_hosts=rules.watched and network.needs_check(newest, first_fault, clear=case.clear),
+        reverted=reverted,
+        checks_hosts=rules.is_monitored
+        and network.needs_host_check(newest, first_fault, conclusive=case.is_conclusive),
         streak=choice.streak,
         fallback=choice.fallback,
-        crawls=low_progress_count,
+        low_progress_count=low_progress_count,
         outage=outage,
         pause_ms=pause_ms,
     )
     is_leak = cause is not None and cause.has_leaked and has_progress
     case = _with_strikes(rules, newest, case, streak, may_charge=choice.is_counted and not is_leak)
-    return rules.fill(newest, case)
+    return rules.fill_slots(newest, case)
 
 
-def _with_strikes(rules: RecoveryRules, newest: Plan, case: Case, streak: Streak, *, may_charge: bool) -> Case:
+def _with_strikes(
+    rules: RecoveryRules, newest: Plan, case: RecoveryCase, streak: FailureStreak, *, may_charge: bool
+) -> RecoveryCase:
     """Update the strikes, and vacate the slot of a faulty node that has too many strikes or no restarts left."""
     charged = None
     if may_charge:
         lost = frozenset(v.node.node_id for v in case.vacancies if v.hard)
-        charged = blame.charged_node(case.first, newest, lost)
-    node_to_strike = charged if case.clear else None
-    strikes = blame.next_strikes(newest, case.first, node_to_strike, streak, case.run_ms, rules.policy)
-    evictions = vacancies.struck(rules.view, newest, charged, strikes, rules.policy)
-    return replace(case, charged=charged, strikes=strikes, vacancies=vacancies.merged([*case.vacancies, *evictions]))
+        charged = blame.charged_node(case.first_fault, newest, lost)
+    node_to_strike = charged if case.is_conclusive else None
+    strikes = blame.next_strikes(newest, case.first_fault, node_to_strike, streak, case.run_ms, rules.policy)
+    evictions = vacancies.evict_if_over_limit(rules.view, newest, charged, strikes, rules.policy)
+    return replace(
+        case, charged=charged, strikes=strikes, vacancies=vacancies.merge_by_slot([*case.vacancies, *evictions])
+    )
 
 
-def _stop_without_progress(rules: RecoveryRules, newest: Plan, case: Case, reason: str, code: ExitCode) -> Decision:
+def _stop_without_progress(
+    rules: RecoveryRules, newest: Plan, case: RecoveryCase, reason: str, code: ExitCode
+) -> Decision:
     """Stop a run that keeps failing. First wait for missing inventories, because a snapshot there may be progress."""
     plan = planning.stop_plan(newest, rules.observed.generation_ms, reason, code, case)
-    steps_made = rules.made(newest, case.first)
-    if wait := rules.wait_if_lost(newest, case.state, steps_made, has_failed=True):
+    steps_made = rules.steps_made(newest, case.first_fault)
+    if wait := rules.wait_if_state_lost(newest, case.state, steps_made, has_failed=True):
         return wait
-    return Commit(plan=_keeping(rules, newest, plan, case.state, steps_made), settle="brief")
+    return Commit(plan=_with_state_preserved(rules, newest, plan, case.state, steps_made), settle="brief")
 
 
-def _no_progress(
-    rules: RecoveryRules, cause: Cause, streak: Streak | None, outage: Outage | None, crawls: int
+def _check_progress_limits(
+    rules: RecoveryRules, cause: Cause, streak: FailureStreak | None, outage: Outage | None, low_progress_count: int
 ) -> tuple[str, ExitCode] | None:
     """Return the reason and the exit code if this failure has come too often. It is counted in one of the three."""
     limit = rules.policy.no_progress_limit
     if outage is not None:
-        reason = network.hopeless(rules.view, outage, least=limit)
+        reason = network.give_up_reason(rules.view, outage, min_failures=limit)
         if reason:
             return f"{reason}: {cause.headline()}", ExitCode.INFRASTRUCTURE_LOST
 
     if streak is not None and fallback.has_no_progress(cause, streak, limit=limit):
-        reason = f"the same failure occurred {counted(streak.count, 'time')} in a row without a new step"
-    elif crawls >= limit * fallback.CRAWL_FACTOR:
-        reason = f"{crawls} restarts in a row each advanced training by only a step or two"
+        reason = f"the same failure occurred {pluralize(streak.count, 'time')} in a row without a new step"
+    elif low_progress_count >= limit * fallback.LOW_PROGRESS_LIMIT_FACTOR:
+        reason = f"{low_progress_count} restarts in a row each advanced training by only a step or two"
     else:
         return None
-    return f"{reason}: {cause.headline()}", fallback.code_for(cause, ExitCode.NO_PROGRESS)
+    return f"{reason}: {cause.headline()}", fallback.exit_code_for(cause, ExitCode.NO_PROGRESS)
 
 
-def _look(rules: RecoveryRules, newest: Plan, *, is_vague: bool) -> Wait | list[blame.FaultWitness]:
+def _diagnose_hang(rules: RecoveryRules, newest: Plan, *, is_ambiguous: bool) -> Wait | list[blame.ObservedFault]:
     """Find the cause in the workers' own progress marks, after an alarm or after vague evidence (``is_vague``).
 
     An alarm alone does not freeze the vaults, because it may be withdrawn.
     """
     view = rules.view
     overdue = rules.observed.inspections_overdue
-    names = tuple(n for n in hang_reports.uninspected(view, newest) if n not in overdue)
+    names = tuple(n for n in hang_reports.nodes_without_report(view, newest) if n not in overdue)
     if names:
-        if is_vague:
+        if is_ambiguous:
             symptom = "workers lost the connection to a peer"
         else:
             symptom = "a worker is making no progress"
-        reason = f"{symptom}; waiting for worker status reports from {some_names(names)}"
-        return Wait(reason=reason, freeze=is_vague, uninspected=names)
+        reason = f"{symptom}; waiting for worker status reports from {format_names(names)}"
+        return Wait(reason=reason, freeze=is_ambiguous, uninspected=names)
 
-    localized = hang_reports.localized(view, newest)
-    is_desync = localized.failure_class == "collective_desync" and not localized.excused
-    if is_vague and not is_desync:
-        diagnosis = hang_reports.timed_out(view, newest)
+    localized = hang_reports.diagnose(view, newest)
+    is_desync = localized.failure_class == "collective_desync" and not localized.tolerated
+    if is_ambiguous and not is_desync:
+        diagnosis = hang_reports.diagnose_timeout(view, newest)
     else:
         diagnosis = localized
-    if diagnosis is None or diagnosis.excused:
+    if diagnosis is None or diagnosis.tolerated:
         return []
-    return [hang_reports.witness(view, newest, diagnosis)]
+    return [hang_reports.to_fault(view, newest, diagnosis)]
 
 
-def _put_off(rules: RecoveryRules, slots: SlotChanges, made: int) -> Wait | None:
+def _defer_replacement(rules: RecoveryRules, slots: SlotChanges, steps_made: int) -> Wait | None:
     """Return a ``Wait`` if nodes that still train are not replaced now. Nothing has failed, so there is no hurry."""
     if slots.empty or not slots.filled:
         vacancy = (slots.kept or slots.empty)[0]
         return Wait(reason=f"{vacancy.reason}; training continues until a standby joins")
 
-    if not slots.is_wanted and not rules.checkpointing.enabled and made:
-        obstacle = _all_lost(made)
-    elif rules.observed.abandoned == slots.wish:
+    if not slots.is_requested and not rules.checkpointing.enabled and steps_made:
+        obstacle = _describe_lost_steps(steps_made)
+    elif rules.observed.abandoned == slots.signature:
         obstacle = "too many steps would be lost"
     else:
         return None
     return Wait(reason=f"{slots.filled[0].reason}; training continues without replacing the node, because {obstacle}")
 
 
-def restart(rules: RecoveryRules, newest: Plan, case: Case, slots: SlotChanges, made: int, *, pause: bool) -> Decision:
+def plan_restart(
+    rules: RecoveryRules, newest: Plan, case: RecoveryCase, slots: SlotChanges, steps_made: int, *, pause: bool
+) -> Decision:
     """Decide which state the workers restore, and commit the plan. ``made``: the steps that the run has made."""
     active = slots.nodes_after(newest)
     resume_failed = bool(case.fallback.reason)
-    drops_state = bool(slots.empty) and not rules.reshards(newest)
+    drops_state = bool(slots.empty) and not rules.may_reshard(newest)
     if drops_state and not resume_failed:
-        reason = f"snapshots from {counted(len(newest.active), 'node')} cannot be resharded to {len(active)}"
+        reason = f"snapshots from {pluralize(len(newest.active), 'node')} cannot be resharded to {len(active)}"
         case = replace(case, fallback=Fallback(reason=reason, hands_off=case.fallback.hands_off))
 
     if active == newest.active or drops_state:
         state = case.state
     else:
-        state = rules.resume(newest, active)
-    newest_state = state.newest if state is not None else None
-    if wait := rules.wait_if_lost(newest, state, made, has_failed=case.first is not None):
+        state = rules.resume_point(newest, active)
+    newest_state = state.newest_key if state is not None else None
+    if wait := rules.wait_if_state_lost(newest, state, steps_made, has_failed=case.first_fault is not None):
         return wait
 
-    is_optional = case.first is None and newest.group is None  # a replica leaves only if others have the state
-    if state is not None and state.lost and not case.fallback.reason:
+    is_optional = case.first_fault is None and newest.group is None  # a replica leaves only if others have the state
+    if state is not None and state.is_lost and not case.fallback.reason:
         if is_optional:
-            reason = f"{slots.filled[0].reason}; training continues without replacing the node, because {state.words}"
-            return Wait(reason=reason, abandoned=slots.wish)
-        case = replace(case, fallback=replace(case.fallback, reason=state.words))
+            reason = (
+                f"{slots.filled[0].reason}; training continues without replacing the node, because {state.description}"
+            )
+            return Wait(reason=reason, abandoned=slots.signature)
+        case = replace(case, fallback=replace(case.fallback, reason=state.description))
     if case.fallback.reason:
-        stop = _end_instead(rules, newest, case, made, has_failed=resume_failed, shrinks=bool(slots.empty))
+        stop = _stop_instead_of_fallback(
+            rules, newest, case, steps_made, resume_failed=resume_failed, shrinks=bool(slots.empty)
+        )
         if stop is not None:
             return stop
-        state = rules.resume(newest, active, by_itself=True)
+        state = rules.resume_point(newest, active, without_snapshot=True)
 
     if state is None or not state.step:
-        if (budget_stop := _end_without_state(rules, newest, case, made)) is not None:
+        if (budget_stop := _stop_if_out_of_restarts(rules, newest, case, steps_made)) is not None:
             return budget_stop
         if restart_budget.is_counted(rules, newest, case):
             newest = replace(newest, restarts_without_state=(newest.restarts_without_state or 0) + 1)
-        if is_optional and not slots.is_wanted and made:
-            reason = (
-                f"{slots.filled[0].reason}; training continues without replacing the node, because {_all_lost(made)}"
-            )
-            return Wait(reason=reason, abandoned=slots.wish)
+        if is_optional and not slots.is_requested and steps_made:
+            reason = f"{slots.filled[0].reason}; training continues without replacing the node, because {_describe_lost_steps(steps_made)}"
+            return Wait(reason=reason, abandoned=slots.signature)
         if state is not None:
-            begins_again = made > 0 or rules.observed.generation_ms >= SHORT_MS
-            case = replace(case, fallback=replace(case.fallback, begins_again=begins_again, steps_made=made))
+            begins_again = steps_made > 0 or rules.observed.generation_ms >= MIN_LOST_WORK_MS
+            case = replace(case, fallback=replace(case.fallback, begins_again=begins_again, steps_made=steps_made))
 
     plan = planning.recovery_plan(rules.view, newest, case, active, slots)
-    is_new_job = state is not None and state.step > 0 and is_inherited(rules.view, newest, max(made, state.step))
-    plan = replace(plan, steps_made=made, set_aside=_unless_kept(newest_state, state), is_new_job=is_new_job)
-    return Commit(plan=named(resumed(plan, state)), settle=planning.settle_time(rules.view, case, slots), pause=pause)
+    is_new_job = (
+        state is not None and state.step > 0 and is_from_previous_job(rules.view, newest, max(steps_made, state.step))
+    )
+    plan = replace(plan, steps_made=steps_made, set_aside=_key_to_set_aside(newest_state, state), is_new_job=is_new_job)
+    return Commit(
+        plan=with_plan_id(with_resume_point(plan, state)),
+        settle=planning.evidence_wait(rules.view, case, slots),
+        pause=pause,
+    )
 
 
-def _end_without_state(rules: RecoveryRules, newest: Plan, case: Case, made: int) -> Decision | None:
+def _stop_if_out_of_restarts(
+    rules: RecoveryRules, newest: Plan, case: RecoveryCase, steps_made: int
+) -> Decision | None:
     """End the run if it may not start its program from the beginning again. Return None if it may."""
-    reason = restart_budget.refusal(rules, newest, case)
+    reason = restart_budget.exhausted_reason(rules, newest, case)
     if not reason:
         return None
     if (wait := rules.wait_for_other_groups()) is not None:
         return wait
-    code = fallback.code_for(case.cause, ExitCode.TRAINING_FAILED)
+    code = fallback.exit_code_for(case.cause, ExitCode.TRAINING_FAILED)
     plan = planning.stop_plan(newest, rules.observed.generation_ms, reason, code, case)
-    return Commit(plan=_keeping(rules, newest, plan, case.state, made), settle="window")
+    return Commit(plan=_with_state_preserved(rules, newest, plan, case.state, steps_made), settle="window")
 
 
-def _all_lost(made: int) -> str:
-    return f"there is no snapshot and {counted(made, 'step')} would be repeated"
+def _describe_lost_steps(steps_made: int) -> str:
+    return f"there is no snapshot and {pluralize(steps_made, 'step')} would be repeated"
 
 
-def _end_instead(
-    rules: RecoveryRules, newest: Plan, case: Case, made: int, *, has_failed: bool, shrinks: bool
+def _stop_instead_of_fallback(
+    rules: RecoveryRules, newest: Plan, case: RecoveryCase, steps_made: int, *, resume_failed: bool, shrinks: bool
 ) -> Commit | None:
     """Return the last plan of a run that may not go on without its state. ``has_failed``: the resume has."""
     cause = case.cause
     reason = case.fallback.reason
     exact = rules.checkpointing.exact
-    if fallback.is_refusal(cause):
+    if fallback.is_reshard_refusal(cause):
         is_by_policy = rules.policy.on_no_standby == "shrink"
     else:
-        is_by_policy = shrinks and not has_failed
-    is_inherited_state = is_inherited(rules.view, newest, made)
+        is_by_policy = shrinks and not resume_failed
+    is_inherited_state = is_from_previous_job(rules.view, newest, steps_made)
     is_new_job = is_inherited_state and not is_by_policy
-    resume_failure = cause if has_failed else None
-    code = fallback.ending_code(resume_failure, case.streak, exact=exact, is_new_job=is_new_job)
+    resume_failure = cause if resume_failed else None
+    code = fallback.exit_code_instead_of_fallback(resume_failure, case.streak, exact=exact, is_new_job=is_new_job)
 
     has_only_copy = case.state is not None and case.state.step > 0 and not rules.donors and not is_inherited_state
     # A program that has started again has shown whether it loads what it saves.
-    if has_failed and not is_by_policy:
-        user_checkpoint = rules.view.get(OwnCheckpoint, "loaded")
+    if resume_failed and not is_by_policy:
+        user_checkpoint = rules.view.get(UserCheckpointUse, "loaded")
     else:
-        user_checkpoint = rules.view.get(OwnCheckpoint, "saved")
+        user_checkpoint = rules.view.get(UserCheckpointUse, "saved")
     if code is None and has_only_copy and user_checkpoint is None:
-        code = fallback.code_with_state(resume_failure)
+        code = fallback.exit_code_for_unusable_state(resume_failure)
         reason += "; the run ends rather than train again from step 0"
     if code is None:
         return None
 
     if code == ExitCode.TRAINING_FAILED:
-        reason += f"; stopping the run after step {made}, because workers.resume is exact"
+        reason += f"; stopping the run after step {steps_made}, because workers.resume is exact"
     is_refused = code == ExitCode.BAD_CONFIGURATION and is_new_job  # it has no state but those files
     if is_refused:
-        reason = _refusal(rules, reason)
+        reason = _cannot_resume_message(rules, reason)
     plan = planning.stop_plan(newest, rules.observed.generation_ms, reason, code, case)
     if not is_refused:
-        plan = _keeping(rules, newest, plan, case.state, made)
+        plan = _with_state_preserved(rules, newest, plan, case.state, steps_made)
     return Commit(plan=plan, settle="window")
 
 
-def no_standby(newest: Plan, rules: RecoveryRules, case: Case, empty: Sequence[Vacancy], made: int) -> Decision:
+def handle_no_standby(
+    newest: Plan, rules: RecoveryRules, case: RecoveryCase, empty: Sequence[Vacancy], steps_made: int
+) -> Decision:
     """Wait for a standby, or end the run. The newest state is then written to files."""
     details = "; ".join(v.reason for v in empty)
     cause = case.cause
-    code = fallback.code_for(cause, ExitCode.TRAINING_FAILED)
-    settle: Settle = "window"
+    code = fallback.exit_code_for(cause, ExitCode.TRAINING_FAILED)
+    settle: EvidenceWait = "window"
     if any(v.dismissed for v in empty):
         reason = f"{details}, and no standby is available to take over"
         settle = "brief"
@@ -802,20 +855,23 @@ def no_standby(newest: Plan, rules: RecoveryRules, case: Case, empty: Sequence[V
         settle = "now"
     else:
         state = case.state
-        had_no_state = state is None or not (state.step or state.lost or state.silence)
-        if case.final and had_no_state:
-            stop = _end_without_state(rules, newest, case, made)
+        had_no_state = state is None or not (state.step or state.is_lost or state.unreported_note)
+        if case.is_final and had_no_state:
+            stop = _stop_if_out_of_restarts(rules, newest, case, steps_made)
             if stop is not None:
                 return stop  # a standby would not help
         advice = vacancies.readmit_advice(rules.view)
         reason = f"{details}; {STANDBY_WAIT}{advice}"
-        return Wait(reason=reason, for_standby=True, needs_operator=bool(advice), freeze=case.final)
+        return Wait(reason=reason, for_standby=True, needs_operator=bool(advice), freeze=case.is_final)
 
     if cause is not None and cause.exception is not None and code != ExitCode.TRAINING_FAILED:
         reason += f"; first cause: {cause.headline()}"  # torch prints no summary of it
     plan = planning.stop_plan(newest, rules.observed.generation_ms, reason, code, case)
-    if made:
-        wait = rules.wait_for_holdings(rules.observed.silent)
+    if steps_made:
+        wait = rules.wait_for_inventories(rules.observed.silent)
         if wait is not None:
             return wait
-    return Commit(plan=_keeping(rules, newest, plan, case.state, made, is_asked=made > 0), settle=settle)
+    return Commit(
+        plan=_with_state_preserved(rules, newest, plan, case.state, steps_made, is_requested=steps_made > 0),
+        settle=settle,
+    )

@@ -1,4 +1,4 @@
-"""What a decision takes (``Facts``) and what it returns (``Decision``). The rules are in ``decide.py``."""
+"""What a decision takes (``PlannerContext``) and what it returns (``Decision``). The rules are in ``decide.py``."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -6,24 +6,24 @@ from typing import TypeAlias
 
 from lmres.policy.schema import Recovery
 from lmres.rendezvous.protocol import pausing, records
-from lmres.rendezvous.protocol.plan import ActiveNode, Outage, Plan, some_names
+from lmres.rendezvous.protocol.plan import ActiveNode, Outage, Plan, format_names
 from lmres.rendezvous.protocol.planner import blame, preemption
-from lmres.rendezvous.protocol.planner.planning import Settle
+from lmres.rendezvous.protocol.planner.planning import EvidenceWait
 from lmres.rendezvous.protocol.planner.resume import (
     TRUST_NOTHING,
     Checkpointing,
-    Known,
-    Resume,
+    InventoryReports,
+    ResumePoint,
+    choose_resume_point,
     newest_trusted,
-    resume,
-    unreported,
+    unreported_nodes,
 )
 from lmres.rendezvous.protocol.records import Finished, RunConfig
-from lmres.rendezvous.protocol.view import View
+from lmres.rendezvous.protocol.view import StoreView
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ClockFacts:
+class ClockObservations:
     """What this agent knows from its own clock, as facts.
 
     - ``unconfirmed``: active nodes without a heartbeat since the evidence arrived.
@@ -75,7 +75,7 @@ class Wait:
     - ``for_state``: a node or the directory may have a state that is not known, and has not answered.
     - ``freeze``: a plan is coming, so vaults must report what they hold. ``unreported``: nodes that have not done so.
     - ``uninspected``: nodes that have not reported what their workers are doing.
-    - ``pause``: workers must pause at ``pausing.target``. ``pause_at``: they must pause when they come to this step.
+    - ``pause``: workers must pause at ``pausing.target_step``. ``pause_at``: they must pause when they come to this step.
       ``beyond``: they save that step, and pause so many steps later.
     - ``record``: is to be written. It declines a restart, begins a growth, or lets workers get their signals.
     - ``abandoned``: this optional replacement would lose too many steps, as all nodes have reported.
@@ -93,14 +93,19 @@ class Wait:
     uninspected: tuple[str, ...] = ()
     pause: bool = False
     pause_at: int | None = None
-    beyond: int = 0
+    extra_steps: int = 0
     record: (
-        records.Declined | records.GrowthDeclined | records.RollbackDeclined | records.Growth | records.Delivery | None
+        records.RehearsalDeclined
+        | records.GrowthDeclined
+        | records.RollbackDeclined
+        | records.Growth
+        | records.SignalDelivery
+        | None
     ) = None
     abandoned: str = ""
-    going: tuple[str, ...] = ()
-    takes: tuple[str, ...] = ()
-    leave: records.LeaveRequest | None = None
+    may_exit: tuple[str, ...] = ()
+    claimed_nodes: tuple[str, ...] = ()
+    leave_request: records.LeaveRequest | None = None
     is_steady: bool = field(default=False, compare=False)
 
 
@@ -112,7 +117,7 @@ class Commit:
     """
 
     plan: Plan
-    settle: Settle
+    settle: EvidenceWait
     pause: bool = False
     request: records.RestartRequest | None = None
 
@@ -121,19 +126,19 @@ Decision: TypeAlias = Wait | Commit | Finished
 
 
 @dataclass(frozen=True, slots=True)
-class Facts:
+class PlannerContext:
     """The input of a decision, and what follows from it alone."""
 
-    view: View
+    view: StoreView
     config: RunConfig
     policy: Recovery
-    observed: ClockFacts
+    observed: ClockObservations
     checkpointing: Checkpointing
-    watched: bool
+    is_monitored: bool
 
     @property
-    def known(self) -> Known:
-        return Known.of(self.view)
+    def reports(self) -> InventoryReports:
+        return InventoryReports.from_view(self.view)
 
     @property
     def donors(self) -> tuple[int, ...]:
@@ -153,41 +158,43 @@ class Facts:
     def is_pause_overdue(self) -> bool:
         return self.observed.pause_overdue
 
-    def wait_for_holdings(self, silent: frozenset[str] = frozenset()) -> Wait | None:
+    def wait_for_inventories(self, silent: frozenset[str] = frozenset()) -> Wait | None:
         """Return a ``Wait`` if a node, except those in ``silent``, has not yet reported what state it holds."""
         if not self.checkpointing.enabled:
             return None
-        names = unreported(self.view, self.observed.holdings_overdue | silent)
+        names = unreported_nodes(self.view, self.observed.holdings_overdue | silent)
         if not names:
             return None
-        reason = f"waiting for the list of available snapshots from {some_names(names)}"
+        reason = f"waiting for the list of available snapshots from {format_names(names)}"
         return Wait(reason=reason, freeze=True, unreported=names)
 
-    def wait_for_files(self, newest: Plan, state: Resume | None) -> Wait | None:
+    def wait_for_checkpoint_scan(self, newest: Plan, state: ResumePoint | None) -> Wait | None:
         """Return a ``Wait`` if files that no vault has read may have a state that is newer or more trusted."""
         if state is None or self.observed.files_overdue or self.donors:
             return None
-        if state.is_doubted and self.known.stock.unlisted:
+        if state.is_suspect and self.reports.index.unlisted:
             reason = f"searching {self.checkpointing.directory} for a checkpoint that is not suspected of corruption"
             return Wait(reason=reason, for_state=True, freeze=True)
-        newer = self.known.newer_in_files(self.view, newest, state)
+        newer = self.reports.newer_checkpoint_candidate(self.view, newest, state)
         if newer is None:
             return None
         reason = f"searching {self.checkpointing.directory} for the missing parts of the snapshot of step {newer.step}"
         return Wait(reason=reason, for_state=True, freeze=True)
 
-    def wait_for_pause(self, newest: Plan, why: str) -> Wait | None:
+    def wait_for_pause(self, newest: Plan, purpose: str) -> Wait | None:
         """Return a ``Wait`` if some workers have not yet stopped at the common step."""
         if self.is_pause_overdue:
             return None
-        unpaused = pausing.moving(self.view, newest)
+        unpaused = pausing.unpaused_nodes(self.view, newest)
         if not unpaused:
             return None
-        names = some_names(unpaused)
-        reason = f"{why}; pausing all workers at the same step; waiting for the workers on {names}"
+        names = format_names(unpaused)
+        reason = f"{purpose}; pausing all workers at the same step; waiting for the workers on {names}"
         return Wait(reason=reason, pause=True)
 
-    def resume(self, newest: Plan | None, active: tuple[ActiveNode, ...], *, by_itself: bool = False) -> Resume | None:
+    def resume_point(
+        self, newest: Plan | None, active: tuple[ActiveNode, ...], *, without_snapshot: bool = False
+    ) -> ResumePoint | None:
         """Return what these nodes can restore, None where states are not kept.
 
         ``by_itself``: the program starts by itself, and no captured state is used, now or later.
@@ -195,21 +202,23 @@ class Facts:
         if not self.checkpointing.enabled:
             return None
         trusted = None
-        if by_itself:
+        if without_snapshot:
             trusted = TRUST_NOTHING
         elif newest is not None:
             trusted = newest_trusted(self.view, newest)
-        reshards = self.reshards(newest)
-        return resume(self.view, self.config, newest, active, self.known, trusted=trusted, reshards=reshards)
+        reshards = self.may_reshard(newest)
+        return choose_resume_point(
+            self.view, self.config, newest, active, self.reports, trusted=trusted, may_reshard=reshards
+        )
 
-    def reshards(self, newest: Plan | None) -> bool:
+    def may_reshard(self, newest: Plan | None) -> bool:
         """Return whether the workers may get a state of another number of ranks. Only they can tell whether it fits."""
         checkpointing = self.checkpointing
         was_refused = newest is not None and newest.reshard_refused
         return checkpointing.enabled and not (checkpointing.exact or was_refused) and self.view.group is None
 
-    def made(self, newest: Plan, first: blame.FaultWitness | None) -> int:
+    def steps_made(self, newest: Plan, first_fault: blame.ObservedFault | None) -> int:
         """Return the number of steps that the run has completed."""
         step = max(self.observed.step, newest.recovery_step)
-        failed_step = first.cause.step if first is not None else None
+        failed_step = first_fault.cause.step if first_fault is not None else None
         return max(step, failed_step or 0)

@@ -11,13 +11,13 @@ failures what the workers do                                       when
 ======== ========================================================= ====================================================
 
 A resume has failed if the workers fail before their first new step, or find that they do not continue the same training
-(``UNPROVED``). Then they choose the next way themselves, and none is ``direct``. That spends no restart. A new step
+(``VERIFICATION_FAILED``). Then they choose the next way themselves, and none is ``direct``. That spends no restart. A new step
 sets the count back to 0. A later failure that follows each restore at the same step leads to the last row at once:
 ``direct`` would only run the whole loop again on trained weights. So does a state of another number of ranks that the
 workers can not reshard; the run then never asks them again.
 
 A failure is the program's *own* if it came in a generation that restored nothing, if it first came long after its
-restore (``blame.NEAR_STEPS``), or if the run has already given up a state for it. It never leads down, and neither does
+restore (``blame.RESTORE_WINDOW_STEPS``), or if the run has already given up a state for it. It never leads down, and neither does
 an error in the program's set-up or after its loop. Before an own failure ends the run with "no progress" (exit code
 76), one attempt runs with nothing captured or watched in the workers (``hands_off``). Failures from outside (a signal,
 a lost host, a stopped process) blame neither the program nor the resume, unless they keep coming. A broken GPU never
@@ -28,37 +28,37 @@ import signal
 from dataclasses import dataclass, replace
 
 from lmres.errors import ExitCode
-from lmres.gemini.protocol.inventory import topology_words
-from lmres.rendezvous.protocol.plan import Cause, Fallback, Plan, Streak
-from lmres.rendezvous.protocol.planner.blame import FEW_STEPS, device_source
+from lmres.gemini.protocol.inventory import describe_topology
+from lmres.rendezvous.protocol.plan import Cause, FailureStreak, Fallback, Plan
+from lmres.rendezvous.protocol.planner.blame import LOW_PROGRESS_STEPS, device_error_source
 from lmres.scout.evidence import is_address_in_use
-from lmres.scout.failures import traits_of
+from lmres.scout.failures import failure_traits
 
 RESUME_ERROR = "lmres.errors.ResumeError"
 """The exception type in the report of a worker that could not restore its state in this attempt."""
-MISMATCH = "lmres.errors.StateMismatch"
+STATE_MISMATCH = "lmres.errors.StateMismatch"
 """That of a worker whose parameters have other names or shapes than those in the state."""
-REFUSED = "lmres.errors.ReshardRefused"
+RESHARD_REFUSED = "lmres.errors.ReshardRefused"
 """That of a worker whose state is of another number of ranks, in a layout that can not be resharded."""
 NOT_EXACT = "lmres.errors.NotExact"
 """That of a worker that would differ from a clean run, which the policy forbids."""
-UNPROVED = "lmres.errors.Unproved"
+VERIFICATION_FAILED = "lmres.errors.Unproved"
 """That of a worker whose way to the step has failed its proof."""
-DAMAGED = "lmres.errors.StateError"
+STATE_DAMAGED = "lmres.errors.StateError"
 """That of a worker that found no complete copy of its state."""
 _STATE_LOST = "lmres.quorum.epoch.StateLost"
 """That of a worker that must begin again, because all other replicas do."""
-_OF_PROGRAM = "lmres.errors.ProgramError"
-_CONFIGURATION = "lmres.errors.ConfigError"
-DIRECT_AFTER = 2
+_PROGRAM_ERROR = "lmres.errors.ProgramError"
+_CONFIG_ERROR = "lmres.errors.ConfigError"
+DIRECT_AFTER_FAILURES = 2
 MAX_FAILURES = 3
 """After this many failed resumes in a row, the state is given up."""
-CRAWL_FACTOR = 2
+LOW_PROGRESS_LIMIT_FACTOR = 2
 """So many times the limit for equal failures may each gain only a step or two."""
-OUTSIDE_FACTOR = 5
+EXTERNAL_LIMIT_FACTOR = 5
 """The limit for equal failures is this many times higher for failures from outside. They still count, because the
 kernel may kill a program that needs too much memory, and this can not always be detected."""
-_SIGNALS_FROM_OUTSIDE = frozenset(
+_EXTERNAL_EXIT_STATUSES = frozenset(
     {0, *(-signal.Signals[f"SIG{name}"] for name in ("KILL", "TERM", "INT", "HUP", "QUIT", "XCPU"))}
 )
 
@@ -71,12 +71,12 @@ class FallbackChoice:
     """
 
     fallback: Fallback
-    streak: Streak
+    streak: FailureStreak
     is_counted: bool = True
 
 
 def next_fallback(
-    newest: Plan, cause: Cause | None, streak: Streak, state: tuple[int, int], *, limit: int, exact: bool = False
+    newest: Plan, cause: Cause | None, streak: FailureStreak, state: tuple[int, int], *, limit: int, exact: bool = False
 ) -> FallbackChoice:
     """Return how the workers start after this first cause; None if nothing has failed.
 
@@ -94,52 +94,54 @@ def next_fallback(
         return FallbackChoice(fallback=fallback, streak=streak)
 
     is_outside_loop = cause.after_loop or (cause.in_set_up and newest.recovery_step)
-    if is_outside_loop and not _is_ours(cause):
+    if is_outside_loop and not _is_resume_error(cause):
         return FallbackChoice(fallback=fallback, streak=streak)  # another resume would not help
-    if is_unproved(cause):  # it may have repeated some steps well
-        return _one_down(newest, cause, Streak(), previous.failures + 1, exact=True)
-    if _has_raised(cause, DAMAGED) and state < (newest.recovery_step, newest.recovery_origin):
-        return uncounted(newest)  # the agent has banned that state, and the older one gets all attempts
-    if is_refusal(cause) and newest.recovery_step:
-        shape = topology_words(str(newest.recovery_topology))
-        return uncounted(newest, f"the state of step {newest.recovery_step} fits only {shape}: {in_full(cause)}")
+    if is_verification_failure(cause):  # it may have repeated some steps well
+        return _escalate(newest, cause, FailureStreak(), previous.failures + 1, exact=True)
+    if _has_raised(cause, STATE_DAMAGED) and state < (newest.recovery_step, newest.recovery_origin):
+        return reset_fallback(newest)  # the agent has banned that state, and the older one gets all attempts
+    if is_reshard_refusal(cause) and newest.recovery_step:
+        shape = describe_topology(str(newest.recovery_topology))
+        return reset_fallback(
+            newest, f"the state of step {newest.recovery_step} fits only {shape}: {full_headline(cause)}"
+        )
 
-    follows_restores = streak.after_restore and streak.is_late and not is_from_outside(cause)
+    follows_restores = streak.after_restore and streak.is_late and not is_external(cause)
     is_repeated = follows_restores and streak.count >= max(2, limit - 1)
-    if is_repeated or _has_raised(cause, NOT_EXACT) or (_has_raised(cause, MISMATCH) and newest.recovery_step):
+    if is_repeated or _has_raised(cause, NOT_EXACT) or (_has_raised(cause, STATE_MISMATCH) and newest.recovery_step):
         failures = MAX_FAILURES - 1  # another attempt would end in the same way
     elif failures >= MAX_FAILURES or not resume_failed(newest, cause, streak, limit=limit):
-        if streak.count and not is_from_outside(cause):  # the program has failed
+        if streak.count and not is_external(cause):  # the program has failed
             program_failure = fallback.own_failure if streak.after_restore else streak.signature
             fallback = replace(fallback, own_failure=program_failure, hands_off=streak.count == limit - 1)
         return FallbackChoice(fallback=fallback, streak=streak)
-    return _one_down(newest, cause, streak, failures + 1, exact=exact)
+    return _escalate(newest, cause, streak, failures + 1, exact=exact)
 
 
-def uncounted(newest: Plan, reason: str = "") -> FallbackChoice:
+def reset_fallback(newest: Plan, reason: str = "") -> FallbackChoice:
     """Return a start with all attempts, after a failure that the next plan avoids. ``reason``: as in ``Fallback``."""
     fallback = Fallback(reason=reason, own_failure=newest.fallback.own_failure)
-    return FallbackChoice(fallback=fallback, streak=Streak(), is_counted=False)
+    return FallbackChoice(fallback=fallback, streak=FailureStreak(), is_counted=False)
 
 
-def in_full(cause: Cause) -> str:
+def full_headline(cause: Cause) -> str:
     """Return the headline, with the whole message if the error is ours. The detail has only its beginning."""
-    if _is_ours(cause) and cause.exception is not None and cause.exception.message not in cause.detail:
+    if _is_resume_error(cause) and cause.exception is not None and cause.exception.message not in cause.detail:
         cause = replace(cause, detail=cause.exception.message)
     return cause.headline()
 
 
-def _one_down(newest: Plan, cause: Cause, streak: Streak, failures: int, *, exact: bool) -> FallbackChoice:
+def _escalate(newest: Plan, cause: Cause, streak: FailureStreak, failures: int, *, exact: bool) -> FallbackChoice:
     """Return the fallback after a failed resume, which is number ``failures`` in a row."""
     program_failure = newest.fallback.own_failure
-    had_resumed = came_back(cause, streak)
+    had_resumed = failed_after_restore(cause, streak)
     # Failed resumes do not interrupt the count of the program's own failure, or the two would take turns for ever.
     program_streak = None
     if program_failure and newest.streak.signature == program_failure:
         program_streak = newest.streak
 
     if failures < MAX_FAILURES:
-        is_last = failures >= DIRECT_AFTER
+        is_last = failures >= DIRECT_AFTER_FAILURES
         fallback = Fallback(
             failures=failures,
             direct=is_last and not exact,
@@ -154,18 +156,18 @@ def _one_down(newest: Plan, cause: Cause, streak: Streak, failures: int, *, exac
         )
         return FallbackChoice(fallback=fallback, streak=streak, is_counted=False)
 
-    reason = in_full(cause)
-    if not _has_raised(cause, MISMATCH):
+    reason = full_headline(cause)
+    if not _has_raised(cause, STATE_MISMATCH):
         reason = f"failed to resume from step {newest.recovery_step}: {reason}"
     elif "does not fit" not in reason:
         reason = f"the state of step {newest.recovery_step} does not fit the program: {reason}"
     fallback = Fallback(reason=reason, failures=failures, own_failure=program_failure)
-    return FallbackChoice(fallback=fallback, streak=program_streak or Streak(), is_counted=False)
+    return FallbackChoice(fallback=fallback, streak=program_streak or FailureStreak(), is_counted=False)
 
 
-def resume_failed(newest: Plan, cause: Cause, streak: Streak, *, limit: int) -> bool:
+def resume_failed(newest: Plan, cause: Cause, streak: FailureStreak, *, limit: int) -> bool:
     """Return whether the workers failed before their first new step, and not for a reason of the program's own."""
-    source = device_source(cause)
+    source = device_error_source(cause)
     if source == "hardware":
         return False
     if _has_raised(cause, RESUME_ERROR):
@@ -179,17 +181,19 @@ def resume_failed(newest: Plan, cause: Cause, streak: Streak, *, limit: int) -> 
         return False
     if source == "unclear" and 0 < streak.count < limit:
         return False  # the node gets its strikes first, so that a bad GPU does not cost the state
-    if is_from_outside(cause):
+    if is_external(cause):
         return cause.on_way_back and streak.count >= limit
     return (streak.after_restore and not streak.is_late) or not streak.count
 
 
-def came_back(cause: Cause, streak: Streak) -> bool:
+def failed_after_restore(cause: Cause, streak: FailureStreak) -> bool:
     """Return whether the state had been restored when the program failed, so that it fits the program."""
-    return (streak.is_late or not cause.on_way_back) and not _is_ours(cause)
+    return (streak.is_late or not cause.on_way_back) and not _is_resume_error(cause)
 
 
-def ending_code(cause: Cause | None, streak: Streak, *, exact: bool, is_new_job: bool) -> ExitCode | None:
+def exit_code_instead_of_fallback(
+    cause: Cause | None, streak: FailureStreak, *, exact: bool, is_new_job: bool
+) -> ExitCode | None:
     """Return the exit code of a run that must end instead of giving up its state, None if it goes on.
 
     ``cause``: the failure of the last resume, None if no state is left. ``is_new_job``: the job found this state in
@@ -198,60 +202,60 @@ def ending_code(cause: Cause | None, streak: Streak, *, exact: bool, is_new_job:
     if _has_raised(cause, NOT_EXACT):
         return ExitCode.TRAINING_FAILED
     if is_new_job:
-        if cause is not None and not _is_ours(cause):
-            return code_for(cause, ExitCode.NO_PROGRESS)
+        if cause is not None and not _is_resume_error(cause):
+            return exit_code_for(cause, ExitCode.NO_PROGRESS)
         return ExitCode.BAD_CONFIGURATION
     if exact:
-        if cause is not None and came_back(cause, streak):
-            return code_for(cause, ExitCode.NO_PROGRESS)
+        if cause is not None and failed_after_restore(cause, streak):
+            return exit_code_for(cause, ExitCode.NO_PROGRESS)
         return ExitCode.TRAINING_FAILED
     return None
 
 
-def code_with_state(cause: Cause | None) -> ExitCode:
+def exit_code_for_unusable_state(cause: Cause | None) -> ExitCode:
     """Return the exit code of a run that has trained, and can not go on with the state that it holds."""
-    if _has_raised(cause, MISMATCH):
+    if _has_raised(cause, STATE_MISMATCH):
         return ExitCode.BAD_CONFIGURATION
     if cause is not None:
-        return code_for(cause, ExitCode.NO_PROGRESS)
+        return exit_code_for(cause, ExitCode.NO_PROGRESS)
     return ExitCode.INFRASTRUCTURE_LOST
 
 
-def code_for(cause: Cause | None, of_program: ExitCode) -> ExitCode:
+def exit_code_for(cause: Cause | None, default: ExitCode) -> ExitCode:
     """Return the exit code of a run that this failure ends: ``of_program``, unless lmres or a GPU has failed,
     or a port is taken."""
-    if of_program == ExitCode.NO_PROGRESS and device_source(cause) == "hardware":
+    if default == ExitCode.NO_PROGRESS and device_error_source(cause) == "hardware":
         return ExitCode.INFRASTRUCTURE_LOST
     if cause is None or cause.exception is None:
-        return of_program
+        return default
     if is_address_in_use(cause.exception.message):
         return ExitCode.BAD_CONFIGURATION
 
     type_name = cause.exception.type_name
-    if not type_name.startswith("lmres.") or type_name == _OF_PROGRAM:
-        return of_program
-    if type_name == _CONFIGURATION:
+    if not type_name.startswith("lmres.") or type_name == _PROGRAM_ERROR:
+        return default
+    if type_name == _CONFIG_ERROR:
         return ExitCode.BAD_CONFIGURATION
     return ExitCode.INFRASTRUCTURE_LOST
 
 
-def is_consequence(newest: Plan, cause: Cause | None) -> bool:
+def is_quorum_restart(newest: Plan, cause: Cause | None) -> bool:
     """Return whether a worker has ended only because all replicas begin again. The second time in a row counts."""
     return _has_raised(cause, _STATE_LOST) and not _has_raised(newest.cause, _STATE_LOST)
 
 
-def is_refusal(cause: Cause | None) -> bool:
+def is_reshard_refusal(cause: Cause | None) -> bool:
     """Return whether a worker has reported that its state can not be resharded."""
-    return _has_raised(cause, REFUSED)
+    return _has_raised(cause, RESHARD_REFUSED)
 
 
-def is_mismatch(cause: Cause | None) -> bool:
+def is_state_mismatch(cause: Cause | None) -> bool:
     """Return whether a worker has reported that the state belongs to another program or training."""
-    return _has_raised(cause, MISMATCH)
+    return _has_raised(cause, STATE_MISMATCH)
 
 
-def is_unproved(cause: Cause | None) -> bool:
-    return _has_raised(cause, UNPROVED)
+def is_verification_failure(cause: Cause | None) -> bool:
+    return _has_raised(cause, VERIFICATION_FAILED)
 
 
 def same_fallback(newest: Plan) -> FallbackChoice:
@@ -260,14 +264,14 @@ def same_fallback(newest: Plan) -> FallbackChoice:
     return FallbackChoice(fallback=fallback, streak=newest.streak, is_counted=False)
 
 
-def next_crawls(newest: Plan, cause: Cause | None) -> int:
+def next_low_progress_count(newest: Plan, cause: Cause | None) -> int:
     """Return ``Plan.crawls`` after this failure. One at the same step is counted by its streak."""
     if newest.cause is None or newest.cause.step is None:
         return 0
-    if cause is None or cause.step is None or is_from_outside(cause):
+    if cause is None or cause.step is None or is_external(cause):
         return 0
     steps_gained = cause.step - newest.cause.step
-    if steps_gained > FEW_STEPS:
+    if steps_gained > LOW_PROGRESS_STEPS:
         return 0
 
     count = newest.crawls or 0
@@ -276,10 +280,10 @@ def next_crawls(newest: Plan, cause: Cause | None) -> int:
     return count
 
 
-def has_no_progress(cause: Cause, streak: Streak, *, limit: int) -> bool:
+def has_no_progress(cause: Cause, streak: FailureStreak, *, limit: int) -> bool:
     """Return whether this failure came too often without a new step. ``limit``: for those of the program itself."""
-    if is_from_outside(cause):
-        limit *= OUTSIDE_FACTOR
+    if is_external(cause):
+        limit *= EXTERNAL_LIMIT_FACTOR
     return streak.count >= limit
 
 
@@ -287,12 +291,15 @@ def _has_raised(cause: Cause | None, type_name: str) -> bool:
     return cause is not None and cause.exception is not None and cause.exception.type_name == type_name
 
 
-def _is_ours(cause: Cause) -> bool:
-    return any(_has_raised(cause, name) for name in (RESUME_ERROR, MISMATCH, REFUSED, NOT_EXACT, UNPROVED, DAMAGED))
+def _is_resume_error(cause: Cause) -> bool:
+    return any(
+        _has_raised(cause, name)
+        for name in (RESUME_ERROR, STATE_MISMATCH, RESHARD_REFUSED, NOT_EXACT, VERIFICATION_FAILED, STATE_DAMAGED)
+    )
 
 
-def is_from_outside(cause: Cause) -> bool:
+def is_external(cause: Cause) -> bool:
     """Return whether neither the program nor our parts in it caused the failure."""
-    traits = traits_of(cause.failure_class)
-    is_host_fault = device_source(cause) == "hardware" or traits.fault_of in ("node", "outside")
-    return not traits.builds_up and (is_host_fault or cause.exit_status in _SIGNALS_FROM_OUTSIDE)
+    traits = failure_traits(cause.failure_class)
+    is_host_fault = device_error_source(cause) == "hardware" or traits.origin in ("node", "outside")
+    return not traits.accumulates and (is_host_fault or cause.exit_status in _EXTERNAL_EXIT_STATUSES)

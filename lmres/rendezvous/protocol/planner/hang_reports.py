@@ -6,34 +6,34 @@ alarm that ends before the plan is committed is withdrawn and does not count. Th
 workers fail as if a peer had gone, because ranks that call different collectives also end like that. So does
 a hang if NCCL's watchdog is quicker than the alarm.
 
-Agents have ``INSPECT_MS`` to report. The ranks of an agent that does not report count as unheard.
+Agents have ``HANG_REPORT_TIMEOUT_MS`` to report. The ranks of an agent that does not report count as unheard.
 """
 
 import signal
 
 from lmres.rendezvous.protocol.plan import Cause, Plan
-from lmres.rendezvous.protocol.planner.blame import FaultWitness
+from lmres.rendezvous.protocol.planner.blame import ObservedFault
 from lmres.rendezvous.protocol.records import Done, Evidence
-from lmres.rendezvous.protocol.view import View
+from lmres.rendezvous.protocol.view import StoreView
 from lmres.scout.evidence import was_closed_by_peer
-from lmres.scout.hangs.localize import LEAST_STALL_MS, Localized, localize, localize_timeout
+from lmres.scout.hangs.localize import MIN_STALL_MS, HangDiagnosis, localize, localize_timeout
 from lmres.scout.hangs.report import HangReport
 
-INSPECT_MS = 2_000
-ABORTED = (-signal.SIGABRT, 128 + signal.SIGABRT)
-_MAY_COMMUNICATE = ("collective", "backward")
+HANG_REPORT_TIMEOUT_MS = 2_000
+ABORT_STATUSES = (-signal.SIGABRT, 128 + signal.SIGABRT)
+_COMMUNICATION_PHASES = ("collective", "backward")
 
 
-def alarmed(view: View, newest: Plan) -> int | None:
+def first_alarm_revision(view: StoreView, newest: Plan) -> int | None:
     """Return the revision of the first active alarm in this generation, or None."""
-    nodes = (node_id for node_id, report in _of_active(view, newest).items() if report.alarm)
+    nodes = (node_id for node_id, report in _active_reports(view, newest).items() if report.alarm)
     return min((view.revision_of(HangReport, newest.generation, node_id) for node_id in nodes), default=None)
 
 
-def reported_workers(view: View, newest: Plan) -> dict[str, HangReport]:
+def current_reports(view: StoreView, newest: Plan) -> dict[str, HangReport]:
     """Return the reports since the first alarm or failure, by node id. The ranks have moved since older ones."""
-    min_revision = wanted_since(view, newest)
-    reports = _of_active(view, newest)
+    min_revision = min_report_revision(view, newest)
+    reports = _active_reports(view, newest)
     return {
         node_id: report
         for node_id, report in reports.items()
@@ -41,56 +41,60 @@ def reported_workers(view: View, newest: Plan) -> dict[str, HangReport]:
     }
 
 
-def uninspected(view: View, newest: Plan) -> tuple[str, ...]:
+def nodes_without_report(view: StoreView, newest: Plan) -> tuple[str, ...]:
     """Return the active nodes that are alive, still train, and have not reported yet."""
-    accounted_for = {*reported_workers(view, newest), *view.by_node(Done, newest.generation)}
+    accounted_for = {*current_reports(view, newest), *view.by_node(Done, newest.generation)}
     live = (n.node_id for n in newest.active if view.is_live(n.node_id, n.incarnation))
     return tuple(node_id for node_id in live if node_id not in accounted_for)
 
 
-def localized(view: View, newest: Plan) -> Localized:
+def diagnose(view: StoreView, newest: Plan) -> HangDiagnosis:
     """Find the suspects in the reports received so far."""
-    reports = reported_workers(view, newest)
-    return localize(reports.values(), unheard=_unheard(view, newest, reports), is_replica=view.group is not None)
+    reports = current_reports(view, newest)
+    return localize(
+        reports.values(), unreported=_unreported_ranks(view, newest, reports), is_replica=view.group is not None
+    )
 
 
-def timed_out(view: View, newest: Plan) -> Localized | None:
+def diagnose_timeout(view: StoreView, newest: Plan) -> HangDiagnosis | None:
     """Return the hang for which the backend has ended workers, unless a failure explains itself.
 
     A node without a report may be lost, which its heartbeat will show. So this needs the reports of all.
     """
     failures = view.failures(newest.generation)
-    ranks = {e.cause.rank for e in failures if e.weight == "secondary" or e.cause.exit_status in ABORTED}
+    ranks = {e.cause.rank for e in failures if e.weight == "secondary" or e.cause.exit_status in ABORT_STATUSES}
     if not ranks or any(e.weight == "primary" for e in failures):
         return None
-    reports = reported_workers(view, newest)
-    if _unheard(view, newest, reports):
+    reports = current_reports(view, newest)
+    if _unreported_ranks(view, newest, reports):
         return None
     return localize_timeout(reports.values(), {rank for rank in ranks if rank is not None})
 
 
-def is_held_up(view: View, newest: Plan) -> bool:
+def is_caused_by_peer(view: StoreView, newest: Plan) -> bool:
     """Return whether a rank that has not failed, and does not communicate, explains the broken connections of others:
     it has ended, it has closed its connections, or it is stuck where they wait for it."""
     failures = [e.cause for e in view.failures(newest.generation)]
     failed_ranks = {cause.rank for cause in failures}
-    reports = reported_workers(view, newest)
+    reports = current_reports(view, newest)
     survivors = [w for report in reports.values() for w in report.workers if w.rank not in failed_ranks]
-    unreported_ranks = {rank for ranks in _unheard(view, newest, reports).values() for rank in ranks} - failed_ranks
-    not_communicating = [w for w in survivors if w.phase not in _MAY_COMMUNICATE and not w.device]
+    unreported_ranks = {
+        rank for ranks in _unreported_ranks(view, newest, reports).values() for rank in ranks
+    } - failed_ranks
+    not_communicating = [w for w in survivors if w.phase not in _COMMUNICATION_PHASES and not w.device]
 
     were_closed = all(cause.exception and was_closed_by_peer(cause.exception.message) for cause in failures)
     may_have_closed = not_communicating or unreported_ranks or any(w.blind for w in survivors)
     if any(w.phase == "end" or w.state == "Z" for w in survivors) or (were_closed and may_have_closed):
         return True
 
-    stalled_ranks = {w.rank for w in not_communicating if w.quiet_ms >= LEAST_STALL_MS}
+    stalled_ranks = {w.rank for w in not_communicating if w.quiet_ms >= MIN_STALL_MS}
     if not stalled_ranks:
         return False
-    return any(suspect.rank in stalled_ranks for suspect in localized(view, newest).suspects)
+    return any(suspect.rank in stalled_ranks for suspect in diagnose(view, newest).suspects)
 
 
-def _unheard(view: View, newest: Plan, reports: dict[str, HangReport]) -> dict[str, tuple[int, ...]]:
+def _unreported_ranks(view: StoreView, newest: Plan, reports: dict[str, HangReport]) -> dict[str, tuple[int, ...]]:
     """Return the ranks of the nodes that still train and have not reported."""
     config = view.config
     done = view.by_node(Done, newest.generation)
@@ -113,11 +117,11 @@ def _unheard(view: View, newest: Plan, reports: dict[str, HangReport]) -> dict[s
     }
 
 
-def witness(view: View, newest: Plan, found: Localized) -> FaultWitness:
+def to_fault(view: StoreView, newest: Plan, diagnosis: HangDiagnosis) -> ObservedFault:
     """Return the verdict in the form of a witness."""
-    workers = {w.rank: w for report in reported_workers(view, newest).values() for w in report.workers}
-    is_attributed = found.verdict == "attributed"
-    nodes = {s.node_id for s in found.suspects}
+    workers = {w.rank: w for report in current_reports(view, newest).values() for w in report.workers}
+    is_attributed = diagnosis.verdict == "attributed"
+    nodes = {s.node_id for s in diagnosis.suspects}
     node_id = ""
     if is_attributed and len(nodes) == 1:
         node_id = nodes.pop()
@@ -126,36 +130,36 @@ def witness(view: View, newest: Plan, found: Localized) -> FaultWitness:
     rank = None
     local_rank = None
     pid = None
-    if is_attributed and len(found.suspects) == 1:
-        rank = found.suspects[0].rank
+    if is_attributed and len(diagnosis.suspects) == 1:
+        rank = diagnosis.suspects[0].rank
         if rank in workers:
             local_rank = workers[rank].local_rank
             pid = workers[rank].pid
 
-    suspects = [workers[s.rank] for s in found.suspects if s.rank in workers]
+    suspects = [workers[s.rank] for s in diagnosis.suspects if s.rank in workers]
     step = max((w.step for w in workers.values()), default=None)
     is_stopped = any(w.state in ("T", "t") for w in suspects)
     lowest_step = min((w.step for w in suspects), default=step)
     cause = Cause(
-        failure_class=found.failure_class,
+        failure_class=diagnosis.failure_class,
         node_id=node_id,
         incarnation=next((n.incarnation for n in newest.active if n.node_id == node_id), ""),
         host=member.host if member is not None else "",
-        detail=found.detail,
+        detail=diagnosis.detail,
         rank=rank,
         local_rank=local_rank,
         pid=pid,
         step=step,
         least_step=min((w.step for w in workers.values() if w.device and not w.blind), default=None),
         detect_ms=max((w.quiet_ms for w in workers.values()), default=None),
-        suspects=found.suspects,
+        suspects=diagnosis.suspects,
         on_way_back=not is_stopped and lowest_step is not None and lowest_step <= newest.recovery_step,
     )
-    revision = alarmed(view, newest) or view.revision
-    return FaultWitness("primary", revision, cause, attributed=is_attributed, is_network=found.is_network)
+    revision = first_alarm_revision(view, newest) or view.revision
+    return ObservedFault("primary", revision, cause, attributed=is_attributed, is_network=diagnosis.is_network)
 
 
-def _of_active(view: View, newest: Plan) -> dict[str, HangReport]:
+def _active_reports(view: StoreView, newest: Plan) -> dict[str, HangReport]:
     """Return the reports of active nodes, without nodes whose workers have succeeded."""
     reports = view.by_node(HangReport, newest.generation)
     done = view.by_node(Done, newest.generation)
@@ -166,9 +170,11 @@ def _of_active(view: View, newest: Plan) -> dict[str, HangReport]:
     }
 
 
-def wanted_since(view: View, newest: Plan) -> int:
+def min_report_revision(view: StoreView, newest: Plan) -> int:
     """Return the revision of the first active alarm, else of the first failure, else 0."""
-    if alarm_revision := alarmed(view, newest):
+    if alarm_revision := first_alarm_revision(view, newest):
         return alarm_revision
-    revisions = (stored.created for stored, e in view.under(Evidence, newest.generation) if e.reaction == "recover")
+    revisions = (
+        stored.create_revision for stored, e in view.scan(Evidence, newest.generation) if e.reaction == "recover"
+    )
     return min(revisions, default=0)

@@ -8,41 +8,43 @@ If two failures in a row name no host, the plan has ``checks_hosts``: before the
 in pairs (``lmres.scout.health.pairs``). A host that fails reports that as evidence, and the next plan replaces it.
 """
 
-from lmres.rendezvous.protocol.plan import Cause, Outage, Plan, Streak
+from lmres.rendezvous.protocol.plan import Cause, FailureStreak, Outage, Plan
 from lmres.rendezvous.protocol.planner import blame, hang_reports
 from lmres.rendezvous.protocol.records import Done
-from lmres.rendezvous.protocol.view import View
-from lmres.scout.evidence import OWN_CONNECTION_TYPES, is_outage
+from lmres.rendezvous.protocol.view import StoreView
+from lmres.scout.evidence import PYTHON_CONNECTION_TYPES, is_outage
 
-FIRST_PAUSE_MS = 1_000
-LONGEST_PAUSE_MS = 60_000
-DEFAULT_LIMIT_S = 600
-CHECK_MS = 420_000
+INITIAL_BACKOFF_MS = 1_000
+MAX_BACKOFF_MS = 60_000
+DEFAULT_OUTAGE_TIMEOUT_S = 600
+HOST_CHECK_TIMEOUT_MS = 420_000
 """The longest time that a host may take for the checks of a plan."""
 
 
-def is_at_fault(view: View, newest: Plan, first: blame.FaultWitness | None, streak: Streak) -> bool:
+def is_at_fault(view: StoreView, newest: Plan, first_fault: blame.ObservedFault | None, streak: FailureStreak) -> bool:
     """Return whether the network explains this cause. A rank that has ended or is stuck breaks connections too."""
-    if first is None:
+    if first_fault is None:
         return False
-    if first.is_network:
+    if first_fault.is_network:
         return True
-    is_service_error = is_outside(first.cause)
-    if is_service_error and first.weight == "primary":
+    is_service_error = is_service_outage(first_fault.cause)
+    if is_service_error and first_fault.weight == "primary":
         return True
     if newest.fallback.hands_off and streak.count > 1:
         return False  # the workers are not watched now, but the same failure was the program's when they were
 
-    error = first.cause.exception
-    if error is not None and error.type_name in OWN_CONNECTION_TYPES and not is_service_error:
+    error = first_fault.cause.exception
+    if error is not None and error.type_name in PYTHON_CONNECTION_TYPES and not is_service_error:
         return False
-    is_broken_connection = first.weight == "secondary" and first.cause.failure_class == "unknown"
+    is_broken_connection = first_fault.weight == "secondary" and first_fault.cause.failure_class == "unknown"
     return (
-        is_broken_connection and not view.by_node(Done, newest.generation) and not hang_reports.is_held_up(view, newest)
+        is_broken_connection
+        and not view.by_node(Done, newest.generation)
+        and not hang_reports.is_caused_by_peer(view, newest)
     )
 
 
-def is_outside(cause: Cause | None) -> bool:
+def is_service_outage(cause: Cause | None) -> bool:
     if cause is None or cause.exception is None:
         return False
     error = cause.exception
@@ -50,14 +52,14 @@ def is_outside(cause: Cause | None) -> bool:
 
 
 def next_outage(
-    newest: Plan, restored: int, cause: Cause | None, generation_ms: int, *, is_network: bool
+    newest: Plan, restore_step: int, cause: Cause | None, generation_ms: int, *, is_network: bool
 ) -> Outage | None:
     """Return the network's failures since the last progress. ``restored``: the step of the next generation."""
-    if restored:
-        has_progress = restored > newest.recovery_step + blame.FEW_STEPS
+    if restore_step:
+        has_progress = restore_step > newest.recovery_step + blame.LOW_PROGRESS_STEPS
     elif cause is not None and cause.step:  # the program may have checkpoints of its own
         is_new_step = newest.cause is None or cause.step != newest.cause.step
-        has_progress = generation_ms > blame.SOON_MS and is_new_step
+        has_progress = generation_ms > blame.EARLY_FAILURE_MS and is_new_step
     else:
         has_progress = False
 
@@ -65,28 +67,28 @@ def next_outage(
     if not is_network:
         return previous
     if previous is None:
-        return Outage(failures=1, is_outside=is_outside(cause))
+        return Outage(failures=1, is_outside=is_service_outage(cause))
     lasted_ms = previous.lasted_ms + newest.pause_ms + generation_ms
-    return Outage(failures=previous.failures + 1, lasted_ms=lasted_ms, is_outside=is_outside(cause))
+    return Outage(failures=previous.failures + 1, lasted_ms=lasted_ms, is_outside=is_service_outage(cause))
 
 
-def pause_ms(outage: Outage) -> int:
+def backoff_ms(outage: Outage) -> int:
     if outage.failures > 1:
         doublings = min(outage.failures - 2, 16)
-        return min(FIRST_PAUSE_MS << doublings, LONGEST_PAUSE_MS)
+        return min(INITIAL_BACKOFF_MS << doublings, MAX_BACKOFF_MS)
     return 0
 
 
-def hopeless(view: View, outage: Outage, *, least: int) -> str:
+def give_up_reason(view: StoreView, outage: Outage, *, min_failures: int) -> str:
     """Return why the run gives up if it has tried for long enough, and at least ``least`` times. Else return ""."""
-    limit_s = max((member.join_timeout_s for member in view.live_members()), default=0) or DEFAULT_LIMIT_S
-    is_over = outage.failures >= least and outage.lasted_ms >= limit_s * 1000
+    limit_s = max((member.join_timeout_s for member in view.live_members()), default=0) or DEFAULT_OUTAGE_TIMEOUT_S
+    is_over = outage.failures >= min_failures and outage.lasted_ms >= limit_s * 1000
     if not is_over:
         return ""
-    return f"{failed(outage)} in {outage.lasted_ms // 1000} s without a new step"
+    return f"{describe_outage(outage)} in {outage.lasted_ms // 1000} s without a new step"
 
 
-def failed(outage: Outage) -> str:
+def describe_outage(outage: Outage) -> str:
     if outage.is_outside:
         component = "a server or a file system that the program uses"
     else:
@@ -94,10 +96,10 @@ def failed(outage: Outage) -> str:
     return f"{component} failed {outage.failures} times"
 
 
-def needs_check(newest: Plan, first: blame.FaultWitness | None, *, clear: bool) -> bool:
+def needs_host_check(newest: Plan, first_fault: blame.ObservedFault | None, *, conclusive: bool) -> bool:
     """Return whether this failure and the one before it have named no host."""
-    if first is None or first.cause.failure_class in ("collective_desync", "silent_corruption"):
+    if first_fault is None or first_fault.cause.failure_class in ("collective_desync", "silent_corruption"):
         return False  # the ranks have reached each other
-    if clear or is_outside(first.cause):
+    if conclusive or is_service_outage(first_fault.cause):
         return False
     return newest.verdict == "inconclusive" or newest.outage is not None

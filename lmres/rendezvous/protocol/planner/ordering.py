@@ -10,14 +10,14 @@ from collections.abc import Mapping, Sequence
 
 from lmres.rendezvous.protocol.records import Member, RunConfig
 
-ORDER_MS = 3_000
+ORDER_WAIT_MS = 3_000
 """How long a first start that has enough nodes waits for those that may come before them in the order."""
 _DIGITS = re.compile(r"([0-9]{1,18})")
 
 
-def in_order(members: Sequence[Member]) -> list[Member]:
+def in_scheduler_order(members: Sequence[Member]) -> list[Member]:
     """Return these members in the scheduler's order. They are given in order of registration."""
-    return _sorted(members, _numbers(members))
+    return _sorted(members, _scheduler_indices(members))
 
 
 def first_slots(members: Sequence[Member], config: RunConfig) -> list[Member]:
@@ -26,7 +26,7 @@ def first_slots(members: Sequence[Member], config: RunConfig) -> list[Member]:
     If the nodes are numbered from 0, each gets the slot of its number, and later ones stand in for those that are
     missing. Otherwise one missing node would move all after it, and no rack would begin at the intended rank.
     """
-    numbers = _numbers(members)
+    numbers = _scheduler_indices(members)
     ordered = _sorted(members, numbers)
     if config.elastic is not None:
         return ordered
@@ -50,12 +50,12 @@ def may_change(members: Sequence[Member], config: RunConfig) -> bool:
         return False
     if config.elastic is not None:
         return len(members) < config.min_nodes + config.elastic.standbys
-    if numbers := _numbers(members):
+    if numbers := _scheduler_indices(members):
         return not set(range(config.min_nodes)) <= set(numbers.values())
     return len({m.host for m in members}) > 1
 
 
-def _numbers(members: Sequence[Member]) -> dict[str, int]:
+def _scheduler_indices(members: Sequence[Member]) -> dict[str, int]:
     """Return the numbers that give the order, by node id."""
     node_ranks = {m.node_id: m.node_rank for m in members if m.node_rank is not None}
     host_indices = {m.node_id: m.host_index for m in members if m.host_index is not None}

@@ -15,34 +15,34 @@ from lmres.rendezvous.protocol.plan import (
     Action,
     ActiveNode,
     Cause,
+    FailureStreak,
     Fallback,
     Outage,
     Plan,
     Quarantined,
-    Streak,
     Strike,
-    some_names,
+    format_names,
 )
-from lmres.rendezvous.protocol.planner import network, numbers
-from lmres.rendezvous.protocol.planner.blame import FaultWitness
-from lmres.rendezvous.protocol.planner.fallback import is_refusal, is_unproved
-from lmres.rendezvous.protocol.planner.resume import Resume
+from lmres.rendezvous.protocol.planner import network, numerical_faults
+from lmres.rendezvous.protocol.planner.blame import ObservedFault
+from lmres.rendezvous.protocol.planner.fallback import is_reshard_refusal, is_verification_failure
+from lmres.rendezvous.protocol.planner.resume import ResumePoint
 from lmres.rendezvous.protocol.planner.vacancies import (
     SlotChanges,
     Vacancy,
     active_node,
+    nodes_to_replace,
     readmit_advice,
-    to_be_replaced,
 )
 from lmres.rendezvous.protocol.records import Member
-from lmres.rendezvous.protocol.view import View
-from lmres.scout.failures import traits_of
+from lmres.rendezvous.protocol.view import StoreView
+from lmres.scout.failures import failure_traits
 
-Settle = Literal["now", "brief", "window"]
+EvidenceWait = Literal["now", "brief", "window"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Case:
+class RecoveryCase:
     """The facts of one recovery.
 
     ``final``: the evidence requires a plan, whatever arrives later. ``state``: what the nodes of the newest plan could
@@ -51,45 +51,54 @@ class Case:
     """
 
     strikes: tuple[Strike, ...]
-    streak: Streak
+    streak: FailureStreak
     run_ms: int
     vacancies: list[Vacancy]
-    state: Resume | None
+    state: ResumePoint | None
     fallback: Fallback
-    first: FaultWitness | None = None
-    final: bool = True
-    clear: bool = True
+    first_fault: ObservedFault | None = None
+    is_final: bool = True
+    is_conclusive: bool = True
     charged: ActiveNode | None = None
-    undone: tuple[Vacancy, ...] = ()
+    reverted: tuple[Vacancy, ...] = ()
     outage: Outage | None = None
     pause_ms: int = 0
     checks_hosts: bool = False
-    crawls: int = 0
+    low_progress_count: int = 0
     remark: str = ""
 
     @property
     def cause(self) -> Cause | None:
-        return self.first.cause if self.first is not None else None
+        return self.first_fault.cause if self.first_fault is not None else None
 
 
-def calm_case(newest: Plan, generation_ms: int, state: Resume | None, vacancies: list[Vacancy]) -> Case:
+def case_without_failure(
+    newest: Plan, generation_ms: int, state: ResumePoint | None, vacancies: list[Vacancy]
+) -> RecoveryCase:
     """Return the facts of a new start without a failure."""
     run_ms = newest.run_ms + generation_ms
     fallback = Fallback(own_failure=newest.fallback.own_failure)
-    return Case(
-        strikes=newest.strikes, streak=Streak(), run_ms=run_ms, vacancies=vacancies, state=state, fallback=fallback
+    return RecoveryCase(
+        strikes=newest.strikes,
+        streak=FailureStreak(),
+        run_ms=run_ms,
+        vacancies=vacancies,
+        state=state,
+        fallback=fallback,
     )
 
 
-def recovery_plan(view: View, newest: Plan, case: Case, active: tuple[ActiveNode, ...], slots: SlotChanges) -> Plan:
+def recovery_plan(
+    view: StoreView, newest: Plan, case: RecoveryCase, active: tuple[ActiveNode, ...], slots: SlotChanges
+) -> Plan:
     """Return the plan for these active nodes. The run continues without the slots that stay empty."""
     generation = newest.generation + 1
-    vacated = (*slots.filled, *slots.empty, *slots.undone)
+    vacated = (*slots.filled, *slots.empty, *slots.reverted)
     quarantined = _next_quarantined(view, newest, slots)
     quarantined_ids = {q.node_id for q in quarantined}
     dismissed = {v.node.node_id: v.reason for v in slots.filled if v.dismissed}
     unavailable = {*quarantined_ids, *dismissed, *(n.node_id for n in active)}
-    is_refused = is_refusal(case.cause)
+    is_refused = is_reshard_refusal(case.cause)
 
     charged: tuple[str, ...] = ()
     if case.charged is not None and all(v.node.slot != case.charged.slot for v in vacated):
@@ -99,7 +108,7 @@ def recovery_plan(view: View, newest: Plan, case: Case, active: tuple[ActiveNode
     run_failures = newest.run_failures or 0
     if cause is not None:
         failure_class = cause.failure_class
-        if traits_of(failure_class).sized_as:
+        if failure_traits(failure_class).simulated_as:
             run_failures += 1
     elif vacated:
         failure_class = vacated[0].failure_class
@@ -113,11 +122,11 @@ def recovery_plan(view: View, newest: Plan, case: Case, active: tuple[ActiveNode
         action=_action(slots),
         failure_class=failure_class,
         active=active,
-        standby=tuple(m.node_id for m in view.usable() if m.node_id not in unavailable),
+        standby=tuple(m.node_id for m in view.usable_members() if m.node_id not in unavailable),
         quarantined=tuple(quarantined),
         reason=_reason(view, case, slots, newest.first_slot),
         recovery_source={str(n.slot): "none" for n in active},
-        verdict="attributed" if case.clear else "inconclusive",
+        verdict="attributed" if case.is_conclusive else "inconclusive",
         cause=cause,
         charged=charged,
         dismissed=dismissed,
@@ -126,12 +135,12 @@ def recovery_plan(view: View, newest: Plan, case: Case, active: tuple[ActiveNode
         run_ms=case.run_ms,
         origin=newest.origin + 1,
         fallback=case.fallback,
-        reshard_refused=newest.reshard_refused or (is_refused and not slots.undone) or None,
-        growth_refused=newest.growth_refused or (is_refused and bool(slots.undone)) or None,
+        reshard_refused=newest.reshard_refused or (is_refused and not slots.reverted) or None,
+        growth_refused=newest.growth_refused or (is_refused and bool(slots.reverted)) or None,
         outage=case.outage,
         pause_ms=case.pause_ms,
         checks_hosts=case.checks_hosts or None,
-        crawls=case.crawls or None,
+        crawls=case.low_progress_count or None,
         run_failures=run_failures or None,
         restarts_without_state=newest.restarts_without_state,
         skipped=newest.skipped,
@@ -140,22 +149,22 @@ def recovery_plan(view: View, newest: Plan, case: Case, active: tuple[ActiveNode
 
 
 def _action(slots: SlotChanges) -> Action:
-    if slots.empty or slots.undone:
+    if slots.empty or slots.reverted:
         return "shrink"
     if slots.filled:
         return "replace"
     return "restart"
 
 
-def _next_quarantined(view: View, newest: Plan, slots: SlotChanges) -> list[Quarantined]:
+def _next_quarantined(view: StoreView, newest: Plan, slots: SlotChanges) -> list[Quarantined]:
     """Return the quarantined nodes of the plan that follows ``newest``."""
     generation = newest.generation + 1
-    faulty = to_be_replaced(view, newest)
+    faulty = nodes_to_replace(view, newest)
     recalled = {member.node_id for member in slots.chosen.values()}.intersection(view.reserve_ids())
-    quarantined = [q for q in newest.quarantined if _still_held(view, q) and q.node_id not in recalled]
+    quarantined = [q for q in newest.quarantined if _is_still_quarantined(view, q) and q.node_id not in recalled]
     quarantined += [
         Quarantined(node_id=v.node.node_id, generation=generation, reason=v.reason, is_reserve=v.is_reserve)
-        for v in (*slots.filled, *slots.empty, *slots.undone)
+        for v in (*slots.filled, *slots.empty, *slots.reverted)
         if v.quarantine
     ]
     quarantined = [replace(q, is_reserve=False) if q.node_id in faulty else q for q in quarantined]
@@ -168,7 +177,7 @@ def _next_quarantined(view: View, newest: Plan, slots: SlotChanges) -> list[Quar
     return quarantined
 
 
-def _reason(view: View, case: Case, slots: SlotChanges, first_slot: int) -> str:
+def _reason(view: StoreView, case: RecoveryCase, slots: SlotChanges, first_slot: int) -> str:
     parts = []
     if case.cause and case.cause.headline() not in case.fallback.reason:
         parts.append(case.cause.headline())
@@ -193,29 +202,29 @@ def _reason(view: View, case: Case, slots: SlotChanges, first_slot: int) -> str:
         parts.append(f"the remaining nodes continue without {v.node.node_id}, because there is no standby: {v.reason}")
     if slots.empty:
         parts[-1] += readmit_advice(view)
-    if slots.undone:
-        names = some_names([v.node.node_id for v in slots.undone])
+    if slots.reverted:
+        names = format_names([v.node.node_id for v in slots.reverted])
         parts.append(f"the group failed after growing, so the remaining nodes continue without {names}")
-        parts += [v.reason for v in slots.undone if v.reason]
+        parts += [v.reason for v in slots.reverted if v.reason]
 
     if case.checks_hosts:
         parts.append("no faulty host was identified, so the hosts run pairwise network checks first")
     if case.pause_ms:
         if case.outage and case.outage.pause_ms and not case.fallback.hands_off:
-            delay_reason = network.failed(case.outage)
+            delay_reason = network.describe_outage(case.outage)
         else:
             delay_reason = "the failure recurred"
         parts.append(f"{delay_reason}, so the restart is delayed by {round(case.pause_ms / 1000, 1):g} s")
     return "; ".join(dict.fromkeys(parts))
 
 
-def settle_time(view: View, case: Case, slots: SlotChanges) -> Settle:
+def evidence_wait(view: StoreView, case: RecoveryCase, slots: SlotChanges) -> EvidenceWait:
     """Return how long to wait for more evidence, or for a standby if a slot is empty.
 
     A node that comes back may register just after an early standby. So the whole window applies if a standby that
     joined after the loss would take the slot of another node.
     """
-    if slots.empty or (case.first is not None and case.first.weight != "primary"):
+    if slots.empty or (case.first_fault is not None and case.first_fault.weight != "primary"):
         return "window"
     for vacancy in slots.filled:
         member = slots.chosen[vacancy.node.slot]
@@ -227,9 +236,9 @@ def settle_time(view: View, case: Case, slots: SlotChanges) -> Settle:
     return "now"
 
 
-def _still_held(view: View, item: Quarantined) -> bool:
-    hold = view.hold(item.node_id)
-    is_readmitted = hold is not None and hold.kind == "readmit" and hold.generation >= item.generation
+def _is_still_quarantined(view: StoreView, entry: Quarantined) -> bool:
+    hold = view.node_override(entry.node_id)
+    is_readmitted = hold is not None and hold.kind == "readmit" and hold.generation >= entry.generation
     return not is_readmitted
 
 
@@ -237,7 +246,7 @@ def active_nodes(members: list[Member]) -> tuple[ActiveNode, ...]:
     return tuple(active_node(slot, member) for slot, member in enumerate(members))
 
 
-def stop_plan(newest: Plan, lasted_ms: int, reason: str, code: ExitCode, case: Case | None = None) -> Plan:
+def stop_plan(newest: Plan, generation_ms: int, reason: str, code: ExitCode, case: RecoveryCase | None = None) -> Plan:
     """Return the last plan. ``lasted_ms``: the duration of the generation of ``newest``. ``case``: of its failure."""
     cause = None
     streak = newest.streak
@@ -253,20 +262,20 @@ def stop_plan(newest: Plan, lasted_ms: int, reason: str, code: ExitCode, case: C
         active=newest.active,
         quarantined=newest.quarantined,
         reason=reason,
-        verdict="attributed" if case is None or case.clear else "inconclusive",
+        verdict="attributed" if case is None or case.is_conclusive else "inconclusive",
         cause=cause,
         strikes=newest.strikes,
         streak=streak,
-        run_ms=newest.run_ms + lasted_ms,
+        run_ms=newest.run_ms + generation_ms,
         origin=newest.origin + 1,
         exit_code=int(code),
         reshard_refused=newest.reshard_refused,
         skipped=newest.skipped,
     )
-    return named(plan)
+    return with_plan_id(plan)
 
 
-def run_plan(view: View, parts: Mapping[int, Plan], lead: int, *, joins_at: int | None = None) -> Plan:
+def merge_group_plans(view: StoreView, parts: Mapping[int, Plan], lead: int, *, heal_step: int | None = None) -> Plan:
     """Return the plan of the whole run that has these plans of its groups as parts.
 
     It has the cause and the reason of the group ``lead``. ``joins_at``: the step of the replicas that train meanwhile.
@@ -287,7 +296,7 @@ def run_plan(view: View, parts: Mapping[int, Plan], lead: int, *, joins_at: int 
         skipped_ranges = list(newest.skipped)
     for part in parts.values():
         skipped_ranges += part.skipped
-    skipped = numbers.joined(skipped_ranges)
+    skipped = numerical_faults.merge_step_ranges(skipped_ranges)
 
     group_plans = []
     sources = dict[str, str]()
@@ -308,13 +317,13 @@ def run_plan(view: View, parts: Mapping[int, Plan], lead: int, *, joins_at: int 
 
         first_slot = group * group_size
         nodes |= {first_slot + n.slot: replace(n, slot=first_slot + n.slot) for n in part.active}
-        heals = joins_at and does_start
+        heals = heal_step and does_start
         for local_slot, source in part.recovery_source.items():
             sources[str(first_slot + int(local_slot))] = "replica" if heals else source
         writers |= {f"{group}.{rank}": node_id for rank, node_id in part.writers.items()}
 
     active_ids = {n.node_id for n in nodes.values()}
-    quarantined = _quarantined_by(parts.values(), active_ids)
+    quarantined = _merge_quarantines(parts.values(), active_ids)
     for node_id, entry in quarantined.items():
         if entry not in already_quarantined:
             quarantined[node_id] = replace(entry, generation=generation)
@@ -330,11 +339,13 @@ def run_plan(view: View, parts: Mapping[int, Plan], lead: int, *, joins_at: int 
         failure_class=lead_plan.failure_class,
         active=tuple(nodes[slot] for slot in range(len(generations) * group_size)),
         standby=tuple(
-            node_id for node_id in lead_plan.standby if node_id not in unavailable and view.leaving(node_id) is None
+            node_id
+            for node_id in lead_plan.standby
+            if node_id not in unavailable and view.preemption_notice(node_id) is None
         ),
         quarantined=tuple(quarantined.values()),
         reason=reason,
-        recovery_step=joins_at or lead_plan.recovery_step,
+        recovery_step=heal_step or lead_plan.recovery_step,
         recovery_source=sources,
         trust=lead_plan.trust,
         verdict=lead_plan.verdict,
@@ -342,17 +353,17 @@ def run_plan(view: View, parts: Mapping[int, Plan], lead: int, *, joins_at: int 
         charged=lead_plan.charged,
         dismissed=lead_plan.dismissed,
         exit_code=lead_plan.exit_code,
-        steps_made=joins_at or lead_plan.steps_made,
+        steps_made=heal_step or lead_plan.steps_made,
         rehearsal=lead_plan.rehearsal,
         skipped=skipped,
         writers=writers,
         parts=tuple(group_plans),
         generations=generations,
     )
-    return named(plan)
+    return with_plan_id(plan)
 
 
-def _quarantined_by(parts: Iterable[Plan], active: Collection[str]) -> dict[str, Quarantined]:
+def _merge_quarantines(parts: Iterable[Plan], active: Collection[str]) -> dict[str, Quarantined]:
     """Merge the quarantines of several groups. Only one of them may know that a reserve is accused, or has a slot."""
     by_node: dict[str, Quarantined] = {}
     for part in parts:
@@ -364,17 +375,17 @@ def _quarantined_by(parts: Iterable[Plan], active: Collection[str]) -> dict[str,
     return by_node
 
 
-def named(plan: Plan) -> Plan:
+def with_plan_id(plan: Plan) -> Plan:
     digest = hashlib.sha256(encode(plan).encode()).hexdigest()[:10]
     return replace(plan, plan_id=f"g{plan.generation}-{digest}")
 
 
-def aside_notice(key: tuple[int, int]) -> str:
+def describe_set_aside(key: tuple[int, int]) -> str:
     step, _ = key
     return f"the state of step {step} is set aside in files"
 
 
-def resumed(plan: Plan, state: Resume | None) -> Plan:
+def with_resume_point(plan: Plan, state: ResumePoint | None) -> Plan:
     """Return the plan with the state that it restores."""
     if state is None:
         return plan
@@ -385,16 +396,18 @@ def resumed(plan: Plan, state: Resume | None) -> Plan:
         parts.append(plan.reason)
     if fallback.reason:
         parts.append(fallback.reason)
-        parts.append(f"the program starts without a snapshot, from its own newest checkpoint if any{state.silence}")
+        parts.append(
+            f"the program starts without a snapshot, from its own newest checkpoint if any{state.unreported_note}"
+        )
     else:
-        parts.append(state.words)
+        parts.append(state.description)
         if state.is_finished:
             parts.append(
                 "training already finished at that step, so only the code after the training loop runs, "
                 "unless the loop was extended"
             )
         if fallback.failures and state.step:
-            if is_unproved(plan.cause):
+            if is_verification_failure(plan.cause):
                 strategy = "with a different resume strategy"
             elif fallback.direct:
                 strategy = "at the first forward pass, without seeking the saved position in the training loop"
@@ -403,7 +416,7 @@ def resumed(plan: Plan, state: Resume | None) -> Plan:
             times = "twice" if fallback.failures > 1 else "once"
             parts.append(f"the resume failed {times} and is retried {strategy}")
     if plan.set_aside is not None:
-        parts.append(aside_notice(plan.set_aside))
+        parts.append(describe_set_aside(plan.set_aside))
     if fallback.hands_off:
         parts.append("the workers run without snapshots or monitoring, to rule out lmres as the cause")
 
@@ -417,6 +430,6 @@ def resumed(plan: Plan, state: Resume | None) -> Plan:
         is_finished=state.is_finished or None,
         trust=state.trust,
         origin=state.origin,
-        doubts=state.doubts,
+        doubts=state.suspect_ranges,
         reason="; ".join(parts),
     )

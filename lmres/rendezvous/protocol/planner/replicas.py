@@ -21,49 +21,69 @@ from typing import TypeAlias
 
 from lmres.errors import ExitCode
 from lmres.policy.schema import Quorum, Recovery
-from lmres.rendezvous.protocol.groups import group_of, group_view, group_views, have_all, is_complete, training
-from lmres.rendezvous.protocol.plan import ActiveNode, Plan, some_names
+from lmres.rendezvous.protocol.groups import (
+    all_nodes_reported,
+    all_slots_live,
+    group_of,
+    group_view,
+    group_views,
+    training_groups,
+)
+from lmres.rendezvous.protocol.plan import ActiveNode, Plan, format_names
 from lmres.rendezvous.protocol.planner import blame, fallback, network, preemption, restarts, signals
 from lmres.rendezvous.protocol.planner.decide import (
     STANDBY_WAIT,
     RecoveryRules,
     decide,
-    final_files,
-    first_nodes,
-    first_plan,
-    last_plan,
+    handle_no_standby,
     may_pause,
-    no_standby,
+    plan_final_checkpoint,
+    plan_restart,
+    plan_shutdown,
+    plan_start,
     recover,
-    restart,
-    succeeded,
+    select_initial_nodes,
+    success_record,
     wait_to_leave,
 )
-from lmres.rendezvous.protocol.planner.decisions import ClockFacts, Commit, Decision, Wait
-from lmres.rendezvous.protocol.planner.fallback import is_mismatch
-from lmres.rendezvous.protocol.planner.planning import Case, active_nodes, calm_case, recovery_plan, run_plan
-from lmres.rendezvous.protocol.planner.resume import Checkpointing, Resume
-from lmres.rendezvous.protocol.planner.vacancies import SlotChanges, Vacancy, assign, empty_slot, missing, spare_count
-from lmres.rendezvous.protocol.records import Begun, Done, Epoch, Finished, LeaveRequest, Rehearsal, Stepped
-from lmres.rendezvous.protocol.view import View
-from lmres.system.words import counted
+from lmres.rendezvous.protocol.planner.decisions import ClockObservations, Commit, Decision, Wait
+from lmres.rendezvous.protocol.planner.fallback import is_state_mismatch
+from lmres.rendezvous.protocol.planner.planning import (
+    RecoveryCase,
+    active_nodes,
+    case_without_failure,
+    merge_group_plans,
+    recovery_plan,
+)
+from lmres.rendezvous.protocol.planner.resume import Checkpointing, ResumePoint
+from lmres.rendezvous.protocol.planner.vacancies import (
+    SlotChanges,
+    Vacancy,
+    assign_standbys,
+    empty_slot,
+    find_vacancies,
+    spare_count,
+)
+from lmres.rendezvous.protocol.records import Done, Epoch, Finished, LeaveRequest, Rehearsal, Stepped, TrainingStarted
+from lmres.rendezvous.protocol.view import StoreView
+from lmres.system.formatting import pluralize
 
 Decisions: TypeAlias = dict[int | None, Decision]
 """The decision for the whole run under None, and what each group needs under its number. A ``Wait`` without a reason
 stands for a group that has decided, and waits for the others."""
-_OF_ALL = ("collective_desync", "bad_numbers")
+_RUN_WIDE_FAILURES = ("collective_desync", "bad_numbers")
 """If one of these ends a group, the others cannot go on either."""
 _FROZEN = Wait(reason="", freeze=True)
 
 
 def decide_run(
-    view: View,
+    view: StoreView,
     quorum: Quorum | None,
     policy: Recovery,
-    observed: Callable[[int | None], ClockFacts],
+    observed: Callable[[int | None], ClockObservations],
     checkpointing: Checkpointing,
     *,
-    watched: bool = False,
+    is_monitored: bool = False,
 ) -> Decisions:
     """Return the next steps for these records. ``quorum``: None in ``mode: restart``, whose run is one group.
 
@@ -75,21 +95,23 @@ def decide_run(
     run_observed = observed(None)
     is_over = view.is_over or (newest is None and view.stop_request() is not None)
     if quorum is None or config is None or is_over:
-        return {None: decide(view, policy, run_observed, checkpointing, watched=watched)}
+        return {None: decide(view, policy, run_observed, checkpointing, watched=is_monitored)}
 
-    run = _Run(view, config, policy, run_observed, checkpointing, watched, quorum=quorum, observed_of=observed)
+    run = _RunRules(
+        view, config, policy, run_observed, checkpointing, is_monitored, quorum=quorum, observations_for=observed
+    )
     if newest is None:
-        return _start(run)
+        return _decide_start(run)
     has_parts = all(group.newest_plan() for group in group_views(view))
     if not has_parts or any(n.node_id in run_observed.unreadable for n in newest.active):
         return {None: Wait(reason="unreadable plan or registration in the store; waiting for an agent to repair it")}
 
-    if ending := _shut_down(run, newest):
+    if ending := _decide_shutdown(run, newest):
         return ending
-    if ending := _finish(run, newest):
+    if ending := _decide_finish(run, newest):
         return ending
     if run_observed.reconnects:
-        reason = network.hopeless(view, run_observed.reconnects, least=policy.no_progress_limit)
+        reason = network.give_up_reason(view, run_observed.reconnects, min_failures=policy.no_progress_limit)
         if reason:  # the checks of the hosts have named none
             return _fail(run, f"{reason}: the replicas cannot connect to each other")
 
@@ -100,96 +122,106 @@ def decide_run(
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _Run(RecoveryRules):
-    """The rules with the records of the whole run. ``observed_of`` returns what the clock knows of a group."""
+class _RunRules(RecoveryRules):
+    """The rules with the records of the whole run. ``observations_for`` returns what the clock knows of a group."""
 
     quorum: Quorum
-    observed_of: Callable[[int | None], ClockFacts]
+    observations_for: Callable[[int | None], ClockObservations]
 
     @property
     def is_pause_overdue(self) -> bool:
-        return all(self.observed_of(n).pause_overdue for n in training(self.view))
+        return all(self.observations_for(n).pause_overdue for n in training_groups(self.view))
 
-    def of(self, group: int) -> _GroupRules:
+    def for_group(self, group: int) -> _GroupRules:
         view = group_view(self.view, group)
-        observed = self.observed_of(group)
+        observed = self.observations_for(group)
         policy = replace(self.policy, rehearse_at_step=None)
-        return _GroupRules(view, self.config, policy, observed, self.checkpointing, self.watched, run=self, group=group)
+        return _GroupRules(
+            view, self.config, policy, observed, self.checkpointing, self.is_monitored, run=self, group=group
+        )
 
-    def staying(self) -> tuple[int, ...]:
+    def staying_groups(self) -> tuple[int, ...]:
         """Return the groups that train, and were neither asked to leave nor told to end."""
 
-        def stays(replica_view: View) -> bool:
-            return not was_asked(replica_view) and not preemption.told_to_leave(replica_view, _head(replica_view))
+        def stays(replica_view: StoreView) -> bool:
+            return not has_leave_request(replica_view) and not preemption.preempted_nodes(
+                replica_view, _newest_plan(replica_view)
+            )
 
         view = self.view
-        return view.derived(
-            "staying", lambda: tuple(group for group in training(view) if stays(group_view(view, group)))
+        return view.memoize(
+            "staying", lambda: tuple(group for group in training_groups(view) if stays(group_view(view, group)))
         )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _GroupRules(RecoveryRules):
-    """``taken``: the standbys that other groups get. ``has_twin``: in a new job, another group has found a state."""
+    """``taken``: the standbys that other groups get. ``any_group_has_state``: in a new job, another group has found a state."""
 
-    run: _Run
+    run: _RunRules
     group: int
     taken: frozenset[str] = frozenset()
-    has_twin: bool = False
+    any_group_has_state: bool = False
 
     @property
     def donors(self) -> tuple[int, ...]:
-        return tuple(group for group in self.run.staying() if group != self.group)
+        return tuple(group for group in self.run.staying_groups() if group != self.group)
 
     @property
     def has_state_elsewhere(self) -> bool:
         if self.donors:
             return True
-        return any(other.known.stock.copies or _head(other.view).recovery_step for other in self._other_groups())
+        return any(
+            other.reports.index.copies or _newest_plan(other.view).recovery_step for other in self._other_groups()
+        )
 
     def wait_for_other_groups(self) -> Wait | None:
         failed = (other for other in self._other_groups() if other.view.failures(other.view.generation))
-        if any(other.wait_for_holdings(other.observed.silent) for other in failed):
+        if any(other.wait_for_inventories(other.observed.silent) for other in failed):
             return Wait(reason="waiting for the other replicas to report their snapshots", freeze=True)
         return None
 
     def _other_groups(self) -> list[_GroupRules]:
-        return [self.run.of(group) for group in range(len(group_views(self.run.view))) if group != self.group]
+        return [self.run.for_group(group) for group in range(len(group_views(self.run.view))) if group != self.group]
 
     @property
-    def is_member(self) -> bool:
+    def is_in_quorum(self) -> bool:
         epoch = self.run.view.get(Epoch)
         return epoch is not None and self.group in epoch.slots
 
-    def resume(self, newest: Plan | None, active: tuple[ActiveNode, ...], *, by_itself: bool = False) -> Resume | None:
+    def resume_point(
+        self, newest: Plan | None, active: tuple[ActiveNode, ...], *, without_snapshot: bool = False
+    ) -> ResumePoint | None:
         """Return what the group's own vaults offer. That is used only if no replica has a newer state."""
-        state = RecoveryRules.resume(self, newest, active, by_itself=by_itself)
+        state = RecoveryRules.resume_point(self, newest, active, without_snapshot=without_snapshot)
         if state is None or (len(group_views(self.run.view)) == 1 and newest is not None):
             return state
         if newest is None:
-            return replace(state, lost=state.lost and (state.refused or not self.has_twin))
+            return replace(
+                state, is_lost=state.is_lost and (state.has_topology_mismatch or not self.any_group_has_state)
+            )
 
         can_heal = self.donors and not any(failure.cause.trouble for failure in self.view.failures(newest.generation))
         if can_heal:
-            description = f"receives the training state from a healthy replica ({some_names(self.donors)})"
+            description = f"receives the training state from a healthy replica ({format_names(self.donors)})"
         elif state.step:
             description = f"resumes from the newest snapshot of any replica (this replica has step {state.step})"
         else:
             description = "resumes from the newest snapshot of any replica (this replica has none)"
-        return replace(state, lost=False, words=description)
+        return replace(state, is_lost=False, description=description)
 
-    def taking(self, nodes: tuple[str, ...]) -> _GroupRules:
+    def with_claimed_nodes(self, nodes: tuple[str, ...]) -> _GroupRules:
         """Return the rules for which the vaults of these nodes must report what they have for this group, too."""
-        return replace(self, view=self.view.with_keepers(self.run.view.live_among(nodes)))
+        return replace(self, view=self.view.with_vault_members(self.run.view.live_among(nodes)))
 
-    def fill(self, newest: Plan, case: Case, *, has_ended: bool = False) -> Decision:
+    def fill_slots(self, newest: Plan, case: RecoveryCase, *, has_ended: bool = False) -> Decision:
         """``has_ended``: the workers do not train any more, although nothing has failed."""
-        slots = assign(self.view, newest, case.vacancies, self.observed.silent, self.taken, self.run.view)
+        slots = assign_standbys(self.view, newest, case.vacancies, self.observed.silent, self.taken, self.run.view)
         has_all_nodes = all(n.node_id for n in newest.active)
-        is_training = case.first is None and not has_ended
+        is_training = case.first_fault is None and not has_ended
 
         may_stop = self.policy.on_no_standby != "fail"
-        may_leave = may_stop and (case.first is None or not has_all_nodes)
+        may_leave = may_stop and (case.first_fault is None or not has_all_nodes)
         if has_ended and may_leave and not self.donors:
             may_leave = False  # an empty slot would hold up the start of all
         is_dispensable = self.group != 0 or self.run.quorum.world == "dynamic"
@@ -200,38 +232,38 @@ class _GroupRules(RecoveryRules):
             leaving += tuple(v for v in unfit if self.view.is_live(v.node.node_id, v.node.incarnation))
 
         if is_training and has_all_nodes:
-            wait = self._let_leave(newest, slots, leaving)
+            wait = self._request_leave(newest, slots, leaving)
             if wait is not None:
                 return wait
         if leaving:
-            return Commit(plan=_vacated(self.view, newest, case, leaving), settle="now")
+            return Commit(plan=_vacate_slots(self.view, newest, case, leaving), settle="now")
         if slots.empty:
-            return self._do_without(newest, case, slots)
+            return self._handle_empty_slots(newest, case, slots)
         return self._restart_with_standbys(newest, case, slots)
 
-    def _restart_with_standbys(self, newest: Plan, case: Case, slots: SlotChanges) -> Decision:
+    def _restart_with_standbys(self, newest: Plan, case: RecoveryCase, slots: SlotChanges) -> Decision:
         """Restart this group once its nodes and the standbys that it takes have reported their inventories."""
         standbys = tuple(m.node_id for m in slots.chosen.values())
-        rules = self.taking(standbys)
+        rules = self.with_claimed_nodes(standbys)
         used = {*standbys, *(n.node_id for n in newest.active)}
-        decision: Decision | None = rules.wait_for_holdings(self.observed.silent - used)
+        decision: Decision | None = rules.wait_for_inventories(self.observed.silent - used)
         if decision is None:
-            decision = restart(rules, newest, case, slots, self.made(newest, case.first), pause=False)
+            decision = plan_restart(rules, newest, case, slots, self.steps_made(newest, case.first_fault), pause=False)
         if isinstance(decision, Wait) and decision.freeze:
-            return replace(decision, takes=standbys)
+            return replace(decision, claimed_nodes=standbys)
         return decision
 
-    def _let_leave(self, newest: Plan, slots: SlotChanges, going: tuple[Vacancy, ...]) -> Wait | None:
+    def _request_leave(self, newest: Plan, slots: SlotChanges, leaving: tuple[Vacancy, ...]) -> Wait | None:
         """Return a ``Wait`` while the workers train. Nothing has failed, so they leave between two steps."""
-        vacancies = (*going, *slots.filled, *slots.kept, *slots.empty)
+        vacancies = (*leaving, *slots.filled, *slots.kept, *slots.empty)
         reason = vacancies[0].reason
-        if was_asked(self.view):
-            if not self.is_member:
+        if has_leave_request(self.view):
+            if not self.is_in_quorum:
                 return None
             return Wait(reason=f"{reason}; its replica leaves the quorum at a step boundary")
 
-        min_donors = self.run.quorum.min_replicas if going else 1
-        if not (going or slots.filled) or self.view.by_node(Done, newest.generation):
+        min_donors = self.run.quorum.min_replicas if leaving else 1
+        if not (leaving or slots.filled) or self.view.by_node(Done, newest.generation):
             return Wait(reason=f"{reason}; training continues until a standby joins")
         if len(self.donors) < min_donors:
             if min_donors == 1:
@@ -240,72 +272,74 @@ class _GroupRules(RecoveryRules):
                 condition = f"a standby joins or {min_donors} other replicas have"
             return Wait(reason=f"{reason}; training continues until {condition} the training state")
 
-        if not self.is_member:
+        if not self.is_in_quorum:
             return None
         request = LeaveRequest(generation=newest.generation, group=self.group)
-        return Wait(reason=f"{reason}; its replica leaves the quorum at a step boundary", leave=request)
+        return Wait(reason=f"{reason}; its replica leaves the quorum at a step boundary", leave_request=request)
 
-    def _do_without(self, newest: Plan, case: Case, slots: SlotChanges) -> Decision:
+    def _handle_empty_slots(self, newest: Plan, case: RecoveryCase, slots: SlotChanges) -> Decision:
         """Wait for a standby. A slot that a plan has left empty is no failure."""
         if any(v.node.node_id for v in slots.empty):
             policy = self.policy
         else:
             policy = replace(self.policy, on_no_standby="wait")
-        decision = no_standby(newest, replace(self, policy=policy), case, slots.empty, self.made(newest, case.first))
+        decision = handle_no_standby(
+            newest, replace(self, policy=policy), case, slots.empty, self.steps_made(newest, case.first_fault)
+        )
 
         run_view = self.run.view
         quorum = self.run.quorum
-        complete_groups = run_view.derived("complete", lambda: _count_complete_groups(run_view))
-        begins_together = quorum.world == "fixed" and run_view.get(Begun) != Begun(has_begun=True)
+        complete_groups = run_view.memoize("complete", lambda: _count_complete_groups(run_view))
+        begins_together = quorum.world == "fixed" and run_view.get(TrainingStarted) != TrainingStarted(has_begun=True)
         others_train = complete_groups >= quorum.min_replicas and not begins_together
         if isinstance(decision, Wait) and decision.for_standby and others_train:
             reason = decision.reason.replace(STANDBY_WAIT, f"{STANDBY_WAIT}, while the other replicas continue")
             return replace(decision, reason=reason, for_standby=False)
         return decision
 
-    def start_again(self, why: str, *, is_rehearsal: bool = False) -> Decision:
+    def restart_workers(self, reason: str, *, is_rehearsal: bool = False) -> Decision:
         """Decide for workers that have ended or left without a failure."""
-        newest = _head(self.view)
-        if blame.witnesses(self.view, newest, frozenset()):
+        newest = _newest_plan(self.view)
+        if blame.observed_faults(self.view, newest, frozenset()):
             return recover(self, newest, frozenset())
-        if (wait := self.wait_for_holdings(self.observed.silent)) is not None:
+        if (wait := self.wait_for_inventories(self.observed.silent)) is not None:
             return wait
 
-        state = self.resume(newest, newest.active)
-        vacant = missing(self.view, newest, [])
-        case = calm_case(newest, self.observed.generation_ms, state, vacant)
-        decision = self.fill(newest, replace(case, streak=newest.streak), has_ended=True)
+        state = self.resume_point(newest, newest.active)
+        vacant = find_vacancies(self.view, newest, [])
+        case = case_without_failure(newest, self.observed.generation_ms, state, vacant)
+        decision = self.fill_slots(newest, replace(case, streak=newest.streak), has_ended=True)
         if isinstance(decision, Commit) and decision.plan.action == "restart":
-            full_reason = f"{why}; {decision.plan.reason}".strip("; ")
+            full_reason = f"{reason}; {decision.plan.reason}".strip("; ")
             return replace(decision, plan=replace(decision.plan, reason=full_reason, rehearsal=is_rehearsal))
         return decision
 
 
-def _head(own: View) -> Plan:
-    newest = own.newest_plan()
+def _newest_plan(view: StoreView) -> Plan:
+    newest = view.newest_plan()
     assert newest is not None
     return newest
 
 
-def _count_complete_groups(view: View) -> int:
-    return sum(1 for group in group_views(view) if is_complete(group))
+def _count_complete_groups(view: StoreView) -> int:
+    return sum(1 for group in group_views(view) if all_slots_live(group))
 
 
-def was_asked(own: View) -> bool:
-    return own.group is not None and own.get(LeaveRequest, own.generation, own.group) is not None
+def has_leave_request(view: StoreView) -> bool:
+    return view.group is not None and view.get(LeaveRequest, view.generation, view.group) is not None
 
 
-def _vacated(own: View, newest: Plan, case: Case, vacancies: tuple[Vacancy, ...]) -> Plan:
+def _vacate_slots(view: StoreView, newest: Plan, case: RecoveryCase, vacancies: tuple[Vacancy, ...]) -> Plan:
     """Return the part that stops the workers of a group and leaves these slots empty."""
     slots = SlotChanges(empty=vacancies)
-    plan = recovery_plan(own, newest, case, slots.nodes_after(newest), slots)
+    plan = recovery_plan(view, newest, case, slots.nodes_after(newest), slots)
     return replace(plan, doubts=newest.doubts, dismissed={v.node.node_id: v.reason for v in vacancies if v.dismissed})
 
 
-def _wait_for_all(found: Mapping[int, Decision | Plan | None], *, pause: bool = False) -> Decisions | None:
+def _wait_for_all(outcomes: Mapping[int, Decision | Plan | None], *, pause: bool = False) -> Decisions | None:
     """Return the waits if one of these groups waits. The vaults of the others stay frozen until it has decided."""
     waits: dict[int | None, Wait] = {
-        group: outcome if isinstance(outcome, Wait) else _FROZEN for group, outcome in found.items()
+        group: outcome if isinstance(outcome, Wait) else _FROZEN for group, outcome in outcomes.items()
     }
     reason = next((wait.reason for wait in waits.values() if wait.reason), "")
     if not reason:
@@ -313,29 +347,31 @@ def _wait_for_all(found: Mapping[int, Decision | Plan | None], *, pause: bool = 
     return {None: Wait(reason=reason, pause=pause), **waits}
 
 
-def _together(run: _Run, found: Mapping[int, Decision], *, lead: int | None = None, pause: bool = False) -> Decisions:
+def _merge_decisions(
+    run: _RunRules, decisions: Mapping[int, Decision], *, lead: int | None = None, pause: bool = False
+) -> Decisions:
     """Return one plan for all these groups, once each has decided.
 
     ``lead``: the group whose reason counts; by default one with the newest state.
     """
-    for decision in found.values():
+    for decision in decisions.values():
         if isinstance(decision, Finished):
             return {None: decision}
-    if waits := _wait_for_all(found, pause=pause):
+    if waits := _wait_for_all(decisions, pause=pause):
         return waits
 
-    commits = {group: d for group, d in found.items() if isinstance(d, Commit)}
+    commits = {group: d for group, d in decisions.items() if isinstance(d, Commit)}
     if lead is None:
         lead = max(commits, key=lambda group: commits[group].plan.recovery_step)
-    plan = run_plan(run.view, {group: d.plan for group, d in commits.items()}, lead)
+    plan = merge_group_plans(run.view, {group: d.plan for group, d in commits.items()}, lead)
     return {None: Commit(plan=plan, settle=commits[lead].settle, pause=pause), **dict.fromkeys(commits, _FROZEN)}
 
 
-def _start(run: _Run) -> Decisions:
+def _decide_start(run: _RunRules) -> Decisions:
     """Give all slots out, and let the vaults of each group look for its files."""
     config = run.config
     group_size = run.quorum.replica_nodes
-    selection = first_nodes(replace(run, checkpointing=Checkpointing()))
+    selection = select_initial_nodes(replace(run, checkpointing=Checkpointing()))
     if isinstance(selection, Wait):
         return {None: selection}
     ready, reason = selection
@@ -352,66 +388,68 @@ def _start(run: _Run) -> Decisions:
     group_waits = {}
     for group in groups:
         node_ids = tuple(node.node_id for node in active[group] if node.node_id)
-        rules[group] = run.of(group).taking(node_ids)
-        wait = rules[group].wait_for_holdings() or _FROZEN
-        group_waits[group] = replace(wait, takes=node_ids)
+        rules[group] = run.for_group(group).with_claimed_nodes(node_ids)
+        wait = rules[group].wait_for_inventories() or _FROZEN
+        group_waits[group] = replace(wait, claimed_nodes=node_ids)
     if waits := _wait_for_all(group_waits):
         return waits
 
-    states = (rules[group].resume(None, active[group]) for group in groups)
+    states = (rules[group].resume_point(None, active[group]) for group in groups)
     has_state = any(state is not None and state.step for state in states)
     standby = tuple(m.node_id for m in ready[filled_groups * group_size :])
     decisions = {}
     for group in groups:
-        group_rules = replace(rules[group], has_twin=has_state)
-        decisions[group] = first_plan(group_rules, active[group], standby, reason)
-    return _together(run, decisions)
+        group_rules = replace(rules[group], any_group_has_state=has_state)
+        decisions[group] = plan_start(group_rules, active[group], standby, reason)
+    return _merge_decisions(run, decisions)
 
 
-def _shut_down(run: _Run, newest: Plan) -> Decisions | None:
+def _decide_shutdown(run: _RunRules, newest: Plan) -> Decisions | None:
     """Decide for nodes that were told to end, unless their groups can leave while the others go on."""
     view = run.view
-    staying = run.staying()
+    staying = run.staying_groups()
     spare = spare_count(view) if staying else 0
     others_wait = run.policy.on_no_standby != "fail"
-    shutdown = preemption.shutdown(view, newest, spare=spare, phase=run.observed.leaving, others_wait=others_wait)
+    shutdown = preemption.pending_shutdown(
+        view, newest, spare=spare, phase=run.observed.leaving, others_wait=others_wait
+    )
     if shutdown is None:
         return None
-    if shutdown.nodes and not shutdown.whole and len(staying) >= run.quorum.min_replicas:
+    if shutdown.nodes and not shutdown.stops_run and len(staying) >= run.quorum.min_replicas:
         return None
 
-    pause = bool(training(view)) and may_pause(run, newest, shutdown)
+    pause = bool(training_groups(view)) and may_pause(run, newest, shutdown)
     if wait := wait_to_leave(run, newest, shutdown, pause=pause):
         return {None: wait}
-    return _together(run, _last_parts(run, shutdown), pause=pause)
+    return _merge_decisions(run, _last_parts(run, shutdown), pause=pause)
 
 
-def _last_parts(run: _Run, shutdown: preemption.Shutdown) -> dict[int, Decision]:
-    all_rules = map(run.of, range(len(group_views(run.view))))
-    return {rules.group: last_plan(rules, _head(rules.view), shutdown, pause=False) for rules in all_rules}
+def _last_parts(run: _RunRules, shutdown: preemption.Shutdown) -> dict[int, Decision]:
+    all_rules = map(run.for_group, range(len(group_views(run.view))))
+    return {rules.group: plan_shutdown(rules, _newest_plan(rules.view), shutdown, pause=False) for rules in all_rules}
 
 
-def _finish(run: _Run, newest: Plan) -> Decisions | None:
+def _decide_finish(run: _RunRules, newest: Plan) -> Decisions | None:
     """Decide for a run in which the workers of each group have ended with exit code 0, or can not start."""
     views = group_views(run.view)
     epoch = run.view.get(Epoch)
-    ended = [n for n, view in enumerate(views) if have_all(view, Done)]
-    absent = [n for n, view in enumerate(views) if n not in ended and not is_complete(view)]
+    ended = [n for n, view in enumerate(views) if all_nodes_reported(view, Done)]
+    absent = [n for n, view in enumerate(views) if n not in ended and not all_slots_live(view)]
     finished = epoch.finished if epoch is not None else ()  # from the final state, no step is left to make
-    late = [n for n in ended if not have_all(views[n], Stepped) and n not in finished]
+    late = [n for n in ended if not all_nodes_reported(views[n], Stepped) and n not in finished]
     has_result = len(late) < len(ended)
-    is_last = has_result or not absent or epoch is None or epoch.is_last
+    is_last = has_result or not absent or epoch is None or epoch.is_training_finished
     if not ended or len(ended) + len(absent) < len(views) or not is_last:
         return None
 
     if finished and not has_result:  # those that have ended relied on these
         if any(spare_count(views[n]) >= run.quorum.replica_nodes for n in absent):
             return None
-        problem = f"replica {some_names(sorted(finished))} completed the training"
+        problem = f"replica {format_names(sorted(finished))} completed the training"
         return _fail(run, f"{problem}, but was lost before the end of the program, so the job must be restarted")
 
     is_fixed = run.quorum.world == "fixed"
-    causes = {n: _head(views[n]).cause for n in late}
+    causes = {n: _newest_plan(views[n]).cause for n in late}
     final_step = max(done.step or 0 for n in ended for done in views[n].by_node(Done, views[n].generation).values())
     for n, cause in causes.items():
         if has_result and cause and cause.failure_class == "collective_desync" and (cause.step or 0) >= final_step:
@@ -422,11 +460,11 @@ def _finish(run: _Run, newest: Plan) -> Decisions | None:
         if absent == [0] and spare_count(views[0]) >= run.quorum.replica_nodes:
             return None
         # The end of the others may not be that of a replica that has failed by itself. A signal may have ended all.
-        failed = {n for n, c in causes.items() if c and (c.exit_status == 0 or not fallback.is_from_outside(c))}
+        failed = {n for n, c in causes.items() if c and (c.exit_status == 0 or not fallback.is_external(c))}
         must_repeat = [n for n in late if n == 0 or n in failed]
-        if must_repeat and all(map(is_complete, views)):
+        if must_repeat and all(map(all_slots_live, views)):
             problem = (
-                f"replica {some_names(must_repeat)} rejoined too late to run the end of the program, "
+                f"replica {format_names(must_repeat)} rejoined too late to run the end of the program, "
                 "so all replicas restart to repeat that part"
             )
             return _restart_together(run, ended, problem)
@@ -434,10 +472,10 @@ def _finish(run: _Run, newest: Plan) -> Decisions | None:
     completed = ended
     if has_result:
         completed = [group for group in ended if group not in late]
-    reason = f"{len(completed)} of {counted(len(views), 'replica')} ended the program with exit code 0"
+    reason = f"{len(completed)} of {pluralize(len(views), 'replica')} ended the program with exit code 0"
     missed_end = sorted((*late, *absent))
     if has_result and is_fixed and missed_end:
-        names = some_names(missed_end)
+        names = format_names(missed_end)
         reason += (
             f"; replica {names} missed the end of the program, so any final work specific to its ranks was not done"
         )
@@ -446,20 +484,20 @@ def _finish(run: _Run, newest: Plan) -> Decisions | None:
     return _succeed(run, newest, completed, reason)
 
 
-def _restart_together(run: _Run, groups: list[int], reason: str) -> Decisions:
+def _restart_together(run: _RunRules, groups: list[int], reason: str) -> Decisions:
     """Restart these groups with a single plan. No two of them take the same standby."""
     decisions = dict[int, Decision]()
     taken = frozenset[str]()
     for group in groups:
-        decisions[group] = replace(run.of(group), taken=taken).start_again(reason)
-        taken |= _taken_by(run, decisions[group])
-    return _together(run, decisions)
+        decisions[group] = replace(run.for_group(group), taken=taken).restart_workers(reason)
+        taken |= _claimed_standbys(run, decisions[group])
+    return _merge_decisions(run, decisions)
 
 
-def _succeed(run: _Run, newest: Plan, groups: list[int], reason: str) -> Decisions:
+def _succeed(run: _RunRules, newest: Plan, groups: list[int], reason: str) -> Decisions:
     """Finish the run successfully, and persist the final snapshots of these groups."""
     views = group_views(run.view)
-    outcomes = {group: final_files(run.of(group), _head(views[group])) for group in groups}
+    outcomes = {group: plan_final_checkpoint(run.for_group(group), _newest_plan(views[group])) for group in groups}
     if waits := _wait_for_all(outcomes):
         return waits
 
@@ -467,61 +505,65 @@ def _succeed(run: _Run, newest: Plan, groups: list[int], reason: str) -> Decisio
     plan = None
     if parts:
         lead = min(parts)
-        plan = replace(run_plan(run.view, parts, lead), reason=parts[lead].reason)
-    return {None: succeeded(newest, reason, plan)}
+        plan = replace(merge_group_plans(run.view, parts, lead), reason=parts[lead].reason)
+    return {None: success_record(newest, reason, plan)}
 
 
-def _fail(run: _Run, reason: str, code: ExitCode = ExitCode.INFRASTRUCTURE_LOST) -> Decisions:
+def _fail(run: _RunRules, reason: str, code: ExitCode = ExitCode.INFRASTRUCTURE_LOST) -> Decisions:
     """End a run that is no success although no worker has failed. Its state goes to files."""
-    shutdown = preemption.Shutdown(reason=reason, whole=True, exit_code=code, sets_aside=True)
-    return _together(run, _last_parts(run, shutdown))
+    shutdown = preemption.Shutdown(reason=reason, stops_run=True, exit_code=code, sets_aside=True)
+    return _merge_decisions(run, _last_parts(run, shutdown))
 
 
-def _recover(run: _Run, newest: Plan) -> Decisions:
+def _recover(run: _RunRules, newest: Plan) -> Decisions:
     views = group_views(run.view)
     taken = frozenset(newest.dismissed)
     decisions: Decisions = {}
-    for group in sorted(range(len(views)), key=lambda n: is_complete(views[n])):
-        decision = _of_group(run, group, taken)
+    for group in sorted(range(len(views)), key=lambda n: all_slots_live(views[n])):
+        decision = _decide_group(run, group, taken)
         if isinstance(decision, Commit) and decision.plan.action == "stop":
-            ends_all = run.policy.on_no_standby == "fail" or decision.plan.failure_class in _OF_ALL
-            is_refused = _head(views[group]).is_new_job and is_mismatch(decision.plan.cause)
-            if ends_all or is_refused or len(run.of(group).donors) < run.quorum.min_replicas:
+            ends_all = run.policy.on_no_standby == "fail" or decision.plan.failure_class in _RUN_WIDE_FAILURES
+            is_refused = _newest_plan(views[group]).is_new_job and is_state_mismatch(decision.plan.cause)
+            if ends_all or is_refused or len(run.for_group(group).donors) < run.quorum.min_replicas:
                 code = ExitCode(decision.plan.exit_code or ExitCode.TRAINING_FAILED)
-                shutdown = preemption.Shutdown(reason=f"replica {group} failed", whole=True, exit_code=code)
-                return _together(run, {**_last_parts(run, shutdown), group: decision}, lead=group)
-            decision = Commit(plan=_given_up(views[group], decision.plan), settle="window")  # others may fail alike
+                shutdown = preemption.Shutdown(reason=f"replica {group} failed", stops_run=True, exit_code=code)
+                return _merge_decisions(run, {**_last_parts(run, shutdown), group: decision}, lead=group)
+            decision = Commit(
+                plan=_dismissal_plan(views[group], decision.plan), settle="window"
+            )  # others may fail alike
 
-        taken |= _taken_by(run, decision)
+        taken |= _claimed_standbys(run, decision)
         if isinstance(decision, Commit):
-            step = run.observed.step if run.of(group).donors else None
-            decision = replace(decision, plan=run_plan(run.view, {group: decision.plan}, group, joins_at=step))
+            step = run.observed.step if run.for_group(group).donors else None
+            decision = replace(
+                decision, plan=merge_group_plans(run.view, {group: decision.plan}, group, heal_step=step)
+            )
         decisions[group] = decision
 
-    is_steady = not run.view.problems and all(isinstance(d, Wait) and d.is_steady for d in decisions.values())
-    replica_count = counted(len(views), "replica is training", "replicas are training")
-    wait = Wait(reason=f"{len(training(run.view))} of {replica_count}", is_steady=is_steady)
+    is_steady = not run.view.decode_errors and all(isinstance(d, Wait) and d.is_steady for d in decisions.values())
+    replica_count = pluralize(len(views), "replica is training", "replicas are training")
+    wait = Wait(reason=f"{len(training_groups(run.view))} of {replica_count}", is_steady=is_steady)
     return {None: _with_rehearsal(run, newest, wait), **decisions}
 
 
-def _taken_by(run: _Run, decision: Decision) -> set[str]:
+def _claimed_standbys(run: _RunRules, decision: Decision) -> set[str]:
     """Return the standbys that a group gets by this decision."""
     if isinstance(decision, Commit):
         return {n.node_id for n in decision.plan.active if group_of(run.view, n.node_id) is None}
     if isinstance(decision, Wait):
-        return set(decision.takes)
+        return set(decision.claimed_nodes)
     return set()
 
 
-def _with_rehearsal(run: _Run, newest: Plan, wait: Wait) -> Wait:
+def _with_rehearsal(run: _RunRules, newest: Plan, wait: Wait) -> Wait:
     """Ask the last replica to leave and come back, if a rehearsal is due and no other is on its way."""
     view = run.view
-    staying = run.staying()
+    staying = run.staying_groups()
     min_replicas = run.quorum.min_replicas
-    rehearsal_step = restarts.appointment(view, newest, run.policy.rehearse_at_step)
+    rehearsal_step = restarts.scheduled_rehearsal_step(view, newest, run.policy.rehearse_at_step)
     request = restarts.due_rehearsal(view, newest, rehearsal_step, run.observed.step)
     if request is None or len(staying) < _count_complete_groups(view):
-        is_pending = rehearsal_step is not None or restarts.requested(view, Rehearsal) is not None
+        is_pending = rehearsal_step is not None or restarts.pending_request(view, Rehearsal) is not None
         return replace(wait, is_steady=wait.is_steady and not is_pending)
     if len(staying) <= min_replicas:
         reason = (
@@ -532,37 +574,38 @@ def _with_rehearsal(run: _Run, newest: Plan, wait: Wait) -> Wait:
     description = f"a rehearsal ({request.reason})"
     group = staying[-1]
     return Wait(
-        reason=description, leave=LeaveRequest(generation=newest.generations[group], group=group, rehearsal=description)
+        reason=description,
+        leave_request=LeaveRequest(generation=newest.generations[group], group=group, rehearsal=description),
     )
 
 
-def _of_group(run: _Run, group: int, taken: frozenset[str]) -> Decision:
+def _decide_group(run: _RunRules, group: int, taken: frozenset[str]) -> Decision:
     view = group_view(run.view, group)
     epoch = run.view.get(Epoch)
-    cached: list[Wait] = view.derived("steady", list)  # so a large run decides only for the groups that have news
+    cached: list[Wait] = view.memoize("steady", list)  # so a large run decides only for the groups that have news
     if cached:
         return cached[0]
 
-    rules = replace(run.of(group), taken=taken)
-    newest = _head(view)
-    if have_all(view, Done):
-        if have_all(view, Stepped) or epoch is None or epoch.is_last:
+    rules = replace(run.for_group(group), taken=taken)
+    newest = _newest_plan(view)
+    if all_nodes_reported(view, Done):
+        if all_nodes_reported(view, Stepped) or epoch is None or epoch.is_training_finished:
             return Wait(reason=f"replica {group} finished the program")
-        return rules.start_again("the replica exited assuming that training was complete, but the others restart")
+        return rules.restart_workers("the replica exited assuming that training was complete, but the others restart")
     leave_request = view.get(LeaveRequest, newest.generation, group)
-    if leave_request is not None and not rules.is_member:
+    if leave_request is not None and not rules.is_in_quorum:
         reason = leave_request.rehearsal or "the replica left the quorum, but its node is no longer being replaced"
-        return rules.start_again(reason, is_rehearsal=bool(leave_request.rehearsal))
+        return rules.restart_workers(reason, is_rehearsal=bool(leave_request.rehearsal))
 
     decision = recover(rules, newest, frozenset(view.by_node(Done, newest.generation)))
-    if isinstance(decision, Wait) and decision.is_steady and not was_asked(view):
+    if isinstance(decision, Wait) and decision.is_steady and not has_leave_request(view):
         cached.append(decision)
     return decision
 
 
-def _given_up(own: View, stop: Plan) -> Plan:
+def _dismissal_plan(view: StoreView, stop: Plan) -> Plan:
     """Return the part that ends the node at fault, or all of this group, with the reason and the code of ``stop``."""
-    newest = _head(own)
+    newest = _newest_plan(view)
     nodes = [n for n in newest.active if n.node_id]
     faulty = [n for n in nodes if stop.cause is not None and n.node_id == stop.cause.node_id]
     if faulty:
@@ -570,5 +613,5 @@ def _given_up(own: View, stop: Plan) -> Plan:
 
     reason, _, _ = stop.reason.partition("; the state of step")
     dismissals = tuple(Vacancy(n, reason, hard=True, dismissed=True) for n in nodes)
-    plan = _vacated(own, newest, calm_case(newest, 0, None, []), dismissals)
+    plan = _vacate_slots(view, newest, case_without_failure(newest, 0, None, []), dismissals)
     return replace(plan, failure_class=stop.failure_class, cause=stop.cause, exit_code=stop.exit_code)

@@ -3,8 +3,8 @@
 Only the devices in ``CUDA_VISIBLE_DEVICES`` are read, because the host may be shared. Each device is read by itself, so
 an error of one hides nothing about the others. A return code of NVML means one of three things:
 
-- the device is broken (``_BROKEN``);
-- the device or the driver does not have this value (``_ABSENT``), which is then None;
+- the device is broken (``_FAULT_CODES``);
+- the device or the driver does not have this value (``_UNSUPPORTED_CODES``), which is then None;
 - any other: the value cannot be read now (no permission, a timeout, a damaged infoROM). That is no fault.
 
 A card that has fallen off the bus often gives only "Unknown Error". That counts as broken, except for an optional value
@@ -19,18 +19,18 @@ from typing import Any
 
 from lmres.scout.health.kernel_log import PciAddress
 from lmres.scout.health.probes.readers import CannotRead
-from lmres.scout.health.rules import Gpu
+from lmres.scout.health.rules import GpuSample
 
 MAX_LINKS = 36
 
 # The numbers of nvmlReturn_t. Older packages lack some of the names.
 _UNKNOWN = 999
-_BROKEN = frozenset({8, 11, 15, 16, _UNKNOWN})  # INSUFFICIENT_POWER, IRQ_ISSUE, GPU_IS_LOST, RESET_REQUIRED
+_FAULT_CODES = frozenset({8, 11, 15, 16, _UNKNOWN})  # INSUFFICIENT_POWER, IRQ_ISSUE, GPU_IS_LOST, RESET_REQUIRED
 _NO_SUCH_DEVICE = frozenset({2, 6, 28})  # INVALID_ARGUMENT, NOT_FOUND, GPU_NOT_FOUND
-_ABSENT = frozenset({2, 3, 6, 13, 21, 22, 25, 26})
+_UNSUPPORTED_CODES = frozenset({2, 3, 6, 13, 21, 22, 25, 26})
 """INVALID_ARGUMENT, NOT_SUPPORTED, NOT_FOUND, FUNCTION_NOT_FOUND, NO_DATA, VGPU_ECC_NOT_SUPPORTED,
 ARGUMENT_VERSION_MISMATCH, DEPRECATED."""
-_BASIC = frozenset({"name", "temperature", "memory errors"})
+_REQUIRED_QUERIES = frozenset({"name", "temperature", "memory errors"})
 _RECOVERY_ACTION_FIELD = 230
 
 
@@ -46,40 +46,40 @@ class GpuMemory:
     by_pid: Mapping[int, int]
 
 
-def are_all_hidden(environ: Mapping[str, str] = os.environ) -> bool:
+def all_gpus_hidden(environ: Mapping[str, str] = os.environ) -> bool:
     """Return whether the environment gives this job no GPU."""
     return environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1")
 
 
-class Gpus:
+class NvmlReader:
     """Not for several threads at once. Raises CannotRead if no device can be read.
 
     ``pci_addresses``: those of the visible devices, or None if one of them is not known.
     """
 
     def __init__(self, nvml: Any = None, environ: Mapping[str, str] = os.environ) -> None:
-        if are_all_hidden(environ):  # a broken driver does not concern this job
+        if all_gpus_hidden(environ):  # a broken driver does not concern this job
             raise CannotRead("no NVIDIA device is visible")
-        self._nvml = nvml if nvml is not None else _import()
-        self._answered: set[tuple[int, str]] = set()
+        self._nvml = nvml if nvml is not None else _import_pynvml()
+        self._supported_queries: set[tuple[int, str]] = set()
         try:
             self._nvml.nvmlInit()
             count = self._nvml.nvmlDeviceGetCount()
         except self._nvml.NVMLError as error:
             self.close()
-            error_type = BrokenDriver if error.value in _BROKEN else CannotRead
+            error_type = BrokenDriver if error.value in _FAULT_CODES else CannotRead
             raise error_type(f"failed to initialize NVML: {error}") from error
 
-        self._visible = self._chosen(count, environ.get("CUDA_VISIBLE_DEVICES"))
+        self._visible = self._visible_indices(count, environ.get("CUDA_VISIBLE_DEVICES"))
         if not self._visible:
             self.close()
             raise CannotRead("no NVIDIA device is visible")
         self.pci_addresses = self._pci_addresses()
 
-    def read(self) -> tuple[Gpu, ...]:
+    def read(self) -> tuple[GpuSample, ...]:
         devices = tuple(self._read(index) for index in self._visible)
-        if all(device.is_unread for device in devices):
-            raise CannotRead(f"GPU {devices[0].index} cannot be read: {devices[0].unread}")
+        if all(device.is_unreadable for device in devices):
+            raise CannotRead(f"GPU {devices[0].index} cannot be read: {devices[0].read_error}")
         return devices
 
     def memory(self) -> dict[int, GpuMemory]:
@@ -102,7 +102,7 @@ class Gpus:
         with contextlib.suppress(self._nvml.NVMLError):
             self._nvml.nvmlShutdown()
 
-    def _chosen(self, count: int, visible: str | None) -> list[int]:
+    def _visible_indices(self, count: int, visible: str | None) -> list[int]:
         """Return the indices of the visible devices, which may be given by index, UUID or the beginning of a UUID."""
         if visible is None:
             return list(range(count))
@@ -131,20 +131,20 @@ class Gpus:
         """Return None for a broken device, which may be the one that is meant."""
         nvml = self._nvml
         try:
-            return _text(nvml.nvmlDeviceGetUUID(nvml.nvmlDeviceGetHandleByIndex(index)))
+            return _decode(nvml.nvmlDeviceGetUUID(nvml.nvmlDeviceGetHandleByIndex(index)))
         except nvml.NVMLError as error:
-            return None if error.value in _BROKEN else ""
+            return None if error.value in _FAULT_CODES else ""
 
-    def _read(self, index: int) -> Gpu:
+    def _read(self, index: int) -> GpuSample:
         try:
-            return self._values(index, self._nvml.nvmlDeviceGetHandleByIndex(index))
+            return self._query_device(index, self._nvml.nvmlDeviceGetHandleByIndex(index))
         except self._nvml.NVMLError as error:
-            is_lost = error.value in _BROKEN | _NO_SUCH_DEVICE
+            is_lost = error.value in _FAULT_CODES | _NO_SUCH_DEVICE
             if is_lost:
-                return Gpu(index=index, lost=str(error))
-            return Gpu(index=index, unread=str(error))
+                return GpuSample(index=index, lost_reason=str(error))
+            return GpuSample(index=index, read_error=str(error))
 
-    def _values(self, index: int, device: Any) -> Gpu:
+    def _query_device(self, index: int, device: Any) -> GpuSample:
         """Raises NVMLError if the device is broken."""
         nvml = self._nvml
         unread: dict[str, str] = {}
@@ -156,14 +156,14 @@ class Gpus:
             except AttributeError:  # an older pynvml
                 return None
             except nvml.NVMLError as error:
-                is_expected = what in _BASIC or (index, what) in self._answered
-                if error.value in _ABSENT or (error.value == _UNKNOWN and not is_expected):
+                is_expected = what in _REQUIRED_QUERIES or (index, what) in self._supported_queries
+                if error.value in _UNSUPPORTED_CODES or (error.value == _UNKNOWN and not is_expected):
                     return None
-                if error.value in _BROKEN:
+                if error.value in _FAULT_CODES:
                     raise
                 unread[what] = str(error)
                 return None
-            self._answered.add((index, what))
+            self._supported_queries.add((index, what))
             return value
 
         name = query("name", "nvmlDeviceGetName")
@@ -182,9 +182,9 @@ class Gpus:
         ecc_counter = (nvml.NVML_MEMORY_ERROR_TYPE_UNCORRECTED, nvml.NVML_VOLATILE_ECC)
         slowdown = nvml.NVML_TEMPERATURE_THRESHOLD_SLOWDOWN
         links = range(MAX_LINKS)
-        return Gpu(
+        return GpuSample(
             index=index,
-            name=_text(name or ""),
+            name=_decode(name or ""),
             uncorrected=query("memory errors", "nvmlDeviceGetTotalEccErrors", *ecc_counter),
             remap_pending=bool(remap_pending),
             remap_failed=bool(remap_failed),
@@ -192,19 +192,19 @@ class Gpus:
             celsius=query("temperature", "nvmlDeviceGetTemperature", nvml.NVML_TEMPERATURE_GPU),
             slowdown_celsius=query("slow-down temperature", "nvmlDeviceGetTemperatureThreshold", slowdown),
             links_up=tuple(link for link in links if query(f"NVLink {link}", "nvmlDeviceGetNvLinkState", link)),
-            links_unread=tuple(link for link in links if f"NVLink {link}" in unread),
-            unread=next((f"{label}: {reason}" for label, reason in unread.items()), ""),
+            unreadable_links=tuple(link for link in links if f"NVLink {link}" in unread),
+            read_error=next((f"{label}: {reason}" for label, reason in unread.items()), ""),
         )
 
 
-def _text(value: str | bytes) -> str:
+def _decode(value: str | bytes) -> str:
     """Older packages return bytes."""
     if isinstance(value, bytes):
         return value.decode(errors="replace")
     return value
 
 
-def _import() -> Any:
+def _import_pynvml() -> Any:
     try:
         import pynvml
     except ImportError:

@@ -15,7 +15,7 @@ from lmres.scout.health.rules import Reading
 class CheckedHost:
     """What the checks need to know of this host.
 
-    ``address``: the address at which peers reach it. ``environ``: for the site's command. ``on_spawn`` and ``on_gone``
+    ``address``: the address at which peers reach it. ``environ``: for the site's command. ``on_spawn`` and ``on_exit``
     get the process id of that command, so that it can be killed if this agent dies. ``is_busy``: whether workers run
     here.
     """
@@ -24,7 +24,7 @@ class CheckedHost:
     address: Callable[[], str]
     environ: Mapping[str, str] = field(default_factory=dict)
     on_spawn: Callable[[int], None] = lambda pid: None
-    on_gone: Callable[[int], None] = lambda pid: None
+    on_exit: Callable[[int], None] = lambda pid: None
     is_busy: Callable[[], bool] = lambda: False
 
 

@@ -14,12 +14,12 @@ from lmres.scout.health.kernel_log import killed_pids
 from lmres.scout.health.probes.readers import CannotRead, KernelLog
 from lmres.system import cgroups
 
-HOST = "killed by the kernel: the host was out of memory"
-GROUP = "killed by the kernel: its control group was out of memory (the container's limit)"
-KERNEL = "killed by the kernel because memory ran out"
+HOST_OOM = "killed by the kernel: the host was out of memory"
+CGROUP_OOM = "killed by the kernel: its control group was out of memory (the container's limit)"
+UNSPECIFIED_OOM = "killed by the kernel because memory ran out"
 
 
-class OomWatch:
+class OomKillDetector:
     """Explain kills since the last ``renew``. For any thread."""
 
     def __init__(
@@ -38,35 +38,35 @@ class OomWatch:
         self._log: KernelLog | None = None
         with contextlib.suppress(CannotRead):
             self._log = KernelLog(log)
-        self.renew()
+        self.reset()
 
-    def renew(self) -> None:
+    def reset(self) -> None:
         """Ignore all kills until now."""
         with self._lock:
             self._read_log()
             self._killed.clear()
-            self._group, self._host = self._counts()
-            self._hits = cgroups.limit_hits(self._membership, self._root)
+            self._cgroup_kills, self._host_kills = self._read_kill_counts()
+            self._limit_hits = cgroups.limit_hits(self._membership, self._root)
 
-    def cause(self, pid: int) -> str:
+    def explain_kill(self, pid: int) -> str:
         """Return the evidence that the kernel killed this process because memory ran out; empty if there is none."""
         with self._lock:
             self._read_log()
-            cgroup_kills, host_kills = self._counts()
-            killed_in_cgroup = _rose(self._group, cgroup_kills)
+            cgroup_kills, host_kills = self._read_kill_counts()
+            killed_in_cgroup = _has_increased(self._cgroup_kills, cgroup_kills)
             if pid in self._killed or killed_in_cgroup:
                 self._killed.discard(pid)
-                self._group = _taken(self._group, cgroup_kills)
-                self._host = _taken(self._host, host_kills)
+                self._cgroup_kills = _consume_kill(self._cgroup_kills, cgroup_kills)
+                self._host_kills = _consume_kill(self._host_kills, host_kills)
                 if not killed_in_cgroup:
-                    return HOST
-                if _rose(self._hits, cgroups.limit_hits(self._membership, self._root)):
-                    return GROUP
-                return KERNEL
+                    return HOST_OOM
+                if _has_increased(self._limit_hits, cgroups.limit_hits(self._membership, self._root)):
+                    return CGROUP_OOM
+                return UNSPECIFIED_OOM
 
-            if self._log is None and cgroup_kills is None and _rose(self._host, host_kills):
-                self._host = _taken(self._host, host_kills)
-                return HOST
+            if self._log is None and cgroup_kills is None and _has_increased(self._host_kills, host_kills):
+                self._host_kills = _consume_kill(self._host_kills, host_kills)
+                return HOST_OOM
             return ""
 
     def close(self) -> None:
@@ -75,26 +75,26 @@ class OomWatch:
                 self._log.close()
                 self._log = None
 
-    def _counts(self) -> tuple[int | None, int | None]:
+    def _read_kill_counts(self) -> tuple[int | None, int | None]:
         cgroup_kills = cgroups.oom_kills(self._membership, self._root)
-        return cgroup_kills, cgroups.fields(self._vmstat).get("oom_kill")
+        return cgroup_kills, cgroups.read_counters(self._vmstat).get("oom_kill")
 
     def _read_log(self) -> None:
         if self._log is None:
             return
         try:
-            self._killed.update(killed_pids(self._log.lines()))
+            self._killed.update(killed_pids(self._log.read_lines()))
         except CannotRead:
             self._log.close()
             self._log = None
 
 
-def _rose(before: int | None, now: int | None) -> bool:
-    return before is not None and now is not None and now > before
+def _has_increased(before: int | None, after: int | None) -> bool:
+    return before is not None and after is not None and after > before
 
 
-def _taken(before: int | None, now: int | None) -> int | None:
+def _consume_kill(before: int | None, after: int | None) -> int | None:
     """Count one kill of the rise as explained."""
-    if before is not None and _rose(before, now):
+    if before is not None and _has_increased(before, after):
         return before + 1
     return before

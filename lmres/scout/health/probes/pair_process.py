@@ -21,11 +21,11 @@ import torch.distributed as dist
 from lmres.scout.health.pairs import COLLECTIVE_BYTES
 
 REPEATS = 5
-SIDE = 128
+MATRIX_SIZE = 128
 """Sums of so many products of -1, 0 and 1 are exact in every type that training uses."""
 GPU_TILES = 32
 """The product is repeated so often in both directions, which gives work to every multiprocessor."""
-_STORE_FOR_ONE_THREAD = {
+_SINGLE_THREADED_STORE_ENV = {
     "TORCH_NCCL_ENABLE_MONITORING": "0",
     "TORCH_NCCL_DUMP_ON_TIMEOUT": "0",
     "TORCH_NCCL_DESYNC_DEBUG": "0",
@@ -33,7 +33,7 @@ _STORE_FOR_ONE_THREAD = {
 }
 
 
-class _Relay(dist.Store):  # type: ignore[misc]
+class _RelayStore(dist.Store):  # type: ignore[misc]
     """A store of two ranks, whose parents pass the values on. The parent ends a wait that takes too long."""
 
     def __init__(self, channel: socket.socket) -> None:
@@ -43,14 +43,14 @@ class _Relay(dist.Store):  # type: ignore[misc]
         self._values: dict[str, str] = {}
         self._counts: Counter[str] = Counter()
 
-    def say(self, message: Mapping[str, object]) -> None:
+    def send_to_parent(self, message: Mapping[str, object]) -> None:
         self._channel.sendall(json.dumps(message).encode() + b"\n")
 
     def set(self, key: str, value: bytes | str) -> None:
         if isinstance(value, str):
             value = value.encode()
         self._values[key] = base64.b64encode(value).decode()
-        self.say({"set": {key: self._values[key]}})
+        self.send_to_parent({"set": {key: self._values[key]}})
 
     def add(self, key: str, amount: int) -> int:
         """Count for this rank alone."""
@@ -69,9 +69,9 @@ class _Relay(dist.Store):  # type: ignore[misc]
         return base64.b64decode(self._values[key])
 
 
-def try_product(devices: int) -> dict[str, object]:
+def check_matmul(devices: int) -> dict[str, object]:
     """Multiply on at most so many GPUs, or else on the processor, and compare with sums of integers."""
-    left, right = torch.randint(-1, 2, (2, SIDE, SIDE), generator=torch.Generator().manual_seed(0))
+    left, right = torch.randint(-1, 2, (2, MATRIX_SIZE, MATRIX_SIZE), generator=torch.Generator().manual_seed(0))
     expected = torch.stack([(row[:, None] * right).sum(0) for row in left])
 
     num_gpus = min(devices, torch.cuda.device_count()) if devices else 0
@@ -98,7 +98,7 @@ def _device_names(num_gpus: int) -> list[str]:
     return [f"cuda:{index}" for index in range(num_gpus)]
 
 
-def try_collective(store: dist.Store, rank: int, devices: int) -> dict[str, object]:
+def check_all_reduce(store: dist.Store, rank: int, devices: int) -> dict[str, object]:
     """All-reduce between each GPU and that of the partner with its number, since each may have its own port."""
     dist.init_process_group("nccl" if devices else "gloo", store=store, rank=rank, world_size=2)
     slowest_s = 0.0
@@ -124,17 +124,17 @@ def try_collective(store: dist.Store, rank: int, devices: int) -> dict[str, obje
 
 def serve(channel: socket.socket, task: Mapping[str, Any]) -> None:
     """Do the task, report its result, and wait until the parent ends this process or has ended itself."""
-    relay = _Relay(channel)
-    os.environ.update(task["environ"] | _STORE_FOR_ONE_THREAD)
+    relay = _RelayStore(channel)
+    os.environ.update(task["environ"] | _SINGLE_THREADED_STORE_ENV)
     torch.set_num_threads(1)
     try:
         if task["rank"] is None:
-            result = try_product(task["devices"])
+            result = check_matmul(task["devices"])
         else:
-            result = try_collective(relay, task["rank"], task["devices"])
-        relay.say(result)
+            result = check_all_reduce(relay, task["rank"], task["devices"])
+        relay.send_to_parent(result)
     except Exception as error:
-        relay.say({"error": f"{type(error).__name__}: {error}"})
+        relay.send_to_parent({"error": f"{type(error).__name__}: {error}"})
     while channel.recv(1 << 16):
         pass
 

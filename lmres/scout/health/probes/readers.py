@@ -14,7 +14,7 @@ from pathlib import Path
 import psutil
 
 from lmres.scout.health import rdma
-from lmres.scout.health.rules import Cpu, Disk, MemoryReading, Network
+from lmres.scout.health.rules import CpuSample, DiskSample, HostMemorySample, NetworkSample
 from lmres.system import cgroups
 
 CPUS = Path("/sys/devices/system/cpu")
@@ -27,55 +27,57 @@ class CannotRead(Exception):
     """The system does not provide a value. The message says which one, and why."""
 
 
-def read_memory() -> MemoryReading:
+def read_memory() -> HostMemorySample:
     host = psutil.virtual_memory()
     group = min(cgroups.memory_groups(), key=lambda group: group.free, default=None)
     if group is None:
-        return MemoryReading(total=host.total, available=host.available)
-    return MemoryReading(total=host.total, available=host.available, group_limit=group.limit, group_free=group.free)
+        return HostMemorySample(total=host.total, available=host.available)
+    return HostMemorySample(total=host.total, available=host.available, group_limit=group.limit, group_free=group.free)
 
 
-def read_disk(path: Path) -> Disk:
+def read_disk(path: Path) -> DiskSample:
     try:
         status = os.statvfs(path)
     except OSError as error:
         raise CannotRead(f"failed to query the file system of {path}: {error.strerror}") from error
     total = status.f_blocks * status.f_frsize
     free = status.f_bavail * status.f_frsize
-    return Disk(path=str(path), total=total, free=free, read_only=bool(status.f_flag & os.ST_RDONLY))
+    return DiskSample(path=str(path), total=total, free=free, read_only=bool(status.f_flag & os.ST_RDONLY))
 
 
-def read_cpu(now_ms: int, cpus: Path = CPUS) -> Cpu:
+def read_cpu(now_ms: int, cpus: Path = CPUS) -> CpuSample:
     def max_over_cores(name: str) -> int | None:
-        counts = map(cgroups.number, cpus.glob(f"cpu[0-9]*/thermal_throttle/core_throttle_{name}"))
+        counts = map(cgroups.read_counter, cpus.glob(f"cpu[0-9]*/thermal_throttle/core_throttle_{name}"))
         return max((count for count in counts if count is not None), default=None)
 
-    quota_wait_us = cgroups.quota_wait_us()
-    return Cpu(
+    quota_wait_us = cgroups.cpu_throttled_us()
+    return CpuSample(
         at_ms=now_ms,
         quota_wait_us=quota_wait_us,
-        hot_ms=max_over_cores("total_time_ms"),
-        hot_events=max_over_cores("count"),
+        thermal_ms=max_over_cores("total_time_ms"),
+        thermal_events=max_over_cores("count"),
     )
 
 
-def read_network(now_ms: int, address: str, networks: Path = NETWORKS) -> Network:
+def read_network(now_ms: int, address: str, networks: Path = NETWORKS) -> NetworkSample:
     """Read the interface that has ``address``."""
     interface = next((name for name, assigned in interface_addresses() if assigned == address), "")
     if not interface:
-        return Network(at_ms=now_ms, address=address, interface="")
+        return NetworkSample(at_ms=now_ms, address=address, interface="")
     folder = networks / interface.partition(":")[0]  # eth0:1 is another address of eth0
     if not folder.is_dir():
         raise CannotRead(f"{folder} does not exist")
 
     def read_counter(name: str) -> int:
-        return sum(cgroups.number(folder / "statistics" / f"{direction}_{name}") or 0 for direction in ("rx", "tx"))
+        return sum(
+            cgroups.read_counter(folder / "statistics" / f"{direction}_{name}") or 0 for direction in ("rx", "tx")
+        )
 
     is_up = True
     with suppress(OSError, ValueError):
         is_up = bool(int((folder / "flags").read_text(), 16) & IFF_UP)
-    carrier = cgroups.number(folder / "carrier")  # not readable while the interface is down
-    return Network(
+    carrier = cgroups.read_counter(folder / "carrier")  # not readable while the interface is down
+    return NetworkSample(
         at_ms=now_ms,
         address=address,
         interface=interface,
@@ -94,7 +96,7 @@ def interface_addresses() -> Iterator[tuple[str, str]]:
                 yield name, entry.address.partition("%")[0]
 
 
-def read_ports(devices: Path = RDMA_DEVICES, environ: Mapping[str, str] = os.environ) -> tuple[rdma.Port, ...]:
+def read_ports(devices: Path = RDMA_DEVICES, environ: Mapping[str, str] = os.environ) -> tuple[rdma.RdmaPort, ...]:
     """Read the RDMA ports that NCCL may use. A counter that the device does not have counts as 0."""
     if environ.get("NCCL_IB_DISABLE") == "1":
         return ()
@@ -104,12 +106,12 @@ def read_ports(devices: Path = RDMA_DEVICES, environ: Mapping[str, str] = os.env
     for folder in sorted(devices.glob("*/ports/*")):
         name = f"{folder.parent.parent.name}:{folder.name}"
         if rdma.is_selected(selector, name):
-            ports.append(_read_port(folder, name, is_chosen=bool(selector)))
+            ports.append(_read_port(folder, name, is_configured=bool(selector)))
     return tuple(ports)
 
 
-def _read_port(folder: Path, name: str, *, is_chosen: bool) -> rdma.Port:
-    state = _text(folder / "state").rpartition(":")[2].strip()  # "4: ACTIVE"
+def _read_port(folder: Path, name: str, *, is_configured: bool) -> rdma.RdmaPort:
+    state = _read_text(folder / "state").rpartition(":")[2].strip()  # "4: ACTIVE"
     if not state:
         raise CannotRead(f"failed to read the state of an RDMA port: {folder / 'state'} is empty")
 
@@ -117,25 +119,25 @@ def _read_port(folder: Path, name: str, *, is_chosen: bool) -> rdma.Port:
         path = folder / counter
         if not path.exists():  # ``hw_counters`` may be those of the device
             path = folder.parent.parent / counter
-        return cgroups.number(path) or 0
+        return cgroups.read_counter(path) or 0
 
     errors = sum(read_counter(counter) // per_error for counter, per_error in rdma.ERROR_COUNTERS.items())
     downed = read_counter("counters/link_downed")
-    port = rdma.Port(name=name, state=state, downed=downed, errors=errors, is_chosen=is_chosen)
+    port = rdma.RdmaPort(name=name, state=state, link_down_count=downed, errors=errors, is_configured=is_configured)
     if not port.is_active or not (folder / "rate").exists():  # without a link, reading the rate may fail
         return port
 
-    rate, _, _ = _text(folder / "rate").partition(" ")  # "400 Gb/sec (4X NDR)"
+    rate, _, _ = _read_text(folder / "rate").partition(" ")  # "400 Gb/sec (4X NDR)"
     return replace(port, rate=float(rate))
 
 
 def read_driver(modules: Path = Path("/sys/module")) -> str:
     """Return the version of the GPU's kernel driver."""
     files = (modules / name / "version" for name in ("nvidia", "amdgpu"))
-    return next((_text(file).strip() for file in files if file.exists()), "none")
+    return next((_read_text(file).strip() for file in files if file.exists()), "none")
 
 
-def read_clock() -> int:
+def read_clock_offset_ms() -> int:
     """Return the milliseconds by which the wall clock is ahead of the monotonic one. That is read before and after it,
     so that a pause in between is not taken for a jump."""
     before = time.monotonic_ns()
@@ -149,7 +151,7 @@ class KernelLog:
     """New lines of ``/dev/kmsg`` since it was opened. Raises CannotRead if it may not be read."""
 
     LINE_BYTES = 8192
-    MOST_LINES = 4096
+    MAX_LINES = 4096
 
     def __init__(self, path: Path = Path("/dev/kmsg")) -> None:
         try:
@@ -162,10 +164,10 @@ class KernelLog:
             self.close()
             raise CannotRead(f"{path} cannot be read: {error.strerror}") from error
 
-    def lines(self) -> list[str]:
-        """Return new messages without their prefix, at most ``MOST_LINES``; the next call returns the rest."""
+    def read_lines(self) -> list[str]:
+        """Return new messages without their prefix, at most ``MAX_LINES``; the next call returns the rest."""
         messages: list[str] = []
-        while len(messages) < self.MOST_LINES:
+        while len(messages) < self.MAX_LINES:
             try:
                 record = os.read(self._fd, self.LINE_BYTES)
             except BlockingIOError:
@@ -191,7 +193,7 @@ class KernelLog:
             self._fd = -1
 
 
-def _text(path: Path) -> str:
+def _read_text(path: Path) -> str:
     try:
         return path.read_text()
     except OSError as error:

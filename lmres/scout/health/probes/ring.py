@@ -22,21 +22,21 @@ from typing import Any
 import psutil
 import torch
 
-from lmres.scout.device_errors import source_of
+from lmres.scout.device_errors import classify_device_error
 from lmres.scout.health import rdma
-from lmres.scout.health.pairs import PairCheck, PairResult, fault_of, is_suspect, partners_of
+from lmres.scout.health.pairs import PairCheck, PairResult, diagnose_host, is_suspect, ring_partners
 from lmres.scout.health.probes import pair_process, readers
 from lmres.scout.health.probes.run import CheckedHost
 from lmres.scout.health.rules import one_line
 
 log = logging.getLogger("lmres")
 
-TRY_S = 10.0
-GPU_TRY_S = 90.0
+PROBE_TIMEOUT_S = 10.0
+GPU_PROBE_TIMEOUT_S = 90.0
 """A new interpreter imports torch, and creates a context and a communicator for each GPU."""
-ROUNDS = 3
+MAX_PAIRINGS = 3
 _POLL_S = 0.01
-_END_S = 5.0
+_KILL_TIMEOUT_S = 5.0
 _GPU_DRIVERS = (Path("/dev/nvidiactl"), Path("/dev/kfd"))
 
 
@@ -59,16 +59,16 @@ class RingCheck:
         *,
         gpus: int | None,
         shares_gpus: bool = False,
-        poke: Callable[[], None] = lambda: None,
+        on_change: Callable[[], None] = lambda: None,
     ) -> None:
         self.record = record
-        self.partners = partners_of(ring, record.by)
+        self.partners = ring_partners(ring, record.by)
         self.fault: str | None = None
         self._host = host
         self._gpus = gpus
         self._shares_gpus = shares_gpus
-        self._poke = poke
-        self._seen: dict[str, PairCheck] = {}
+        self._on_change = on_change
+        self._partner_records: dict[str, PairCheck] = {}
         self._cancelled = threading.Event()
         self._thread = threading.Thread(target=self._run, name="lmres-pair-check", daemon=True)
         try:
@@ -76,8 +76,8 @@ class RingCheck:
         except RuntimeError as error:  # no more threads
             self._give_up(error)
 
-    def see(self, records: Iterable[PairCheck | None]) -> None:
-        self._seen = {
+    def update_partners(self, records: Iterable[PairCheck | None]) -> None:
+        self._partner_records = {
             record.by: record for record in records if record is not None and record.token == self.record.token
         }
 
@@ -93,101 +93,101 @@ class RingCheck:
             pass
         except Exception as error:
             self._give_up(error)
-        self._say(partner="", values={}, is_done=True)
+        self._publish(partner="", values={}, is_done=True)
 
     def _give_up(self, error: Exception) -> None:
         log.warning("skipping the pairwise network check of this host, because the check itself failed: %r", error)
-        self._say(is_done=True)
+        self._publish(is_done=True)
 
     def _check(self) -> str | None:
-        self._say(has_rdma=rdma.is_any_active(readers.read_ports()))
+        self._publish(has_rdma=rdma.is_any_active(readers.read_ports()))
         if self._gpus is not None:
-            self._try_product(self._gpus if has_gpus() else 0)
+            self._check_matmul(self._gpus if has_gpus() else 0)
 
         if not self.record.product:
             for partner in self.partners:
-                result = self._try_with(partner)
+                result = self._check_link(partner)
                 if result is not None:
-                    self._say(results={**self.record.results, partner: result})
-        self._say(partner="", values={})
+                    self._publish(results={**self.record.results, partner: result})
+        self._publish(partner="", values={})
 
         if self._gpus is not None and not self.record.product and is_suspect(self.record):
-            for _ in self._turns(ROUNDS * _limit_s(self.record.devices)):
-                partner_records = filter(None, map(self._seen.get, self.partners))
+            for _ in self._poll_for(MAX_PAIRINGS * _probe_timeout_s(self.record.devices)):
+                partner_records = filter(None, map(self._partner_records.get, self.partners))
                 if all(record.is_done or len(record.results) >= len(self.partners) for record in partner_records):
                     break
-        return fault_of(self.record, list(self._seen.values()), is_alone=not self.partners)
+        return diagnose_host(self.record, list(self._partner_records.values()), is_alone=not self.partners)
 
-    def _say(self, **changes: Any) -> None:
+    def _publish(self, **changes: Any) -> None:
         self.record = replace(self.record, **changes)
-        self._poke()
+        self._on_change()
 
-    def _turns(self, limit_s: float) -> Iterator[None]:
+    def _poll_for(self, limit_s: float) -> Iterator[None]:
         deadline_s = time.monotonic() + limit_s
         while time.monotonic() < deadline_s:
             yield
             if self._cancelled.wait(_POLL_S):
                 raise _Cancelled
 
-    def _try_product(self, gpus: int) -> None:
+    def _check_matmul(self, gpus: int) -> None:
         """Only a wrong result or a broken GPU is a fault. Another job may hold the memory, for example."""
-        with started(self._host, None, gpus) as messages:
-            timeout_reply = {"error": f"no result within {_limit_s(gpus):g} s"}
-            replies = (message for _ in self._turns(_limit_s(gpus)) for message in messages.read())
+        with start_probe(self._host, None, gpus) as messages:
+            timeout_reply = {"error": f"no result within {_probe_timeout_s(gpus):g} s"}
+            replies = (message for _ in self._poll_for(_probe_timeout_s(gpus)) for message in messages.read())
             reply = next(replies, timeout_reply)
 
         error = reply.get("error", "")
-        if "wrong" in reply or source_of(error) == "hardware":
-            self._say(product=one_line(reply.get("wrong", error)))
+        if "wrong" in reply or classify_device_error(error) == "hardware":
+            self._publish(product=one_line(reply.get("wrong", error)))
         elif error:
             log.warning("skipping the matrix product test of this host, because it could not run: %s", one_line(error))
-            self._say(unchecked=one_line(error))
+            self._publish(unchecked=one_line(error))
         elif self._shares_gpus:
-            self._say(devices=reply["devices"])
+            self._publish(devices=reply["devices"])
 
-    def _try_with(self, partner: str) -> PairResult | None:
+    def _check_link(self, partner: str) -> PairResult | None:
         """Return None if the partner does not come."""
         local_id = self.record.by
-        self._say(partner=partner, values={})
-        for _ in self._turns(ROUNDS * _limit_s(self.record.devices)):
-            partner_record = self._seen.get(partner)
+        self._publish(partner=partner, values={})
+        for _ in self._poll_for(MAX_PAIRINGS * _probe_timeout_s(self.record.devices)):
+            partner_record = self._partner_records.get(partner)
             if partner_record is not None and (local_id in partner_record.results or partner_record.is_done):
                 return partner_record.results.get(local_id)
             if partner_record is not None and partner_record.partner == local_id:
-                return self._collective(partner_record)
+                return self._run_collective(partner_record)
         return None
 
-    def _collective(self, theirs: PairCheck) -> PairResult | None:
+    def _run_collective(self, peer: PairCheck) -> PairResult | None:
         """Both sides have a result from the first that has one. It then ends its process."""
         local_id = self.record.by
-        devices = min(self.record.devices, theirs.devices)
-        rank = 1 if local_id > theirs.by else 0
+        devices = min(self.record.devices, peer.devices)
+        rank = 1 if local_id > peer.by else 0
         sent_values: dict[str, str] = {}
-        with started(self._host, rank, devices) as messages:
-            for _ in self._turns(_limit_s(devices)):
-                theirs = self._seen.get(theirs.by, theirs)
-                if local_id in theirs.results or theirs.is_done:
-                    return theirs.results.get(local_id)
-                if theirs.partner == local_id and theirs.values != sent_values:
-                    sent_values = theirs.values
+        with start_probe(self._host, rank, devices) as messages:
+            for _ in self._poll_for(_probe_timeout_s(devices)):
+                peer = self._partner_records.get(peer.by, peer)
+                if local_id in peer.results or peer.is_done:
+                    return peer.results.get(local_id)
+                if peer.partner == local_id and peer.values != sent_values:
+                    sent_values = peer.values
                     messages.send({"set": sent_values})
                 for message in messages.read():
                     if "set" in message:
-                        self._say(values={**self.record.values, **message["set"]})
+                        self._publish(values={**self.record.values, **message["set"]})
                         continue
                     error = one_line(message.get("error", ""))
                     result = PairResult(devices=devices, seconds=message.get("seconds", 0.0), error=error)
-                    self._say(results={**self.record.results, theirs.by: result})
+                    self._publish(results={**self.record.results, peer.by: result})
                     # Keep the process until the partner has a result too, or it would see a broken link.
-                    for _ in self._turns(TRY_S):
-                        if local_id in self._seen[theirs.by].results or self._seen[theirs.by].is_done:
+                    for _ in self._poll_for(PROBE_TIMEOUT_S):
+                        if local_id in self._partner_records[peer.by].results or self._partner_records[peer.by].is_done:
                             break
                     return result
-        return PairResult(devices=devices, error=f"no result within {_limit_s(devices):g} s")
+        return PairResult(devices=devices, error=f"no result within {_probe_timeout_s(devices):g} s")
 
 
-def _limit_s(devices: int) -> float:
-    return GPU_TRY_S if devices else TRY_S
+def _probe_timeout_s(devices: int) -> float:
+    return GPU_PROBE_TIMEOUT_S if devices else PROBE_TIMEOUT_S
 
 
 # -- the process of one try -------------------------------------------------------------------------------------------
@@ -198,12 +198,12 @@ def has_gpus() -> bool:
     return bool(torch.version.cuda or torch.version.hip) and any(path.exists() for path in _GPU_DRIVERS)
 
 
-class Messages:
+class ProbeChannel:
     """The parent's end of the socket. The end of the process reads as an error."""
 
     def __init__(self, channel: socket.socket) -> None:
         self._channel = channel
-        self._rest = b""
+        self._partial_line = b""
 
     def send(self, message: Mapping[str, object]) -> None:
         with contextlib.suppress(ConnectionError):  # ``read`` reports it
@@ -216,14 +216,14 @@ class Messages:
             return []
         except ConnectionError:
             data = b""
-        *lines, self._rest = (self._rest + data).split(b"\n")
+        *lines, self._partial_line = (self._partial_line + data).split(b"\n")
         if data:
             return [json.loads(line) for line in lines]
         return [{"error": "the health check subprocess crashed"}]
 
 
 @contextlib.contextmanager
-def started(host: CheckedHost, rank: int | None, devices: int) -> Iterator[Messages]:
+def start_probe(host: CheckedHost, rank: int | None, devices: int) -> Iterator[ProbeChannel]:
     """Start a try. Without GPUs it is a fork, which has torch already, so a host that trains hardly notices it."""
     environ = {} if devices else _gloo_interface(host.address())
     task = {"rank": rank, "devices": devices, "environ": environ}
@@ -241,12 +241,12 @@ def started(host: CheckedHost, rank: int | None, devices: int) -> Iterator[Messa
         process = psutil.Process(pid)
         try:
             host.on_spawn(pid)
-            yield Messages(parent_socket)
+            yield ProbeChannel(parent_socket)
         finally:
             with contextlib.suppress(psutil.Error):  # a process may be stuck in a driver
                 process.kill()
-                process.wait(_END_S)
-            host.on_gone(pid)
+                process.wait(_KILL_TIMEOUT_S)
+            host.on_exit(pid)
 
 
 def _fork(channel: socket.socket, task: Mapping[str, object]) -> int:

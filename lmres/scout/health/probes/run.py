@@ -19,8 +19,8 @@ from lmres.scout.health.probes.health_check import CheckContext, HealthCheck
 from lmres.scout.health.probes.health_check import CheckedHost as CheckedHost  # noqa: PLC0414 - re-exported
 from lmres.scout.health.rules import Reading
 
-FIRST_S = 10.0
-LEAST_TIMEOUT_S = 30.0
+FIRST_READ_TIMEOUT_S = 10.0
+MIN_TIMEOUT_S = 30.0
 
 
 def load_check_class(name: str) -> type[HealthCheck]:
@@ -48,11 +48,11 @@ CHECK_CLASSES: Mapping[str, type[HealthCheck]] = {name: load_check_class(name) f
 """All registered checks by name. They are loaded on import, so that an incomplete one fails even while disabled."""
 
 
-class Checks:
+class HealthCheckRunner:
     """Runs the health checks that a policy enables. Only ``stop`` is thread-safe."""
 
     def __init__(self, settings: HealthPolicy, host: CheckedHost) -> None:
-        context = CheckContext(policy=settings, host=host, timeout_s=max(settings.interval_s, LEAST_TIMEOUT_S))
+        context = CheckContext(policy=settings, host=host, timeout_s=max(settings.interval_s, MIN_TIMEOUT_S))
         self._checks = [cls(context) for cls in CHECK_CLASSES.values() if cls.is_enabled(settings)]
         self._background = {check.name: _BackgroundCheck(check) for check in self._checks if check.may_block}
 
@@ -131,13 +131,13 @@ class _BackgroundCheck:
         self._readings.put(_read_or_skip(self._check))
 
 
-def look_once(settings: HealthPolicy, host: CheckedHost, *, apart_s: float = 0.5) -> list[Reading]:
+def run_checks_once(settings: HealthPolicy, host: CheckedHost, *, sample_interval_s: float = 0.5) -> list[Reading]:
     """Run all checks once, for ``lmres doctor``. Counters are read twice, ``apart_s`` seconds apart."""
-    checks = Checks(settings, host)
+    checks = HealthCheckRunner(settings, host)
     try:
-        readings = {reading.check: reading for reading in checks.read(FIRST_S)}
-        time.sleep(apart_s)
-        for reading in checks.resample(FIRST_S):
+        readings = {reading.check: reading for reading in checks.read(FIRST_READ_TIMEOUT_S)}
+        time.sleep(sample_interval_s)
+        for reading in checks.resample(FIRST_READ_TIMEOUT_S):
             readings[reading.check] = reading
         return list(readings.values())
     finally:

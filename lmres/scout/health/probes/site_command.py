@@ -19,24 +19,24 @@ import psutil
 
 from lmres.scout.health.probes.readers import CannotRead
 
-KEPT_BYTES = 4096
-CLOSE_S = 3.0
-MARK = "LMRES_HEALTH_COMMAND"
+MAX_OUTPUT_BYTES = 4096
+CLOSE_TIMEOUT_S = 3.0
+MARKER_ENV = "LMRES_HEALTH_COMMAND"
 _POLL_S = 0.05
 _MAX_READS = 64
 _NOT_FOUND = (126, 127)
-_AGENT_ENDS = "the agent is shutting down"
+_SHUTDOWN_REASON = "the agent is shutting down"
 
 
 @dataclass
 class SiteCommand:
-    """``run`` is for one thread, ``close`` for any. ``on_spawn`` and ``on_gone`` get the command's process id."""
+    """``run`` is for one thread, ``close`` for any. ``on_spawn`` and ``on_exit`` get the command's process id."""
 
     command: str
     timeout_s: float
     env: Mapping[str, str] = field(default_factory=dict)
     on_spawn: Callable[[int], None] = lambda pid: None
-    on_gone: Callable[[int], None] = lambda pid: None
+    on_exit: Callable[[int], None] = lambda pid: None
 
     def __post_init__(self) -> None:
         self._mark = uuid.uuid4().hex
@@ -51,14 +51,14 @@ class SiteCommand:
         ``timeout_s``. Raises CannotRead if the command could not judge the host."""
         with self._lock:
             if self._stopped.is_set():
-                raise CannotRead(_AGENT_ENDS)
+                raise CannotRead(_SHUTDOWN_REASON)
             try:
                 process = subprocess.Popen(
                     ["/bin/sh", "-c", self.command],
                     stdin=subprocess.DEVNULL,
                     stdout=subprocess.PIPE,
                     stderr=subprocess.STDOUT,
-                    env={**os.environ, **self.env, MARK: self._mark},
+                    env={**os.environ, **self.env, MARKER_ENV: self._mark},
                     start_new_session=True,
                 )
             except OSError as error:
@@ -67,41 +67,41 @@ class SiteCommand:
             self._idle.clear()
         try:
             self.on_spawn(process.pid)
-            return self._watch(process)
+            return self._wait_for_exit(process)
         finally:
-            _end(process)
+            _kill_process_tree(process)
             self._idle.set()
-            self.on_gone(process.pid)
+            self.on_exit(process.pid)
 
-    def close(self, bound_s: float = CLOSE_S) -> None:
+    def close(self, timeout_s: float = CLOSE_TIMEOUT_S) -> None:
         """Kill the command and all that it started, for good. ``bound_s``: how long to wait for ``run`` to end."""
         with self._lock:
             self._stopped.set()
-        self._idle.wait(bound_s)
+        self._idle.wait(timeout_s)
         if not self._has_run:
             return
 
         for process in psutil.process_iter():
             with contextlib.suppress(psutil.Error, OSError):
-                if process.environ().get(MARK) == self._mark:
+                if process.environ().get(MARKER_ENV) == self._mark:
                     process.kill()
 
-    def _watch(self, process: subprocess.Popen[bytes]) -> tuple[int, str]:
+    def _wait_for_exit(self, process: subprocess.Popen[bytes]) -> tuple[int, str]:
         assert process.stdout is not None
         output_fd = process.stdout.fileno()
         os.set_blocking(output_fd, False)
         head = b""
         deadline_s = time.monotonic() + self.timeout_s
-        # The process is not reaped here: its pid and group must stay reserved until ``_end``.
+        # The process is not reaped here: its pid and group must stay reserved until ``_kill_process_tree``.
         while os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
             if self._stopped.wait(_POLL_S):
-                raise CannotRead(_AGENT_ENDS)
+                raise CannotRead(_SHUTDOWN_REASON)
             if time.monotonic() >= deadline_s:
                 raise CannotRead(f"the health command did not finish within {self.timeout_s:g} s")
-            head = _read(output_fd, head)
+            head = _drain_output(output_fd, head)
 
-        head = _read(output_fd, head)
-        _end(process)
+        head = _drain_output(output_fd, head)
+        _kill_process_tree(process)
         code = process.returncode
         text = head.decode("utf-8", "replace")
         if code in _NOT_FOUND:
@@ -111,15 +111,15 @@ class SiteCommand:
         return code, text
 
 
-def _read(output: int, head: bytes) -> bytes:
-    """Read the output that is there. Return its first ``KEPT_BYTES``; the rest is dropped."""
+def _drain_output(output: int, head: bytes) -> bytes:
+    """Read the output that is there. Return its first ``MAX_OUTPUT_BYTES``; the rest is dropped."""
     with contextlib.suppress(BlockingIOError):
         for _ in range(_MAX_READS):  # a command may write without end
-            head = (head + os.read(output, 1 << 16))[:KEPT_BYTES]
+            head = (head + os.read(output, 1 << 16))[:MAX_OUTPUT_BYTES]
     return head
 
 
-def _end(process: subprocess.Popen[bytes]) -> None:
+def _kill_process_tree(process: subprocess.Popen[bytes]) -> None:
     """Kill the whole process tree. Does nothing the second time."""
     if process.returncode is not None:
         return

@@ -23,19 +23,19 @@ import msgspec
 
 from lmres.errors import StoreError
 from lmres.store.address import EtcdAccess
-from lmres.store.etcd.http import Login, MemberConnection
-from lmres.store.etcd.messages import RangeReply, decode, newest_request
+from lmres.store.etcd.http import EtcdAuth, MemberConnection
+from lmres.store.etcd.messages import RangeReply, decode, newest_key_request
 from lmres.system.auth import read_secret
-from lmres.system.daemon import begin, log, trim_log
+from lmres.system.daemon import init_daemon, log, trim_log
 from lmres.system.linux import PR_SET_PDEATHSIG
 from lmres.system.sockets import Deadline
 
-_POLL_S = 0.3
-_REQUEST_MS = 2_000
-_STOP_S = 2.0
-_MOST_STARTS = 20
+_POLL_INTERVAL_S = 0.3
+_REQUEST_TIMEOUT_MS = 2_000
+_STOP_TIMEOUT_S = 2.0
+_MAX_STARTS = 20
 _MAX_FILES = 65_536
-SETTLE_MS = 1_000
+SHUTDOWN_GRACE_MS = 1_000
 
 
 @dataclass(kw_only=True)
@@ -45,7 +45,7 @@ class MemberLifetime:
     1. It lives while the records of a run change, because agents send heartbeats.
     2. It ends when the records are deleted, which the last agent of a run does. It also ends when nothing changes for
        ``silent_ms``: then all agents were killed.
-    3. It waits ``SETTLE_MS`` before it ends, so that the other members see the same before the majority is gone.
+    3. It waits ``SHUTDOWN_GRACE_MS`` before it ends, so that the other members see the same before the majority is gone.
     4. If it can not read, it is cut off from the others, or they have ended. It then waits ``cut_off_ms``, which is
        longer than agents live without their store.
     5. Replicas that use ``lmres.quorum`` without agents send no heartbeats (``has_heartbeats``). When all have ended,
@@ -61,47 +61,47 @@ class MemberLifetime:
     has_heartbeats: bool = True
 
     def __post_init__(self) -> None:
-        self._wait_ms = 0 if self.founds else self.silent_ms
-        self._reason = "its agent exited before the run started"
-        self._has_begun = not self.founds
-        self._newest = 0
+        self._idle_timeout_ms = 0 if self.founds else self.silent_ms
+        self._idle_reason = "its agent exited before the run started"
+        self._is_past_bootstrap = not self.founds
+        self._newest_revision = 0
         self._unchanged_ms = 0
-        self._unread_ms = 0
-        self.end = ""
+        self._unreachable_ms = 0
+        self.stop_reason = ""
 
-    def observe(self, newest: int | None, passed_ms: int, *, has_agent: bool) -> None:
+    def observe(self, newest_revision: int | None, elapsed_ms: int, *, has_agent: bool) -> None:
         """``newest``: the newest revision of a record, 0 if there is no record, None if it can not be read.
         ``passed_ms``: the time since the last observation. ``has_agent``: the agent that has started the member still
         runs."""
-        if not newest and not self._has_begun and has_agent:
+        if not newest_revision and not self._is_past_bootstrap and has_agent:
             self._unchanged_ms = 0
-            self._unread_ms = 0
+            self._unreachable_ms = 0
             return
 
-        self._has_begun = True
-        if newest is None:
-            self._unread_ms += passed_ms
-            if self._unread_ms >= self.cut_off_ms:
-                self.end = f"the other members were unreachable for {self._unread_ms // 1000} s"
-            if self._unchanged_ms < self._wait_ms:
+        self._is_past_bootstrap = True
+        if newest_revision is None:
+            self._unreachable_ms += elapsed_ms
+            if self._unreachable_ms >= self.cut_off_ms:
+                self.stop_reason = f"the other members were unreachable for {self._unreachable_ms // 1000} s"
+            if self._unchanged_ms < self._idle_timeout_ms:
                 return
         else:
-            self._unread_ms = 0
+            self._unreachable_ms = 0
 
-        if newest is not None and newest != self._newest:
-            if newest:
-                self._wait_ms = self.silent_ms
-                self._reason = f"no agent sent a heartbeat for {self.silent_ms // 1000} s"
+        if newest_revision is not None and newest_revision != self._newest_revision:
+            if newest_revision:
+                self._idle_timeout_ms = self.silent_ms
+                self._idle_reason = f"no agent sent a heartbeat for {self.silent_ms // 1000} s"
             else:
-                self._wait_ms = 0
-                self._reason = "the run is over"
-            self._newest = newest
+                self._idle_timeout_ms = 0
+                self._idle_reason = "the run is over"
+            self._newest_revision = newest_revision
             self._unchanged_ms = 0
 
-        if self.has_heartbeats or not newest:
-            self._unchanged_ms += passed_ms
-        if self._unchanged_ms >= self._wait_ms + SETTLE_MS:
-            self.end = self._reason
+        if self.has_heartbeats or not newest_revision:
+            self._unchanged_ms += elapsed_ms
+        if self._unchanged_ms >= self._idle_timeout_ms + SHUTDOWN_GRACE_MS:
+            self.stop_reason = self._idle_reason
 
 
 class SidecarSettings(msgspec.Struct, frozen=True, kw_only=True):
@@ -121,7 +121,7 @@ class SidecarSettings(msgspec.Struct, frozen=True, kw_only=True):
 def main(argv: list[str]) -> None:
     """Run one member. ``argv``: the socket that claims the endpoint, and the settings as JSON."""
     claim_fd = int(argv[0])
-    claim = begin(claim_fd, files=_MAX_FILES)
+    claim = init_daemon(claim_fd, max_open_files=_MAX_FILES)
     settings = msgspec.json.decode(argv[1], type=SidecarSettings)
 
     signals: list[int] = []
@@ -130,16 +130,16 @@ def main(argv: list[str]) -> None:
 
     shutil.rmtree(settings.data, ignore_errors=True)
     try:
-        for _ in range(_MOST_STARTS):
-            was_killed = _run(settings, signals)
-            if settings.lifetime.end or not was_killed:
+        for _ in range(_MAX_STARTS):
+            was_killed = _run_member(settings, signals)
+            if settings.lifetime.stop_reason or not was_killed:
                 break
     finally:
         shutil.rmtree(settings.data, ignore_errors=True)
         claim.close()
 
 
-def _run(settings: SidecarSettings, signals: list[int]) -> bool:
+def _run_member(settings: SidecarSettings, signals: list[int]) -> bool:
     """Run the member until it must end or has ended. Return whether a signal has ended it."""
     prctl = ctypes.CDLL(None).prctl
     member = subprocess.Popen(
@@ -150,7 +150,7 @@ def _run(settings: SidecarSettings, signals: list[int]) -> bool:
     )
 
     try:
-        reason = _watch(member, settings, signals)
+        reason = _monitor_member(member, settings, signals)
         log(f"stopping the etcd member: {reason}")
         was_killed = member.returncode is not None and member.returncode < 0
         return bool(signals) or was_killed
@@ -160,7 +160,7 @@ def _run(settings: SidecarSettings, signals: list[int]) -> bool:
             member.kill()
         member.terminate()
         try:
-            member.wait(_STOP_S)
+            member.wait(_STOP_TIMEOUT_S)
         except subprocess.TimeoutExpired:
             member.kill()
             member.wait()
@@ -178,17 +178,17 @@ def member_environment(environ: Mapping[str, str]) -> dict[str, str]:
     return environment
 
 
-def _watch(member: subprocess.Popen[bytes], settings: SidecarSettings, signals: list[int]) -> str:
+def _monitor_member(member: subprocess.Popen[bytes], settings: SidecarSettings, signals: list[int]) -> str:
     """Wait until the member must end or has ended, and return why."""
-    login = Login(EtcdAccess(), read_secret(settings.secret_file))
+    login = EtcdAuth(EtcdAccess(), read_secret(settings.secret_file))
     connection = MemberConnection(settings.host, settings.port, EtcdAccess())
     never_closed = threading.Event()
     lifetime = settings.lifetime
     last_poll_s = time.monotonic()
     has_records = False
 
-    while not lifetime.end:
-        time.sleep(_POLL_S)
+    while not lifetime.stop_reason:
+        time.sleep(_POLL_INTERVAL_S)
         trim_log()  # the member writes there too
         if member.poll() is not None:
             return f"the etcd process exited with code {member.returncode}"
@@ -196,10 +196,10 @@ def _watch(member: subprocess.Popen[bytes], settings: SidecarSettings, signals: 
             return f"received signal {signals[0]}"
 
         newest_revision = None
-        deadline = Deadline(_REQUEST_MS)
-        get_connection = partial(connection.opened, deadline, never_closed)
+        deadline = Deadline(_REQUEST_TIMEOUT_MS)
+        get_connection = partial(connection.ensure_open, deadline, never_closed)
         try:
-            reply = login.post(get_connection, "kv/range", newest_request(settings.prefix), deadline)
+            reply = login.post(get_connection, "kv/range", newest_key_request(settings.prefix), deadline)
             newest_revision = max((kv.mod_revision for kv in decode(reply, RangeReply).kvs), default=0)
         except StoreError:
             connection.close()
@@ -209,11 +209,11 @@ def _watch(member: subprocess.Popen[bytes], settings: SidecarSettings, signals: 
 
         now_s = time.monotonic()
         # A longer time was spent stopped, together with the agents of this host.
-        elapsed_s = min(now_s - last_poll_s, _POLL_S + _REQUEST_MS / 1000 + 1)
+        elapsed_s = min(now_s - last_poll_s, _POLL_INTERVAL_S + _REQUEST_TIMEOUT_MS / 1000 + 1)
         is_agent_alive = os.getppid() == settings.agent
         lifetime.observe(newest_revision, round(elapsed_s * 1000), has_agent=is_agent_alive)
         last_poll_s = now_s
-    return lifetime.end
+    return lifetime.stop_reason
 
 
 if __name__ == "__main__":

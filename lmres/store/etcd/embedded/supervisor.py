@@ -22,47 +22,47 @@ from pathlib import Path
 import msgspec
 
 from lmres.errors import ConfigError, LmresError, StoreError, StoreProtocolError, StoreRefused, StoreUnavailable
-from lmres.store.address import EtcdAccess, joined
+from lmres.store.address import EtcdAccess, join_host_port
 from lmres.store.api import MAX_TXN_BYTES
 from lmres.store.etcd.client import EtcdStore
 from lmres.store.etcd.embedded.sidecar import MemberLifetime, SidecarSettings
-from lmres.store.etcd.http import Login, MemberConnection, ask_for_logins
+from lmres.store.etcd.http import EtcdAuth, MemberConnection, enable_auth
 from lmres.store.etcd.members import (
-    KnownMember,
+    ClusterMember,
     MemberAddress,
-    Step,
-    founders,
-    initial_cluster,
-    is_complete,
-    is_started_by_agents,
+    MemberStart,
+    format_initial_cluster,
+    initial_members,
+    is_cluster_complete,
+    is_embedded_cluster,
     member_addresses,
-    next_step,
+    plan_member_start,
 )
 from lmres.store.etcd.messages import AlreadyExists, MembersReply, decode
 from lmres.system import oom_score
 from lmres.system.addresses import current_addresses, is_local_endpoint, parse_address
 from lmres.system.auth import Secret
-from lmres.system.backoff import Retry
+from lmres.system.backoff import RestartBackoff
 from lmres.system.daemon import start_detached
 from lmres.system.sockets import Deadline
 
 log = logging.getLogger("lmres")
 
-ASK_MS = 1_000
-CHANGE_MS = 5_000
-LOOK_S = 1.0
-AGENTS_PER_LOOK_S = 50
+QUERY_TIMEOUT_MS = 1_000
+CHANGE_TIMEOUT_MS = 5_000
+MIN_POLL_INTERVAL_S = 1.0
+MAX_POLLS_PER_S = 50
 """With more agents each looks less often, so that the members get no more requests."""
-SILENT_S = 10.0
+UNREACHABLE_TIMEOUT_S = 10.0
 """How long a member may be out of reach before another host replaces it. One whose process has ended is replaced at
 once, since it has no data to come back with."""
-SPARE_PORTS = 16
+SPARE_PORT_PAIRS = 16
 """How many pairs of ports are tried for a member that takes over."""
-SAY_AFTER_FAILURES = 10
+WARN_AFTER_FAILURES = 10
 """etcd refuses to add a member until the others have been connected for some seconds."""
 MIN_VERSION = (3, 4)
-LIST = "cluster/member/list"
-LOG = "etcd.log"
+MEMBER_LIST_PATH = "cluster/member/list"
+LOG_FILE_NAME = "etcd.log"
 """In the state folder."""
 
 
@@ -70,7 +70,7 @@ LOG = "etcd.log"
 class MemberSupervisor:
     """Runs at most one member for this agent. ``max_nodes`` to ``read_timeout_s`` are the agent's options.
 
-    ``silent_s``: if no agent was heard for so long, all have ended. ``has_heartbeats``: see ``MemberLifetime``.
+    ``idle_timeout_s``: if no agent was heard for so long, all have ended. ``has_heartbeats``: see ``MemberLifetime``.
     ``secret``: the members answer only clients that know it.
     """
 
@@ -80,63 +80,63 @@ class MemberSupervisor:
     etcd_binary: str | None
     read_timeout_s: float
     state_dir: Path
-    silent_s: float
+    idle_timeout_s: float
     has_heartbeats: bool = True
     secret: Secret | None = None
 
     def __post_init__(self) -> None:
-        self._login = Login(EtcdAccess(), self.secret)
-        self._new_secret = self.secret  # until the members know it
-        self._planned = member_addresses(self.store.address.endpoints)
+        self._auth = EtcdAuth(EtcdAccess(), self.secret)
+        self._pending_secret = self.secret  # until the members know it
+        self._planned_addresses = member_addresses(self.store.address.endpoints)
         self._sidecar: subprocess.Popen[bytes] | None = None
-        self._retry = Retry()
-        self._removed = ""
+        self._retry = RestartBackoff()
+        self._replaced_name = ""
         """The lost member that this host replaces. A new one can often be added only some seconds later."""
-        self._address: str | None = None
-        self._silent_since: dict[int, float] = {}
-        self._over = threading.Event()
+        self._host_address: str | None = None
+        self._unreachable_since: dict[int, float] = {}
+        self._stop_event = threading.Event()
 
     def start(self, address: str) -> None:
         """Keep looking, if agents have started the cluster. ``address``: this host's, where it may take over the member
         of another host."""
-        members = self._members()
-        if members is not None and not is_started_by_agents(members):
+        members = self._list_members()
+        if members is not None and not is_embedded_cluster(members):
             return
-        self._address = address
+        self._host_address = address
         threading.Thread(target=self._run, name="lmres-etcd", daemon=True).start()
 
     def stop(self) -> None:
         """Start no further member. One that runs here ends by itself with the run."""
-        self._over.set()
+        self._stop_event.set()
 
     def _run(self) -> None:
-        interval_s = max(LOOK_S, self.max_nodes / AGENTS_PER_LOOK_S)
+        interval_s = max(MIN_POLL_INTERVAL_S, self.max_nodes / MAX_POLLS_PER_S)
         failures = 0
-        while not self._over.wait(interval_s):
+        while not self._stop_event.wait(interval_s):
             try:
-                self.look()
+                self.poll()
                 failures = 0
             except (LmresError, OSError) as error:  # the run goes on with the members that there are
                 failures += 1
-                if failures == SAY_AFTER_FAILURES:
+                if failures == WARN_AFTER_FAILURES:
                     log.warning("failed to replace a lost etcd member from this host; still retrying: %s", error)
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Look at the members once, and start one here if that is needed. Raises ConfigError if this host can not."""
         if self._sidecar is not None and self._sidecar.poll() is not None:
             self._sidecar = None
-            log.warning("the etcd member on this host exited; see %s for the reason", self.state_dir / LOG)
+            log.warning("the etcd member on this host exited; see %s for the reason", self.state_dir / LOG_FILE_NAME)
         is_running = self._sidecar is not None
-        if is_running and self._address is None:
+        if is_running and self._host_address is None:
             return
 
-        members = self._members()
+        members = self._list_members()
         if members is not None:
-            self.store.follow(members)
-            if is_running and self._new_secret is not None:
-                ask_for_logins(self._send, self._new_secret)
-                self._new_secret = None
-        elif self._address is not None:
+            self.store.update_members(members)
+            if is_running and self._pending_secret is not None:
+                enable_auth(self._send, self._pending_secret)
+                self._pending_secret = None
+        elif self._host_address is not None:
             return  # the cluster is away. A new one would not have the run's records
 
         if is_running or self.is_host is False or time.monotonic() * 1000 < self._retry.due_ms:
@@ -145,69 +145,69 @@ class MemberSupervisor:
         lost_ids = []
         if members is not None:
             lost_ids = [member.id for member in members if self._probe_lost(member)]
-            if is_complete(members, self._planned) and not lost_ids:
+            if is_cluster_complete(members, self._planned_addresses) and not lost_ids:
                 return
         self._fill_vacancy(members, lost_ids)
 
-    def _fill_vacancy(self, members: Sequence[KnownMember] | None, lost_ids: Sequence[int]) -> None:
+    def _fill_vacancy(self, members: Sequence[ClusterMember] | None, lost_ids: Sequence[int]) -> None:
         """Claim an address on this host, and start a member there if the cluster needs one."""
         with contextlib.ExitStack() as claims:
-            local_addresses = [address for address in self._planned if _is_here(address.host)]
-            claimed = _claim_free(local_addresses, claims)
+            local_addresses = [address for address in self._planned_addresses if _is_local_host(address.host)]
+            claimed = _claim_free_address(local_addresses, claims)
             needs_spare = claimed is None
-            if needs_spare and self._address is not None and members and not have_one_here(members, lost_ids):
-                claimed = _claim_free(self._spare_addresses(self._address), claims)
+            if needs_spare and self._host_address is not None and members and not has_local_member(members, lost_ids):
+                claimed = _claim_free_address(self._spare_addresses(self._host_address), claims)
             if claimed is None:
                 return
 
             address, claim = claimed
-            action = next_step(
-                self._planned,
-                own=None if needs_spare else address,
-                spare=address if needs_spare else None,
+            action = plan_member_start(
+                self._planned_addresses,
+                local_address=None if needs_spare else address,
+                spare_address=address if needs_spare else None,
                 members=members,
-                lost=lost_ids,
-                is_first=not self._retry.starts,
+                lost_ids=lost_ids,
+                is_first_start=not self._retry.starts,
             )
             if action is not None:
-                self._carry_out(action, members or (), claim)
+                self._start_member(action, members or (), claim)
 
     def _spare_addresses(self, host: str) -> list[MemberAddress]:
         """Return the addresses at which this host may replace the member of another host."""
-        first_port = self._planned[0].port
-        end_port = min(first_port + 2 * SPARE_PORTS, 65_535)
+        first_port = self._planned_addresses[0].port
+        end_port = min(first_port + 2 * SPARE_PORT_PAIRS, 65_535)
         return [MemberAddress(host=host, port=port, peer_port=port + 1) for port in range(first_port, end_port, 2)]
 
     # -- what there is ------------------------------------------------------------------------------------------------
 
-    def _members(self) -> tuple[KnownMember, ...] | None:
+    def _list_members(self) -> tuple[ClusterMember, ...] | None:
         """Return the members as one of them lists them, None if none answers."""
         try:
-            return decode(self._send(LIST, b"{}", ASK_MS), MembersReply).members
+            return decode(self._send(MEMBER_LIST_PATH, b"{}", QUERY_TIMEOUT_MS), MembersReply).members
         except StoreError:
             return None
 
-    def _change(self, what: str, message: dict[str, object]) -> tuple[KnownMember, ...]:
+    def _change_membership(self, operation: str, message: dict[str, object]) -> tuple[ClusterMember, ...]:
         """Add or remove a member, and return the members."""
-        reply = self._send(f"cluster/member/{what}", msgspec.json.encode(message))
+        reply = self._send(f"cluster/member/{operation}", msgspec.json.encode(message))
         return decode(reply, MembersReply).members
 
-    def _send(self, path: str, body: bytes, timeout_ms: int = CHANGE_MS) -> bytes:
+    def _send(self, path: str, body: bytes, timeout_ms: int = CHANGE_TIMEOUT_MS) -> bytes:
         """Send a request to the first member that answers and belongs to this run."""
         deadline = Deadline(timeout_ms)
         endpoints = self.store.endpoints
         last_error = ""
         for index, (host, port) in enumerate(endpoints):
-            attempt_timeout_ms = int(deadline.left_s() * 1000 / (len(endpoints) - index))
+            attempt_timeout_ms = int(deadline.remaining_s() * 1000 / (len(endpoints) - index))
             attempt_deadline = Deadline(max(1, attempt_timeout_ms))
             try:
                 with contextlib.closing(MemberConnection(host, port, EtcdAccess())) as connection:
-                    list_reply = self._post(connection, LIST, b"{}", attempt_deadline)
+                    list_reply = self._post(connection, MEMBER_LIST_PATH, b"{}", attempt_deadline)
                     cluster_id = decode(list_reply, MembersReply).header.cluster_id
-                    if self.store.cluster not in ("", cluster_id):
+                    if self.store.cluster_id not in ("", cluster_id):
                         # Of another run, on a host that was lost.
                         raise StoreUnavailable(f"etcd at {host} port {port} now belongs to another cluster")
-                    if path == LIST:
+                    if path == MEMBER_LIST_PATH:
                         return list_reply
                     return self._post(connection, path, body, attempt_deadline)
             except AlreadyExists:
@@ -216,59 +216,65 @@ class MemberSupervisor:
                 last_error = str(error)
         raise StoreUnavailable(last_error)
 
-    def _post(self, member: MemberConnection, path: str, body: bytes, deadline: Deadline) -> bytes:
-        return self._login.post(partial(member.opened, deadline, self._over), path, body, deadline)
+    def _post(self, connection: MemberConnection, path: str, body: bytes, deadline: Deadline) -> bytes:
+        return self._auth.post(partial(connection.ensure_open, deadline, self._stop_event), path, body, deadline)
 
-    def _probe_lost(self, member: KnownMember) -> bool:
+    def _probe_lost(self, member: ClusterMember) -> bool:
         """Ask a member, and note its silence. Return whether its process has ended, or it is silent for SILENT_S."""
         now_s = time.monotonic()
         for host, port in member.endpoints:
             try:
                 with contextlib.closing(MemberConnection(host, port, EtcdAccess())) as connection:
-                    reply = self._post(connection, LIST, b"{}", Deadline(ASK_MS // 2))
+                    reply = self._post(connection, MEMBER_LIST_PATH, b"{}", Deadline(QUERY_TIMEOUT_MS // 2))
                 if decode(reply, MembersReply).header.member_id != member.id:
                     return True
-                self._silent_since.pop(member.id, None)
+                self._unreachable_since.pop(member.id, None)
                 return False
             except (StoreRefused, StoreProtocolError):  # no process has its port, or another one
                 return True
             except StoreUnavailable:
                 pass
 
-        unreachable_since_s = self._silent_since.setdefault(member.id, now_s)
-        return now_s - unreachable_since_s >= SILENT_S
+        unreachable_since_s = self._unreachable_since.setdefault(member.id, now_s)
+        return now_s - unreachable_since_s >= UNREACHABLE_TIMEOUT_S
 
     # -- starting a member --------------------------------------------------------------------------------------------
 
-    def _carry_out(self, step: Step, members: Sequence[KnownMember], claim: socket.socket) -> None:
-        command = _binary(self.etcd_binary)
+    def _start_member(self, action: MemberStart, members: Sequence[ClusterMember], claim: socket.socket) -> None:
+        command = _find_etcd_command(self.etcd_binary)
         is_new_cluster = not members  # a first member may also start late, when the run has begun
-        if step.founds:
-            members = founders(self._planned)
+        if action.is_initial_member:
+            members = initial_members(self._planned_addresses)
         else:
-            if step.removed is not None:
-                self._change("remove", {"ID": step.removed.id})
-                self._removed = step.removed.name
-            members = self._change("add", {"peerURLs": [step.address.peer_url]})
-            if len(members) > len(self._planned):  # another host was faster
-                added_id = next(member.id for member in members if step.address.peer_url in member.peer_urls)
-                self._change("remove", {"ID": added_id})
+            if action.replaces is not None:
+                self._change_membership("remove", {"ID": action.replaces.id})
+                self._replaced_name = action.replaces.name
+            members = self._change_membership("add", {"peerURLs": [action.address.peer_url]})
+            if len(members) > len(self._planned_addresses):  # another host was faster
+                added_id = next(member.id for member in members if action.address.peer_url in member.peer_urls)
+                self._change_membership("remove", {"ID": added_id})
                 return
 
-        self._sidecar = self._start(step, members, command, claim, founds=is_new_cluster)
+        self._sidecar = self._start_sidecar(action, members, command, claim, is_new_cluster=is_new_cluster)
         # Where no member can live, the pauses grow, and another host takes over.
-        self._retry.started(int(time.monotonic() * 1000))
+        self._retry.record_start(int(time.monotonic() * 1000))
 
-        url = step.address.client_url
-        if self._removed in ("", step.address.name):
+        url = action.address.client_url
+        if self._replaced_name in ("", action.address.name):
             log.debug("started an etcd member at %s", url)
         else:
-            log.info("started an etcd member at %s to replace the lost member %s", url, self._removed)
+            log.info("started an etcd member at %s to replace the lost member %s", url, self._replaced_name)
 
-    def _start(
-        self, step: Step, members: Sequence[KnownMember], binary: tuple[str, ...], claim: socket.socket, *, founds: bool
+    def _start_sidecar(
+        self,
+        action: MemberStart,
+        members: Sequence[ClusterMember],
+        command: tuple[str, ...],
+        claim: socket.socket,
+        *,
+        is_new_cluster: bool,
     ) -> subprocess.Popen[bytes]:
-        address = step.address
+        address = action.address
         store_address = self.store.address
         data_dir = self.state_dir / f"etcd-{address.port}"  # an earlier agent's member may still use this folder
 
@@ -285,12 +291,12 @@ class MemberSupervisor:
         flags = {
             "name": address.name,
             "data-dir": data_dir,
-            "listen-client-urls": f"http://{joined(listen_host, address.port)}",
+            "listen-client-urls": f"http://{join_host_port(listen_host, address.port)}",
             "advertise-client-urls": address.client_url,
-            "listen-peer-urls": f"http://{joined(listen_host, address.peer_port)}",
+            "listen-peer-urls": f"http://{join_host_port(listen_host, address.peer_port)}",
             "initial-advertise-peer-urls": address.peer_url,
-            "initial-cluster": initial_cluster(address, members),
-            "initial-cluster-state": "new" if step.founds else "existing",
+            "initial-cluster": format_initial_cluster(address, members),
+            "initial-cluster-state": "new" if action.is_initial_member else "existing",
             "initial-cluster-token": f"lmres-{store_address.run}",
             # A lost leader is replaced within a second. A member that was only slow must not cause an election.
             "heartbeat-interval": 50,
@@ -309,18 +315,18 @@ class MemberSupervisor:
         }
         arguments = [f"--{name}={value}" for name, value in flags.items()]
 
-        silent_ms = round(self.silent_s * 1000)
+        silent_ms = round(self.idle_timeout_s * 1000)
         cut_off_ms = round(self.read_timeout_s * 1000) + silent_ms
         settings = SidecarSettings(
             agent=os.getpid(),
-            command=(*binary, *arguments),
+            command=(*command, *arguments),
             data=str(data_dir),
             host=connect_host,
             port=address.port,
             prefix=f"{store_address.etcd.prefix}/",
             secret_file=store_address.secret_file,
             lifetime=MemberLifetime(
-                founds=founds, silent_ms=silent_ms, cut_off_ms=cut_off_ms, has_heartbeats=self.has_heartbeats
+                founds=is_new_cluster, silent_ms=silent_ms, cut_off_ms=cut_off_ms, has_heartbeats=self.has_heartbeats
             ),
         )
         return start_detached(
@@ -328,12 +334,12 @@ class MemberSupervisor:
             [str(claim.fileno()), msgspec.json.encode(settings).decode()],
             libraries=[msgspec],
             listener=claim,
-            log_path=self.state_dir / LOG,
-            oom_score=oom_score.VITAL,
+            log_path=self.state_dir / LOG_FILE_NAME,
+            oom_score=oom_score.CRITICAL_SCORE,
         )
 
 
-def _binary(path: str | None) -> tuple[str, ...]:
+def _find_etcd_command(path: str | None) -> tuple[str, ...]:
     """Return the command of etcd. Raises ConfigError if there is none, or an old one."""
     program = path or "etcd"
     executable = shutil.which(program)
@@ -363,18 +369,18 @@ def _binary(path: str | None) -> tuple[str, ...]:
     raise ConfigError(f"etcd_binary: {executable} is not etcd: --version printed {output[:200]!r}")
 
 
-def have_one_here(members: Sequence[KnownMember], lost: Sequence[int]) -> bool:
+def has_local_member(members: Sequence[ClusterMember], lost_ids: Sequence[int]) -> bool:
     """Return whether a living member is on this host. Another agent may have started it, or an earlier one. With a
     second member, the loss of this host could cost the majority."""
-    live_members = (member for member in members if member.id not in lost)
-    return any(_is_here(host) for member in live_members for host in member.hosts)
+    live_members = (member for member in members if member.id not in lost_ids)
+    return any(_is_local_host(host) for member in live_members for host in member.hosts)
 
 
-def _is_here(host: str) -> bool:
+def _is_local_host(host: str) -> bool:
     return is_local_endpoint(current_addresses(host), override=None)
 
 
-def _claim_free(
+def _claim_free_address(
     addresses: list[MemberAddress], claims: contextlib.ExitStack
 ) -> tuple[MemberAddress, socket.socket] | None:
     """Return the first address that is free, and a socket that no other agent of this host can have for its port.
@@ -387,13 +393,13 @@ def _claim_free(
             if error.errno != errno.EADDRINUSE:
                 raise
             continue
-        if _is_free(address.port) and _is_free(address.peer_port):
+        if _is_port_free(address.port) and _is_port_free(address.peer_port):
             return address, claim
         claim.close()
     return None
 
 
-def _is_free(port: int) -> bool:
+def _is_port_free(port: int) -> bool:
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as etcd does
         try:

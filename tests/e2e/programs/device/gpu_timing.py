@@ -69,7 +69,7 @@ def batches():
 
 
 if TRAIT == "slow_rank":
-    limits.Limits._seconds = 2.0
+    limits.InternalTimeLimit._timeout_s = 2.0
 dist.init_process_group("nccl")
 torch.manual_seed(0)
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(16, 16).cuda())

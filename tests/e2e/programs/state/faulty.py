@@ -16,16 +16,16 @@ from common import CLASSES, FEATURES, finish, net, pace
 from torch.nn.parallel import DistributedDataParallel
 
 PARTS = {
-    "loops": ("lmres.adapters.program.route", "LoopWatch.at_step"),
+    "loops": ("lmres.adapters.program.call_path", "LoopWatch.at_step"),
     "capture": ("lmres.adapters.capture.collect", "Collector.collect"),
     "vault": ("lmres.gemini.client.worker", "WorkerVault.poll_grant"),
-    "restore": ("lmres.adapters.resume.arrival", "Arrival.put_models"),
+    "restore": ("lmres.adapters.resume.restore_point", "Arrival.put_models"),
     "head": ("lmres.adapters.resume.program_writer", "ProgramWriter.take_items"),
     "tensors": ("lmres.adapters.variables.write_tensors", "TensorWriter.kept"),
     "variables": ("lmres.adapters.resume.program_writer", "ProgramWriter.write"),
     "comparison": ("lmres.adapters.resume.program_writer", "ProgramWriter.check"),
-    "settings": ("lmres.adapters.resume.arrival", "Arrival._tune"),
-    "verdict": ("lmres.adapters.proof.proof", "ResumeProof.note_step"),
+    "settings": ("lmres.adapters.resume.restore_point", "Arrival._tune"),
+    "verdict": ("lmres.adapters.verification.verifier", "ResumeProof.note_step"),
     "replay": ("lmres.adapters.replay.player", "Player.at_boundary"),
 }
 

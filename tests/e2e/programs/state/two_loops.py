@@ -20,7 +20,7 @@ for last, steps in ((1, 1), (130, 129)):
         model(torch.randn(4, 64)).square().mean().backward()
         optimizer.step()
     for _ in range(2):
-        print("captured", last, checkpointer.capture_last(last, (sys._getframe(), None)), flush=True)
+        print("captured", last, checkpointer.capture_now(last, (sys._getframe(), None)), flush=True)
 dist.barrier()
 if dist.get_rank() == 1:
     raise ValueError("the upload has failed")

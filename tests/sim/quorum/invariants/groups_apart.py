@@ -1,16 +1,16 @@
 """A fault in one group stops no other. Workers are stopped only for a plan about their own group. A plan starts several
 groups only at the beginning, or when all have ended. A failure ends the run only if too few others train."""
 
+from lmres.rendezvous.protocol.control_cycle import CycleOutcome
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.records import StopRequest
-from lmres.rendezvous.protocol.rounds import Outcome
 from tests.sim.process import Process
 from tests.sim.quorum.oracle import QuorumInvariant
 from tests.sim.quorum.replicas import Replica
 
 
 class GroupsApart(QuorumInvariant):
-    def stops(self, process: Process, outcome: Outcome) -> None:
+    def stops(self, process: Process, outcome: CycleOutcome) -> None:
         replica = self.world.program.of(process.workers)
         assert replica is not None
         head = self.oracle.of(replica.group).newest_plan()

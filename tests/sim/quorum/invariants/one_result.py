@@ -1,9 +1,9 @@
 """A run succeeds only with one result: a replica has completed the training and has ended well, no other still trains,
 and all that have ended well with a result have the same. After that no plan is committed."""
 
+from lmres.rendezvous.protocol.control_cycle import AgentExit
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.records import Finished
-from lmres.rendezvous.protocol.rounds import End
 from tests.sim.oracle import Write
 from tests.sim.process import Process
 from tests.sim.quorum.oracle import QuorumInvariant
@@ -29,6 +29,6 @@ class OneResult(QuorumInvariant):
         if self.oracle.of_kind(Finished):
             self.fail(f"{plan.plan_id} was committed after the end of the run")
 
-    def ends(self, process: Process, end: End) -> None:
+    def ends(self, process: Process, end: AgentExit) -> None:
         if end.exit_code == 0 and not any(f.outcome == "succeeded" for f in self.oracle.finished):
             self.fail(f"{process.name} ends with 0, but no run has succeeded: {end.reason}")

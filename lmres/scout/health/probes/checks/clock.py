@@ -24,5 +24,5 @@ class ClockCheck(HealthCheck):
 
     def read(self) -> Reading:
         previous_ms = self._offset_ms
-        self._offset_ms = readers.read_clock()
-        return rules.clock_reading(previous_ms, self._offset_ms)
+        self._offset_ms = readers.read_clock_offset_ms()
+        return rules.evaluate_clock(previous_ms, self._offset_ms)

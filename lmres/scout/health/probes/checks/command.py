@@ -19,7 +19,7 @@ class CommandCheck(HealthCheck):
         command = context.policy.command
         assert command is not None
         host = context.host
-        self._command = SiteCommand(command, context.timeout_s, host.environ, host.on_spawn, host.on_gone)
+        self._command = SiteCommand(command, context.timeout_s, host.environ, host.on_spawn, host.on_exit)
 
     @classmethod
     def is_enabled(cls, policy: HealthPolicy) -> bool:
@@ -32,7 +32,7 @@ class CommandCheck(HealthCheck):
 
     def read(self) -> Reading:
         exit_code, output = self._command.run()
-        return rules.command_reading(exit_code, output)
+        return rules.evaluate_command(exit_code, output)
 
     def stop(self) -> None:
         self._command.close()

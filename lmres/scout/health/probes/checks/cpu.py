@@ -17,9 +17,9 @@ class CpuCheck(HealthCheck):
 
     def __init__(self, context: CheckContext) -> None:
         super().__init__(context)
-        self._sample: rules.Cpu | None = None
+        self._sample: rules.CpuSample | None = None
 
     def read(self) -> Reading:
         previous = self._sample
         self._sample = readers.read_cpu(time.monotonic_ns() // 1_000_000)
-        return rules.cpu_reading(previous, self._sample)
+        return rules.evaluate_cpu(previous, self._sample)

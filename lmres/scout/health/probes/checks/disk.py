@@ -15,4 +15,4 @@ class DiskCheck(HealthCheck):
 
     def read(self) -> Reading:
         host = self.context.host
-        return rules.disk_reading(readers.read_disk(host.folder), is_busy=host.is_busy())
+        return rules.evaluate_disk(readers.read_disk(host.folder), is_busy=host.is_busy())

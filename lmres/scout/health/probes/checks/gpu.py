@@ -1,7 +1,7 @@
 """Health check of the NVIDIA GPUs that are visible to the job."""
 
 from lmres.scout.health import rules
-from lmres.scout.health.probes.gpus import BrokenDriver, Gpus
+from lmres.scout.health.probes.gpus import BrokenDriver, NvmlReader
 from lmres.scout.health.probes.health_check import CheckContext, HealthCheck
 from lmres.scout.health.rules import Reading
 
@@ -15,17 +15,17 @@ class GpuHealthCheck(HealthCheck):
 
     def __init__(self, context: CheckContext) -> None:
         super().__init__(context)
-        self._gpus: Gpus | None = None
-        self._baseline: tuple[rules.Gpu, ...] = ()
+        self._gpus: NvmlReader | None = None
+        self._baseline: tuple[rules.GpuSample, ...] = ()
 
     def read(self) -> Reading:
         if self._gpus is None:
             try:
-                self._gpus = Gpus()
+                self._gpus = NvmlReader()
             except BrokenDriver as error:
-                return Reading(check=self.name, status="unfit", found=str(error), fact=True)
+                return Reading(check=self.name, status="unfit", summary=str(error), is_immediate=True)
             self.context.gpu_addresses = self._gpus.pci_addresses
 
         devices = self._gpus.read()
-        self._baseline = rules.gpu_base(self._baseline, devices)
-        return rules.gpu_reading(self._baseline, devices)
+        self._baseline = rules.update_gpu_baseline(self._baseline, devices)
+        return rules.evaluate_gpus(self._baseline, devices)

@@ -3,7 +3,7 @@
 from lmres.policy.schema import HealthPolicy
 from lmres.scout.health import kernel_log
 from lmres.scout.health.probes import readers
-from lmres.scout.health.probes.gpus import are_all_hidden
+from lmres.scout.health.probes.gpus import all_gpus_hidden
 from lmres.scout.health.probes.health_check import CheckContext, HealthCheck
 from lmres.scout.health.rules import Reading
 
@@ -27,9 +27,9 @@ class KernelLogCheck(HealthCheck):
             self._log = readers.KernelLog()
 
         job_gpus = self.context.gpu_addresses
-        if are_all_hidden():
+        if all_gpus_hidden():
             job_gpus = frozenset()
-        return kernel_log.judge_lines(self._log.lines(), self.context.policy.checks, job_gpus)
+        return kernel_log.evaluate_lines(self._log.read_lines(), self.context.policy.checks, job_gpus)
 
     def close(self) -> None:
         if self._log is not None:

@@ -13,4 +13,4 @@ class MemoryCheck(HealthCheck):
     advice = "stop the processes that use the memory, or use another host"
 
     def read(self) -> Reading:
-        return rules.memory_reading(readers.read_memory(), is_busy=self.context.host.is_busy())
+        return rules.evaluate_memory(readers.read_memory(), is_busy=self.context.host.is_busy())

@@ -17,7 +17,7 @@ class NetworkCheck(HealthCheck):
 
     def __init__(self, context: CheckContext) -> None:
         super().__init__(context)
-        self._sample: rules.Network | None = None
+        self._sample: rules.NetworkSample | None = None
 
     def read(self) -> Reading:
         address = self.context.host.address()
@@ -26,7 +26,7 @@ class NetworkCheck(HealthCheck):
 
         previous = self._sample
         self._sample = readers.read_network(time.monotonic_ns() // 1_000_000, address)
-        reading = rules.network_reading(previous, self._sample)
+        reading = rules.evaluate_network(previous, self._sample)
         if not self._sample.interface and previous is not None and previous.address == address:
             self._sample = previous  # remember which interface had the address
         return reading

@@ -17,8 +17,8 @@ class RdmaCheck(HealthCheck):
     def __init__(self, context: CheckContext) -> None:
         super().__init__(context)
         # The first and the latest sample in which each port was active, by port name.
-        self._first_active: dict[str, rdma.Port] = {}
-        self._last_active: dict[str, rdma.Port] = {}
+        self._first_active: dict[str, rdma.RdmaPort] = {}
+        self._last_active: dict[str, rdma.RdmaPort] = {}
 
     @classmethod
     def is_enabled(cls, policy: HealthPolicy) -> bool:
@@ -26,7 +26,7 @@ class RdmaCheck(HealthCheck):
 
     def read(self) -> Reading:
         ports = readers.read_ports()
-        reading = rdma.ports_reading(self._first_active, self._last_active, ports)
+        reading = rdma.evaluate_ports(self._first_active, self._last_active, ports)
         self._last_active |= {port.name: port for port in ports if port.is_active}
         self._first_active = self._last_active | self._first_active
         return reading

@@ -1,0 +1,411 @@
+"""Know the loops in which a live program trains, and stop it at the head of one.
+
+A snapshot is taken at a *head*: where the body of the innermost loop around a forward and its step begins again. No
+function is called there, so the lines of that one function are traced, from the step on, and only when a snapshot is
+due. The *route* to a head is part of the snapshot: the loops that run, and those that have made steps and have
+ended.
+"""
+
+from __future__ import annotations
+
+import ast
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from types import CodeType, FrameType
+from typing import Any, NamedTuple
+
+import torch
+
+from lmres.adapters.interpose.tracing import TraceHandler, Tracing
+from lmres.adapters.program.loop_end import LoopExit, LoopExitWatcher
+from lmres.adapters.program.setup_loops import SetupLoopDetector, read_loop_variables
+from lmres.adapters.program.source import SourceLoop, Statement, StatementId, function_for_frame
+from lmres.adapters.variables import frames
+from lmres.adapters.variables.bytecode import control_flow
+from lmres.adapters.variables.nodes import NUMBERS
+from lmres.adapters.variables.scopes import is_user_file, program_stack, setup_depth
+
+MAX_CACHED_STACKS = 1024
+NO_LOOP_REASON = "the training steps do not run in a for or while loop"
+_IN_COMPREHENSION = "the training steps run in a comprehension"
+INTRA_STEP_FUNCTIONS: set[CodeType] = set()
+"""Functions of frameworks whose loops make the parts of one step, such as the schedule of a pipeline."""
+_ITERATING_FUNCTIONS = ("map", "starmap", "reduce", "accumulate", "filter")
+_COMPREHENSIONS = ("<listcomp>", "<dictcomp>", "<setcomp>", "<genexpr>")
+
+
+class LoopSite(NamedTuple):
+    """A loop, and the calls that lead to it."""
+
+    calls: tuple[StatementId, ...]
+    loop: StatementId
+
+    def __str__(self) -> str:
+        scope = self.loop.module if self.loop.function == "<module>" else self.loop.function
+        return f"'{self.loop.text}' in {scope}"
+
+
+class CallPath(NamedTuple):
+    """The loops that lead to a snapshot. ``running``: outermost first; the last one is at its head, or at the statement
+    ``exit`` (``loop_end``)."""
+
+    running: Sequence[LoopSite]
+    ended: Sequence[LoopSite]
+    exit: StatementId | None = None
+
+    @staticmethod
+    def from_stored(stored: Any) -> CallPath:
+        running, ended, *optional = stored
+        exit_statement = StatementId(*optional[0]) if any(optional) else None
+        return CallPath(_read_sites(running), _read_sites(ended), exit_statement)
+
+
+def _read_sites(stored: Any) -> list[LoopSite]:
+    sites = []
+    for stored_calls, stored_loop in stored:
+        calls = tuple(StatementId(*call) for call in stored_calls)
+        sites.append(LoopSite(calls, StatementId(*stored_loop)))
+    return sites
+
+
+class ActiveLoop(NamedTuple):
+    """A loop that runs. ``depth``: of the loop's frame, counted from the innermost frame of any kind."""
+
+    site: LoopSite
+    loop: SourceLoop
+    code: CodeType
+    depth: int
+
+
+@dataclass(frozen=True, slots=True)
+class StackInfo:
+    """What a stack shows. ``problem``: why a new process could not be brought there."""
+
+    loops: Sequence[ActiveLoop]
+    problem: str
+    setup_loops: Sequence[LoopSite] = ()
+
+
+def calling_statements(frame: FrameType) -> list[tuple[FrameType, Statement]]:
+    """Return the frames below this one that have a source, each with the statement that it runs."""
+    calls = []
+    for caller in program_stack(frame):
+        if caller is frame:
+            continue
+        statement = function_for_frame(caller).statement_at(caller.f_lineno or 0)
+        if statement is not None:
+            calls.append((caller, statement))
+    return calls
+
+
+def _analyze_stack(innermost: FrameType) -> StackInfo:
+    depths: dict[int, int] = {}
+    frame: FrameType | None = innermost
+    while frame is not None:
+        depths[id(frame)] = len(depths)
+        frame = frame.f_back
+
+    call_stack = program_stack(innermost)
+    loops = []
+    problems = []
+    calls: list[StatementId] = []
+    setup_loops = []
+    num_setup_frames = setup_depth(call_stack)
+    for index, frame in enumerate(call_stack):
+        function = function_for_frame(frame)
+        if frame.f_code not in INTRA_STEP_FUNCTIONS:
+            for loop in function.active_loops(frame):
+                site = LoopSite(tuple(calls), loop.statement.id)
+                if index < num_setup_frames:
+                    setup_loops.append(site)
+                else:
+                    loops.append(ActiveLoop(site, loop, frame.f_code, depths[id(frame)]))
+        statement = function.statement_at(frame.f_lineno or 0)
+        if statement is not None:
+            calls.append(statement.id)
+        if problem := _find_seek_problem(frame, call_stack[index + 1 :]):
+            problems.append((len(loops), problem))
+
+    for num_enclosing_loops, problem in problems:
+        if num_enclosing_loops < len(loops) or not loops:
+            return StackInfo(loops, problem, setup_loops)
+    return StackInfo(loops, "", setup_loops)
+
+
+def _find_seek_problem(frame: FrameType, callees: Sequence[FrameType]) -> str:
+    """Return what repeats the inner frames and is no loop that could be sought."""
+    code = frame.f_code
+    function = function_for_frame(frame)
+    name = "the main module" if code.co_name == "<module>" else code.co_name
+    flow = control_flow(code)
+    statement = function.statement_at(frame.f_lineno or 0)
+
+    if code.co_name in _COMPREHENSIONS:
+        return _IN_COMPREHENSION
+    if not function.has_source:
+        if flow.is_in_loop(frame.f_lasti):
+            return f"{name} has no source code available ({code.co_filename})"
+        return ""
+    if any(loop.head_offset < 0 for loop in function.active_loops(frame)):
+        return f"the body of the loop in {name} is not on a separate line, or its source file changed"
+    if is_user_file(code.co_filename) and any(callee.f_code is code for callee in callees) and not code.co_freevars:
+        return f"{name} calls itself recursively"
+
+    slots = flow.iterator_slots(frame.f_lasti)
+    opname = flow.instructions[flow.index(frame.f_lasti)].opname
+    if opname == "FOR_ITER" and frames.has_known_layout():
+        iterator = frames.read_stack(frame, slots[-1])
+        if not hasattr(iterator, "gi_frame"):
+            return f"the training steps run inside an iterator of type {type(iterator).__name__}, in {name}"
+
+    if statement is None or statement.last_line != statement.node.end_lineno:
+        return ""
+    nodes = list(ast.walk(statement.node))
+    for_loops = [loop for loop in function.loops if loop.contains_line(frame.f_lineno or 0) and loop.target is not None]
+    if len(slots) > len(for_loops) and any(isinstance(node, ast.comprehension) for node in nodes):
+        return _IN_COMPREHENSION
+    if callees:
+        driver = _find_driver(nodes, callees[0].f_code.co_name)
+        if driver is not None:
+            return f"the training steps run inside {driver}(), in {name}"
+    return ""
+
+
+def _find_driver(nodes: Sequence[ast.AST], callee_name: str) -> str | None:
+    for node in nodes:
+        if isinstance(node, ast.Call) and node.args:
+            driver = ast.unparse(node.func).rpartition(".")[2]
+            callback_name = ast.unparse(node.args[0]).rpartition(".")[2]
+            if driver in _ITERATING_FUNCTIONS and callee_name in (callback_name, "<lambda>"):
+                return driver
+    return None
+
+
+class LoopTracker:
+    """Learns the loops from the stacks of forwards and steps. ``LoopExitWatcher`` describes the two callbacks."""
+
+    def __init__(self, on_exit: Callable[[FrameType, LoopExit], None], on_header: Callable[[], None]) -> None:
+        self.has_exited = False
+        """The program has left its outermost loop since the last step."""
+        self.problem = ""
+        """Why the last step has no head."""
+        self.training_loops: Sequence[ActiveLoop] = ()
+        """The loops of the last step, outermost first."""
+        self.exit_watcher = LoopExitWatcher(self._handle_exit, on_header)
+        self.setup = SetupLoopDetector(self._clear_stack_cache)
+        self.has_started = False
+        """A training forward has run in a training loop."""
+        self.is_driven_from_outside = False
+        """The outermost loop has begun again, and no loop on this thread's stack has called it."""
+        self._on_exit = on_exit
+        self._on_header = on_header
+        self._last_step_stack: StackInfo | None = None
+        self._current_exit: LoopExit | None = None
+        self._stack_cache: dict[tuple[int, ...], StackInfo] = {}
+        self._sites_with_forward: set[LoopSite] = set()
+        self._innermost_loops: dict[LoopSite, ActiveLoop] = {}
+        self._scalars_by_site: dict[LoopSite, Mapping[str, object]] = {}
+        self._seen_stack_ids: set[int] = set()
+        self._on_head: Callable[[FrameType], None] = lambda frame: None
+        self._head_offsets: dict[int, set[int]] = {}
+        self._tracing = Tracing()
+
+    def inspect_stack(self, frame: FrameType) -> StackInfo:
+        key: list[int] = []
+        caller: FrameType | None = frame
+        while caller is not None:
+            key += id(caller.f_code), caller.f_lasti
+            caller = caller.f_back
+
+        stack_info = self._stack_cache.get(tuple(key))
+        if stack_info is None:
+            if len(self._stack_cache) >= MAX_CACHED_STACKS:
+                self._clear_stack_cache()
+            stack_info = _analyze_stack(frame)
+            self._stack_cache[tuple(key)] = stack_info
+        return stack_info
+
+    def _clear_stack_cache(self) -> None:
+        self._stack_cache.clear()
+        self._seen_stack_ids.clear()
+
+    def check_setup_loops(self, frame: FrameType, *, is_at_step: bool = False) -> None:
+        """Look whether a setup loop has repeated. Do not call this while a resume writes the variables."""
+        previous_calls = self.setup.calls
+        is_repeated = False
+        if is_at_step:
+            self.setup.follow_sweep()
+            if self.has_exited or not self.training_loops:
+                is_repeated = self._has_restarted(self.inspect_stack(frame))
+            if is_repeated and not previous_calls:
+                self.is_driven_from_outside = True
+
+        self.setup.reclassify_repeated(frame, is_repeated=is_repeated)
+        if self.setup.calls != previous_calls:
+            self._on_header()
+
+    def _has_restarted(self, stack_info: StackInfo) -> bool:
+        """Return whether a step is in an outermost loop that has ended, or repeats the last step without any loop."""
+        if stack_info.loops:
+            return self.has_exited and stack_info.loops[0].site in self._scalars_by_site
+        return stack_info is self._last_step_stack
+
+    def on_forward(self, frame: FrameType) -> bool:
+        """Note a training forward. Return whether it is in a loop."""
+        stack_info = self.inspect_stack(frame)
+        if not self.has_started and (stack_info.loops or stack_info.setup_loops):
+            self.setup.on_forward(frame)
+            stack_info = self.inspect_stack(frame)
+            if not stack_info.loops:
+                self.check_setup_loops(frame)
+                stack_info = self.inspect_stack(frame)
+            self.has_started = bool(stack_info.loops)
+
+        if id(stack_info) not in self._seen_stack_ids:
+            self._seen_stack_ids.add(id(stack_info))
+            self._sites_with_forward.update(loop.site for loop in stack_info.loops)
+            self._sites_with_forward.update(stack_info.setup_loops)
+        return bool(stack_info.loops)
+
+    def on_step(self, frame: FrameType, watch_exit: bool = False) -> bool:
+        """Note an optimizer step. Return whether it is in a loop with training forwards."""
+        self.has_exited = False
+        stack_info = self.inspect_stack(frame)
+        self._last_step_stack = stack_info
+        training_loops = [active for active in stack_info.loops if active.site in self._sites_with_forward]
+
+        if not frames.has_known_layout():
+            self.problem = f"lmres cannot read the stack frames of Python {sys.version.split()[0]}"
+        elif stack_info.problem or training_loops:
+            self.problem = stack_info.problem
+        else:
+            self.problem = NO_LOOP_REASON
+        if training_loops:
+            self._innermost_loops[training_loops[-1].site] = training_loops[-1]
+
+        scalars: Mapping[str, object] = {}
+        depth = 0
+        previous_code = None
+        frames_and_loops = []
+        for active in reversed(training_loops):
+            for _ in range(active.depth - depth):
+                frame = frame.f_back  # type: ignore[assignment]
+            if active.code is not previous_code:  # the loops of one function share its variables
+                scalars = _read_loop_scalars(frame)
+            self._scalars_by_site[active.site] = scalars
+            depth = active.depth
+            previous_code = active.code
+            frames_and_loops.append((frame, active.loop))
+
+        self.training_loops = training_loops
+        if training_loops and watch_exit and not self.problem:
+            self.exit_watcher.watch(frames_and_loops[::-1])
+        return bool(training_loops)
+
+    def ignore_setup_step(self) -> None:
+        """Note that the set-up has made the last step, so it needed no loop."""
+        if self.problem == NO_LOOP_REASON:
+            self.problem = ""
+
+    def inner_loop_may_exit_early(self) -> bool:
+        """Return whether an inner loop of the last step can end early while the outermost one goes on."""
+        for inner_loop in self.training_loops[1:]:
+            is_in_other_function = inner_loop.code is not self.training_loops[0].code
+            for node in ast.walk(inner_loop.loop.statement.node):
+                if isinstance(node, (ast.While, ast.Break)):
+                    return True
+                if isinstance(node, ast.Return) and is_in_other_function:
+                    return True
+        return False
+
+    def watch_current_loop(self) -> None:
+        """Watch the loop in which a new process has just arrived. It may end before its next step."""
+        call_stack = program_stack(sys._getframe())
+        for frame in call_stack[setup_depth(call_stack) :]:
+            loops = [loop for loop in function_for_frame(frame).loops if loop.contains_line(frame.f_lineno or 0)]
+            if loops:
+                self.exit_watcher.watch([(frame, loops[0])], is_at_line_start=frame is call_stack[-1])
+                self.exit_watcher.rearm()
+                return
+
+    def _handle_exit(self, frame: FrameType, loop_exit: LoopExit) -> None:
+        if not loop_exit.is_inner:
+            self.has_exited = True
+            self.stop_tracing()
+        self._current_exit = loop_exit
+        try:
+            self._on_exit(frame, loop_exit)
+        finally:
+            self._current_exit = None
+
+    def get_call_path(self, frame: FrameType) -> tuple[CallPath, list[Mapping[str, object]]]:
+        """Return the route to this head, and what each ended loop had assigned at its last step."""
+        self.check_setup_loops(frame)
+        running = [active.site for active in self.inspect_stack(frame).loops]
+        exit_id = None
+        if self._current_exit is not None:
+            exit_statement = self._current_exit.statement
+            exit_id = exit_statement.id
+            calls = tuple(statement.id for _, statement in calling_statements(frame))
+            loops = function_for_frame(frame).loops
+            running = [
+                active.site
+                for active in self.inspect_stack(frame).loops
+                if active.depth and self._current_exit.is_inner
+            ]
+            running += [
+                LoopSite(calls, loop.statement.id) for loop in loops if loop.contains_line(exit_statement.first_line)
+            ]
+
+        ended = [site for site in self._scalars_by_site if site not in running]
+        return CallPath(running, ended, exit_id), [self._scalars_by_site[site] for site in ended]
+
+    def restore_ended_loops(self, ended: Sequence[LoopSite], scalars: Sequence[Mapping[str, object]]) -> None:
+        """Take over the ended loops of the earlier process."""
+        self._scalars_by_site.update(zip(ended, scalars, strict=False))
+
+    def stop_at_head(self, on_head: Callable[[FrameType], None]) -> None:
+        """Call ``on_head`` once, when the body of a loop that makes steps begins."""
+        self._on_head = on_head
+        self._head_offsets = {}
+        for step_loop in self._innermost_loops.values():
+            self._head_offsets.setdefault(id(step_loop.code), set()).add(step_loop.loop.head_offset)
+        self._tracing.start(self._select_frame, self._select_frame)
+
+    def stop_tracing(self) -> None:
+        if self._tracing.is_active:
+            self._tracing.stop()
+            self.exit_watcher.rearm()
+
+    def _select_frame(self, frame: FrameType) -> tuple[TraceHandler, bool] | None:
+        heads = self._head_offsets.get(id(frame.f_code))
+        if heads is None:
+            return None
+        flow = control_flow(frame.f_code)
+        needs_opcodes = any(flow.lines[index] == flow.lines[index - 1] for index in map(flow.index, heads))
+        return self._on_event, needs_opcodes
+
+    def _on_event(self, frame: FrameType, event: str) -> None:
+        if event not in ("line", "opcode") or frame.f_lasti not in self._head_offsets.get(id(frame.f_code), ()):
+            return
+        stack_info = self.inspect_stack(frame)
+        if not stack_info.loops or stack_info.problem:
+            return
+
+        innermost = stack_info.loops[-1]
+        is_at_head = innermost.depth == 0 and innermost.loop.head_offset == frame.f_lasti
+        if is_at_head and innermost.site in self._innermost_loops:
+            self.stop_tracing()
+            self._on_head(frame)
+
+
+def _read_loop_scalars(frame: FrameType) -> dict[str, object]:
+    """Return the single numbers that the frame's running loops have assigned. No other value is kept alive."""
+    scalars = {}
+    for name, value in read_loop_variables(frame).items():
+        if type(value) in NUMBERS:
+            scalars[name] = value
+        elif type(value) is torch.Tensor and value.dim() == 0 and value._base is None:
+            scalars[name] = value.data
+    return scalars

@@ -1,0 +1,445 @@
+"""Bring the program of a new replica to the step of the others.
+
+It runs its set-up alone, and seeks along the route of the others, as after a restart (``adapters/resume``). At its
+first loop it asks them for their variables, so that the outer loops begin in the right round. At the last head it
+restores the state of its own slot, if the vault has one. Then it writes each answer of the others by the rules
+of ``restore_rules.py``. No step is computed.
+"""
+
+import ast
+import contextlib
+import functools
+import logging
+import time
+from collections.abc import Callable, Collection, Iterator
+from types import FrameType
+from typing import Any, NoReturn, Protocol
+
+from torch.nn.parallel import DistributedDataParallel
+
+from lmres.adapters.bootstrap.assemble import Attachment
+from lmres.adapters.capture import rng
+from lmres.adapters.program.call_path import CallPath, LoopSite
+from lmres.adapters.program.engine import ForwardArguments
+from lmres.adapters.program.outputs import clearing, places, repeated_file_ops
+from lmres.adapters.program.source import SourceLoop
+from lmres.adapters.replica import buckets
+from lmres.adapters.replica.boundary import DonorState, StepBoundary
+from lmres.adapters.replica.rank_local_variables import RankLocalVariables
+from lmres.adapters.replica.restore_rules import DonorRules, FetchedBatches, LocalSnapshotRules, UnchangedVariables
+from lmres.adapters.resume import restore
+from lmres.adapters.resume.cross_rank import CrossRankRules
+from lmres.adapters.resume.program_writer import ProgramWriter
+from lmres.adapters.resume.sandbox import Sandbox
+from lmres.adapters.resume.seeker import Seeker
+from lmres.adapters.resume.setup_changes import SetupChanges
+from lmres.adapters.runtime.interrupts import reraise_if_from_signal
+from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.snapshots.captured import SnapshotReader
+from lmres.adapters.snapshots.contents import ARGUMENTS_ROOT, ENDED_LOOPS_ROOT
+from lmres.adapters.spi.registry import incompatibilities, managed_modules
+from lmres.adapters.variables.frames import MISSING
+from lmres.adapters.variables.scopes import scopes
+from lmres.errors import ResumeError, StateError
+from lmres.gemini.client.mapped import RestoredSnapshot
+from lmres.system.linux import mtime_barrier
+from lmres.system.torch_support import explain_error
+
+log = logging.getLogger("lmres")
+
+
+class Donors(Protocol):
+    """The replicas from which a new one gets its state. All ranks of a replica must make the same calls. The methods
+    raise ``propagated_errors`` to end the program, because the others have finished or lost their state."""
+
+    propagated_errors: tuple[type[BaseException], ...]
+
+    def call_path(self) -> object:
+        """Return the route on which they train, as JSON has it. None if they have made no step yet."""
+
+    def restart_worker(self, call_path: object) -> NoReturn:
+        """End this process, so that the next one seeks along this route."""
+
+    def fetch_first_state(self) -> DonorState | None:
+        """Join them, and return their first answer. None if none trains, and the snapshot here is the newest."""
+
+    def end_setup(self) -> None:
+        """Note that the program has reached its last head, so its collectives are not those of the set-up any more."""
+
+    def fetch_next_state(self, restore_s: float | None) -> DonorState:
+        """Return their next answer. ``took_s``: how long the last one took to write, None if it was not written."""
+
+    def ddp_modules(self) -> buckets.DdpModules:
+        """Return the DDP modules of this program that join replicas."""
+
+    def adopt_groups(self) -> None:
+        """Give the process groups their numbers, and the DDP modules their buckets. Raises ResumeError."""
+
+    def start_participating(self) -> None:
+        """Use their groups from now on, because their state is in place."""
+
+
+class JoiningReplica:
+    """Leads the program of a new replica. Create it before any code of the program runs.
+
+    Args:
+        stored: The snapshot of this slot.
+        received: That of another replica, if all begin together from it.
+        fail: Ends the process with an error.
+    """
+
+    def __init__(
+        self,
+        attachment: Attachment,
+        donors: Donors,
+        reporter: Reporter,
+        stored: RestoredSnapshot | None,
+        received: DonorState | None,
+        on_failure: Callable[[ResumeError | StateError], None],
+        variables: RankLocalVariables | None,
+    ) -> None:
+        self._attachment = attachment
+        self._donors = donors
+        self._uneven_batches_message = ""
+        engine = attachment.engine
+        self._reporter = reporter
+        self._on_failure = on_failure
+        self._variables = variables
+        self._stored = stored
+        self._donor_state = received
+        self._resumes_together = received is not None
+        self._local_snapshot: SnapshotReader | None = None
+        if stored is not None:
+            local_snapshot = SnapshotReader(stored)
+            if local_snapshot.has_graph:
+                self._local_snapshot = local_snapshot
+        self._has_joined = self._resumes_together
+
+        # The others publish their route after their first step, which may need this replica.
+        published_path = None if self._has_joined else donors.call_path()
+        if published_path is not None:
+            self._call_path = CallPath.from_stored(published_path)
+        else:
+            self._join()
+            state = self._donor_state.as_restored() if self._donor_state is not None else stored
+            assert state is not None
+            self._call_path = SnapshotReader(state).call_path
+
+        self._baseline: Any = None
+        self._outer_loop_writer: ProgramWriter | None = None
+        self._local_restore: tuple[ProgramWriter, LocalSnapshotRules] | None = None
+        self._unchanged = UnchangedVariables()
+        self._sandbox = Sandbox(engine, functools.partial(places.is_loop_output, engine))
+        clearing.protect_outputs(engine, lambda: self._sandbox.is_in_setup)
+
+        if received is not None:
+            engine.set_resume_step(received.step)
+        elif stored is not None:
+            engine.set_resume_step(stored.step)
+        else:
+            engine.set_resume_step(1)  # a placeholder until the donor's step is known
+        if self._local_snapshot is not None:
+            notes = self._local_snapshot.metadata
+            now_s = mtime_barrier()
+            engine.restore_metadata(notes.learned, [*notes.lost_times, (now_s, now_s)])  # none is lost
+            attachment.contents.restore_initial_rng(self._local_snapshot.initial_rng)
+
+        self._seeker: Seeker | None = None
+        if self._call_path.running:
+            self._seeker = Seeker(self._call_path, self, self._sandbox, match_any_caller=False)
+            self._seeker.start()
+
+    def _join(self) -> None:
+        if not self._has_joined:
+            self._donor_state = self._donors.fetch_first_state()
+            self._has_joined = True
+
+    def require_equal_batch_counts(self, problem: str) -> None:
+        """Fail with this text if the program has another number of batches than its donor."""
+        self._uneven_batches_message = problem
+
+    def stop(self) -> None:
+        if self._seeker is not None:
+            self._seeker.stop()
+        self._sandbox.end(restore_files=False)
+
+    @contextlib.contextmanager
+    def _handle_errors(self) -> Iterator[None]:
+        try:
+            with self._attachment.engine.ours:
+                self._reporter.mark_progress()
+                yield
+        except self._donors.propagated_errors:
+            self.stop()
+            self._attachment.engine.set_resumer(None)
+            raise
+        except Exception as error:
+            reraise_if_from_signal(error)
+            log.debug("failed to heal this replica from the running replicas", exc_info=True)
+            self._fail(f"failed to load the training state from the running replicas: {explain_error(error)}")
+
+    def _fail(self, reason: str) -> NoReturn:
+        self.stop()
+        self._attachment.engine.set_resumer(None)
+        error = ResumeError(f"the joining replica {reason}")
+        self._on_failure(error)
+        raise error
+
+    # -- called by the seeker ------------------------------------------------------------------------------------------
+
+    def on_first_loop(self, frame: FrameType) -> None:
+        with self._handle_errors():
+            self._attachment.engine.loops.setup.on_first_loop(frame)
+            self._end_setup(frame)
+            self._sandbox.begin()
+
+    def on_loop_skipped(self, frame: FrameType, loop: SourceLoop, index: int) -> None:
+        self._sandbox.record_skip()
+        with self._handle_errors():
+            assert self._outer_loop_writer is not None
+            self._outer_loop_writer.write_skipped_loop(frame, loop, index, is_deep=False)
+
+    def on_loop_head(self, frame: FrameType, loop: SourceLoop, *, is_last: bool) -> None:
+        if loop.target is not None:
+            self._unchanged.loop_variables.update(
+                node.id for node in ast.walk(loop.target) if isinstance(node, ast.Name)
+            )
+        with self._handle_errors():
+            assert self._outer_loop_writer is not None
+            if is_last:
+                self._on_restore_point(frame, None, loop)
+            else:  # objects would get the donor's rank and data, and could not be told from this rank's afterwards
+                self._outer_loop_writer.write_early(frame, is_deep=False)
+
+    def on_loop_exited(self, site: LoopSite) -> None:
+        self._fail(f"left its loop {site} before reaching the step of the running replicas")
+
+    # -- called by the engine ------------------------------------------------------------------------------------------
+
+    def on_explicit_start(self) -> None:
+        """Do nothing: the others are at a later step."""
+
+    def before_module(self, module: object) -> None:
+        """Do nothing: the model comes last."""
+
+    def on_forward(self, frame: FrameType, arguments: ForwardArguments, *, is_in_loop: bool) -> None:
+        if self._seeker is None and (is_in_loop or self._attachment.engine.objects.optimizers):
+            with self._handle_errors():
+                self._end_setup(frame)
+                self._on_restore_point(frame, arguments, None)
+
+    def on_step_in_loop(self) -> None:
+        self._fail("ran an optimizer step before reaching the training loop that the other replicas are in")
+
+    def on_program_end(self) -> None:
+        message = "the joining replica exited before reaching the training loop that the other replicas are in"
+        self._on_failure(ResumeError(message))
+
+    # -- writing the states --------------------------------------------------------------------------------------------
+
+    def _end_setup(self, frame: FrameType) -> None:
+        engine = self._attachment.engine
+        contents = self._attachment.contents
+        local = self._local_snapshot
+        engine.start_seeking()
+        self._baseline = contents.take_baseline(frame)
+        if self._variables is not None:
+            self._variables.read()
+
+        self._join()
+        captured = self._read_state()
+        self._outer_loop_writer = self._make_writer(
+            captured, DonorRules(captured, contents, None, omitted=self._omitted_tensors)
+        )
+
+        if local is not None and local.step <= captured.step and local.call_path.running == captured.call_path.running:
+            rules = LocalSnapshotRules(local, contents)
+            writer = self._make_writer(local, rules)
+            self._local_restore = writer, rules
+            with self._sandbox.seek_to_end_after():
+                places.copy_previous_outputs(
+                    engine, writer.renames, local.metadata.set_up.files, contents.setup_metadata.files
+                )
+            self._unchanged.observe(captured)
+
+    @property
+    def _omitted_tensors(self) -> Collection[str]:
+        """The tensors that the last answer lacks, because it has only the variables."""
+        return () if self._donor_state is None else self._donor_state.lacking
+
+    def _read_state(self) -> SnapshotReader:
+        """Return the state of the last answer, or the stored one. End this process if it is in another loop."""
+        if self._donor_state is not None:
+            captured = SnapshotReader(self._donor_state.as_restored(), self._donor_state.lacking)
+        else:
+            assert self._stored is not None
+            captured = SnapshotReader(self._stored)
+        if list(captured.call_path.running) != list(self._call_path.running):
+            self._donors.restart_worker(captured.call_path)
+        return captured
+
+    def _make_writer(self, captured: SnapshotReader, rules: CrossRankRules) -> ProgramWriter:
+        attachment = self._attachment
+        before_load = None
+        if isinstance(rules, LocalSnapshotRules):
+            before_load = attachment.user_checkpoints.variables_before_load
+        saved_setup = captured.metadata.set_up
+        live_setup = attachment.contents.setup_metadata
+        changes = SetupChanges(old_setup=saved_setup, new_setup=live_setup, before_load=before_load, is_new_job=False)
+        return ProgramWriter(
+            attachment.engine, captured, attachment.contents, self._baseline, changes, attachment.verifier, rules
+        )
+
+    def _on_restore_point(self, frame: FrameType, arguments: ForwardArguments | None, loop: SourceLoop | None) -> None:
+        contents = self._attachment.contents
+        boundary = StepBoundary(self._attachment, frame, arguments)
+        if self._seeker is not None:
+            self._seeker.stop()
+        self._sandbox.end()
+        assert self._outer_loop_writer is not None
+        self._outer_loop_writer.release()
+        self._outer_loop_writer = None
+        self._donors.end_setup()
+
+        batches = FetchedBatches(
+            contents.walk(scopes(frame) | contents.registered_roots() | {ARGUMENTS_ROOT: arguments}), contents.passes
+        )
+        local_step = self._restore_local_snapshot(batches, boundary, loop)
+        self._local_restore = None
+        if self._donor_state is None:  # no replica trains, and the state of this slot is the newest
+            assert self._local_snapshot is not None and self._stored is not None
+            self._start_participating(
+                self._local_snapshot, self._stored, time.perf_counter(), is_at_forward=arguments is not None
+            )
+            return
+
+        if local_step and not self._donor_state.is_complete:  # the restore has taken time
+            self._donor_state = self._donors.fetch_next_state(None)
+        step = local_step
+        while True:
+            start_s = time.perf_counter()
+            donor_state = self._donor_state
+            captured = self._read_state()
+            unchanged = self._unchanged.observe(captured) if local_step else {}
+            steps_ahead = captured.step - step
+            rules = DonorRules(
+                captured, contents, batches, steps_ahead=steps_ahead, unchanged=unchanged, omitted=self._omitted_tensors
+            )
+            self._restore_state(
+                captured, rules, self._make_writer(captured, rules), boundary, loop, is_complete=donor_state.is_complete
+            )
+            if donor_state.is_complete:
+                break
+            step = captured.step
+            self._donor_state = self._donors.fetch_next_state(time.perf_counter() - start_s)
+
+        if self._variables is not None:
+            self._variables.restore(frame, captured, local_step)
+        self._start_participating(captured, donor_state.as_restored(), start_s, is_at_forward=arguments is not None)
+
+    def _restore_local_snapshot(self, batches: FetchedBatches, boundary: StepBoundary, loop: SourceLoop | None) -> int:
+        """Restore this slot's snapshot if it is usable. Return its step, or 0 if nothing was restored."""
+        if self._local_restore is None or self._local_snapshot is None:
+            return 0
+        writer, rules = self._local_restore
+        rules.fetched_batches = batches if self._donor_state is not None else ()
+        self._restore_state(self._local_snapshot, rules, writer, boundary, loop, is_complete=True)
+        return self._local_snapshot.step
+
+    def _restore_state(
+        self,
+        captured: SnapshotReader,
+        rules: CrossRankRules,
+        writer: ProgramWriter,
+        boundary: StepBoundary,
+        loop: SourceLoop | None,
+        *,
+        is_complete: bool,
+    ) -> None:
+        frame = boundary.frame
+        arguments = boundary.arguments
+        engine = self._attachment.engine
+        contents = self._attachment.contents
+        objects = self._attachment.engine.objects
+        is_local = isinstance(rules, LocalSnapshotRules)
+        differences = self._attachment.verifier.findings.differences
+        is_last = is_complete and (not is_local or self._donor_state is None)
+        rng_restorers = [] if is_local else rules.save_rank_local_rng()
+
+        if loop is not None and (problem := writer.fast_forward_loop(frame, loop)):
+            differences.append(problem)
+        written = writer.write(frame, arguments, move_iterators=True)
+        if self._uneven_batches_message and writer.mover.length_ratio != 1:
+            raise ResumeError(self._uneven_batches_message)
+
+        live_objects = restore.find_targets(captured, written, objects, search_heap=True, is_matched=writer.is_matched)
+        self._attachment.checkpointer.drop_references()
+        if self._donor_state is not None and not self._donor_state.is_complete:  # the others have trained
+            buckets.init_composable_ddp(root for root in live_objects["roots"] if root is not MISSING)
+        if is_complete:
+            skipped = differences if is_last else []
+            restore.load_state(
+                captured, live_objects, contents, objects, tensors=writer.shards, problems=skipped, resharding=None
+            )
+        if is_last:
+            engine.loops.restore_ended_loops(captured.call_path.ended, written[ENDED_LOOPS_ROOT])
+            differences += rules.mover.differences
+            with rng.preserve_rng():
+                self._restore_internals(captured, live_objects)
+
+        for restore_rng in rng_restorers:
+            restore_rng()
+        writer.release()
+
+    def _restore_internals(self, captured: SnapshotReader, live_objects: restore.RestoreTargets) -> None:
+        ddp_modules = self._donors.ddp_modules().values()
+        if not self._resumes_together:  # else they agree on the order of DDP's buckets, with a collective
+            for root, states in zip(live_objects["roots"], captured.metadata.internals, strict=False):
+                if root is MISSING:
+                    continue
+                for (_, module), state in zip(managed_modules(root), states, strict=False):
+                    if isinstance(module, DistributedDataParallel) and module in ddp_modules:
+                        is_agreed = state[1]  # ``state`` is ``[order, is_agreed]``, from ``Ddp.internals``
+                        if not is_agreed:
+                            state[0] = None
+        restore.load_framework_state(captured, live_objects)
+        self._donors.adopt_groups()
+
+    def _start_participating(
+        self, captured: SnapshotReader, restored: RestoredSnapshot, start_s: float, *, is_at_forward: bool
+    ) -> None:
+        engine = self._attachment.engine
+        contents = self._attachment.contents
+        verifier = self._attachment.verifier
+        changes = list(captured.metadata.changes or ())
+
+        def check_structure() -> None:  # the first step may still make a change; the donor may have other hooks
+            verifier.findings.faults.extend(contents.structure.differences(changes, None, has_new_settings=True))
+            verifier.before_step()
+
+        self._donors.start_participating()
+        if is_at_forward:
+            verifier.findings.differences.append(
+                captured.metadata.unsought or "the state was restored at the first forward"
+            )
+        verifier.findings.differences.extend(incompatibilities(engine.objects.roots, "exactness", "position"))
+        verifier.call_after_step(check_structure)
+
+        duration_ms = (time.perf_counter() - start_s) * 1000
+        self._reporter.report_restored(captured.step, restored.source, restored.bytes, duration_ms)
+        verifier.on_restored(captured.step, contents.fingerprint(with_buffers=True))
+        places.record_loop_start(engine)
+        repeated_file_ops.install(engine)
+
+        contents.passes.drop_batches()
+        self._donor_state = None
+        self._local_snapshot = None
+        self._stored = None
+        self._baseline = None
+        self._seeker = None
+
+        optimizer_ids = [optimizer_id for optimizer_id, _, _ in engine.objects.optimizers.entries()]
+        engine.set_resume_step(captured.step)
+        engine.set_eval_is_training(enabled=captured.metadata.evaluation_counts)
+        stepped_ids = [optimizer_ids[index] for index in captured.metadata.stepped if 0 <= index < len(optimizer_ids)]
+        engine.start_training(captured.step, stepped_ids)

@@ -1,0 +1,235 @@
+"""Restore a snapshot into a program that has arrived at its place, and check the result.
+
+Only the models are needed. Each other part that fails costs the level ``exact``, and is named in the findings.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Mapping
+from types import FrameType
+from typing import Any
+
+from lmres.adapters.capture import rng
+from lmres.adapters.capture.restore import PARTIAL_RESTORE
+from lmres.adapters.program import hyperparameters
+from lmres.adapters.program.engine import ForwardArguments
+from lmres.adapters.program.loaders.mover import LoaderRestorer
+from lmres.adapters.program.structure import WarmupRange
+from lmres.adapters.resume import resizing, restore
+from lmres.adapters.resume.attempt import VARIABLES_LABEL, ResumeAttempt, VariableWriter
+from lmres.adapters.runtime import device_waits
+from lmres.adapters.snapshots import stop_cause
+from lmres.adapters.snapshots.captured import BASELINE_GRAPH, GRAPH
+from lmres.adapters.snapshots.contents import ENDED_LOOPS_ROOT
+from lmres.adapters.spi.registry import incompatibilities
+from lmres.adapters.variables.scopes import scopes
+from lmres.adapters.verification import ranks
+from lmres.adapters.verification.verifier import join_findings
+from lmres.system.log_output import write_log_line
+
+
+class RestorePoint:
+    """The restore of one attempt. Create it at the end of the set-up, which has built ``schedules``.
+
+    ``writer``: None if it could not be made. ``user_checkpoint_step``: that of the checkpoint which the program has loaded, or 0.
+    """
+
+    def __init__(
+        self,
+        attempt: ResumeAttempt,
+        writer: VariableWriter | None,
+        schedules: hyperparameters.HyperparameterUpdater,
+        user_checkpoint_step: int,
+    ) -> None:
+        self.writer = writer or VariableWriter(attempt.captured, LoaderRestorer(attempt.contents.passes, []))
+        self.user_checkpoint_step = user_checkpoint_step
+        self._attempt = attempt
+        self._schedules = schedules
+        self._has_variables = writer is not None
+        self._saved_stop_flags: stop_cause.ValuesByVariable | None = None
+
+    def save_stop_flags(self, frame: FrameType) -> None:
+        """Keep this process's flags and clocks if a clock has stopped the earlier job. Call it before each write."""
+        if self._saved_stop_flags is not None:
+            return
+        stop = self._attempt.stop
+        if stop.cause == "clock":
+            walk = self._attempt.contents.walk(scopes(frame))
+            self._saved_stop_flags = stop_cause.copy_scalars(walk, stop.names)
+
+    def restore_stop_flags(self, frame: FrameType) -> None:
+        """Undo a write for the flags and clocks that ``save_stop_flags`` has kept. Any loop may test them."""
+        if self._saved_stop_flags is not None:
+            walk = self._attempt.contents.walk(scopes(frame))
+            stop_cause.reset_scalars(walk, self._attempt.stop.names, self._saved_stop_flags)
+
+    def restore_models(
+        self, written: Mapping[str, object], problems: list[str], *, search_heap: bool
+    ) -> restore.RestoreTargets:
+        """Restore the models, optimizers, schedulers and scalers, and return them. See ``restore.find_targets``."""
+        attempt = self._attempt
+        captured = attempt.captured
+        objects = attempt.engine.objects
+        resharding = attempt.resharding
+        targets = restore.find_targets(
+            captured,
+            written,
+            objects,
+            search_heap=search_heap,
+            may_unwrap=resharding is not None,
+            is_matched=self.writer.is_matched,
+        )
+
+        shards = self.writer.shards
+        overwritten = attempt.deferred_reads.before_overwrite
+        restore.load_state(captured, targets, attempt.contents, objects, shards, problems, resharding, overwritten)
+        attempt.deferred_reads.end()
+        return targets
+
+    def restore(
+        self, frame: FrameType, arguments: ForwardArguments | None, *, move_iterators: bool, has_warmup: bool
+    ) -> list[int]:
+        """Restore everything, and return the numbers of the optimizers that have made the restored step.
+
+        ``has_rounds``: this attempt was to run rounds for what they build. See ``VariableWriter.write`` for the rest.
+        """
+        attempt = self._attempt
+        writer = self.writer
+        engine = attempt.engine
+        findings = attempt.verifier.findings
+
+        if attempt.resize_rules is not None:
+            rng_restorers = attempt.resize_rules.save_rank_local_rng()
+        else:
+            rng_restorers = writer.save_rank_local_rng()
+        self.save_stop_flags(frame)
+        device_waits.wait_for_all_streams()  # the warm-up iteration may still write to what is restored now
+
+        problems: list[str] = []
+        targets = self.restore_models(
+            self._write_variables(frame, arguments, move_iterators=move_iterators), problems, search_heap=True
+        )
+        for problem in problems:
+            if problem.startswith(
+                PARTIAL_RESTORE
+            ):  # if a load has failed, the variables may have brought the same values
+                findings.unverified.append(problem)
+            else:
+                findings.differences.append(problem)
+
+        with rng.preserve_rng():
+            with attempt.best_effort(VARIABLES_LABEL):
+                writer.write_optimizer_states(frame, arguments, targets["optimizers"])
+            with attempt.best_effort("the training framework's state"):
+                restore.load_framework_state(attempt.captured, targets)
+                for hook in engine.hooks.restored:
+                    hook()
+            with attempt.best_effort(VARIABLES_LABEL):
+                engine.guarded(functools.partial(writer.check, frame, arguments, move_iterators=move_iterators))
+            with attempt.best_effort("the model structure"):
+                self._check_structure(frame, has_warmup=has_warmup)
+            with attempt.best_effort("the new settings"):
+                engine.guarded(self._apply_new_settings)
+                self.restore_stop_flags(frame)
+        for restore_rng in rng_restorers:
+            restore_rng()
+        self._record_findings(skipped_seek=arguments is not None and move_iterators)
+
+        optimizer_numbers = {id(optimizer): number for number, _, optimizer in engine.objects.optimizers.entries()}
+        stepped = [
+            optimizer_numbers.get(id(targets["optimizers"][index]), 0)
+            for index in writer.stepped_optimizers
+            if index >= 0
+        ]
+        if writer.stepped_optimizers and not stepped:
+            # If the program has dropped them since, 0 stands for them. No optimizer has that number.
+            return [0]
+        return stepped
+
+    def _write_variables(
+        self, frame: FrameType, arguments: ForwardArguments | None, *, move_iterators: bool
+    ) -> Mapping[str, object]:
+        attempt = self._attempt
+        written: dict[str, Any] = {}
+        with attempt.best_effort(VARIABLES_LABEL, required=True):
+            if arguments is None and move_iterators:
+                self.writer.reread_sources(frame, self.user_checkpoint_step, attempt.reporter.mark_progress)
+
+            # Loaders may take long to move. Only the last of several ways is cut short, since no other one follows.
+            write = functools.partial(self.writer.write, frame, arguments, move_iterators=move_iterators)
+            if self.writer.HAS_FALLBACK and attempt.settings.direct:
+                written = dict(attempt.engine.guarded(write))
+            else:
+                written = dict(write())
+            attempt.engine.loops.restore_ended_loops(attempt.captured.call_path.ended, written[ENDED_LOOPS_ROOT])
+        return written
+
+    def _check_structure(self, frame: FrameType, *, has_warmup: bool) -> None:
+        attempt = self._attempt
+        captured = attempt.captured
+        changes = captured.metadata.changes
+        if changes is None:
+            return
+
+        may_differ = attempt.resize_rules is not None or not self._has_variables or self.writer.has_new_settings
+        faults = attempt.contents.structure_differences(changes, frame, has_new_settings=may_differ)
+        attempt.verifier.findings.faults.extend(faults)
+        attempt.hashes.retry_hints.record(other_structure=bool(faults) and has_warmup)
+
+        stretch = WarmupRange(
+            captured.step, captured.call_path, captured.read_blob(GRAPH), captured.read_blob(BASELINE_GRAPH), changes
+        )
+        attempt.contents.structure.continue_from(stretch)
+
+    def _apply_new_settings(self) -> None:
+        """Let new settings of optimizers and schedulers take effect, and a new length of the epoch."""
+        attempt = self._attempt
+        # After a load of the program's own checkpoint, the settings may follow from its first step.
+        are_settings_comparable = attempt.user_checkpoints.variables_before_load is None or attempt.settings.is_new_job
+        if are_settings_comparable:
+            changed_settings = hyperparameters.diff_settings(
+                attempt.captured.metadata.set_up.built, attempt.contents.setup_metadata.built
+            )
+        else:
+            changed_settings = []
+
+        progress = attempt.resize_rules.progress if attempt.resize_rules is not None else None
+        if attempt.resharding is None:
+            attempt.verifier.findings.differences.extend(map(str, changed_settings))
+        elif ranks.is_primary():
+            report = resizing.make_resize_report(attempt.resharding, progress, attempt.engine.objects, changed_settings)
+            attempt.verifier.call_after_step(report)
+
+        if progress is not None and progress.epoch_change is not None:
+            self._schedules.apply(changed_settings, progress.epoch_change, is_total_rescaled=progress.has_total)
+        elif changed_settings or (attempt.settings.is_new_job and self.writer.has_new_settings):
+            self._schedules.apply(changed_settings, hyperparameters.EpochChange(1, self.writer.mover.length_ratio))
+
+    def _record_findings(self, *, skipped_seek: bool) -> None:
+        attempt = self._attempt
+        notes = attempt.captured.metadata
+        differences = attempt.verifier.findings.differences
+        excuses = attempt.verifier.findings.environment_changes
+
+        if attempt.resharding is not None:
+            differences.insert(
+                0, f"{attempt.resharding.change_text}, so the global batch and the data order may differ"
+            )
+        if skipped_seek:
+            differences.append(
+                notes.unsought or "the training loop was not found, so the state was restored at the first forward pass"
+            )
+        differences += incompatibilities(attempt.engine.objects.roots, "exactness", "position")
+        if attempt.engine.refusal_reason:
+            differences.append(attempt.engine.refusal_reason)
+
+        if attempt.contents.has_edited_source(notes.set_up):
+            excuses.append("source")
+        if notes.set_up.machine != attempt.contents.setup_metadata.machine:
+            excuses.append("machine")
+
+        if attempt.sandbox.blocked_effects:
+            write_log_line(
+                f"lmres: side effects that were not repeated during a resume: {join_findings(attempt.sandbox.blocked_effects)}"
+            )

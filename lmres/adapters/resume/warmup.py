@@ -1,0 +1,615 @@
+"""Decide which rounds a resume runs for what they build, lead the program to each, and bring it back.
+
+Nobody can know all that a first step does once, so the first round always runs, as it does after any start. If the
+captured round has a model of its own, as each fold of a cross-validation has, the first round of that model runs. If
+the process then lacks a change of the structure, the stretches run in which the loop has made its changes.
+
+The steps of a round count for nothing: the restore overwrites what they compute.
+
+1. A round has collectives, so all ranks run the same ones.
+2. It ends when its loop is about to begin the next one, or to be left. So the end of an epoch does not run.
+3. From there the program goes on at the head of that loop. Or it begins its outermost loop again: an exception ends the
+   functions that this loop has called, and a jump leads to the loop's first line.
+4. An evaluation in a round is cut short after a few forwards. All ranks count them alike.
+"""
+
+import contextlib
+import dataclasses
+import functools
+import itertools
+import operator
+import sys
+import warnings
+from collections import Counter
+from collections.abc import Callable, Generator, Iterator, Sequence
+from types import CodeType, FrameType, GeneratorType
+from typing import Any
+
+import torch
+
+from lmres.adapters.capture.tensors import is_freed
+from lmres.adapters.interpose.patches import skip_compilation
+from lmres.adapters.program import loop_end, structure
+from lmres.adapters.program.call_path import INTRA_STEP_FUNCTIONS, ActiveLoop, CallPath, LoopSite
+from lmres.adapters.program.engine import ITERATION_START_KEY, ForwardArguments, ProgramEngine
+from lmres.adapters.program.source import SourceLoop, function_for_frame
+from lmres.adapters.program.structure import WarmupRange
+from lmres.adapters.resume.attempt import ResumeAttempt
+from lmres.adapters.resume.program_writer import ProgramWriter
+from lmres.adapters.resume.sandbox import PLACEHOLDER, placeholder_for, wrap_call
+from lmres.adapters.resume.seeker import Seeker, matches_loop
+from lmres.adapters.snapshots.captured import SnapshotReader
+from lmres.adapters.variables import frames, nodes
+from lmres.adapters.variables.baseline import nested_items
+from lmres.adapters.variables.bytecode import ITERATOR_SLOTS, control_flow, starts_yield_from
+from lmres.adapters.variables.nodes import SYNTHETIC_PREFIX, Graph, Kind
+from lmres.adapters.variables.scopes import program_stack, scopes
+from lmres.adapters.variables.walk import WalkResult
+from lmres.adapters.verification import ranks
+from lmres.adapters.verification.step_hashes import SKIP_WARMUP
+from lmres.adapters.verification.verifier import WARMUP_SKIPPED
+from lmres.errors import ResumeError
+
+MAX_ARRAY_BACKUP_BYTES = 256 << 20
+"""So much of the set-up's arrays is put back after the rounds. An array has no counter that would show a change."""
+
+
+_FailOnError = Callable[[], contextlib.AbstractContextManager[None]]
+MIN_EVALUATION_FORWARDS = 3
+"""So many forwards without gradients of one trained model in a row are an evaluation."""
+MAX_SHORT_LOOP_ITEMS = 4
+"""A loop with no more items left is not cut: it may be the one over the names of the evaluations."""
+MAX_EXTRA_STEPS = 64
+"""A round may have further steps, of other optimizers."""
+RunningLoops = Sequence[tuple[FrameType, ActiveLoop]]
+"""The loops of the last step, each with its frame."""
+_Generator = Generator[object, object, object]
+
+
+class WarmupController:
+    """Runs the rounds of one attempt, if the ranks ``agree`` on that.
+
+    Args:
+        final: Writes the variables of the snapshot.
+        failing: Surrounds our code, and ends the process if that raises.
+        own_step: That of the checkpoint which the program has loaded, or 0.
+    """
+
+    def __init__(
+        self,
+        attempt: ResumeAttempt,
+        seeker: Seeker,
+        final_writer: ProgramWriter,
+        fail_on_error: _FailOnError,
+        user_checkpoint_step: int,
+    ) -> None:
+        engine = attempt.engine
+        captured = attempt.captured
+        self.writer = final_writer
+        """Writes the snapshot to which the seeker leads now."""
+        self.steps = 0
+        """The steps that the rounds have made."""
+        self._attempt = attempt
+        self._engine = engine
+        self._captured = captured
+        self._seeker = seeker
+        self._contents = attempt.contents
+        self._sandbox = attempt.sandbox
+        self._final_writer = final_writer
+        self._fail_on_error = fail_on_error
+        self._user_checkpoint_step = user_checkpoint_step
+
+        self.runner = WarmupRunner(engine, seeker, captured.call_path, self._on_iteration_end)
+        self._current_range: WarmupRange | None = None
+        self._pending_ranges: list[WarmupRange] | None = None
+        """None until the first round is over."""
+        self._loop_builds_model = _is_model_built_in_loop(captured)
+        self._array_backups: list[tuple[Any, Any]] = []
+        self._batches: list[Any] = []
+        self._has_seen_forward = False
+        self._retained_classes: set[type] = set()
+        self._vote_ids = itertools.count()
+        self._compiler_hooks = contextlib.ExitStack()
+
+    def agree_on_warmup(self, setup_walk: WalkResult) -> bool:
+        """Return False if a rank has a reason against rounds. All ranks call it, with the walk after their set-up."""
+        attempt = self._attempt
+        learned = self._engine.learned
+        has_parameters = any(issubclass(type(obj), torch.nn.Parameter) for obj in setup_walk.objects)
+        if not (has_parameters or self._engine.objects.optimizers) and len(self._captured.call_path.running) > 1:
+            self._loop_builds_model = True  # that of the first fold or trial, which the earlier baseline has
+        self._back_up_arrays(setup_walk.objects)  # before any rank begins a round, since ranks may share a mapped file
+
+        hints = attempt.hashes.retry_hints.previous
+        failures = attempt.settings.failures
+        caused_last_failure = bool(failures and (hints.get("in_round") or hints.get("other_structure")))
+        has_failed = caused_last_failure or SKIP_WARMUP in learned
+
+        is_at_step = self._user_checkpoint_step == self._captured.step
+        may_keep_training = not is_at_step and (failures or self._final_writer.has_new_settings)
+        is_finished = bool(self._captured.call_path.exit) and not may_keep_training and attempt.stop.cause != "clock"
+        # The code after the loop needs the late objects too. A loop that begins at its end has no iteration to rerun.
+        changes = self._captured.metadata.changes or ()
+        needs_objects = not is_at_step and structure.lacks_objects(changes, self._captured.graph, setup_walk.graph)
+        would_overshoot = is_at_step and self._final_writer.warmup_consumes_source
+
+        flags = [has_failed, would_overshoot, is_finished, needs_objects]
+        any_failed, any_would_overshoot, any_finished, any_needs_objects = ranks.reduce_any(flags, "rounds")
+        if any_failed:
+            learned[SKIP_WARMUP] = True
+        if any_finished and not any_needs_objects:
+            return False
+        if any_failed or any_would_overshoot:
+            attempt.verifier.findings.unverified.append(WARMUP_SKIPPED)
+            return False
+        return True
+
+    def _back_up_arrays(self, objects: Sequence[Any]) -> None:
+        """Copy the writable NumPy arrays among ``objects``, up to ``MAX_ARRAY_BACKUP_BYTES`` in total."""
+        numpy = sys.modules.get("numpy")
+        if numpy is None:
+            return
+
+        remaining_bytes = MAX_ARRAY_BACKUP_BYTES
+        for obj in objects:
+            if type(obj) in (numpy.ndarray, numpy.memmap) and obj.flags.writeable and obj.nbytes <= remaining_bytes:
+                remaining_bytes -= obj.nbytes
+                self._array_backups.append((obj, numpy.array(obj)))
+
+    def begin(self) -> None:
+        """Call it at the first loop."""
+        self._seeker.set_loop_instruction_hook(self.runner.guard_call)
+        if not self._loop_builds_model:
+            self._start_iteration()
+
+    def on_innermost_head(self, frame: FrameType) -> bool:
+        """Begin the rounds that are due at the head to which the seeker has led. Return False if there are none."""
+        if (step_range := self._current_range) is not None:
+            self.writer.write(frame, None, move_iterators=True)
+            assert step_range.end is not None
+            self._start_iteration(step_range.end_step - step_range.step, step_range.end.running[-1])
+        elif self._pending_ranges is None and not self._captured.call_path.exit:
+            self._start_iteration()
+        return self._seeker.is_in_warmup
+
+    def _start_iteration(self, steps: int = 1, until: LoopSite | None = None) -> None:
+        self._attempt.hashes.retry_hints.record(in_round=True)
+        self._sandbox.begin_warmup()
+        if self._pending_ranges is None:
+            self._exempt_compiler()
+        self.runner.begin(steps, until)
+
+    def _exempt_compiler(self) -> None:
+        """Pause tracing while ``torch.compile`` compiles, because a traced compiler is several times slower."""
+        module = sys.modules.get("torch._dynamo.callback")
+        if module is None:
+            return
+
+        internal_scope = self._engine.ours
+        callbacks = module.callback_handler
+        on_start = callbacks.register_start_callback(lambda *_: internal_scope.__enter__())
+        self._compiler_hooks.callback(callbacks.remove_start_callback, on_start)
+        on_end = callbacks.register_end_callback(lambda *_: internal_scope.__exit__())
+        self._compiler_hooks.callback(callbacks.remove_end_callback, on_end)
+
+    def stop(self) -> None:
+        self._engine.ours.set_change_callback(None)
+        with contextlib.suppress(ValueError):  # the program has reset the compiler
+            self._compiler_hooks.close()
+
+    # -- in a round ----------------------------------------------------------------------------------------------------
+
+    def on_forward(self, frame: FrameType, arguments: ForwardArguments) -> None:
+        self._sandbox.record_forward()
+        if not self._has_seen_forward:
+            self._has_seen_forward = True
+            self._final_writer.record_first_forward()
+        if self._pending_ranges is None:
+            args, kwargs = arguments
+            self._batches += nested_items((*args, *kwargs.values()), 3)
+            self._contents.watch_sources(frame, arguments)
+
+    def on_step(self) -> None:
+        self.steps = self._engine.step_state.count
+        self.runner.on_step()
+
+    def may_exit_loop(self, site: LoopSite) -> bool:
+        """Return whether the program may leave this loop without arriving: it looks for its first step."""
+        return self._seeker.is_in_warmup and bool(self.steps or site != self._captured.call_path.running[0])
+
+    def _on_iteration_end(self, running: RunningLoops) -> bool:
+        """See ``WarmupRunner``."""
+        with self._fail_on_error():
+            self._sandbox.end_warmup()
+            innermost_frame, _ = running[-1]
+            self._retain_classes(innermost_frame)
+            self._engine.set_eval_is_training(enabled=self._captured.metadata.evaluation_counts)
+
+            is_same_iteration = self._advance_target(running, innermost_frame)
+            can_stay = (
+                self._is_in_target_loops(running)
+                and not self._seeker.call_path.exit
+                and (is_same_iteration or len(running) == 1)
+            )
+            # Ranks may have different outer loops. If one enters its loops again, their collectives run again too.
+            (must_reenter,) = ranks.reduce_any([not can_stay], f"same round {next(self._vote_ids)}")
+            if must_reenter:
+                return False
+
+            if not self._loop_builds_model:
+                for frame, outer in running[:-1]:
+                    self._final_writer.fast_forward_loop(frame, outer.loop)
+            return True
+
+    def _advance_target(self, running: RunningLoops, innermost_frame: FrameType) -> bool:
+        """Aim the seeker at the next warm-up iteration, or at the restore point if none is left.
+
+        Returns:
+            Whether that target is in the current iteration of all outer loops.
+        """
+        if self._current_range is not None:
+            reached_step = self._current_range.end_step
+        else:
+            reached_step = self._user_checkpoint_step
+        ran_in_captured_iteration = self._pending_ranges is None and self._loop_builds_model
+        if self._pending_ranges is None:
+            self._pending_ranges = self._agree_on_ranges(innermost_frame)
+
+        if self._pending_ranges:
+            self._current_range = self._pending_ranges.pop(0)
+            self.writer = self._final_writer.for_warmup(_WarmupSnapshot(self._captured, self._current_range))
+            self._seeker.set_call_path(self._current_range.route)
+            return False
+
+        self._current_range = None
+        self._finish()
+        is_same_iteration = ran_in_captured_iteration or self._is_in_captured_iteration(running, reached_step)
+        self._seeker.set_call_path(self._captured.call_path)
+        return is_same_iteration
+
+    def _is_in_target_loops(self, running: RunningLoops) -> bool:
+        """Return whether the running loops are exactly those on the seeker's call path."""
+        sites = self._seeker.call_path.running
+        if len(sites) != len(running):
+            return False
+        for site, (frame, active) in zip(sites, running, strict=True):
+            if self._seeker.find_site(frame, active.loop) != site:
+                return False
+        return True
+
+    def _is_in_captured_iteration(self, running: RunningLoops, reached_step: int) -> bool:
+        """Return whether all outer loops are in their captured rounds. ``made``: the step before the last one that
+        has run. The variable of a ``for`` loop shows that best."""
+        has_begun = self._captured.metadata.learned.get(ITERATION_START_KEY, reached_step + 1) <= reached_step
+        matches = [self._final_writer.is_in_captured_iteration(frame, outer.loop) for frame, outer in running[:-1]]
+        if matches and matches[0] is None:  # only the round of the outermost loop is noted
+            matches[0] = has_begun
+        return all(matches)
+
+    def _agree_on_ranges(self, frame: FrameType) -> list[WarmupRange]:
+        """Return the stretches of any rank that lacks a change. Each rank has kept those of its own changes."""
+        notes = self._captured.metadata
+        changes = notes.changes or ()
+        differences = self._contents.structure_differences(
+            changes, frame, has_new_settings=self._final_writer.has_new_settings
+        )
+        if differences or self._lacks_objects(frame):
+            local_ranges = notes.learned.get(structure.WARMUP_RANGES_KEY, "")
+        else:
+            local_ranges = ""
+
+        (packed,) = ranks.first_nonempty([local_ranges], "stretches", long_timeout=True)
+        first_step = notes.learned.get(ITERATION_START_KEY, 0) if self._loop_builds_model else 0
+        return [step_range for step_range in structure.unpack(packed) if step_range.step >= first_step]
+
+    def _lacks_objects(self, frame: FrameType) -> bool:
+        changes = self._captured.metadata.changes or ()
+        if not structure.late_labels(changes):
+            return False
+        return structure.lacks_objects(changes, self._captured.graph, self._contents.walk(scopes(frame), []).graph)
+
+    def _retain_classes(self, frame: FrameType) -> None:
+        """Keep the classes alive that an iteration has defined. The function that holds their objects may end now."""
+        if structure.late_labels(self._captured.metadata.changes or ()):
+            self._retained_classes.update(map(type, self._contents.walk(scopes(frame), []).objects))
+
+    def _finish(self) -> None:
+        self._attempt.hashes.retry_hints.record(in_round=False)
+        for array, backup in self._array_backups:
+            if array.shape == backup.shape and array.tobytes() != backup.tobytes():
+                array[...] = backup
+
+        objects = self._engine.objects
+        models = {f"{SYNTHETIC_PREFIX}{index}": model for index, model in enumerate(objects.roots)}
+        self._final_writer.fill_in_place(list(_created_by_warmup(self._contents.walk(models, []), self._batches)))
+
+        self.writer = self._final_writer
+        self._array_backups = []
+        self._batches = []
+        self._seeker.set_loop_instruction_hook(None)
+
+
+def _created_by_warmup(walk: WalkResult, batches: Sequence[Any]) -> Iterator[object]:
+    """Yield the containers and tensors that the rounds have given to the models. A library may hold them too."""
+    batch_storages = {obj.untyped_storage().data_ptr() for obj in batches if _has_storage(obj)}
+    seen = set(map(id, batches))
+    for node, obj in zip(walk.graph, walk.objects, strict=True):
+        if node.first is not None or id(obj) in seen or (node.kind is Kind.TENSOR and node.items):  # a view
+            continue
+        if node.kind is Kind.OBJECT:
+            yield obj
+        elif _has_storage(obj) and not obj.requires_grad and obj.data_ptr() not in seen:
+            seen.add(obj.data_ptr())
+            if obj.untyped_storage().data_ptr() not in batch_storages:
+                yield obj
+
+
+def _has_storage(value: Any) -> bool:
+    return type(value) is torch.Tensor and value.layout is torch.strided and not is_freed(value)
+
+
+def _is_model_built_in_loop(captured: SnapshotReader) -> bool:
+    """Return whether a loop, or the code between two loops, has made all parameters that are trained now."""
+    graph = captured.graph
+    last_used = captured.metadata.used["roots"]
+    model_refs = [
+        graph[0].parts()[f"{SYNTHETIC_PREFIX}roots {index}"]
+        for index, step in enumerate(last_used)
+        if step >= captured.step - 1
+    ]
+    modules = [graph[reference[0]] for reference in model_refs]
+
+    parameters = []
+    for module in modules:  # the list grows
+        for name, part in module.parts().items():
+            if not nodes.is_node(part):
+                continue
+            member = graph[part[0]]
+            if str(name).startswith("/"):
+                modules.append(member)
+            elif str(name).startswith("."):
+                parameters.append(member)
+    return bool(parameters) and all(parameter.first is None for parameter in parameters)
+
+
+class _WarmupSnapshot(SnapshotReader):
+    """The variables at the beginning of a stretch. It has no tensors."""
+
+    def __init__(self, snapshot: SnapshotReader, step_range: WarmupRange) -> None:
+        self.step = step_range.step
+        self.loaded = snapshot.loaded
+        self.metadata = dataclasses.replace(snapshot.metadata, route=step_range.route, settings={}, taken=())
+        self.graph = nodes.decode(step_range.graph, Graph)
+        self.baseline_graph = nodes.decode(step_range.first, Graph)
+
+    def tensors(self) -> tuple[dict[str, torch.Tensor], dict[str, list[int]]]:
+        return {}, {}
+
+
+class _UnwindToLoop(BaseException):
+    """Ends the functions between the outermost loop and the innermost one."""
+
+
+class WarmupRunner:
+    """Runs rounds in the seeker's sandbox. ``on_over`` sets the seeker's route, and returns whether the next head is
+    in the present round of all outer loops."""
+
+    def __init__(
+        self,
+        engine: ProgramEngine,
+        seeker: Seeker,
+        call_path: CallPath,
+        on_iteration_end: Callable[[RunningLoops], bool],
+    ) -> None:
+        self._sites = (*call_path.running, *call_path.ended)
+        self._engine = engine
+        self._seeker = seeker
+        self._on_iteration_end = on_iteration_end
+        self._last_step = 0
+        self._until: LoopSite | None = None
+        self._loops: Sequence[ActiveLoop] = ()
+        self._unwind_target: ActiveLoop | None = None
+        """Set while the program returns to this loop."""
+        self._no_grad_forwards: Counter[int] = Counter()
+        skip_compilation(WarmupRunner._call_catching_unwind.__code__)
+
+    def begin(self, steps: int = 1, until: LoopSite | None = None) -> None:
+        """Let the program make so many steps. With ``until`` it then runs on to the head of that loop."""
+        self._last_step = self._engine.step_state.count + steps
+        self._until = until
+        self._loops = ()
+        self._engine.ours.set_change_callback(self._seeker.refresh_tracing)
+        self._seeker.begin_warmup(self._on_line)
+
+    def on_step(self) -> None:
+        """Note an optimizer step in a loop. Raises ResumeError."""
+        extra_steps = self._engine.step_state.count - self._last_step
+        if extra_steps > MAX_EXTRA_STEPS:
+            raise ResumeError(
+                "the training loop iteration that was rerun for the resume did not end: the program ran more than"
+                f" {MAX_EXTRA_STEPS} extra optimizer steps without returning to the top of the loop"
+            )
+        if extra_steps >= 0:
+            self._loops = self._engine.loops.training_loops
+        else:
+            self._loops = ()
+
+    # -- going back ----------------------------------------------------------------------------------------------------
+
+    def _on_line(self, frame: FrameType) -> None:
+        """Handle the beginning of a line in a function on the route."""
+        if self._unwind_target is None and self._loops and self._is_iteration_over(frame):
+            self._end_iteration(frame)
+        if self._unwind_target is None:
+            return
+
+        if frame.f_code is not self._unwind_target.code:
+            raise _UnwindToLoop
+
+        loop = self._unwind_target.loop
+        if loop.contains_line(frame.f_lineno):  # else it was the loop's last round
+            for line in (_head_line(frame, loop), loop.statement.first_line):  # a direct jump could end behind the loop
+                if not _is_between_statements(frame):
+                    return  # the next line tries again
+                _jump(frame, line)
+        self._unwind_target = None
+        self._seeker.resume_seeking(frame, loop, is_at_head=False)
+
+    def _end_iteration(self, frame: FrameType) -> None:
+        """Continue at the head of the innermost loop if possible. Otherwise start unwinding to the outermost loop."""
+        if self._until is None:
+            loops = self._loops
+        else:
+            loops = self._engine.loops.inspect_stack(frame).loops
+        frames_by_code = {caller.f_code: caller for caller in program_stack(frame)}
+        running = [(frames_by_code[active.code], active) for active in loops if active.code in frames_by_code]
+
+        can_stay = self._on_iteration_end(running)
+        innermost_frame, innermost = running[-1]
+        loop = innermost.loop
+        if can_stay and innermost_frame is frame and loop.contains_line(frame.f_lineno):
+            if frame.f_lasti != loop.head_offset and _head_line(frame, loop) > loop.statement.last_line:
+                _jump(frame, _head_line(frame, loop))
+            self._seeker.resume_seeking(frame, loop, is_at_head=True)
+        else:
+            _, self._unwind_target = running[0]
+
+    def _is_iteration_over(self, frame: FrameType) -> bool:
+        if self._until is not None:
+            heads = (loop for loop in function_for_frame(frame).loops if loop.head_offset == frame.f_lasti)
+            return any(matches_loop(self._until, frame, loop) for loop in heads)
+
+        *outer, inner = self._loops
+        if frame.f_code is not inner.code:
+            return any(frame.f_code is active.code for active in outer)
+        is_in_body = (
+            inner.loop.statement.last_line < frame.f_lineno <= inner.loop.end_line
+            and frame.f_lasti != inner.loop.head_offset
+        )
+        return not is_in_body or loop_end.is_at_exit_block(frame, inner.loop)
+
+    def guard_call(self, frame: FrameType) -> None:
+        """If this frame of a loop is about to make a call, let the return to the loop end that call."""
+        wrap_call(frame, functools.partial(self._call_catching_unwind, frame.f_code))
+
+    def _call_catching_unwind(
+        self, code: CodeType, callee: Callable[..., object], /, *args: object, **kwargs: object
+    ) -> object:
+        try:
+            result = callee(*args, **kwargs)
+        except _UnwindToLoop as unwind:
+            self._handle_unwind(code, unwind)
+            return placeholder_for(sys._getframe())
+
+        if type(result) is GeneratorType:
+            flow = control_flow(sys._getframe(1).f_code)
+            next_index = flow.index(sys._getframe(1).f_lasti) + 1
+            following = flow.instructions[next_index : next_index + 2]
+            if any(map(starts_yield_from, following)):
+                return self._yield_catching_unwind(code, result)
+        return result
+
+    def _yield_catching_unwind(self, code: CodeType, generator: _Generator) -> _Generator:
+        try:
+            return (yield from generator)
+        except _UnwindToLoop as unwind:
+            self._handle_unwind(code, unwind)
+            return PLACEHOLDER
+
+    def _handle_unwind(self, code: CodeType, unwind: _UnwindToLoop) -> None:
+        if self._unwind_target is None or self._unwind_target.code is not code:
+            raise unwind
+        self._seeker.refresh_tracing()  # Python has dropped the trace function that has raised
+
+    # -- evaluations ---------------------------------------------------------------------------------------------------
+
+    def before_module(self, module: torch.nn.Module, frame: FrameType) -> None:
+        """End the loops of an evaluation with their present rounds."""
+        if torch.is_grad_enabled():
+            self._no_grad_forwards.clear()
+            return
+        self._no_grad_forwards[id(module)] += 1
+        if self._no_grad_forwards[id(module)] < MIN_EVALUATION_FORWARDS:
+            return
+        if not any(parameter.requires_grad for parameter in module.parameters()):
+            return
+
+        is_in_training = False
+        for caller in program_stack(frame):
+            loops = function_for_frame(caller).active_loops(caller)
+            training_depth = 0
+            for depth, loop in enumerate(loops, 1):
+                if any(matches_loop(site, caller, loop) for site in self._sites):
+                    training_depth = depth
+                    is_in_training = True
+            if is_in_training and caller.f_code not in INTRA_STEP_FUNCTIONS:
+                self._end_evaluation_loops(caller, loops, training_depth)
+
+    def _end_evaluation_loops(self, frame: FrameType, loops: Sequence[SourceLoop], training_depth: int) -> None:
+        """End the frame's running ``loops`` after their current iteration, except the first ``training_depth``."""
+        flow = control_flow(frame.f_code)
+        training_for_loops = [loop for loop in loops[:training_depth] if loop.target is not None]
+        slots = flow.iterator_slots(frame.f_lasti)[len(training_for_loops) :]
+        if flow.instructions[flow.index(frame.f_lasti)].opname in ("FOR_ITER", "SEND"):
+            slots = slots[:-1]  # a running instruction has taken the last one
+        for slot in slots:
+            if operator.length_hint(frames.read_stack(frame, slot), MAX_SHORT_LOOP_ITEMS + 1) > MAX_SHORT_LOOP_ITEMS:
+                frames.write_stack(frame, slot, iter(()))
+
+        if not _collects_data(frame.f_code):
+            for loop in loops[training_depth:]:
+                if loop.target is None:
+                    self._seeker.end_loop(frame, loop)
+
+
+def _collects_data(code: CodeType) -> bool:
+    """Return whether a function seems to fill a buffer for the next step, which may refuse one that is not full."""
+    return any("buffer" in name or "rollout" in name for name in (*code.co_varnames, *code.co_names))
+
+
+def _head_line(frame: FrameType, loop: SourceLoop) -> int:
+    flow = control_flow(frame.f_code)
+    return flow.lines[flow.index(loop.head_offset)]
+
+
+def _open_with_blocks(frame: FrameType) -> dict[int, Callable[..., object]]:
+    """Return the ``__exit__`` of each ``with`` block that this frame is in, by its slot on the stack."""
+    flow = control_flow(frame.f_code)
+    depth = flow.depths[flow.index(frame.f_lasti)]
+    values = [frames.read_stack(frame, slot) for slot in range(depth)]
+
+    exits = {}
+    for slot, value in enumerate(values):
+        if getattr(value, "__name__", "") != "__exit__":
+            continue
+        if hasattr(value, "__self__"):
+            exits[slot] = value
+        else:  # since Python 3.14 its object has a slot of its own
+            exits[slot] = functools.partial(value, values[slot + 1])
+    return exits
+
+
+def _is_between_statements(frame: FrameType) -> bool:
+    """Return whether the stack has only what loops and unfinished ``with`` blocks keep there. From other places Python
+    3.10 jumps with a wrong stack, and 3.12 to the end of the loop."""
+    flow = control_flow(frame.f_code)
+    blocks = _open_with_blocks(frame)
+    depth = flow.depths[flow.index(frame.f_lasti)]
+    slots_per_block = 2 if sys.version_info >= (3, 14) else 1
+    resting_depth = len(flow.iterator_slots(frame.f_lasti)) * ITERATOR_SLOTS + len(blocks) * slots_per_block
+    is_leaving_block = any(slot >= flow.depths[flow.lines.index(frame.f_lineno)] for slot in blocks)
+    return depth <= resting_depth and not is_leaving_block
+
+
+def _jump(frame: FrameType, line: int) -> None:
+    """Jump to a line, and leave the ``with`` blocks on the way. Of the places of a line, Python takes the one with the
+    deepest stack that fits."""
+    flow = control_flow(frame.f_code)
+    blocks = _open_with_blocks(frame)
+    with warnings.catch_warnings(), contextlib.suppress(ValueError):  # the seeker then finds the next head, or fails
+        warnings.simplefilter("ignore")  # of variables that are not assigned yet
+        frame.f_lineno = line  # type: ignore[misc]
+
+    for slot, exit_block in reversed(blocks.items()):
+        if slot >= flow.depths[flow.index(frame.f_lasti)]:
+            exit_block(None, None, None)

@@ -1,0 +1,198 @@
+"""Keep what the program's signal handlers change out of its state. A restored ``should_stop`` would end the next job.
+
+The program is walked before and after a handler. Later captures get the earlier value of each plain variable that
+differs, until the program itself changes that again. What the program derives from such a variable cannot be told from
+its training. So nothing is captured while a flag that can end its loop has changed since a signal (``exit_flags``).
+"""
+
+from collections.abc import Callable, Iterator
+from types import FrameType
+from typing import Any
+
+from lmres.adapters.program.engine import ProgramEngine
+from lmres.adapters.runtime.signals import SIGNAL_EXPIRY_STEPS, SignalDeferrer
+from lmres.adapters.snapshots.contents import ProgramContents
+from lmres.adapters.snapshots.exit_flags import ExitFlags
+from lmres.adapters.variables.frames import MISSING
+from lmres.adapters.variables.nodes import GraphNode, Kind, is_node, same_value
+from lmres.adapters.variables.scopes import Scope, scopes
+from lmres.adapters.variables.walk import WalkResult
+from lmres.system.log_output import write_log_line
+
+_ALL_ITEMS = None
+"""The place of all items of a list or a set."""
+MAX_ITEMS = 256
+_READ_FAILED = "failed to read the program's variables"
+
+
+class SignalChangeTracker:
+    """Knows what the program's signal handlers have changed. It is the ``SignalTarget`` of ``runtime.signals``."""
+
+    def __init__(self, engine: ProgramEngine, contents: ProgramContents, signals: SignalDeferrer | None) -> None:
+        self._engine = engine
+        self._contents = contents
+        self._signals = signals
+        """None if the worker has no agent."""
+        self._changes: dict[tuple[int, str], dict[object, tuple[object, object]]] = {}
+        """By object and place, the values before and after."""
+        self._flags: ExitFlags | None = None
+        """As they were before a signal, while that may still change one."""
+        self._signal_step = 0
+        self._logged_reason = ""
+
+    @property
+    def is_protected(self) -> bool:
+        return self._engine.is_protected
+
+    @property
+    def is_training(self) -> bool:
+        return self.is_protected and self._engine.phase == "live" and not self._engine.loops.has_exited
+
+    @property
+    def has_seen_changes(self) -> bool:
+        """Whether a handler has ever changed a variable. If none has, its effect on the program is unknown."""
+        return bool(self._changes)
+
+    def on_signal(self, frame: FrameType | None) -> None:
+        self._signal_step = self._engine.steps
+        if self._flags is not None or not self.is_training:
+            return
+
+        walked = self._walk(frame)
+        if walked is not None:
+            self.revert_in_graph(walked)
+            self._flags = self._engine.run_or_give_up(_READ_FAILED, ExitFlags, frame, walked)
+
+    def changed_flag(self, frame: FrameType) -> str:
+        """Return the name of a flag that can end the loop and has changed since a signal, "" if there is none."""
+        if self._flags is None:
+            return ""
+        walked = self._walk(frame)
+        if walked is None:
+            return ""
+        self.revert_in_graph(walked)
+
+        has_pending_flag = any(type(new) is bool for changes in self._changes.values() for _, new in changes.values())
+        is_expired = not has_pending_flag and self._engine.steps > self._signal_step + SIGNAL_EXPIRY_STEPS
+        if is_expired:
+            self._flags.drop_innermost_flags()
+
+        name: str = self._engine.run_or_give_up(_READ_FAILED, self._flags.changed_flag, walked) or ""
+        if is_expired and not name:
+            self._flags = None
+        return name
+
+    def defer_reason(self, frame: FrameType) -> str:
+        """Return why the present state must not be captured, "" if it may."""
+        reason = ""
+        if flag := self.changed_flag(frame):
+            reason = f"the variable '{flag}' changed after a signal and can end the training loop"
+        elif self._signals is not None and (signal_name := self._signals.unintercepted_signal):
+            reason = (
+                f"the {signal_name} handler ran before lmres could track it, and its changes can end the training loop"
+            )
+
+        if reason and reason != self._logged_reason:
+            self._logged_reason = reason
+            write_log_line(
+                f"lmres: {reason}. Snapshots are suspended from step {self._engine.steps} on while that is the case,"
+                " because a resumed run could stop early"
+            )
+        return reason
+
+    def run_handler(self, call: Callable[[], object], frame: FrameType | None) -> None:
+        self.on_signal(frame)
+        before = self._walk(frame)
+        try:
+            call()
+        finally:
+            if before is not None:
+                after = self._walk(frame)
+                if after is not None:
+                    self._record_changes(dict(_nodes_by_owner(before)), after)
+
+    def has_changes(self, frame: FrameType) -> bool:
+        """Return whether a variable is still as a handler has set it."""
+        if self._changes:
+            walked = self._walk(frame)
+            if walked is not None:
+                self.revert_in_graph(walked)
+        return any(self._changes.values())
+
+    def revert_in_graph(self, walked: WalkResult) -> None:
+        """Put the earlier values into a graph."""
+        if not self._changes:
+            return
+
+        for key, node in _nodes_by_owner(walked):
+            changes = self._changes.get(key)
+            if changes is None:
+                continue
+            current = _get_members(node)
+            self._changes[key] = {
+                member: (old, new)
+                for member, (old, new) in changes.items()
+                if _is_unchanged(current.get(member, MISSING), new)
+            }
+            originals = {member: old for member, (old, _) in self._changes[key].items()}
+            _set_members(node, current | originals)
+
+    def _walk(self, frame: FrameType | None) -> WalkResult | None:
+        if not (self.is_protected and self._contents.setup_metadata):
+            return None
+        walked: WalkResult | None = self._engine.run_or_give_up(_READ_FAILED, self._contents.walk, scopes(frame))
+        return walked
+
+    def _record_changes(self, before: dict[tuple[int, str], GraphNode], after: WalkResult) -> None:
+        for key, node in _nodes_by_owner(after):
+            if key not in before:
+                continue
+            previous = _get_members(before[key])
+            for member, new in _get_members(node).items():
+                old = previous.get(member, MISSING)
+                old_values = old if member is _ALL_ITEMS and old is not MISSING else [old]
+                if any(map(is_node, old_values)) or same_value(old, new):
+                    continue
+                changes = self._changes.setdefault(key, {})
+                original, _ = changes.get(member, (old, new))
+                changes[member] = (original, new)
+
+
+def _nodes_by_owner(walked: WalkResult) -> Iterator[tuple[tuple[int, str], GraphNode]]:
+    for obj, node in zip(walked.objects[1:], walked.graph[1:], strict=True):
+        if node.kind in (Kind.SCOPE, Kind.OBJECT) and len(node.items) <= MAX_ITEMS:
+            if type(obj) is not Scope:
+                owner = obj
+            elif obj.names is None:
+                owner = obj.frame
+            else:
+                owner = obj.names
+            yield (id(owner), node.label), node
+
+
+def _get_members(node: GraphNode) -> dict[Any, Any]:
+    members: dict[Any, Any] = dict(zip(node.names, node.values, strict=True))
+    if node.keys is not None and not any(map(is_node, node.keys)):
+        return members | {(key,): item for key, item in zip(node.keys, node.items, strict=True)}
+    if node.keys is None and node.kind is Kind.OBJECT:
+        members[_ALL_ITEMS] = list(node.items)
+    return members
+
+
+def _set_members(node: GraphNode, members: dict[Any, Any]) -> None:
+    members = {member: value for member, value in members.items() if value is not MISSING}
+    node.names = [member for member in members if type(member) is str]
+    node.values = [members[member] for member in node.names]
+    if node.keys is not None and not any(map(is_node, node.keys)):
+        node.keys = [
+            member[0] for member in members if type(member) is tuple
+        ]  # dictionary keys are wrapped in 1-tuples
+        node.items = [members[key,] for key in node.keys]
+    node.items = members.get(_ALL_ITEMS, node.items)
+
+
+def _is_unchanged(current: object, previous: object) -> bool:
+    """Return whether a place is unchanged. The numbers of nodes differ between walks, so lists count by length."""
+    if type(current) is list and type(previous) is list:
+        return len(current) == len(previous)
+    return same_value(current, previous)

@@ -1,0 +1,243 @@
+"""Tell a program that stops itself, as before a time limit, from one that has finished.
+
+=========================================== ==========================================================================
+the loop has ended because                  the next job
+=========================================== ==========================================================================
+a framework says that the training is over  decides again with the captured values, so it ends at once
+a number has reached its limit              the same, unless the program's own checkpoint gives other numbers
+a ``clocked`` value says so                 decides again with fresh flags and clocks, also inside an epoch
+of anything else                            continues from the program's own checkpoint, if that has the last step
+=========================================== ==========================================================================
+"""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+from collections.abc import Collection, Iterator, Mapping
+from types import FrameType
+from typing import Any, Literal, NamedTuple
+
+import torch
+
+from lmres.adapters.program.call_path import calling_statements
+from lmres.adapters.program.clock_analysis import ClockAnalyzer, expression_name, named_children
+from lmres.adapters.program.loop_end import LoopExit
+from lmres.adapters.program.process import TIMESTAMP_NAME_PATTERN
+from lmres.adapters.program.source import SourceFunction, Statement, function_for_frame
+from lmres.adapters.snapshots.contents import ProgramContents
+from lmres.adapters.snapshots.exit_flags import ExitFlags
+from lmres.adapters.spi.registry import has_finished
+from lmres.adapters.variables import views
+from lmres.adapters.variables.compare import VariableDifference
+from lmres.adapters.variables.nodes import NUMBERS, Graph, is_node
+from lmres.adapters.variables.scopes import scope_of, scopes
+from lmres.adapters.variables.walk import WalkResult
+
+STOP_CAUSE_KEY = "why the loop has ended"
+"""A key of ``learned``."""
+MAX_DEPTH = 4
+ValuesByVariable = dict[tuple[str, str], Any]
+"""Values by the class or function that holds them, and by their names."""
+
+
+class LoopStop(NamedTuple):
+    """Why the loop has ended at a step. ``names``: the clocked ones, or those in the comparison with the limit."""
+
+    step: int
+    cause: Literal["", "limit", "clock", "other"] = ""
+    names: Collection[str] = ()
+
+    @staticmethod
+    def from_learned(learned: Mapping[str, Any], step: int) -> LoopStop:
+        stop = LoopStop(*learned.get(STOP_CAUSE_KEY, (step,)))
+        return stop if stop.step == step else LoopStop(step)
+
+    def needs_user_checkpoint(self, setup_differences: Collection[VariableDifference]) -> bool:
+        """Return whether only a program that begins by itself would go on. It has loaded a checkpoint of this step, so
+        a number that differs belongs to one job, such as its first step. A counter may be off by one."""
+        if self.cause != "limit":
+            return self.cause == "other"
+
+        limit_names = {name.lstrip(".") for name in self.names}
+        for variable in setup_differences:
+            is_integer = type(variable.saved) is type(variable.live) is int
+            if is_integer and abs(variable.saved - variable.live) > 1:
+                _, _, name = variable.path.replace(" ", ".").rpartition(".")
+                if name in limit_names:
+                    return True
+        return False
+
+
+class LoopStopClassifier:
+    """Finds why a loop ends."""
+
+    def __init__(self, contents: ProgramContents) -> None:
+        self._contents = contents
+        self._clock_independent: set[Statement] = set()
+        self._reached_limit = LoopStop(-1)
+        """The limit that has ended an inner loop which a clock could have ended too."""
+
+    def classify_inner(self, frame: FrameType, loop_exit: LoopExit, step: int) -> LoopStop | None:
+        """Return None if the outer loop shows the end as well. It cannot if its condition calls the inner one, which
+        would run again with it."""
+        if any(isinstance(statement.node, (ast.If, ast.While)) for _, statement in calling_statements(frame)):
+            return self.classify(frame, loop_exit, step)
+        if loop_exit.statement in self._clock_independent:  # it may end each step
+            return None
+        stop = self.classify(frame, loop_exit, step)
+        if stop.cause == "clock":
+            return stop
+        return None
+
+    def classify(self, frame: FrameType, loop_exit: LoopExit, step: int) -> LoopStop:
+        condition = getattr(loop_exit.statement.node, "test", None)
+        function = function_for_frame(frame)
+        if condition is None:
+            return LoopStop(step)
+
+        walked = self._contents.walk(scopes(frame))
+        is_while_condition = isinstance(loop_exit.statement.node, ast.While)
+        clocked = ClockAnalyzer(frame, walked)
+        clock_names = clocked.clock_dependencies(condition, function)
+        if not clock_names:
+            self._clock_independent.add(loop_exit.statement)
+        if has_finished(walked.objects):
+            return LoopStop(step)
+
+        limit_names = next(_reached_limits(condition, function, clocked, is_true=not is_while_condition), None)
+        if limit_names:
+            stop = LoopStop(step, "limit", limit_names)
+            if clock_names:
+                self._reached_limit = stop
+            return stop
+        if self._reached_limit.step == step:
+            return self._reached_limit
+
+        baseline = self._contents.baseline.graph
+        initial_values = _find_variables(baseline, clock_names)
+        flags = {
+            key: bool(_as_number(value)) for key, value in copy_scalars(walked, clock_names).items() if _is_flag(value)
+        }
+        has_changed_flag = any(is_set != (initial_values.get(key) in (True, 1)) for key, is_set in flags.items())
+        if clock_names and (not flags or has_changed_flag):
+            return LoopStop(step, "clock", sorted(clock_names - {""}))
+
+        baseline_walk = WalkResult(graph=baseline, objects=[None] * len(baseline), tensors={}, parts={})
+        is_early = not is_while_condition or ExitFlags(frame, walked).changed_flag(baseline_walk)
+        return LoopStop(step, "other" if is_early else "")
+
+
+def _reached_limits(
+    condition: ast.expr, enclosing: SourceFunction, clocked: ClockAnalyzer, *, is_true: bool, depth: int = 0
+) -> Iterator[list[str]]:
+    """Yield the names in each comparison that alone makes a condition true, or false, and that stays so."""
+    subexpressions: list[tuple[ast.expr, SourceFunction]] = []
+    match condition:
+        case ast.UnaryOp(op=ast.Not(), operand=operand):
+            subexpressions = [(operand, enclosing)]
+            is_true = not is_true
+        case ast.BoolOp(op=op, values=values) if isinstance(op, ast.Or) is is_true:
+            subexpressions = [(child, enclosing) for child in values]
+        case ast.Call(func=callee, args=arguments):  # such as ``any_rank(x)`` and ``flag.item()``
+            subexpressions = [(child, enclosing) for child in (*arguments, getattr(callee, "value", callee))]
+        case ast.List(elts=items):
+            subexpressions = [(child, enclosing) for child in items]
+        case ast.Compare(left=ast.Call() as left, comparators=[ast.Constant(value=0)]):
+            subexpressions = [(left, enclosing)]
+        case ast.Compare() | ast.BoolOp():
+            nodes = list(ast.walk(condition))
+            frame = clocked.running_functions[enclosing]
+            has_call_or_modulo = any(isinstance(node, (ast.Call, ast.Mod)) for node in nodes)
+            if not has_call_or_modulo and not clocked.clock_dependencies(condition, enclosing):
+                with contextlib.suppress(NameError, AttributeError, TypeError, LookupError):  # it was not evaluated
+                    code = compile(ast.Expression(condition), "<lmres>", "eval")
+                    if bool(eval(code, frame.f_globals, scope_of(frame).variables())) is is_true:
+                        yield sorted(set(filter(None, map(expression_name, nodes))))
+        case _ if name := expression_name(condition):
+            local_scope = enclosing if name in enclosing.code.co_varnames else None
+            subexpressions = list(clocked.assigned_values(name, local_scope))
+
+    if depth >= MAX_DEPTH:
+        return
+    for subexpression, function in subexpressions:
+        if function in clocked.running_functions:
+            yield from _reached_limits(subexpression, function, clocked, is_true=is_true, depth=depth + 1)
+
+
+# -- fresh flags and clocks --------------------------------------------------------------------------------------------
+
+
+def copy_scalars(walked: WalkResult, names: Collection[str]) -> ValuesByVariable:
+    """Return copies of the numbers with these names, also of a tensor or a list that holds one."""
+    copies: ValuesByVariable = {}
+    for key, encoded in _find_variables(walked.graph, names).items():
+        value = _live_value(walked, encoded)
+        if _as_number(value) is None:
+            continue
+        if type(value) is torch.Tensor:
+            copies[key] = value.detach().clone()
+        elif type(value) is list:
+            copies[key] = value.copy()
+        else:
+            copies[key] = value
+    return copies
+
+
+def reset_scalars(walked: WalkResult, names: Collection[str], fresh_values: ValuesByVariable) -> None:
+    """Give these names the values that this process had made by itself. One that it had not made yet gets a zero,
+    unless it is a moment."""
+    restored_values = copy_scalars(walked, names)
+    for node, owner in zip(walked.graph, walked.objects, strict=True):
+        for name, member, encoded in named_children(node):
+            key = (node.label, name)
+            if key not in restored_values:
+                continue
+            if key not in fresh_values and TIMESTAMP_NAME_PATTERN.search(name.lstrip(".")):
+                continue
+
+            live = _live_value(walked, encoded)
+            if key in fresh_values:
+                number = _as_number(fresh_values[key])
+            else:
+                number = type(_as_number(live))()  # the zero of the same type
+
+            if type(live) is torch.Tensor:
+                live.detach().fill_(number)
+            elif type(live) is list:
+                live[0] = number
+            elif type(member) is tuple:
+                item_key = member[0]
+                owner[item_key] = number
+            else:
+                views.set_attribute(owner, member, number)
+
+
+def _live_value(walked: WalkResult, encoded: Any) -> Any:
+    """Return the object that a node reference stands for. An inline value is returned unchanged."""
+    if not is_node(encoded):
+        return encoded
+    index = encoded[0]
+    return walked.objects[index]
+
+
+def _find_variables(graph: Graph, names: Collection[str]) -> ValuesByVariable:
+    return {
+        (node.label, name): encoded for node in graph[1:] for name, _, encoded in named_children(node) if name in names
+    }
+
+
+def _as_number(value: Any) -> Any:
+    if type(value) is torch.Tensor and value.numel() == 1 and not value.is_meta:
+        return value.item()
+    if type(value) is list and len(value) == 1:
+        value = value[0]
+    return value if type(value) in NUMBERS else None
+
+
+def _is_flag(value: Any) -> bool:
+    """Return whether a small value is a truth value, and no time."""
+    number = _as_number(value)
+    if type(value) is torch.Tensor:
+        return bool(number % 1 == 0)
+    return type(number) in (bool, int) and number in (0, 1)

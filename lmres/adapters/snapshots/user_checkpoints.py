@@ -1,0 +1,211 @@
+"""Notice that the program loads or saves a checkpoint of its own, and tell the step of one that it has loaded."""
+
+import contextlib
+import io
+import os
+import sys
+from collections.abc import Callable, Iterable
+from pathlib import PurePath
+from types import FrameType
+from typing import Any
+
+import torch
+
+from lmres.adapters.capture.fingerprint import fingerprint
+from lmres.adapters.capture.program import class_name
+from lmres.adapters.interpose import checkpoints, patches, table, training_thread
+from lmres.adapters.program.registry import ProgramObjects
+from lmres.adapters.runtime.reporter import Reporter
+from lmres.adapters.snapshots.captured import SnapshotReader
+from lmres.adapters.spi.engine import Position
+from lmres.adapters.spi.registry import framework_of
+from lmres.adapters.variables.compare import VariableDifference
+from lmres.adapters.variables.scopes import module_of, scopes
+from lmres.adapters.verification.step_hashes import StepHashes
+from lmres.errors import CaptureError
+
+
+class UserCheckpointHooks:
+    """Patches the functions with which a program loads and saves its own checkpoints.
+
+    ``variables_before_load``: the program's plain variables at the first load of its set-up; None if it has made none.
+
+    The agent learns the paths, for ``user_checkpoints.move_torn`` and to know the cost of a start without a snapshot.
+
+    Args:
+        engine: Tells which phase the program is in.
+        report: Sends the paths to the agent.
+        job_began_s: When this job started, to recognize the files that it has written.
+        on_load: Called before each load with its path, or with an empty string if the path is unknown.
+    """
+
+    def __init__(
+        self, engine: Position, reporter: Reporter, job_start_s: float, *, on_load: Callable[[str], None] | None
+    ) -> None:
+        self.variables_before_load: set[tuple[str, object]] | None = None
+        self._on_load = on_load
+        self._save_hooks: list[Callable[[bool], None]] = []
+        self._training_save_hooks: list[Callable[[], None]] = []
+        self._engine = engine
+        self._reporter = reporter
+        self._job_start_s = job_start_s
+        for name in checkpoints.SERIALIZATION_OPENERS:
+            patches.wrap(table.TORCH_CHECKPOINTS, torch.serialization, name, self._wrap)
+        checkpoints.wrap_checkpoint_functions(self._wrap, "the program's own checkpoints are not detected")
+
+    def register_save_hook(self, hook: Callable[[bool], None]) -> None:
+        """Call ``hook`` before every save, in any phase and thread, with whether the save runs in the background."""
+        self._save_hooks.append(hook)
+
+    def register_training_save_hook(self, hook: Callable[[], None]) -> None:
+        """Call ``hook`` before each save that the program's training thread makes once training has begun.
+
+        These hooks run after those of ``register_save_hook``, the most recently registered one first.
+        """
+        self._training_save_hooks.insert(0, hook)
+
+    def assume_load(self) -> None:
+        """Count the set-up as one that has loaded a checkpoint, since another rank has."""
+        if self.variables_before_load is None:
+            self.variables_before_load = set()
+
+    def _wrap(self, original: Callable[..., object], saves: bool = True) -> Callable[..., object]:
+        def wrapper(*args: object, **kwargs: object) -> object:
+            uses_buffer = any(issubclass(type(arg), io.BytesIO) for arg in args)
+            if not uses_buffer or not _is_pickling(sys._getframe(1)):
+                paths = map(_extract_path, (*args, *kwargs.values()))
+                path = next(filter(None, paths), "")
+                is_load = not saves or any(type(arg) is str and arg == "rb" for arg in args[1:])
+                if is_load:
+                    self._before_load(path)
+                else:
+                    self._before_save(path, is_async=getattr(original, "__name__", "") == "async_save")
+            return original(*args, **kwargs)
+
+        return wrapper
+
+    def _before_load(self, path: str) -> None:
+        if self._on_load is not None:
+            self._on_load(path)
+
+        if self._engine.phase == "setup" and self.variables_before_load is None:
+            active_scopes = scopes(sys._getframe()).values() if self._engine.resume_step else ()
+            variables = [item for scope in active_scopes for item in scope.variables().items()]
+            self.variables_before_load = {
+                (name, value) for name, value in variables if type(value) in (int, float, bool)
+            }
+
+        if path and self._engine.phase not in ("seek", "live"):
+            try:
+                modified_s = os.stat(path).st_mtime  # noqa: PTH116
+            except (OSError, ValueError):  # the program's own call says that
+                modified_s = 0.0
+            if modified_s < self._job_start_s:
+                modified_s = 0.0
+            self._reporter.report_user_load(path, modified_s)
+
+    def _before_save(self, path: str, *, is_async: bool) -> None:
+        for hook in self._save_hooks:
+            hook(is_async or not training_thread.is_current())
+        if self._engine.phase == "live" and self._engine.outside():
+            for training_hook in self._training_save_hooks:
+                training_hook()
+        if path and self._engine.phase != "seek":
+            self._reporter.report_user_save(path)
+
+
+def _is_pickling(frame: FrameType | None) -> bool:
+    """Return whether torch itself uses a buffer, to pickle a tensor. A program's buffer goes to a file or a bucket."""
+    while frame is not None and module_of(frame).startswith(("torch.serialization", "lmres.")):
+        frame = frame.f_back
+    return frame is None or module_of(frame).startswith("torch.")
+
+
+def _extract_path(argument: Any) -> str:
+    """Return the path in an argument: a path, an open file, or a reader or writer of torch's. Empty if it is none."""
+    if issubclass(type(argument), (io.BufferedReader, io.BufferedWriter)):
+        argument = argument.name
+    elif type(argument).__module__.startswith("torch.distributed.checkpoint"):
+        argument = getattr(argument, "path", None)
+    is_path = issubclass(type(argument), (str, PurePath)) and "://" not in str(argument)
+    return os.path.abspath(argument) if is_path else ""  # noqa: PTH100
+
+
+def infer_loaded_step(
+    captured: SnapshotReader,
+    objects: ProgramObjects,
+    reachable: Iterable[Any],
+    hashes: StepHashes,
+    differences: Iterable[VariableDifference],
+) -> int:
+    """Return the step of the checkpoint that the set-up has loaded, 0 if nothing shows it. ``held``: all objects of the
+    program. ``found``: how its variables differ from the captured ones."""
+    models = [obj for obj in reachable if issubclass(type(obj), torch.nn.Module)]
+    captured_roots = captured.loaded.meta["roots"]
+    root_class = captured_roots[0]["class"] if captured_roots else ""
+    matching_models = [model for model in models if class_name(model) == root_class]
+    if matching_models:
+        with contextlib.suppress(CaptureError):
+            saved_step = hashes.step_saved_with(fingerprint(matching_models[:1]))
+            if saved_step is not None:
+                return saved_step
+
+    loaded_count = optimizer_step_count(objects, models)
+    captured_count = captured.optimizer_step_count()
+    if loaded_count and captured_count:  # the optimizers have not counted the steps that a gradient scaler skipped
+        return captured.step + loaded_count - captured_count
+
+    counter_step = infer_step_from_counters(differences, captured.step)
+    if counter_step is not None:
+        return counter_step
+
+    has_weights = any(_has_captured_weights(model, captured) for model in matching_models)
+    return captured.step if has_weights else 0
+
+
+def _has_captured_weights(model: torch.nn.Module, captured: SnapshotReader) -> bool:
+    """Return whether all trained parameters of a model are equal to those of the snapshot's first model."""
+    items = dict(captured.loaded.meta["roots"][0]["parameters"])
+    trained = {
+        name: getattr(parameter, "_local_tensor", parameter).detach()
+        for name, parameter in model.named_parameters()
+        if parameter.requires_grad
+    }
+    for name, weights in trained.items():
+        stored = captured.loaded.tensors.get(items.get(name, ""))
+        if (
+            stored is None
+            or type(weights) is not torch.Tensor
+            or weights.is_meta
+            or not torch.equal(stored, weights.cpu())
+        ):
+            return False
+    return bool(trained)
+
+
+def optimizer_step_count(objects: ProgramObjects, models: Iterable[torch.nn.Module]) -> int | None:
+    """Return the step count that the frameworks or the optimizers keep, None if they keep none."""
+    framework_counts = (framework_of(model).steps_made(model) for model in models)
+    counts = [count for count in framework_counts if count is not None]
+    if not counts:
+        states = (state for optimizer in objects.optimizers for state in optimizer.state.values())
+        counts = [int(state["step"]) for state in states if type(state) is dict and "step" in state]
+    return max(counts, default=None)
+
+
+def infer_step_from_counters(differences: Iterable[VariableDifference], step: int) -> int | None:
+    """Return the step of a loaded checkpoint by the numbers that had grown until the captured ``step``, and that the
+    load has changed. It is later only if all of them are. None: there are none."""
+    counters = []
+    for variable in differences:
+        if variable.is_from_setup:
+            continue
+        is_integer = type(variable.initial) is type(variable.saved) is type(variable.live) is int
+        if is_integer and variable.saved > variable.initial and variable.live != variable.initial:
+            counters.append(variable)
+
+    if not counters:
+        return None
+    if any(counter.live < counter.saved for counter in counters):
+        return 0
+    return next((counter.live for counter in counters if counter.saved == step), step + 1)

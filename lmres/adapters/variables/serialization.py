@@ -1,0 +1,59 @@
+"""Turn the state of a few objects into bytes and back: of a sampler, or of a data set in a loader worker."""
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import torch
+
+from lmres.adapters.capture.tensors import DTYPE_NAMES, DTYPES, as_bytes, unexpand
+from lmres.adapters.variables import nodes
+from lmres.adapters.variables.baseline import Baseline
+from lmres.adapters.variables.nodes import Graph, GraphNode
+from lmres.adapters.variables.walk import walk
+from lmres.adapters.variables.write import GraphWriter, WriteRules
+from lmres.adapters.variables.write_tensors import TensorWriter
+
+MAX_ELEMENTS = 1 << 16
+_StoredTensors = dict[str, tuple[str, list[int], bytes]]
+
+
+def serialize_objects(
+    roots: Mapping[str, object], baseline: Baseline | None = None, excluded: Iterable[object] = ()
+) -> tuple[bytes, Graph]:
+    """Return the state of these objects, and its graph. It lacks what is as in the baseline, which must be filled.
+    Without one, it lacks what has more than ``MAX_ELEMENTS`` elements."""
+    max_elements = 0  # no limit
+    if baseline is None:
+        max_elements = MAX_ELEMENTS
+        baseline = Baseline()
+        baseline.graph = [GraphNode(nodes.Kind.SCOPE, "")]
+    result = walk(roots, baseline, excluded=excluded, max_elements=max_elements)
+
+    stored = {}
+    for name, tensor in result.tensors.items():
+        on_host = unexpand(tensor.detach()).cpu().contiguous()
+        stored[name] = DTYPE_NAMES[on_host.dtype], list(on_host.shape), as_bytes(on_host)
+    return nodes.encode((result.graph, stored)), result.graph
+
+
+def restore_objects(data: bytes, roots: Mapping[str, object]) -> dict[str, Any]:
+    """Write a state into these objects, and return what is in their places then. Raises ValueError."""
+    graph, stored = nodes.decode(data, tuple[Graph, _StoredTensors])
+    tensors = {name: _tensor_from_bytes(dtype, shape, raw) for name, (dtype, shape, raw) in stored.items()}
+    writer = GraphWriter(graph, TensorWriter(tensors), WriteRules())
+    restored = writer.write(roots)
+    if writer.problems:
+        raise ValueError(writer.problems[0])
+    return restored
+
+
+def root_classes(data: bytes) -> list[str]:
+    """Return the classes of the objects whose state this is."""
+    graph, _ = nodes.decode(data, tuple[Graph, _StoredTensors])
+    return [graph[part[0]].label for part in graph[0].values if nodes.is_node(part)]
+
+
+def _tensor_from_bytes(dtype: str, shape: list[int], raw: bytes) -> torch.Tensor:
+    if not raw:
+        return torch.empty(shape, dtype=DTYPES[dtype], device="cpu")
+    return torch.frombuffer(bytearray(raw), dtype=DTYPES[dtype]).reshape(shape)

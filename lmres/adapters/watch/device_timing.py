@@ -1,0 +1,116 @@
+"""Measure a GPU rank's pace with events on the device's timeline, and write it to the page.
+
+The program's threads only record events. The timeline's poller reads them, and ``stream_times`` has the rules. Only the
+stream that computes is measured: the one of the backward and the optimizer. It waits for other ranks in the timeline's
+spans, and for other streams in ``Stream.wait_event``, which is how FSDP waits for its collectives.
+"""
+
+from __future__ import annotations
+
+import functools
+from typing import NamedTuple
+
+import torch
+from torch.compiler import is_compiling
+
+from lmres.adapters.interpose import patches, table
+from lmres.adapters.interpose.patches import skip_compilation
+from lmres.adapters.watch.groups import PageMemory
+from lmres.adapters.watch.stream_times import WAITING, StreamTimes
+from lmres.adapters.watch.timeline import MARK, DeviceSpan, DeviceTimeline
+from lmres.link.page import COUNTERS, COUNTERS_OFFSET, DEVICE_TIMES, DEVICE_TIMES_OFFSET
+from lmres.scout.hangs.report import PHASES, WORK_PHASES
+
+_WORK_PHASE_INDEX = tuple(WORK_PHASES.index(phase) if phase in WORK_PHASES else WAITING for phase in PHASES)
+_COMPUTE_STREAM_PHASES = (WORK_PHASES.index("backward"), WORK_PHASES.index("optimizer"))
+_BEFORE_WAIT = "before a wait"
+_AFTER_WAIT = "after a wait"
+
+
+class _PhaseChange(NamedTuple):
+    """The tag of an event at which the main thread enters a phase. ``dropped``: the timeline's count."""
+
+    phase: int
+    waited_ns: int
+    step: int
+    dropped: int
+
+
+class DevicePhaseTimer:
+    """Record the events of one worker, and add up their times."""
+
+    def __init__(self, page: PageMemory, timeline: DeviceTimeline) -> None:
+        self._page = page
+        self._timeline = timeline
+        self._is_listening = False
+        # Only the poller changes these.
+        self._times = StreamTimes()
+        self._stream: torch.cuda.Stream | None = None
+        self._step_start: _PhaseChange | None = None
+
+    def mark(self, phase: int, waited_ns: int = 0) -> None:
+        """Record that the main thread is now in this phase, after it has waited so long for other ranks."""
+        timeline = self._timeline
+        if not self._is_listening:
+            self._is_listening = True
+            timeline.add_listener(self._on_span_completed)
+            self._patch_stream_waits()
+        step = COUNTERS.unpack_from(self._page, COUNTERS_OFFSET)[0]
+        timeline.open(MARK, tag=_PhaseChange(_WORK_PHASE_INDEX[phase], waited_ns, step, timeline.dropped))
+
+    def _patch_stream_waits(self) -> None:
+        original = torch.cuda.Stream.wait_event
+        timeline = self._timeline
+
+        def wait_event(stream: torch.cuda.Stream, *args: object, **kwargs: object) -> object:
+            is_measured = not is_compiling() and timeline.enabled and stream == self._stream
+            if not is_measured:
+                return original(stream, *args, **kwargs)
+            timeline.open(MARK, tag=_BEFORE_WAIT)
+            result = original(stream, *args, **kwargs)
+            timeline.open(MARK, tag=_AFTER_WAIT)
+            return result
+
+        skip_compilation(wait_event.__code__, recursive=True)
+        patches.set_attribute(
+            table.CUDA_STREAMS, torch.cuda.Stream, "wait_event", functools.wraps(original)(wait_event)
+        )
+
+    def _on_span_completed(self, span: DeviceSpan) -> None:
+        times = self._times
+        times.align_clocks(span.queued_ns, span.begin_ns)
+        times.align_clocks(span.pending_ns, span.end_ns)
+        if isinstance(span.tag, _PhaseChange):
+            self._on_phase_change(span, span.tag)
+        elif span.stream == self._stream:
+            if span.tag != _AFTER_WAIT:
+                times.record_event(span.queued_ns, span.queued_ns, span.begin_ns)
+            if span.kind != MARK or span.tag in (_BEFORE_WAIT, _AFTER_WAIT):
+                times.record_wait(span.returned_ns, span.end_ns)
+
+    def _on_phase_change(self, span: DeviceSpan, change: _PhaseChange) -> None:
+        times = self._times
+        step_start = self._step_start
+        is_measured = span.stream == self._stream
+        if not is_measured and step_start is not None and change.phase not in _COMPUTE_STREAM_PHASES:
+            return
+
+        times.record_event(span.queued_ns, span.returned_ns, span.end_ns, waited_ns=change.waited_ns)
+        times.phase = change.phase
+        if step_start is None or not is_measured or change.dropped != step_start.dropped:
+            times.next_step(0)
+        elif change.step != step_start.step:
+            times.next_step(change.step - step_start.step)
+        else:
+            return
+
+        self._stream = span.stream
+        self._step_start = change
+        total = times.total
+        phase_times = (*total.stream, *total.host, *total.blocked)
+        DEVICE_TIMES.pack_into(
+            self._page, DEVICE_TIMES_OFFSET, total.steps + 1, total.waiting, total.kernels, *phase_times
+        )
+
+
+skip_compilation(DevicePhaseTimer.mark.__code__, recursive=True)

@@ -1,0 +1,42 @@
+"""Create and drop the page table entries of a mapping, before or after its use.
+
+This calls ``madvise`` of the C library, not the method of ``mmap``. The calls take long and must not hold the
+interpreter lock.
+"""
+
+import ctypes
+import errno
+import mmap
+import os
+
+POPULATE_WRITE = 23  # MADV_POPULATE_WRITE, Linux 5.14
+"""Allocate all pages. The view must be writable."""
+POPULATE_READ = 22  # MADV_POPULATE_READ
+"""Create the page table entries of pages that exist."""
+DONTNEED = mmap.MADV_DONTNEED
+"""Drop the page table entries, so that unmapping is fast. The contents stay in the file."""
+REMOVE = mmap.MADV_REMOVE
+"""Free the memory for all processes that have it mapped. The contents are lost."""
+_CHUNK_BYTES = 32 << 20
+
+
+def advise(view: memoryview, advice: int) -> bool:
+    """``view`` begins at a page. Return False if the system lacks this advice. Raises OSError if memory lacks."""
+    madvise = ctypes.CDLL(None, use_errno=True).madvise
+    madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
+
+    py_buffer = (ctypes.c_void_p * 16)()  # room for a Py_buffer, which begins with the address
+    # ``from_buffer`` refuses a read-only view.
+    ctypes.pythonapi.PyObject_GetBuffer(ctypes.py_object(view), py_buffer, 0)
+    address = py_buffer[0] or 0
+    try:
+        for start in range(0, len(view), _CHUNK_BYTES):
+            length = min(_CHUNK_BYTES, len(view) - start)
+            if madvise(address + start, length, advice) != 0:
+                code = ctypes.get_errno()
+                if code in (errno.EINVAL, errno.ENOSYS):
+                    return False
+                raise OSError(code, os.strerror(code))
+    finally:
+        ctypes.pythonapi.PyBuffer_Release(py_buffer)
+    return True

@@ -1,0 +1,46 @@
+"""Find the environment variables that can configure a training: those that its source or configuration files name."""
+
+import contextlib
+import hashlib
+import os
+import re
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+
+CONFIG_SUFFIXES = (".yaml", ".yml", ".toml", ".json", ".jsonnet", ".gin", ".ini", ".cfg", ".conf")
+MAX_FILE_BYTES = 1 << 20
+
+_NAME_PATTERN = re.compile(r"""(?:["']|\$\{?|env:)([A-Za-z]\w*)\b""")
+"""A quoted word, a variable of a shell script, or an interpolation of OmegaConf."""
+_IGNORED_VARIABLES = re.compile(
+    r"(LMRES|LM_RESILIENCY|TORCHELASTIC|PET|MASTER|NCCL|TORCH_NCCL|GLOO|CUDA|OMP|OMPI|PMIX?|XDG|KUBERNETES|SSH)_\w*"
+    r"|SLURMD?_(?!ARRAY_TASK_ID|PROCID|NODEID)\w*"
+    r"|((LOCAL|GROUP|ROLE|NODE)_)?(RANK|WORLD_SIZE)|HOSTNAME|HOME|USER|PWD|TMPDIR|TERM|PYTHON\w*|(LD_LIBRARY_)?PATH"
+    r"|(\w*_)?(TOKEN|SECRET|KEY|PASSWORD|CREDENTIALS?|PORT|JOB_?ID)(_\w*)?"
+)
+"""Variables that differ between two launches of one training, and secrets."""
+
+
+def referenced_env_variables(files: Iterable[str], environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables of ``environment`` whose names appear in these files. Missing files are skipped."""
+    names: set[str] = set()
+    for path in map(Path, files):
+        with contextlib.suppress(OSError, ValueError):
+            if path.is_file():
+                with path.open("rb") as file:
+                    text = file.read(MAX_FILE_BYTES).decode(errors="replace")
+                names.update(_NAME_PATTERN.findall(text))
+
+    prefixes = tuple(name for name in names if name.endswith("_") and len(name) > 2)  # as in startswith("HP_")
+    referenced = sorted(name for name in environment if name in names or name.startswith(prefixes))
+    return {name: environment[name] for name in referenced if not _IGNORED_VARIABLES.fullmatch(name)}
+
+
+def value_digests(variables: Mapping[str, str]) -> dict[str, str]:
+    """Replace each value by a short digest, which is what gets stored."""
+    return {name: hashlib.sha256(os.fsencode(value)).hexdigest()[:8] for name, value in variables.items()}
+
+
+def changed_names(before: Mapping[str, str], after: Mapping[str, str]) -> list[str]:
+    """Return the names that were added, removed or changed."""
+    return sorted(name for name in before.keys() | after.keys() if before.get(name) != after.get(name))

@@ -1,0 +1,103 @@
+"""Follow a run for ``lmres top`` and ``lmres dashboard``.
+
+A thread reads what has changed, once a second, and at once after a new plan. All viewers share its newest view, so
+their number does not matter to the store.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from dataclasses import replace
+
+from lmres.observer.client import NoAnswer, NoSuchRun, NothingListens, Observer, RunAddress
+from lmres.observer.incidents import Incident, incidents_of_run
+from lmres.observer.live import HeartbeatTracker, LiveView, StepRateMeter, live_view, stale_view
+from lmres.observer.run import RunSnapshot
+from lmres.observer.status import build_status
+
+POLL_INTERVAL_S = 1.0
+MIN_POLL_INTERVAL_S = 0.05
+
+
+class LiveRun:
+    """Follows a run, as a context manager, until the run ends or the context does.
+
+    ``view`` and ``incidents`` (oldest first) are replaced, never changed, so any thread may read them. Raises NoSuchRun
+    on entering if there is no such run now.
+    """
+
+    view: LiveView
+
+    def __init__(self, run: RunAddress) -> None:
+        self.run = run
+        self.incidents: tuple[Incident, ...] = ()
+        self._observer = Observer(run)
+        self._snapshot: RunSnapshot | None = None
+        self._heartbeats = HeartbeatTracker()
+        self._step_rate = StepRateMeter()
+        self._incidents_version = 0
+        self._last_read_s = 0.0
+        self._gone_since_s: float | None = None
+        self._closed = threading.Event()
+        self._thread = threading.Thread(target=self._poll_loop, name="lmres-live", daemon=True)
+
+    def __enter__(self) -> LiveRun:
+        self.view = self._read(all_records=True)
+        self._thread.start()
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self._closed.set()
+        self._observer.close()  # ends a request that the thread still waits for
+        self._thread.join(POLL_INTERVAL_S)
+
+    def _poll_loop(self) -> None:
+        while not self.view.ended and not self._closed.wait(MIN_POLL_INTERVAL_S):
+            try:
+                has_new_plan = self._observer.wait((self._observer.keys.ctl,), round(POLL_INTERVAL_S * 1000))
+                self.view = self._read(all_records=has_new_plan)
+            except NoSuchRun as error:
+                self._on_read_error(error)
+                self._closed.wait(POLL_INTERVAL_S)
+            except Exception as error:
+                problem = f"stopped monitoring the run after an internal error: {error!r}"
+                self.view = replace(self.view, problem=problem, ended=True)
+                raise  # the traceback is printed
+
+    def _on_read_error(self, error: NoSuchRun) -> None:
+        now_s = time.monotonic()
+        is_gone = not isinstance(error, NoAnswer) or isinstance(error, NothingListens)
+        if is_gone:
+            self._gone_since_s = self._gone_since_s or now_s
+            gone_s = now_s - self._gone_since_s
+        else:
+            self._gone_since_s = None
+            gone_s = 0.0
+
+        silent_s = now_s - self._last_read_s
+        self.view = stale_view(self.view, str(error), silent_s=silent_s, gone_s=gone_s)
+
+    def _read(self, *, all_records: bool) -> LiveView:
+        """Read the changes, or all records, and update the incidents. Raises NoSuchRun."""
+        previous = self._snapshot
+        self._snapshot = None  # after an error all is read again
+        if previous is None or all_records:
+            snapshot = self._observer.read()
+        else:
+            snapshot = self._observer.read_changes(previous)
+        self._snapshot = snapshot
+
+        incidents = tuple(incidents_of_run(snapshot.view))
+        if incidents != self.incidents:
+            self.incidents = incidents
+            self._incidents_version += 1
+
+        self._last_read_s = time.monotonic()
+        self._gone_since_s = None
+        self._heartbeats.observe(snapshot.leases, self._last_read_s)
+        live_nodes = [member.node_id for member in snapshot.view.live_members()]
+        ages = self._heartbeats.ages(live_nodes, self._last_read_s)
+        status = build_status(snapshot, ages)
+        speed = self._step_rate.observe(status.generation, status.step, self._last_read_s)
+        return live_view(self.run.run_id, self.run.endpoint, status, speed, self._incidents_version)

@@ -1,0 +1,89 @@
+"""Tell the user early where a quiet worker is, if its timeout is still far away."""
+
+import logging
+
+from lmres.rendezvous.agent.context import rank_log_extra
+from lmres.rendezvous.agent.detectors.stall_inspector import StallInspector
+from lmres.rendezvous.agent.detectors.watched_worker import WatchedWorker
+from lmres.scout.hangs import timeout
+from lmres.scout.hangs.activity import Activity
+from lmres.scout.hangs.timeout import StallHistory
+from lmres.system.stacks import LMRES_PATH_PATTERN, program_frame
+
+log = logging.getLogger("lmres")
+
+BACKOFF_FACTOR = 4
+"""The next notice about the same pause comes when the pause is this many times as long."""
+SHOWN_FRAMES = 4
+
+
+class StallLogger:
+    """Logs long pauses of this node's workers. A pause that the program has already survived is not logged again."""
+
+    def __init__(self, generation: int, history: StallHistory) -> None:
+        self._generation = generation
+        self._history = history
+        self._last_notice: dict[int, tuple[StallInspector, int]] = {}
+        """By rank: the pause of its last notice, and how long that pause was then."""
+
+    def update(self, watched: WatchedWorker) -> None:
+        """Log a notice about this worker if one is due."""
+        rank = watched.worker.identity.rank
+        quiet_ms = watched.quiet.quiet_ms
+        due_ms = min(max(timeout.AUTO_MIN_MS, 2 * self._history.longest_ms), timeout.AUTO_MAX_MS // 2)
+        logged_stall, logged_quiet_ms = self._last_notice.get(rank, (None, 0))
+        if logged_stall is watched.stall:
+            due_ms = BACKOFF_FACTOR * logged_quiet_ms
+        if quiet_ms < due_ms:
+            return
+        if not watched.is_watched or watched.overdue or watched.activity is Activity.DEBUGGER:
+            return
+
+        if watched.steps:
+            has_logged = self._log_training_stall(watched)
+        else:
+            has_logged = self._log_setup_stall(watched)
+        if has_logged:
+            self._last_notice[rank] = (watched.stall, quiet_ms)
+
+    def _log_training_stall(self, watched: WatchedWorker) -> bool:
+        """Warn about the rank that does the work, not about the ranks that wait for it."""
+        if watched.activity is None or watched.waits_for_ranks:
+            return False
+        rank = watched.worker.identity.rank
+        if watched.view is not None and watched.view.phase == "end":  # there are no Python frames any more
+            log.info(
+                "rank %d finished its program, and its process has been exiting for %d s",
+                rank,
+                watched.quiet.quiet_ms // 1000,
+                extra=rank_log_extra(self._generation, rank),
+            )
+            return True
+
+        log.warning(
+            "rank %d has made no training progress for %d s at %s. It %s, so it keeps running; it counts as hung "
+            "after %d s (detection.hang_timeout_s)",
+            rank,
+            watched.quiet.quiet_ms // 1000,
+            program_frame(watched.stall.frames) or "an unknown line",
+            watched.activity.value,
+            watched.timeout_ms // 1000,
+            extra=rank_log_extra(self._generation, rank),
+        )
+        return True
+
+    def _log_setup_stall(self, watched: WatchedWorker) -> bool:
+        """Say where the setup is, because its timeout is hours. Imports that advance are no news."""
+        frames = [frame for frame in watched.stall.frames if not LMRES_PATH_PATTERN.search(frame)]
+        is_importing = any(frame.startswith("<frozen importlib") for frame in frames)
+        if not frames or (is_importing and not watched.stall.is_stack_unchanged):
+            return False
+        rank = watched.worker.identity.rank
+        log.info(
+            "rank %d has been busy or waiting for %d s before its first step; it is at %s",
+            rank,
+            watched.quiet.quiet_ms // 1000,
+            ", called from ".join(reversed(frames[-SHOWN_FRAMES:])),
+            extra=rank_log_extra(self._generation, rank),
+        )
+        return True

@@ -1,0 +1,364 @@
+"""Report how this node is protected, when it trains without protection, and when that is back (``exposure.py``).
+
+Each end of protection gives one event and one log line. If the worker or the vault has reported it, it is only noted
+for ``lmres status``. The control thread, the monitor of the workers and the thread of the vault all call this.
+"""
+
+import logging
+import threading
+
+from lmres.gemini import vault_events
+from lmres.gemini.protocol.interval import IntervalConfig
+from lmres.gemini.protocol.limits import format_size
+from lmres.link.messages import CannotSeek, FirstStep, LinkMessage, NotFinite, ProtectionLost, SnapshotTaken
+from lmres.policy.schema import Policy
+from lmres.rendezvous.agent.context import AgentContext
+from lmres.rendezvous.agent.detectors.hang_monitor import TORCH_IMPORT_TIMEOUT_MS
+from lmres.rendezvous.agent.worker_group import WorkerGroup
+from lmres.rendezvous.protocol.levels import MAX_REASON_CHARS
+from lmres.rendezvous.protocol.plan import Plan, sanitize_text
+from lmres.rendezvous.protocol.planner.resume import Checkpointing
+from lmres.rendezvous.protocol.planner.vacancies import healthy_standbys
+from lmres.rendezvous.protocol.protection_monitor import ProtectionChange, ProtectionMonitor
+from lmres.rendezvous.protocol.records import Epoch, ResumeWarning, Unprotected, VaultSummary
+from lmres.scout.consensus import format_ranks
+from lmres.system.formatting import pluralize
+
+log = logging.getLogger("lmres")
+
+ATTACH_TIMEOUT_MS = 10_000
+"""A worker attaches while its interpreter starts, before it imports anything."""
+DISABLED_REASON = (
+    "the workers run without protection until their next restart, because lmres may have caused the failures"
+)
+NONFINITE_REASON = (
+    "parameters became NaN or infinite at or before step {step} (first seen on rank {rank}{finite}). Training"
+    " continues, but only the last finite state is kept: fix the cause, then roll back with lmres rollback STEP (lmres"
+    " checkpoints list shows the steps), or restart the job"
+)
+TEMPORARILY_NONFINITE_REASON = (
+    "no snapshot is taken while the model has NaN or infinite values (since step {step}). The last finite state is"
+    " kept, and is restored after a failure"
+)
+NOT_ATTACHED_REASON = (
+    "lmres is not active in {}, so no steps are tracked and no snapshots are taken. The training program must import"
+    " torch in a Python that has lmres installed, and is not started with -I, -E or -S"
+)
+MAX_LOGGED_WARNINGS = 10
+"""A sentence that keeps changing must not fill the log."""
+_INEXACT_RESUME_WARNING = "after a failure the run resumes, but not exactly (level state)"
+_NO_RESUME_WARNING = (
+    "after a failure the run stops, because workers.resume is exact and an exact resume is not possible"
+)
+
+
+class ProtectionReporter:
+    """Follows whether the steps of this node are protected, one generation at a time."""
+
+    def __init__(self, context: AgentContext) -> None:
+        self._context = context
+        self._is_enabled = Checkpointing.from_policy(context.policy if context.attaches_to_workers else None).enabled
+        self._lock = threading.Lock()
+        self._plan: Plan | None = None
+        self._monitor: ProtectionMonitor | None = None
+        self._has_stepped = False
+        self._captured_steps: dict[int, int] = {}  # the newest step of each rank
+        self._no_vault_reason = ""
+        self._summary_logger = ProtectionSummaryLogger(context.policy)
+        self._last_summary: VaultSummary | None = None
+        self.record: Unprotected | None = None
+        """For the store; None while this generation has always been protected."""
+
+    def on_plan(self, plan: Plan, summary: VaultSummary | None) -> None:
+        """Begin anew with the generation of this plan."""
+        if not self._is_enabled:
+            return
+        configured_interval = self._context.policy.checkpoint.interval_steps
+        if isinstance(configured_interval, int):
+            interval = configured_interval
+        else:
+            interval = IntervalConfig(is_quorum_mode=self._context.is_quorum_mode).first_interval
+        with self._lock:
+            self._plan = plan
+            self._has_stepped = False
+            self.record = None
+            self._captured_steps = {}
+            self._last_summary = summary
+            self._monitor = ProtectionMonitor(
+                restored_step=plan.recovery_step, interval_steps=interval, summary=summary
+            )
+
+    def on_worker_message(self, generation: int, rank: int, message: LinkMessage) -> None:
+        with self._lock:
+            monitor = self._monitor
+            if monitor is None or self._plan is None or self._plan.generation != generation:
+                return
+            match message:
+                case FirstStep():
+                    self._has_stepped = True
+                case SnapshotTaken(step=step):
+                    monitor.record_capture(rank, step)
+                    self._captured_steps[rank] = step
+                case NotFinite(step=step, may_recover=True):
+                    self._report(
+                        monitor.mark_unprotected(TEMPORARILY_NONFINITE_REASON.format(step=step), step), prefix=""
+                    )
+                case NotFinite(step=step):
+                    last_finite_step = self._captured_steps.get(rank, self._plan.recovery_step)
+                    finite_clause = ""
+                    if 0 < last_finite_step < step:
+                        finite_clause = f", where step {last_finite_step} was finite"
+                    reason = NONFINITE_REASON.format(step=step, rank=rank, finite=finite_clause)
+                    self._report(monitor.mark_unprotected(reason, step), prefix="")
+                case ProtectionLost():
+                    monitor.mark_unprotected(f"rank {rank}: {message.reason}")
+            self._publish()
+
+    def on_vault_event(self, event: vault_events.VaultEvent) -> None:
+        with self._lock:
+            monitor = self._monitor
+            match event:  # a vault outlives generations
+                case vault_events.VaultUnavailable():
+                    self._no_vault_reason = event.reason
+                case vault_events.ProtectionResumed():
+                    self._no_vault_reason = ""
+            if monitor is None:
+                return
+            match event:
+                case vault_events.VaultUnavailable() | vault_events.NoMemoryForState():
+                    monitor.mark_unprotected(event.reason)
+                case vault_events.ProtectionResumed():
+                    monitor.mark_protected()
+                case vault_events.OperationFailed():
+                    monitor.record_problem(event.reason)
+            self._publish()
+
+    def check(self, worker_group: WorkerGroup, summary: VaultSummary | None, now_ms: int) -> None:
+        """Apply the rule. Called after each round."""
+        with self._lock:
+            plan = self._plan
+            monitor = self._monitor
+            started_ms = worker_group.started_ms
+            if plan is None or monitor is None or started_ms is None or worker_group.generation != plan.generation:
+                return
+            if worker_group.stopping or worker_group.has_failure:
+                return
+
+            if plan.fallback.hands_off and not plan.recovery_step:  # reported when the workers were started
+                monitor.mark_unprotected(DISABLED_REASON)
+            elif untracked := self._untracked_ranks(
+                worker_group, now_ms - started_ms, is_watched=not plan.fallback.hands_off
+            ):
+                self._report(monitor.mark_unprotected(NOT_ATTACHED_REASON.format(format_ranks(untracked))))
+            elif self._no_vault_reason and summary is None:
+                monitor.mark_unprotected(self._no_vault_reason)
+
+            local_node_id = self._context.me.node_id
+            records = self._context.agent.view.by_node(Unprotected, plan.generation)
+            peer_unprotected = any(record.reason for node_id, record in records.items() if node_id != local_node_id)
+            local_ranks = [worker.identity.rank for worker in worker_group.current]
+            step = worker_group.step if self._has_stepped else None
+            self._report(monitor.check(now_ms, step, summary, local_ranks, peer_unprotected=peer_unprotected))
+            self._publish()
+
+            if summary is None or summary is self._last_summary or step is None or monitor.reason:
+                return
+            safe_step = summary.safe_step or 0
+            if plan.recovery_step < safe_step <= step:  # these workers have made that step
+                self._last_summary = summary
+                self._report_safe_step(safe_step, summary)
+
+    def _report_safe_step(self, step: int, summary: VaultSummary) -> None:
+        view = self._context.agent.view
+        replicas = 1
+        if self._context.is_quorum_mode:
+            epoch = view.get(Epoch)
+            if epoch is not None:
+                replicas = len(epoch.slots)
+        standbys = None
+        if not self._context.agent.settings.config.is_large:
+            standbys = len(healthy_standbys(view))
+        self._summary_logger.on_safe_step(step, summary, standbys=standbys, replicas=replicas)
+
+    def _untracked_ranks(self, worker_group: WorkerGroup, age_ms: int, *, is_watched: bool) -> list[int]:
+        """Return the ranks whose steps can not be seen: the process has not attached, or it does not import torch."""
+        has_finished = worker_group.succeeded_generation == worker_group.generation
+        needs_torch = (
+            is_watched and self._context.policy.detection.enabled and (has_finished or age_ms > TORCH_IMPORT_TIMEOUT_MS)
+        )
+        needs_attach = has_finished or age_ms > ATTACH_TIMEOUT_MS
+
+        untracked_ranks = []
+        for worker in worker_group.current:
+            has_torch = worker.reported.unwatched_reason is not None  # the watch reports as soon as torch is imported
+            if (needs_attach and not worker.reported.attached) or (needs_torch and not has_torch):
+                untracked_ranks.append(worker.identity.rank)
+        return untracked_ranks
+
+    def _report(
+        self, change: ProtectionChange | None, *, prefix: str = "the training state is not protected: "
+    ) -> None:
+        if change is None or self._plan is None:
+            return
+        event = "protection_armed" if change.is_protected else "protection_off"
+        self._context.events.emit(
+            event, self._plan.generation, adapter="agent", parts=["checkpoint"], reason=change.reason, step=change.step
+        )
+        if change.is_protected:
+            log.info("the training state is protected again: %s", change.reason)
+        else:
+            log.warning("%s%s", prefix, change.reason)
+
+    def _publish(self) -> None:
+        assert self._plan is not None and self._monitor is not None
+        reason = sanitize_text(self._monitor.reason[:MAX_REASON_CHARS])
+        published_reason = self.record.reason if self.record is not None else ""
+        if reason != published_reason:
+            self.record = Unprotected(generation=self._plan.generation, node_id=self._context.me.node_id, reason=reason)
+            self._context.wake()
+
+
+def warn_if_snapshots_disabled(policy: Policy | None) -> None:
+    """Warn if the settings say that no state is kept."""
+    if Checkpointing.from_policy(policy).enabled:
+        return
+
+    if policy is not None and policy.mode == "quorum":
+        consequence = "if all replicas fail, the program starts from its own checkpoint"
+    else:
+        consequence = "after a failure, the program starts from its own checkpoint"
+
+    if policy is None:
+        remedy = "add policy=FILE to --rdzv-conf; the line 'schema_version: 1' is a complete policy"
+    elif policy.checkpoint.enabled:
+        remedy = "set workers.resume: auto"
+    else:
+        remedy = "set checkpoint.enabled: true"
+    log.warning("no training state is kept: %s. To keep it, %s", consequence, remedy)
+
+
+class ProtectionSummaryLogger:
+    """Logs how the run is protected, with the first safe step that this node has captured.
+
+    The line comes again if the number of copies changes or the last standby is gone, but only once a later step is
+    safe: copies and standbys also vanish while a run fails or ends.
+    """
+
+    def __init__(self, policy: Policy) -> None:
+        self._policy = policy
+        self._logged_copies: int | None = None
+        self._had_standby = False
+        self._changed_at_step: int | None = None
+
+    def on_safe_step(self, step: int, summary: VaultSummary, *, standbys: int | None, replicas: int) -> None:
+        """Note a safe step. ``standbys``: None if not known. ``replicas``: those that train, 1 in ``mode: restart``."""
+        has_standby = bool(standbys)
+        lost_last_standby = self._had_standby and not has_standby
+        has_changed = summary.copies != self._logged_copies or lost_last_standby
+        if has_changed and self._logged_copies is not None:
+            if self._changed_at_step is None:
+                self._changed_at_step = step
+            if step == self._changed_at_step:
+                return
+
+        self._logged_copies = summary.copies
+        self._had_standby = has_standby
+        self._changed_at_step = None
+        if not has_changed:
+            return
+
+        caveat = self._redundancy_caveat(summary, replicas)
+        nodes = "this node" if summary.copies < 2 else f"{summary.copies} nodes"
+        parts = [
+            f"the run is protected{caveat}: model, optimizer and loop state of step {step} are in memory on {nodes}"
+            f" ({format_size(summary.memory_bytes)} in use here)",
+            self._describe_checkpoints(),
+            self._describe_failure_cost(summary, replicas),
+        ]
+        if standbys is not None:
+            parts.append(f"standbys: {standbys or 'none'}")
+        level = logging.WARNING if caveat else logging.INFO
+        log.log(level, "%s", "; ".join(parts))
+
+    def _redundancy_caveat(self, summary: VaultSummary, replicas: int) -> str:
+        """Return the clause that warns about too few copies of the state, or an empty string."""
+        lacks_copies = summary.copies < summary.copies_wanted
+        if summary.copies < 2 and replicas < 2:
+            copies = "one copy only"
+        elif lacks_copies:
+            copies = f"{summary.copies} of {summary.copies_wanted} copies"
+        else:
+            return ""
+
+        if lacks_copies:
+            hint = sanitize_text(summary.problem) or "see lmres status"
+        elif self._policy.checkpoint.replicas > 1:
+            hint = "add a node"
+        else:
+            hint = "set checkpoint.replicas: 2"
+        return f", but with {copies} ({hint})"
+
+    def _describe_checkpoints(self) -> str:
+        durable = self._policy.checkpoint.durable
+        if durable.directory is None:
+            return "no files (set checkpoint.durable.directory)"
+
+        intervals = []
+        if durable.interval_steps:
+            intervals.append(pluralize(durable.interval_steps, "step"))
+        if durable.interval_s:
+            intervals.append(f"{durable.interval_s:.10g} s")
+        if not intervals:
+            return f"files go to {durable.directory} when the job ends"
+        return f"files go to {durable.directory} every {' or '.join(intervals)}"
+
+    def _describe_failure_cost(self, summary: VaultSummary, replicas: int) -> str:
+        if replicas > 1:
+            return f"if one of the {replicas} replicas fails, the others lose no step"
+        interval = self._policy.checkpoint.interval_steps
+        max_interval_s = self._policy.checkpoint.max_interval_s
+        if max_interval_s is not None:
+            lost_work = f"{max_interval_s + (summary.safe_after_s or 0):.3g} s"
+        elif isinstance(interval, int):
+            lost_work = pluralize(max(interval, summary.lag_steps or 0), "step")
+        else:
+            return "a failure costs a restart and the steps since the last snapshot (lmres status shows the interval)"
+        return f"a failure costs a restart, one step and up to about {lost_work} more"
+
+
+class ResumeWarningReporter:
+    """Reports a loop or an object that can not be restored. Each worker sends its sentence at its first capture, and
+    again when it changes; the node reports one. The monitor calls it, and the control thread reads ``record``."""
+
+    def __init__(self, context: AgentContext) -> None:
+        self._context = context
+        self._generation = 0
+        self._reasons: dict[int, str] = {}  # by rank, in the order of arrival
+        self._logged: set[str] = set()
+        self.record: ResumeWarning | None = None
+        """For the store."""
+
+    def on_worker_message(self, generation: int, rank: int, message: LinkMessage) -> None:
+        if not isinstance(message, CannotSeek) or generation < self._generation:
+            return
+        if generation > self._generation:
+            self._generation = generation
+            self._reasons = {}
+            self.record = None
+
+        self._reasons[rank] = sanitize_text(message.reason[:MAX_REASON_CHARS])
+        reason = next(filter(None, self._reasons.values()), "")
+        if not reason:
+            warning = ""
+        elif Checkpointing.from_policy(self._context.policy).exact:
+            warning = f"{_NO_RESUME_WARNING}: {reason}"
+        else:
+            warning = f"{_INEXACT_RESUME_WARNING}: {reason}"
+
+        published_warning = self.record.warning if self.record is not None else ""
+        if warning != published_warning:
+            self.record = ResumeWarning(generation=generation, node_id=self._context.me.node_id, warning=warning)
+            self._context.wake()
+        if warning and warning not in self._logged and len(self._logged) < MAX_LOGGED_WARNINGS:
+            self._logged.add(warning)
+            log.warning("%s", warning)

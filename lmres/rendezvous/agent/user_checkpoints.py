@@ -1,0 +1,181 @@
+"""What this node's workers report of the program's own checkpoints, and the torn ones that must go before a start.
+
+Each later start would fail in loading a checkpoint that a kill has torn. Only what is certainly incomplete is moved,
+and nothing is deleted:
+
+- a folder of ``torch.distributed.checkpoint`` without its metadata;
+- a file of ``torch.save`` or safetensors that ends too early;
+- a folder that is named after a step, if it has such a file, or is the newest and lacks one that the others have.
+
+It goes to ``lmres-torn`` beside the folder that it was in, since a program may take any entry there for a checkpoint.
+"""
+
+import json
+import logging
+import os
+import re
+import time
+import zipfile
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+
+from lmres.link.messages import FirstStep, LinkMessage, SeekStarted, UserLoadStarted, UserSaveStarted
+from lmres.rendezvous.agent.context import AgentContext
+from lmres.rendezvous.protocol.records import UserCheckpointUse
+from lmres.rendezvous.workers.process import WorkerProcess
+
+log = logging.getLogger("lmres")
+
+TORN_DIR_NAME = "lmres-torn"
+_STEP_NAME_PATTERN = re.compile(r"(?i)((?:global_)?(?:step|iter|iteration|checkpoint|ckpt|epoch)[-_=.]?)[0-9]+")
+_MAX_HEADER_BYTES = 100_000_000
+
+
+class UserCheckpointMonitor:
+    """Follows the checkpoints that the program itself saves and loads. ``WorkerGroup`` owns it."""
+
+    def __init__(self, context: AgentContext) -> None:
+        self.reports: frozenset[UserCheckpointUse] = frozenset()
+        self._context = context
+        self._workers_started_s = 0.0
+        self._first_step_s = 0.0
+        """What was written before it is no checkpoint, but a cache of the set-up."""
+        self._has_moved_failed_load = False
+        """A set-up is tried only once without a checkpoint, or a wrong program would lose them all in turn."""
+
+    def begin_generation(self) -> None:
+        """Note that workers start."""
+        self._workers_started_s = time.time()
+
+    def on_worker_message(self, message: LinkMessage) -> None:
+        match message:
+            case UserSaveStarted() if self._first_step_s:
+                self.reports |= {UserCheckpointUse(use="saved")}
+            case UserLoadStarted() if message.written_s > self._first_step_s:
+                self.reports |= {UserCheckpointUse(use="loaded")}
+            case SeekStarted():
+                self._has_moved_failed_load = False
+            case FirstStep():
+                self._has_moved_failed_load = False
+                if not self._first_step_s:
+                    self._first_step_s = time.time()
+
+    def move_torn(self, stopped_workers: Sequence[WorkerProcess]) -> None:
+        """A folder is complete when rank 0 is done with it. Other replicas may still write, though."""
+        moved = []
+        for worker in stopped_workers:
+            saved_paths = filter(os.path.exists, worker.reported.saved_paths)
+            owns_directories = worker.identity.rank == 0 and not self._context.is_quorum_mode
+            moved += move_torn(saved_paths, move_directories=owns_directories)
+
+        failed_loads = []
+        for worker in stopped_workers:
+            if worker.reported.loading_path and (worker.reported.failed or worker.exit_status()):
+                failed_loads.append(worker.reported.loading_path)
+        if not self._has_moved_failed_load:
+            moved_loads = move_torn(failed_loads, unchanged_since=self._workers_started_s)
+            if moved_loads:
+                self._has_moved_failed_load = True
+                moved += moved_loads
+
+        for path in moved:
+            self._context.events.emit("own_checkpoint_torn", stopped_workers[0].identity.generation, moved_to=path)
+
+
+def move_torn(
+    paths: Iterable[str], *, move_directories: bool = True, unchanged_since: float = float("inf")
+) -> list[str]:
+    """Move those of these checkpoints that are torn, and return their new places.
+
+    ``unchanged_since``: Unix seconds; one that has changed later may still be written, and stays.
+    """
+    moved = []
+    for path in dict.fromkeys(paths):
+        try:
+            torn = _find_torn(Path(path))
+            if torn is None or (torn.is_dir() and not move_directories):
+                continue
+            modified_s = max(entry.stat().st_mtime for entry in (torn, *torn.rglob("*")))
+            if modified_s < unchanged_since:
+                destination = str(_move_aside(torn))
+                moved.append(destination)
+                log.warning("the program's checkpoint %s is incomplete, and was moved to %s", torn, destination)
+        except FileNotFoundError:  # another agent has moved it
+            continue
+        except OSError as error:
+            log.warning(
+                "the program's checkpoint %s may be incomplete, and cannot be moved: %s; move it away yourself if the "
+                "program fails to load it",
+                path,
+                error,
+            )
+    return moved
+
+
+def _find_torn(path: Path) -> Path | None:
+    """Return what must be moved."""
+    if path.is_dir():
+        is_torn = _lacks_dcp_metadata(path)
+    elif path.is_file():
+        is_torn = _is_truncated(path)
+    else:
+        is_torn = _is_missing_from_newest_step(path)
+
+    if not is_torn:
+        return None
+    if _is_named_after_step(path.parent) and not _is_named_after_step(path):
+        return path.parent
+    return path
+
+
+def _is_named_after_step(path: Path) -> bool:
+    return _STEP_NAME_PATTERN.fullmatch(path.name) is not None
+
+
+def _lacks_dcp_metadata(directory: Path) -> bool:
+    names = [entry.name for entry in directory.iterdir()]
+    if not names:
+        return _is_named_after_step(directory)
+    has_shards = any(name.endswith(".distcp") for name in names)
+    return has_shards and not any(name.endswith(".metadata") for name in names)
+
+
+def _is_missing_from_newest_step(path: Path) -> bool:
+    """Return whether a missing file belongs in the newest step's directory, and exists for another step."""
+    step_dirs = [entry for entry in path.parent.parent.iterdir() if _is_named_after_step(entry)]
+    newest = max(step_dirs, key=lambda step_dir: int(re.sub(r"\D", "", step_dir.name)), default=None)
+    return newest == path.parent and any((step_dir / path.name).exists() for step_dir in step_dirs)
+
+
+def _is_truncated(path: Path) -> bool:
+    size = path.stat().st_size
+    with path.open("rb") as file:
+        prefix = file.read(9)
+        if b"PK\x03\x04".startswith(prefix[:4]):  # also if it is empty
+            return not zipfile.is_zipfile(file)
+
+        header_bytes = int.from_bytes(prefix[:8], "little")
+        if prefix[8:] != b"{" or header_bytes > _MAX_HEADER_BYTES:
+            return False
+        if size < 8 + header_bytes:
+            return True
+        try:
+            header = json.loads(b"{" + file.read(header_bytes - 1))
+            end_offsets = [tensor["data_offsets"][1] for name, tensor in header.items() if name != "__metadata__"]
+            return bool(size < 8 + header_bytes + max(end_offsets, default=0))
+        except (ValueError, LookupError, TypeError):  # it is of another format
+            return False
+
+
+def _move_aside(path: Path) -> Path:
+    name = f"{path.name}.{time.strftime('%Y%m%d-%H%M%S')}"
+    parent = path.parent
+    if parent == Path.cwd():
+        torn_dir = parent / TORN_DIR_NAME
+    else:
+        torn_dir = parent.parent / TORN_DIR_NAME
+    try:
+        torn_dir.mkdir(exist_ok=True)
+        return path.rename(torn_dir / name)
+    except OSError:  # that folder is of another user or file system
+        return path.rename(parent / f".{TORN_DIR_NAME}.{name}")

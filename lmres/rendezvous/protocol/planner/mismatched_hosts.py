@@ -1,0 +1,53 @@
+"""Replace a host whose software differs, if the repeated steps on it do not match those before the failure.
+
+Another version of a package is usually harmless, so such a standby is used when there is no better one. A verification
+that fails twice, with two resume strategies, is evidence against the host. The snapshot is then kept for another host.
+"""
+
+from lmres.rendezvous.protocol.plan import Cause, Plan
+from lmres.rendezvous.protocol.planner import fallback, vacancies
+from lmres.rendezvous.protocol.planner.vacancies import Vacancy
+from lmres.rendezvous.protocol.view import StoreView
+
+_NO_EFFECT_ON_RESULTS = "RDMA ports"
+_MAX_NAMED = 3
+
+
+def slots_to_vacate(view: StoreView, newest: Plan, cause: Cause | None) -> list[Vacancy]:
+    """Return the slots of the hosts that have joined since the snapshot and differ from the hosts that took it."""
+    differences = _relevant_differences(view, newest, cause)
+    if not differences:
+        return []
+    snapshot_plan = vacancies.plan_of_snapshot(view, newest)
+    if snapshot_plan is None:
+        return []
+
+    vacant = []
+    for node in newest.active:
+        if node.node_id in differences and node not in snapshot_plan.active:
+            reason = (
+                f"{node.node_id} did not reproduce the results of the previous hosts ({differences[node.node_id]}), "
+                "so install the same versions on it and restart its agent"
+            )
+            vacant.append(Vacancy(node, reason, hard=True, quarantine=True, failure_class="node_unhealthy"))
+    return vacant
+
+
+def describe_mismatches(view: StoreView, newest: Plan, cause: Cause | None) -> str:
+    """Return a clause for the plan's reason that names the differing hosts. Empty unless a verification has failed."""
+    differences = list(_relevant_differences(view, newest, cause).items())
+    return "; ".join(
+        f"{node_id} differs from the other hosts ({details})" for node_id, details in differences[:_MAX_NAMED]
+    )
+
+
+def _relevant_differences(view: StoreView, newest: Plan, cause: Cause | None) -> dict[str, str]:
+    if not fallback.is_verification_failure(cause) or not newest.fallback.failures:
+        return {}
+    differences = vacancies.fingerprint_differences(view)
+    by_node = {}
+    for node in newest.active:
+        relevant = [text for text in differences.get(node.node_id, ()) if not text.startswith(_NO_EFFECT_ON_RESULTS)]
+        if relevant:
+            by_node[node.node_id] = ", ".join(relevant[:_MAX_NAMED])
+    return by_node

@@ -1,0 +1,206 @@
+"""Answer bad numbers that a worker has found (``lmres.adapters.numbers``). A repeat tells bad hardware from bad data.
+
+==================== ================================================================================================
+trouble              the next plan
+==================== ================================================================================================
+NaN at a new step    repeats the steps from the last snapshot. The node where it began gets a strike
+NaN at the same step takes that strike back. It leaves out the update (``on_nonfinite: skip``), or ends the run
+                     (``retry``). With ``auto`` the workers train on, and need no plan
+NaN that was left to ends the run if its steps were repeated, and otherwise repeats them. The workers stop for it if the
+the program          program has not recovered in time (``auto``)
+a spike              goes back to before it, and leaves out the updates until its cause has ended
+a spike soon after   leaves out at least twice as many
+==================== ================================================================================================
+
+None of these spends one of torch's restarts. ``recovery.bad_numbers_limit`` and ``MAX_SKIPPED_UPDATES`` bound them. With ``auto``,
+NaN that reaches this limit is left to the program.
+"""
+
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+
+from lmres.gemini.protocol.inventory import StepRanges
+from lmres.link.messages import NumericalFault
+from lmres.policy.schema import Recovery
+from lmres.rendezvous.protocol.plan import Plan
+from lmres.rendezvous.protocol.planner.vacancies import without_strike_quarantine
+from lmres.rendezvous.protocol.view import StoreView
+
+WINDOW_STEPS = 1000
+MIN_SKIPPED_UPDATES = 8
+MAX_SKIPPED_UPDATES = 500
+"""The updates that are left out for one spike."""
+SPIKE_RECURRENCE_STEPS = 32
+_RETRY_MESSAGE = "the steps are repeated to distinguish a hardware fault from bad data"
+_POLICY_HINTS = {
+    "auto": "auto (keep training for a limited time, so that the program can recover)",
+    "skip": "skip (skip that optimizer update)",
+    "report": "report (keep training indefinitely)",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class NumericalFaultResponse:
+    """``before``: the newest plan, with the troubles and the skipped steps for the next one. ``words``: what is done.
+    ``is_new``: NaN at a new step, for which a node may be at fault. ``is_recurrence``: the last plan's node was not."""
+
+    base_plan: Plan
+    description: str
+    stops_run: bool = False
+    is_new: bool = False
+    is_recurrence: bool = False
+
+
+def merge_step_ranges(ranges: Iterable[tuple[int, int]]) -> StepRanges:
+    """Return the same steps in order, as the fewest stretches."""
+    merged: list[tuple[int, int]] = []
+    for first, last in sorted(ranges):
+        if merged:
+            previous_first, previous_last = merged[-1]
+            if first <= previous_last + 1:
+                merged[-1] = (previous_first, max(previous_last, last))
+                continue
+        merged.append((first, last))
+    return tuple(merged)
+
+
+def describe_skipped(ranges: StepRanges) -> str:
+    if len(ranges) == 1:
+        first, last = ranges[0]
+        if first == last:
+            return f"the update of step {first} is skipped"
+    steps = ", ".join(f"{first}" if first == last else f"{first} to {last}" for first, last in ranges)
+    return f"the updates of steps {steps} are skipped"
+
+
+def without_blame(newest: Plan) -> Plan:
+    """Take back the strike and the quarantine that this plan gave for NaN, which has come again in the repeat."""
+    if newest.cause is None or newest.cause.trouble is None:
+        return newest
+    strikes = tuple(strike for strike in newest.strikes if strike.at_run_ms != newest.run_ms)
+    return replace(without_strike_quarantine(newest), strikes=strikes)
+
+
+def with_retry_outcome(view: StoreView, newest: Plan) -> Plan:
+    """Return the newest plan, corrected if its workers have met NaN again and have left it to the program."""
+    for evidence in view.evidence(newest.generation):
+        trouble = evidence.cause.trouble
+        if trouble is not None and trouble.is_left_to_program and _is_recurrence(newest, trouble):
+            return _defer_to_program(without_blame(newest))
+    return newest
+
+
+def respond(newest: Plan, fault: NumericalFault, policy: Recovery, restore_step: int) -> NumericalFaultResponse:
+    """Return what follows from a trouble. ``restored``: the step to which the run can go back."""
+    is_recurrence = _is_recurrence(newest, fault)
+    earlier = newest.troubles
+    if is_recurrence:
+        earlier = earlier[:-1]
+    recent = (past for past in earlier if past.step > restore_step - WINDOW_STEPS)
+    plan = replace(newest, troubles=(*recent, fault))
+
+    if fault.kind == "nonfinite" and policy.on_nonfinite == "auto":
+        response = _respond_auto(plan, policy, is_recurrence)
+    else:
+        response = _respond_by_policy(plan, policy, restore_step, is_recurrence)
+    return replace(response, is_recurrence=is_recurrence)
+
+
+def _is_recurrence(newest: Plan, fault: NumericalFault) -> bool:
+    """Return whether this is the NaN for which the run has last gone back."""
+    if not newest.troubles:
+        return False
+    last = newest.troubles[-1]
+    if last.kind != "nonfinite" or fault.kind != "nonfinite":
+        return False
+    if fault.is_left_to_program:
+        return fault.overlaps(last.since, last.step)
+    return last.step == fault.step
+
+
+def _defer_to_program(plan: Plan) -> Plan:
+    last = replace(plan.troubles[-1], is_left_to_program=True)
+    return replace(plan, troubles=(*plan.troubles[:-1], last))
+
+
+def _advice(*values: str) -> str:
+    return "Fix the cause, or set recovery.on_nonfinite to " + " or ".join(_POLICY_HINTS[value] for value in values)
+
+
+def _respond_auto(plan: Plan, policy: Recovery, is_recurrence: bool) -> NumericalFaultResponse:
+    """Only a program that has had its time to recover is ended."""
+    if is_recurrence:
+        diagnosis = (
+            "the non-finite values recurred when the steps were repeated, so the data or the program is the cause"
+        )
+    elif len(plan.troubles) > policy.bad_numbers_limit:
+        diagnosis = _limit_message(plan)
+    else:
+        return NumericalFaultResponse(plan, _RETRY_MESSAGE, is_new=True)
+    if plan.troubles[-1].is_left_to_program:
+        return NumericalFaultResponse(plan, f"{diagnosis}. {_advice('skip', 'report')}", stops_run=True)
+    return NumericalFaultResponse(
+        _defer_to_program(plan), f"{diagnosis}. Training continues to give the program time to recover"
+    )
+
+
+def _limit_message(plan: Plan) -> str:
+    return (
+        f"non-finite values or loss spikes occurred {len(plan.troubles)} times in {WINDOW_STEPS} steps, "
+        "which exceeds recovery.bad_numbers_limit"
+    )
+
+
+def _respond_by_policy(plan: Plan, policy: Recovery, restore_step: int, is_recurrence: bool) -> NumericalFaultResponse:
+    trouble = plan.troubles[-1]
+    step = trouble.step
+    if len(plan.troubles) > policy.bad_numbers_limit:
+        return NumericalFaultResponse(plan, _limit_message(plan), stops_run=True)
+    if trouble.kind == "spike":
+        return _respond_to_spike(plan, trouble, restore_step)
+
+    may_skip = policy.on_nonfinite == "skip"
+    if not is_recurrence:
+        follows_skipped_step = may_skip and any(last == step - 1 for _, last in plan.skipped)
+        if not follows_skipped_step:
+            return NumericalFaultResponse(plan, _RETRY_MESSAGE, is_new=True)
+    if any(first <= step <= last for first, last in plan.skipped):
+        return NumericalFaultResponse(
+            plan, "non-finite values occurred although this step's update was skipped", stops_run=True
+        )
+
+    if is_recurrence:
+        diagnosis = "the non-finite values recurred at the same step"
+    else:
+        diagnosis = "the non-finite values occurred right after a skipped update"
+    diagnosis += ", so the data or the program is the cause"
+    if not may_skip:
+        return NumericalFaultResponse(plan, f"{diagnosis}. {_advice('auto', 'skip', 'report')}", stops_run=True)
+    return _skip_updates(plan, step, step, f"{diagnosis}: ")
+
+
+def _respond_to_spike(plan: Plan, spike: NumericalFault, restore_step: int) -> NumericalFaultResponse:
+    if restore_step >= spike.step:
+        return NumericalFaultResponse(
+            plan, "no snapshot predates the loss spike, so training continues without undoing it"
+        )
+
+    first = max(spike.since, restore_step) + 1
+    last = max(spike.until, first + MIN_SKIPPED_UPDATES - 1)
+    for skipped_first, skipped_last in plan.skipped:
+        if skipped_first <= last and first <= skipped_last + SPIKE_RECURRENCE_STEPS and skipped_last > skipped_first:
+            if restore_step <= skipped_last:  # else the state has the updates in between
+                first = min(skipped_first, first)
+            last = max(last, first + 2 * (skipped_last - skipped_first) + 1)
+    if last - first >= MAX_SKIPPED_UPDATES:
+        return NumericalFaultResponse(
+            plan,
+            f"the loss spike persists, and avoiding it would skip more than {MAX_SKIPPED_UPDATES} updates",
+            stops_run=True,
+        )
+    return _skip_updates(plan, first, last)
+
+
+def _skip_updates(plan: Plan, first: int, last: int, prefix: str = "") -> NumericalFaultResponse:
+    plan = replace(plan, skipped=merge_step_ranges((*plan.skipped, (first, last))))
+    return NumericalFaultResponse(plan, prefix + describe_skipped(((first, last),)))

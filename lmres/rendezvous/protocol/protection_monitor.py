@@ -1,0 +1,159 @@
+"""Find out, before a failure does, that a node trains without protection.
+
+There is one rule: **while steps advance, the newest restorable step must advance too.** It is broken when several
+capture intervals have passed without a new restorable step, and training has then gone on for a while. Only time in
+which steps are completed counts. So set-up, evaluations, pauses and the resume raise no alarm.
+
+The rule needs no cause. What is known about the cause only does two things: it words the reason, and it ends the wait
+if it is certain that no capture will come.
+"""
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from lmres.gemini.protocol.limits import replication_timeout_s
+from lmres.rendezvous.protocol.records import VaultSummary
+from lmres.scout.consensus import format_ranks
+
+MAX_MISSED_INTERVALS = 3
+LONG_INTERVAL_S = 120.0
+MAX_MISSED_LONG_INTERVALS = 1.25
+"""In a long interval a missed snapshot is replaced well before the next one."""
+GRACE_MS = 15_000
+"""Training time after the missed intervals. The agent asks its vault only every 5 s."""
+MAX_GRACE_MS = 600_000
+MAX_COUNTED_STEP_MS = 5_000
+"""The most that one step counts, because its time may include an evaluation."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ProtectionChange:
+    """Protection has ended or is back. ``step``: where it ended, or the first restorable step since."""
+
+    is_protected: bool
+    step: int
+    reason: str
+
+
+class ProtectionMonitor:
+    """Follows the protection of one node in one generation. ``reason``: why there is none, empty if there is.
+
+    ``restored_step``: where the generation begins. ``interval_steps``: the capture interval until the vault reports a
+    longer one. ``keeping``: the last status of the vault, which may be from the generation before.
+    """
+
+    def __init__(self, *, restored_step: int, interval_steps: int, summary: VaultSummary | None) -> None:
+        self.reason = ""
+        self._interval_steps = interval_steps
+        self._safe_step = summary.safe_step if summary is not None else None
+        self._step = restored_step
+        self._unprotected_step: int | None = None  # only a later state shows that captures are back
+        self._last_advance_step: int | None = None  # the step at which the restorable step was last seen to move
+        self._last_step_ms = 0
+        self._overdue_ms = 0
+        self._grace_ms = GRACE_MS
+        self._captured_steps: dict[int, int] = {}
+        self._problem = ""
+
+    def record_capture(self, rank: int, step: int) -> None:
+        self._captured_steps[rank] = step
+
+    def record_problem(self, problem: str) -> None:
+        """Note a problem that may explain a later alarm."""
+        self._problem = problem
+
+    def mark_unprotected(self, reason: str, step: int = 0) -> ProtectionChange | None:
+        """Note that no capture will come for now. Returns None if the node is known to be unprotected already."""
+        if self.reason:
+            return None
+        self.reason = reason
+        self._unprotected_step = None
+        return ProtectionChange(is_protected=False, step=step or self._step, reason=reason)
+
+    def mark_protected(self) -> None:
+        """Note that captures are back, and that this was reported."""
+        self.reason = ""
+        self._last_advance_step = None
+        self._overdue_ms = 0
+
+    def check(
+        self,
+        now_ms: int,
+        step: int | None,
+        summary: VaultSummary | None,
+        local_ranks: Iterable[int],
+        *,
+        peer_unprotected: bool = False,
+    ) -> ProtectionChange | None:
+        """Apply the rule. ``step``: the newest completed one, None before the first. ``own``: the ranks of this node.
+
+        ``is_explained``: another node has reported that it is not protected, which holds up all others too.
+        """
+        if self._unprotected_step is None:  # steps may have been made between the last look and the end of protection
+            self._unprotected_step = max(self._step, step or 0)
+
+        safe_step = summary.safe_step if summary is not None else None
+        if safe_step is not None and safe_step != self._safe_step:
+            self._safe_step = safe_step
+            self._last_advance_step = None
+            self._overdue_ms = 0
+            self._problem = ""
+            if self.reason and safe_step > self._unprotected_step:
+                self.reason = ""
+                reason = f"the state of step {safe_step} can be restored"
+                return ProtectionChange(is_protected=True, step=safe_step, reason=reason)
+
+        if step is None or step <= self._step:
+            return None
+        elapsed_ms = now_ms - self._last_step_ms
+        self._step = step
+        self._last_step_ms = now_ms
+        since_step = step if self._last_advance_step is None else self._last_advance_step
+        self._last_advance_step = since_step
+
+        interval = self._interval_steps
+        allowed_intervals: float = MAX_MISSED_INTERVALS
+        if summary is not None:
+            interval = max(interval, summary.interval_steps)
+            if summary.interval_choice and summary.interval_choice.step_s * interval > LONG_INTERVAL_S:
+                allowed_intervals = MAX_MISSED_LONG_INTERVALS
+        if self.reason or step - since_step <= allowed_intervals * interval:
+            return None
+
+        self._overdue_ms += min(elapsed_ms, MAX_COUNTED_STEP_MS)
+        if self._overdue_ms < self._grace_ms + 1000 * _replication_allowance_s(summary) or peer_unprotected:
+            return None
+
+        self._grace_ms = min(2 * self._grace_ms, MAX_GRACE_MS)  # captures that are only slow are named rarely
+        stalled_ranks = [rank for rank in local_ranks if self._captured_steps.get(rank, -1) <= since_step + interval]
+        return self.mark_unprotected(self._describe_stall(step, summary, stalled_ranks))
+
+    def _describe_stall(self, step: int, summary: VaultSummary | None, stalled_ranks: list[int]) -> str:
+        """Explain to the user why the newest restorable step stopped advancing."""
+        if summary is None or summary.safe_step is None:
+            restorable = "no step can be restored"
+        else:
+            restorable = f"the newest step that can be restored is {summary.safe_step}"
+
+        if stalled_ranks:
+            symptom = f"no recent snapshot completed on {format_ranks(stalled_ranks)}"
+            hint = "snapshots may be discarded, for example because the program modifies tensors while they are copied"
+        else:
+            symptom = "snapshots are not completing on all nodes"
+            hint = "another node may not be taking snapshots, peer copies may not be arriving, or replicas may differ"
+
+        if self._problem:
+            cause = self._problem
+        elif summary is not None and summary.problem:
+            cause = summary.problem
+        else:
+            cause = f"the cause is not known; {hint}"
+        return f"training is at step {step}, but {restorable}: {symptom} ({cause})"
+
+
+def _replication_allowance_s(summary: VaultSummary | None) -> float:
+    """Return the extra time that a large snapshot gets: based on its size, or on the network if that is slower."""
+    if summary is None:
+        return 0
+    transfer_s = max(summary.safe_after_s or 0.0, summary.least_copy_s)
+    return max(replication_timeout_s(summary.memory_bytes), replication_timeout_s(0, transfer_s))
