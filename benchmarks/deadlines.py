@@ -87,7 +87,7 @@ def stubborn_workers() -> float:
 
 def etcd_silence(number: signal.Signals) -> float:
     """Send the signal to each member in turn, and return the longest time between two writes."""
-    from tests.contract.etcd_members import client_of, running_etcd, wait_for_members
+    from tests.contract.store.etcd_members import client_of, running_etcd, wait_for_members
 
     longest_s = 0.0
     with TemporaryDirectory() as folder, running_etcd(Path(folder), members=3) as members:

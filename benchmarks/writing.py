@@ -63,7 +63,7 @@ from lmres.gemini.files.bucket.s3 import S3Client
 from lmres.gemini.files.storage_path import Url
 from lmres.gemini.protocol.messages import Assignment, Seal, VaultOptions
 from lmres.gemini.protocol.retention import Retention
-from tests.s3_server import environment, logged_in, running_s3
+from tests.support.s3_server import environment, logged_in, running_s3
 
 LAYERS, BATCH = 48, 32
 BOUND_S = 600.0

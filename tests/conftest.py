@@ -8,10 +8,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests import leaks
 from tests.check import parts
 from tests.contract.resume_kit import Nursery
 from tests.device.needs import why_skipped
+from tests.support import leaks
 
 pytest.register_assert_rewrite("tests.e2e.prefixed", "tests.e2e.running", "tests.stored.kit", "tests.stories.story")
 

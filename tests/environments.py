@@ -25,6 +25,7 @@ from pathlib import Path
 from lmres.system.torch_support import MIN_TORCH_VERSION
 
 ROOT = Path(__file__).parent.parent
+REQUIREMENTS = ROOT / "tests" / "requirements"
 FOLDER = Path(sys.prefix) / "matrix"
 PINNED = re.findall(r"^torch==(\S+)", (ROOT / "constraints.txt").read_text(encoding="utf-8"), re.MULTILINE)[0]
 INSTALL_S = 1800
@@ -40,7 +41,7 @@ _FROM_PIP = {
 @dataclass(frozen=True)
 class Environment:
     """``torch``: the first numbers of its version; empty for the newest one. ``more``: a list of further packages,
-    ``tests/MORE.txt``."""
+    ``tests/requirements/MORE.txt``."""
 
     python: str
     torch: str
@@ -67,8 +68,8 @@ LAYERS = {
     "libraries": ("frameworks", {"corpus", "trainers"}),
     "trainers": ("libraries", {"trainers"}),
 }
-"""For each, the layer below it and the parts that need it. ``tests/NAME.txt`` has its packages, and ``NAME_alone.txt``
-those that are installed without their dependencies."""
+"""For each, the layer below it and the parts that need it. ``tests/requirements/NAME.txt`` has its packages, and
+``NAME_alone.txt`` those that are installed without their dependencies."""
 
 
 class Missing(Exception):
@@ -78,7 +79,8 @@ class Missing(Exception):
 def add_layers(parts: set[str]) -> None:
     """Install the layers that these parts need, unless they are up to date."""
     for name, (below, users) in LAYERS.items():
-        folder, packages, alone = Path(sys.prefix, name), ROOT / f"tests/{name}.txt", ROOT / f"tests/{name}_alone.txt"
+        folder = Path(sys.prefix, name)
+        packages, alone = REQUIREMENTS / f"{name}.txt", REQUIREMENTS / f"{name}_alone.txt"
         wanted = "".join(each.read_text() for each in (packages, alone) if each.exists())
         installed = folder / "installed.txt"
         if not users & parts or (installed.exists() and installed.read_text() == wanted):
@@ -113,7 +115,7 @@ def build(name: str) -> Path:
                 _run(uv, "venv", "--no-project", "--python", find_python(wanted.python, uv), folder)
             (folder / "made").touch()
         torch = [f"torch=={wanted.torch}.*"] if wanted.torch else ["--upgrade-package", "torch"]
-        more = ["--requirements", str(ROOT / "tests" / f"{wanted.more}.txt")] if wanted.more else []
+        more = ["--requirements", str(REQUIREMENTS / f"{wanted.more}.txt")] if wanted.more else []
         _run(uv, "pip", "install", "--python", python, "--editable", f"{ROOT}[test]", *torch, *more)
     return python
 

@@ -1,7 +1,7 @@
 """The list of all public Python names. Everything else in ``lmres`` is internal.
 
-``tests/reference.py`` generates ``docs/reference/api.md`` from this list. ``tests/unit/test_public_api.py`` checks that
-each name can be imported and is compatible with its pinned signature in ``tests/public_api.txt``.
+``tests/reference.py`` generates ``docs/reference/api.md`` from this list. ``tests/unit/project/test_public_api.py``
+checks that each name can be imported and is compatible with its pinned signature in ``tests/public_api.txt``.
 
 To make a name public, add it here, then run ``python -m tests.signatures`` and ``bash tests/fix.sh``. Never remove or
 edit a released entry: if the object is renamed or moved, leave an alias at the listed path.

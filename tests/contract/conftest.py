@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from lmres.gemini.client import worker as client
-from tests.contract.agent_kit import Harness
+from tests.contract.gemini.vault_kit import Node
+from tests.contract.rendezvous.agent_kit import Harness
 from tests.contract.resume_kit import Nursery, Start, Trial
-from tests.contract.vault_kit import Node
 
 
 @pytest.fixture(autouse=True)

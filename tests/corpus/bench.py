@@ -19,7 +19,7 @@ from tests.corpus.effects import Left, left_in
 from tests.corpus.row import Row
 from tests.e2e.forked import LAZY
 from tests.e2e.frameworks import nursery_with
-from tests.s3_server import S3Server, running_s3
+from tests.support.s3_server import S3Server, running_s3
 
 IMPORTS = ("lmres.adapters.bootstrap.assemble", *[LAZY] * bool(importlib.util.find_spec(LAZY)))
 """Each fork would spend half of its time on them."""

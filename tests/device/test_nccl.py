@@ -6,7 +6,7 @@ from subprocess import CompletedProcess
 import pytest
 
 from tests.device import kit
-from tests.messages import mentions
+from tests.support.messages import mentions
 
 CASES = (
     *("results", "sends", "read_without_wait", "input_of_another_stream", "synchronous", "future", "ddp"),

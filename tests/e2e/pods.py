@@ -17,7 +17,7 @@ import psutil
 import pytest
 
 from tests.e2e.hosts import Hosts
-from tests.repository import ROOT
+from tests.support.repository import ROOT
 
 NOT_SHARED = ("dev", "proc", "tmp")
 

@@ -17,8 +17,8 @@ from lmres.gemini.protocol.inventory import complete_checkpoints
 from tests.e2e.cluster import wait_until
 from tests.e2e.files import assert_continues, assert_refuses
 from tests.e2e.running import Run, running
-from tests.s3_gate import Gate, gate_before
-from tests.s3_server import (
+from tests.support.s3_proxy import Gate, gate_before
+from tests.support.s3_server import (
     SECRET,
     S3Server,
     fixture_server,  # noqa: F401

@@ -8,7 +8,7 @@ from pathlib import Path
 from tests.contract import resume_kit
 from tests.e2e.cluster import wait_until
 from tests.e2e.running import Run, running
-from tests.messages import mentions
+from tests.support.messages import mentions
 
 WEEKS = ("--epochs", "100000")
 

@@ -8,8 +8,8 @@ from typing import Any
 
 from tests.e2e.cluster import Cluster, cluster, wait_until
 from tests.e2e.commands import lmres, value_of
-from tests.messages import mentions
-from tests.pages import PAGES, commands
+from tests.support.messages import mentions
+from tests.support.pages import PAGES, commands
 
 TESTED_ELSEWHERE = ("bench", "checkpoints", "drill", "lighthouse", "rehearse", "rollback", "run", "stop", "top")
 

@@ -11,7 +11,7 @@ from tests.e2e.cluster import wait_until
 from tests.e2e.commands import lmres, value_of
 from tests.e2e.corruption import corruptions
 from tests.e2e.running import Run, running
-from tests.messages import mentions
+from tests.support.messages import mentions
 
 PROGRAM = "scout/corrupt.py"
 POLICY = """

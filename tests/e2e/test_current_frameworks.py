@@ -1,6 +1,6 @@
 """Tests of ``test_frameworks.py`` with the versions of Megatron Core and TorchTitan that need a newer Python or torch.
 
-The first test installs them (``tests/frameworks_current.txt``, ``tests/environments.py``)."""
+The first test installs them (``tests/requirements/frameworks_current.txt``, ``tests/environments.py``)."""
 
 from collections.abc import Iterator
 from pathlib import Path

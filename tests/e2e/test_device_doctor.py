@@ -12,7 +12,7 @@ from pathlib import Path
 import psutil
 
 from tests.e2e.cluster import wait_until
-from tests.repository import ROOT
+from tests.support.repository import ROOT
 
 TIMEOUT_S = 500
 PLANTED_FAILURES = """

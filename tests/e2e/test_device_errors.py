@@ -2,10 +2,10 @@
 
 from pathlib import Path
 
-from tests.contract.warm_kit import Pair
+from tests.contract.rendezvous.warm_kit import Pair
 from tests.device import kit
 from tests.e2e.cluster import Cluster
-from tests.messages import mentions
+from tests.support.messages import mentions
 
 BAD_TOKEN = """
     import os

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.processes import processes_of
+from tests.support.processes import processes_of
 
 
 def smoke(folder: Path, *options: str) -> dict[str, Any]:

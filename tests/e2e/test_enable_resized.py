@@ -8,10 +8,10 @@ import pytest
 
 from lmres.adapters.enabled.files import RUN_ID, complete_keys
 from lmres.gemini.files.layout import scan
-from tests.contract.files_kit import tree
-from tests.contract.resize_kit import lines
+from tests.contract.adapters.resize_kit import lines
+from tests.contract.gemini.files_kit import tree
 from tests.contract.resume_kit import COMMON, Life, Nursery
-from tests.messages import mentions
+from tests.support.messages import mentions
 
 Start = Callable[..., Life]
 

@@ -9,9 +9,9 @@ from lmres.errors import ConfigError
 from lmres.gemini.files.bucket import client
 from lmres.gemini.files.layout import run_folder
 from lmres.gemini.files.storage import open_storage
-from tests.messages import mentions
-from tests.s3_gate import Gate, gate_before
-from tests.s3_server import (
+from tests.support.messages import mentions
+from tests.support.s3_proxy import Gate, gate_before
+from tests.support.s3_server import (
     S3Server,
     fixture_server,  # noqa: F401
     logged_in,

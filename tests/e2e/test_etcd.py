@@ -9,10 +9,10 @@ from pathlib import Path
 import psutil
 
 from lmres.system.auth import make_secret
-from tests.contract.etcd_members import etcd_binary, running_etcd
+from tests.contract.store.etcd_members import etcd_binary, running_etcd
 from tests.e2e.cluster import DEBUG, PROGRAM, WITHOUT_TORCH, Cluster, cluster, printed_at, wait_until
 from tests.e2e.hosts import GLOO, hosts
-from tests.processes import gone
+from tests.support.processes import gone
 
 ETCD = {"store_type": "etcd"}
 DELETE_ALL = """

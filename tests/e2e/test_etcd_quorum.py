@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from lmres.store.api import Range, Txn
-from tests.contract.etcd_members import client_of, running_etcd
+from tests.contract.store.etcd_members import client_of, running_etcd
 from tests.e2e.replicas import training
 
 ETCD = {"store_type": "etcd"}

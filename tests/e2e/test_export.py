@@ -10,11 +10,11 @@ import torch
 from torch import nn
 
 from lmres.adapters.capture.state import TrainingState
-from tests.contract import export_kit as kit
-from tests.contract.export_kit import lmres
+from tests.contract.export import export_kit as kit
+from tests.contract.export.export_kit import lmres
 from tests.e2e.frameworks import COLD, PYTHON
 from tests.e2e.running import running
-from tests.s3_server import running_s3
+from tests.support.s3_server import running_s3
 
 MEASURED = """
 import sys

@@ -1,4 +1,7 @@
-"""A new job continues from the files of earlier releases. ``tests/contract/test_formats.py`` has all of them."""
+"""A new job continues from the files of earlier releases.
+
+``tests/contract/adapters/test_formats.py`` has all of them.
+"""
 
 import json
 import os

@@ -4,7 +4,7 @@ import os
 import subprocess
 import sys
 
-from tests.repository import ROOT
+from tests.support.repository import ROOT
 
 
 def test_the_parts_run_without_a_gpu() -> None:

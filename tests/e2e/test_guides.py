@@ -20,8 +20,8 @@ from lmres.rendezvous.event_table import COMMON_FIELDS, EVENTS
 from tests.e2e.cluster import wait_until
 from tests.e2e.frameworks import PYTHON
 from tests.e2e.slurm import CONTROLLER, slurm
-from tests.pages import blocks
-from tests.repository import ROOT
+from tests.support.pages import blocks
+from tests.support.repository import ROOT
 
 WAIT_S = 180
 

@@ -13,7 +13,7 @@ import pytest
 from lmres.drill.cluster import ClusterError
 from tests.e2e.cluster import Node, wait_until
 from tests.e2e.running import Run, running
-from tests.open_files import open_files
+from tests.support.open_files import open_files
 
 TIMEOUT_S = 3.0
 POLICY = "detection: {hang_timeout_s: 3}\n"

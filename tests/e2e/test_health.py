@@ -7,18 +7,18 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.clinic import HEALTH_COMMAND, Clinic
 from tests.e2e.cluster import Node, printed_steps, wait_until
+from tests.e2e.health_command import HEALTH_COMMAND, HealthCommand
 from tests.e2e.running import Run, running
 
 
 @contextmanager
 def ward(
     tmp_path: Path, *program: str, command: str = HEALTH_COMMAND, more: str = "", **settings: Any
-) -> Iterator[tuple[Run, Clinic]]:
-    clinic = Clinic(tmp_path / "clinic")
-    with running(tmp_path, *program, policy=clinic.policy(command, more), **settings) as run:
-        yield run, clinic
+) -> Iterator[tuple[Run, HealthCommand]]:
+    health_command = HealthCommand(tmp_path / "health_command")
+    with running(tmp_path, *program, policy=health_command.policy(command, more), **settings) as run:
+        yield run, health_command
 
 
 def is_unfit(node: Node) -> bool:
@@ -30,11 +30,11 @@ def is_unfit(node: Node) -> bool:
 def test_an_active_node_is_replaced_between_two_steps(tmp_path: Path, program: str, interval: int) -> None:
     with ward(tmp_path, program, more=f"checkpoint: {{interval_steps: {interval}}}\n", env={"CRAWL_AT": "6"}) as (
         run,
-        clinic,
+        health_command,
     ):
         a, b, s = run.cluster.form("a", "b", "s")
         run.wait_step(6)
-        clinic.falls_sick("b")
+        health_command.set_unhealthy("b")
         fault = a.wait_event("fault_detected", failure_class="node_unhealthy")
         assert fault["suspects"] == [{"node_id": "b", "rank": None}] and "fan 3 stands still" in fault["detail"]
         plan = a.wait_event("plan_committed", to_generation=2)
@@ -67,17 +67,17 @@ def test_a_drained_node_is_replaced_without_losing_a_step(tmp_path: Path) -> Non
 
 
 def test_an_unfit_standby_is_not_chosen_until_it_is_fit_again(tmp_path: Path) -> None:
-    with ward(tmp_path, "cycle.py", nnodes="2:4", env={"STEP_S": "0.3"}) as (run, clinic):
+    with ward(tmp_path, "cycle.py", nnodes="2:4", env={"STEP_S": "0.3"}) as (run, health_command):
         a, b, s, t = run.cluster.form("a", "b", "s", "t")
         run.wait_steps(3)
-        clinic.falls_sick("s")
+        health_command.set_unhealthy("s")
         wait_until("s is unfit", lambda: is_unfit(s))
         run.wait_steps(2)
         b.kill_node()
         plan = a.wait_event("plan_committed", to_generation=2)
         assert plan["active"] == {"0": "a", "1": "t"}
         run.wait_generation(2)
-        clinic.gets_well("s")
+        health_command.set_healthy("s")
         wait_until("s is fit", lambda: "fit for training again" in s.log)
         run.wait_steps(2)
         t.kill_node()
@@ -86,8 +86,8 @@ def test_an_unfit_standby_is_not_chosen_until_it_is_fit_again(tmp_path: Path) ->
 
 
 def test_a_node_that_is_unfit_before_it_joins_is_not_chosen(tmp_path: Path) -> None:
-    with ward(tmp_path, "cycle.py") as (run, clinic):
-        clinic.falls_sick("a", "link 2 is down")
+    with ward(tmp_path, "cycle.py") as (run, health_command):
+        health_command.set_unhealthy("a", "link 2 is down")
         nodes = [run.cluster.start("a")]
         nodes[0].wait_event("agent_joined")
         nodes += [run.cluster.start("b"), run.cluster.start("c")]

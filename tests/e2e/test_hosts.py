@@ -11,12 +11,12 @@ import pytest
 
 from lmres.gemini.files.layout import scan
 from lmres.gemini.protocol.inventory import complete_checkpoints
-from tests.contract.etcd_members import etcd_binary
+from tests.contract.store.etcd_members import etcd_binary
 from tests.e2e.cluster import PROGRAM, WITHOUT_TORCH, cluster, printed_at, wait_until
 from tests.e2e.endless import tell_to_stop, until_told
 from tests.e2e.hosts import GLOO, hosts
 from tests.e2e.running import running
-from tests.messages import mentions
+from tests.support.messages import mentions
 
 LMRES = [sys.executable, "-m", "lmres.cli.main"]
 POLICY = "heartbeat: {interval_s: 0.3, timeout_s: 2.0}\n"

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from lmres import __version__
-from tests.distributions import ROOT, build, copy_source
 from tests.e2e.prefixed import WAIT_S, Shell
+from tests.support.distributions import ROOT, build, copy_source
 
 pytestmark = pytest.mark.timeout(3600)
 INSTALL_S = 2400

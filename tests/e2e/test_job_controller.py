@@ -9,7 +9,7 @@ from typing import Any
 
 from tests.e2e.cluster import wait_until
 from tests.e2e.control_plane import Api, control_plane
-from tests.kubernetes_kit import POD_ENDS, manifests
+from tests.support.kubernetes_kit import POD_ENDS, manifests
 
 CORE, BATCH = "/api/v1/namespaces/default", "/apis/batch/v1/namespaces/default"
 RBAC = "/apis/rbac.authorization.k8s.io/v1/namespaces/default"

@@ -14,7 +14,7 @@ from lmres.cli.main import main
 from tests.e2e.cluster import wait_until
 from tests.e2e.commands import incidents_in_files
 from tests.e2e.running import Run, clean_end, ends, running
-from tests.messages import mentions
+from tests.support.messages import mentions
 
 MODES = pytest.mark.parametrize("mode", ["restart", "quorum"])
 LAST = 24

@@ -5,7 +5,7 @@ import stat
 from pathlib import Path
 
 from tests.e2e.running import running
-from tests.messages import mentions
+from tests.support.messages import mentions
 
 TOML = "schema_version = 1\ninterval = 1\n\n[checkpoint]\nreplication_jump = 2\ndisk_flush_interval = 0\n"
 KEYS = {"heartbeat_timeout_ms": "20000", "join_timeout_ms": "300000", "poll_interval_ms": "100"}

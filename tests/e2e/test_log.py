@@ -12,7 +12,7 @@ from lmres.gemini.files.layout import scan, step_folder
 from lmres.gemini.protocol.inventory import complete_checkpoints
 from tests.e2e.cluster import Cluster, Node, cluster, wait_until
 from tests.e2e.running import PROGRAMS, running
-from tests.messages import mentions
+from tests.support.messages import mentions
 
 PROTECTED = "the run is protected"
 MAX_CHARS = 300

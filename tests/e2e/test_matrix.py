@@ -10,12 +10,12 @@ from tests import environments
 TESTS = (
     "unit/quorum/test_torch_versions.py",
     "contract/quorum/test_lanes.py::test_only_the_destination_gets_the_result_of_a_gather_into_one_tensor",
-    "contract/test_resizing.py::test_fsdp2_from_4_ranks_to_3_and_back_with_failures_between",
-    "contract/test_export_groups.py",
+    "contract/adapters/test_resizing.py::test_fsdp2_from_4_ranks_to_3_and_back_with_failures_between",
+    "contract/export/test_export_groups.py",
     "unit/adapters/test_variables.py",
     "unit/adapters/test_frames.py",
-    "contract/test_exits.py",
-    "contract/test_jumps.py",
+    "contract/adapters/test_loop_exits.py",
+    "contract/adapters/test_seek_python_versions.py",
     *(
         f"corpus/test_all.py::test_a_row_is_as_good_as_expected[{row}]"
         for row in (

@@ -14,7 +14,7 @@ from lmres.drill.nodes import write_text_atomically
 from tests.e2e.cluster import Node, wait_until
 from tests.e2e.hosts import Hosts, hosts
 from tests.e2e.running import Run, running
-from tests.messages import mentions
+from tests.support.messages import mentions
 
 LMRES = [sys.executable, "-m", "lmres.cli.main"]
 DATA = {"GLOO_SOCKET_IFNAME": "data0"}

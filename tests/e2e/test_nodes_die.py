@@ -7,8 +7,8 @@ from pathlib import Path
 from tests.e2e.cluster import cluster, starts, wait_until
 from tests.e2e.endless import tell_to_stop, until_told
 from tests.e2e.running import running
-from tests.messages import mentions
-from tests.processes import gone
+from tests.support.messages import mentions
+from tests.support.processes import gone
 
 
 def test_a_killed_node_is_replaced_and_comes_back_as_standby(tmp_path: Path) -> None:

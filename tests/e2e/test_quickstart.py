@@ -9,8 +9,8 @@ import sys
 from pathlib import Path
 
 from tests.e2e.cluster import wait_until
-from tests.processes import processes_of
-from tests.repository import ROOT
+from tests.support.processes import processes_of
+from tests.support.repository import ROOT
 
 COMMAND = [sys.executable, str(ROOT / "examples" / "quickstart.py"), "--steps=40", "--timeout-s=90"]
 

@@ -15,13 +15,13 @@ from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 from lmres.cli.doctor.run import check_run
 from lmres.cli.main import main
 from lmres.observer.client import RunAddress
-from tests.e2e.clinic import Clinic
 from tests.e2e.cluster import DEBUG, free_port, wait_until, without_numpy
+from tests.e2e.health_command import HealthCommand
 from tests.e2e.hosts import GLOO, hosts
 from tests.e2e.metrics import shown_role
 from tests.e2e.replicas import MORE_STEPS, training
-from tests.messages import mentions
-from tests.processes import gone
+from tests.support.messages import mentions
+from tests.support.processes import gone
 
 
 def test_the_others_go_on_when_a_worker_is_killed_and_it_comes_back(tmp_path: Path) -> None:
@@ -154,8 +154,8 @@ def test_a_standby_takes_the_slot_of_a_lost_node(tmp_path: Path, capsys: pytest.
 def test_drained_nodes_leave_between_two_steps_and_come_back(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    clinic = Clinic(tmp_path / "clinic")
-    with training(tmp_path, "a", "b", "s", policy=clinic.policy()) as run:
+    health_command = HealthCommand(tmp_path / "health_command")
+    with training(tmp_path, "a", "b", "s", policy=health_command.policy()) as run:
 
         def ask(kind: str, node: str) -> str:
             assert main([kind, node, "--rdzv-endpoint", run.agents.endpoint, "--rdzv-id", run.agents.run_id]) == 0
@@ -175,7 +175,7 @@ def test_drained_nodes_leave_between_two_steps_and_come_back(
         assert not run.agents.all_events("fault_detected")
 
         sick = run.pid(0)
-        clinic.falls_sick(standby)
+        health_command.set_unhealthy(standby)
         fault = run.holder(sick).wait_event("fault_detected", failure_class="node_unhealthy")
         ask("readmit", second.name)
         run.wait_back(0, sick)

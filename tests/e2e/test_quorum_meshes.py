@@ -9,7 +9,7 @@ import pytest
 from tests.e2e.cluster import wait_until
 from tests.e2e.frameworks import BEFORE_IMPORTS, IMPORTED, PYTHON
 from tests.e2e.replicas import Run, training
-from tests.messages import mentions
+from tests.support.messages import mentions
 
 
 def assert_comes_back(run: Run, pids: list[int]) -> None:

@@ -11,7 +11,7 @@ import pytest
 
 from tests.e2e.cluster import wait_until
 from tests.e2e.replicas import MORE_STEPS, training
-from tests.suspend import suspended
+from tests.support.suspend import suspended
 
 SUSPEND_S = float(os.environ.get("SUSPEND_S", "15"))
 """Three times the heartbeat timeout. With 70 it is longer than all other limits too."""

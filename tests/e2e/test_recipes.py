@@ -19,7 +19,7 @@ from tests.e2e.hosts import Hosts, hosts, ip
 from tests.e2e.pods import Pods
 from tests.e2e.running import PROGRAMS, clean_end
 from tests.e2e.slurm import Slurm, slurm
-from tests.repository import EXAMPLES
+from tests.support.repository import EXAMPLES
 
 pytestmark = pytest.mark.timeout(600)
 START_S = 180

@@ -14,7 +14,7 @@ from tests.e2e.cluster import PROGRAM, cluster, wait_until
 from tests.e2e.commands import incidents_in_files, lmres, value_of
 from tests.e2e.replicas import training
 from tests.e2e.running import running
-from tests.samples import installed
+from tests.support.samples import installed
 
 
 def alarms(node):

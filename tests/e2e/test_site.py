@@ -9,7 +9,7 @@ from pathlib import Path
 
 from tests.e2e.browser import browser
 from tests.e2e.cluster import wait_until
-from tests.repository import ROOT
+from tests.support.repository import ROOT
 
 LOADED = "return performance.getEntriesByType('resource').map(each => each.name)"
 FOUND = "return [...document.querySelectorAll('a.md-search-result__link')].map(each => each.href)"

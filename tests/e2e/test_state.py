@@ -14,7 +14,7 @@ from tests.e2e.cluster import Node, cluster, wait_until, without_numpy
 from tests.e2e.endless import tell_to_stop, until_told
 from tests.e2e.files import killed_run, wait_for_files
 from tests.e2e.running import ends, running
-from tests.messages import mentions
+from tests.support.messages import mentions
 
 SEEDS = int(os.environ.get("LMRES_STATE_SEEDS", "1"))
 LONG = ("epochs.py", "--epochs", "15")

@@ -13,7 +13,7 @@ from lmres.gemini.protocol.inventory import complete_checkpoints
 from tests.e2e.cluster import cluster, wait_until
 from tests.e2e.files import assert_continues
 from tests.e2e.running import Run, running
-from tests.messages import mentions
+from tests.support.messages import mentions
 
 
 def test_a_store_frozen_for_20_seconds_is_forgiven(tmp_path: Path) -> None:

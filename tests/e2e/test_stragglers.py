@@ -11,7 +11,7 @@ from tests.e2e.cluster import cluster, wait_until
 from tests.e2e.endless import tell_to_stop, until_told
 from tests.e2e.hosts import hosts
 from tests.e2e.running import Run, running
-from tests.messages import mentions
+from tests.support.messages import mentions
 
 ENV = {"STEP_S": "0"}
 

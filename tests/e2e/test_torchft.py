@@ -10,7 +10,7 @@ from tests.e2e.cluster import free_port, wait_until
 from tests.e2e.frameworks import PYTHON
 from tests.e2e.replicas import MORE_STEPS, Notes
 from tests.e2e.running import PROGRAMS
-from tests.repository import ROOT
+from tests.support.repository import ROOT
 
 COMPAT = ROOT / "compat" / "torchft"
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from tests.e2e.cluster import Cluster, cluster
 from tests.e2e.endless import tell_to_stop, until_told
 from tests.e2e.replicas import training
-from tests.webhook_server import SECRET, chat
+from tests.support.webhook_server import SECRET, chat
 
 
 def assert_secret(agents: Cluster) -> None:

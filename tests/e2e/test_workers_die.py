@@ -6,7 +6,7 @@ from pathlib import Path
 
 from tests.e2e.cluster import cluster, starts
 from tests.e2e.endless import tell_to_stop, until_told
-from tests.messages import mentions
+from tests.support.messages import mentions
 
 
 def test_sigkill_of_one_worker_restarts_in_place_and_twice_replaces(tmp_path: Path) -> None:

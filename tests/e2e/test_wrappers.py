@@ -8,7 +8,7 @@ import psutil
 import pytest
 from torch.distributed.launcher.api import LaunchConfig
 
-from tests.contract.wrappers_kit import make_python
+from tests.contract.rendezvous.wrappers_kit import make_python
 from tests.e2e.cluster import cluster, wait_until
 from tests.e2e.replicas import training
 from tests.e2e.running import running

@@ -44,8 +44,8 @@ from lmres.rendezvous.protocol.view import StoreView
 from lmres.scout.evidence import classify_exception, classify_exit
 from lmres.scout.hangs.report import CollectiveRecord, DeviceObservation, HangReport
 from lmres.store.api import StoreEntry
-from tests.samples import config_of, copy_of, member_of
-from tests.unit.scout import sights
+from tests.support.samples import config_of, copy_of, member_of
+from tests.unit.scout import sightings_kit
 
 Told = TypeVar("Told", bound=Any)
 
@@ -282,13 +282,15 @@ class Story:
         )
         last = CollectiveRecord(number=entered, op=op, shape=shape, step=step - (entered < 10))
         ranks = tuple(n.slot for n in head.active)
-        seen = sights.group(entered, entered - 1, ranks=ranks, recent=(*recent, last))
+        seen = sightings_kit.group(entered, entered - 1, ranks=ranks, recent=(*recent, last))
         stood_ms = quiet_ms if gpu and gpu[0] != "idle" else 0
         device = DeviceObservation(state=gpu[0], quiet_ms=stood_ms, stall_ms=stood_ms) if gpu else None
         doing = {"step": step, "phase": phase, "phase_ms": quiet_ms, "quiet_ms": quiet_ms, "state": state}
-        worker = sights.worker(slot, replace(seen, started=gpu[1] if gpu else None), device=device, **doing)
+        worker = sightings_kit.worker(slot, replace(seen, started=gpu[1] if gpu else None), device=device, **doing)
         who = {"generation": head.generation, "node_id": node, "incarnation": self.incarnation(node)}
-        hang_report = sights.report_of(worker, number=1 + (said.number if said is not None else 0), alarm=alarm, **who)
+        hang_report = sightings_kit.report_of(
+            worker, number=1 + (said.number if said is not None else 0), alarm=alarm, **who
+        )
         self.put(self.keys.key(HangReport, head.generation, node), hang_report)
         kind = "alarm" if alarm else "withdrawn" if said is not None and said.alarm else "look"
         self.lines.append(

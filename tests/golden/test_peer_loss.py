@@ -7,7 +7,7 @@ from lmres.rendezvous.protocol.records import Gone, Lease, Member, PeerLoss, Run
 from lmres.rendezvous.protocol.view import StoreView
 from lmres.store.api import StoreEntry
 from tests.golden.story import Golden
-from tests.samples import member_of
+from tests.support.samples import member_of
 
 INTERVAL, TIMEOUT = 500, 5000
 

@@ -23,10 +23,10 @@ from lmres.adapters.capture.layout import plan_layout, read
 from lmres.adapters.capture.state import TrainingState
 from lmres.adapters.capture.tensors import view_as_bits
 from lmres.gemini.protocol.messages import Seal
-from tests.contract.vault_kit import Node
-from tests.contract.vault_kit import restore as assign_restored
+from tests.contract.gemini.vault_kit import Node
+from tests.contract.gemini.vault_kit import restore as assign_restored
 from tests.gpu.part import Options, device_of, options, row, seconds
-from tests.waiting import until
+from tests.support.waiting import until
 
 LAYERS = 24
 STEPS = 12

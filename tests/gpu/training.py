@@ -13,7 +13,7 @@ from lmres.drill.gpu.trial import STRATEGIES, GpuTrial
 from lmres.rendezvous.phases import PHASES
 from tests.gpu.part import count_gpus, options, row
 from tests.gpu.simulated_doctor import RANKS, SMALL_WORKLOAD, simulate_gpus
-from tests.open_files import open_files
+from tests.support.open_files import open_files
 
 DEVICE_FILES = "/dev/nvidia"
 

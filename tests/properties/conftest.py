@@ -1,3 +1,3 @@
 """Property tests do not depend on how fast the machine is."""
 
-from tests import patience  # noqa: F401
+from tests.support import hypothesis_settings  # noqa: F401

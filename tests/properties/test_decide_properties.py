@@ -30,7 +30,7 @@ from lmres.rendezvous.protocol.records import (
 )
 from lmres.rendezvous.protocol.view import StoreView
 from lmres.store.api import StoreEntry
-from tests.samples import config_of, member_of, plan_of
+from tests.support.samples import config_of, member_of, plan_of
 
 KEYS = RunKeys(run="p")
 NODES = st.sampled_from("abcde")

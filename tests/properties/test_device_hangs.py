@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from lmres.scout.hangs.localize import localize, localize_timeout
 from lmres.scout.hangs.report import DeviceObservation, GroupObservation, WorkerObservation
-from tests.unit.scout.sights import QUIET_MS, sights, worker
+from tests.unit.scout.sightings_kit import QUIET_MS, sights, worker
 
 AXES = ("world", "row", "column")
 

@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 
 from lmres.rendezvous.protocol.planner.ordering import first_slots, may_change
 from lmres.rendezvous.protocol.records import Member
-from tests.samples import config_of, member_of
+from tests.support.samples import config_of, member_of
 
 NUMBERS = st.none() | st.integers(-1, 8)
 HINTS = st.lists(st.tuples(NUMBERS, NUMBERS, st.text("a-.019²", max_size=5)), min_size=1, max_size=8)

@@ -21,7 +21,7 @@ from lmres.policy.schema import (
 from lmres.policy.strict_yaml import Section
 from lmres.policy.values import is_null_text
 from lmres.rendezvous.options import RDZV_CONF_KEYS, encode_run_id, parse_endpoint
-from tests.unit.options_kit import options
+from tests.unit.rendezvous.options_kit import options
 
 NAMES = [
     *(f.name for f in fields(Policy)),

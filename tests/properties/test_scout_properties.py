@@ -16,7 +16,7 @@ from lmres.scout.hangs.report import (
     WorkerObservation,
 )
 from lmres.scout.straggler import StragglerDetector, StragglerVerdict
-from tests.unit.scout.sights import group, report_of, worker
+from tests.unit.scout.sightings_kit import group, report_of, worker
 
 Ops = tuple[tuple[str, str], ...]
 

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal
 
 from lmres.scout.hangs.report import CollectiveRecord, GroupObservation, HangReport, Phase, WorkerObservation
-from tests import orders
+from tests.support import cycle_commands
 
 if TYPE_CHECKING:
     from tests.sim.process import Process, Workers
@@ -135,7 +135,7 @@ class Hangs:
 
     def follow(self, process: Process) -> None:
         """After each round: it answers if it is asked, in its own time."""
-        asked = orders.look(process.outcome) if process.outcome is not None else None
+        asked = cycle_commands.look(process.outcome) if process.outcome is not None else None
         if asked is None or self._is_deaf(process):
             return
         turn = (process.name, (process.round_run, asked))
@@ -146,7 +146,11 @@ class Hangs:
         def answer() -> None:
             self._answering.discard(turn)
             workers = process.workers if process.workers_generation == asked else None
-            if process.outcome is not None and orders.look(process.outcome) == asked and not self._is_deaf(process):
+            if (
+                process.outcome is not None
+                and cycle_commands.look(process.outcome) == asked
+                and not self._is_deaf(process)
+            ):
                 alarm = workers is not None and self._is_over(workers)
                 self._tell(process, workers, alarm=alarm, generation=asked)
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Literal
 
 from lmres.rendezvous.protocol.pausing import NEXT_BOUNDARY
 from lmres.rendezvous.protocol.records import Paused
-from tests import orders
+from tests.support import cycle_commands
 
 if TYPE_CHECKING:
     from tests.sim.process import Process, Workers
@@ -54,15 +54,15 @@ class Pauses:
         plan = outcome.plan if outcome is not None else None
         if outcome is None or plan is None or workers is None or plan.generation != workers.generation:
             return
-        if orders.pause(outcome) is None and process.paused_word is not None:
+        if cycle_commands.pause(outcome) is None and process.paused_word is not None:
             self.asked_ms.pop(workers.group, None)
-        elif orders.pause(outcome) is not None:
+        elif cycle_commands.pause(outcome) is not None:
             self.asked_ms.setdefault(workers.group, self.world.now_ms)
-        if orders.pause(outcome) == process.paused_word:
+        if cycle_commands.pause(outcome) == process.paused_word:
             return
-        process.paused_word, workers.word = orders.pause(outcome), orders.pause(outcome) or 0
+        process.paused_word, workers.word = cycle_commands.pause(outcome), cycle_commands.pause(outcome) or 0
         program = self.world.program
-        if orders.pause(outcome) is None:
+        if cycle_commands.pause(outcome) is None:
             process.stands, workers.stood = None, None
         elif process.stands is None:
             done = self._done(workers)
@@ -73,7 +73,7 @@ class Pauses:
                 reach=max(done, 1) + 1,
             )
         self.world.log(
-            f"{process.name} asks its worker to stand still at {orders.pause(outcome)}: {_shown(process.stands)}"
+            f"{process.name} asks its worker to pause at {cycle_commands.pause(outcome)}: {_shown(process.stands)}"
         )
         self._judge(process, workers)
         if workers.stands_at is not None:

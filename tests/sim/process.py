@@ -37,7 +37,7 @@ from lmres.rendezvous.protocol.records import (
 from lmres.scout.evidence import Weight, classify_exception, classify_exit
 from lmres.scout.hangs.report import HangReport
 from lmres.store.api import Txn, TxnResult
-from tests import orders
+from tests.support import cycle_commands
 
 if TYPE_CHECKING:
     from tests.sim.states import States, Vault
@@ -313,13 +313,13 @@ class Process:
             world.hangs.follow(self)
         if self.states.on:
             self._mind_the_vault(outcome)
-            self.states.save(self, orders.save(outcome))
+            self.states.save(self, cycle_commands.save(outcome))
             self.world.pauses.follow(self)
         if outcome.end is not None:
             self._end(outcome)
             return
         running = self.workers is not None and self.workers.alive
-        if not running and not self.waiting and orders.stops(outcome):
+        if not running and not self.waiting and cycle_commands.stops(outcome):
             self._come_back(outcome, generation)
         formed = outcome.formed
         if (
@@ -337,7 +337,7 @@ class Process:
 
     def _mind_the_vault(self, outcome: CycleOutcome) -> None:
         """As the agent: it follows plans, and is frozen and told of when that is asked for."""
-        states, wanted = self.states, orders.freeze(outcome)
+        states, wanted = self.states, cycle_commands.freeze(outcome)
         if outcome.plan is not None and outcome.plan.action != "stop":
             states.follow(self, outcome.plan)
         asked = (self.round_run, wanted) if wanted is not None else None
@@ -429,7 +429,7 @@ class Process:
 
     def _stop_if_told(self, outcome: CycleOutcome) -> None:
         workers = self.workers
-        if not orders.stops(outcome) or workers is None or not workers.alive or workers.state == "stopping":
+        if not cycle_commands.stops(outcome) or workers is None or not workers.alive or workers.state == "stopping":
             return
         self.world.oracle.stops(self, outcome)
         self.stop_workers()

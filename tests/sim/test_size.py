@@ -15,7 +15,7 @@ from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.records import Member
 from lmres.store.api import Put, Txn, TxnResult
 from lmres.store.tcp.engine import StoreEngine
-from tests import orders
+from tests.support import cycle_commands
 from tests.unit.rendezvous.kit import INTERVAL, Node
 
 ACTIVE, RACK, HOSTS = 4096, 32, 4096 + 2 * 32
@@ -85,7 +85,7 @@ class Fleet(StoreEngine):
 
     def beat(self) -> None:
         for node in self.nodes:
-            generation = orders.freeze(node.round(after_ms=INTERVAL))
+            generation = cycle_commands.freeze(node.round(after_ms=INTERVAL))
             if generation is not None:
                 held = SnapshotInventory(
                     node_id=node.name, incarnation="i", generation=generation, address=node.name, port=1
@@ -98,7 +98,7 @@ class Fleet(StoreEngine):
             if all(n.outcome and n.outcome.formed and n.outcome.formed.generation >= generation for n in self.nodes):
                 return
             for node in self.nodes:
-                if node.outcome is not None and orders.stops(node.outcome):
+                if node.outcome is not None and cycle_commands.stops(node.outcome):
                     node.returns()
         raise AssertionError(f"generation {generation} has not formed: {self.nodes[0].agent.reason[:1000]}")
 

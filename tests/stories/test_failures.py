@@ -9,9 +9,9 @@ from lmres.observer.client import Observer, RunAddress
 from tests.e2e.cluster import wait_until
 from tests.e2e.commands import incidents_in_files, lmres
 from tests.e2e.corruption import corruptions
-from tests.messages import mentions
-from tests.processes import gone
 from tests.stories.story import launcher, story
+from tests.support.messages import mentions
+from tests.support.processes import gone
 
 
 @pytest.mark.usefixtures("each_device")

@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 
 from lmres.store.api import Range, Txn
-from tests.contract.etcd_members import client_of, running_etcd
+from tests.contract.store.etcd_members import client_of, running_etcd
 from tests.e2e.cluster import DEBUG, wait_until
 from tests.e2e.commands import lmres, value_of
 from tests.e2e.replicas import training

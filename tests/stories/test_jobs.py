@@ -8,11 +8,11 @@ import pytest
 from tests.e2e.cluster import signal_all, wait_until
 from tests.e2e.commands import lmres, value_of
 from tests.e2e.running import ends
-from tests.messages import mentions
-from tests.s3_gate import gate_before
-from tests.s3_server import running_s3
 from tests.stored import kit
 from tests.stories.story import story
+from tests.support.messages import mentions
+from tests.support.s3_proxy import gate_before
+from tests.support.s3_server import running_s3
 
 
 def job(folder, directory, *, capture_every=1, write_every=1000, **more):

@@ -14,7 +14,7 @@ from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.collectives.replicas import QuorumSession
 from lmres.quorum.membership.heartbeat import Heartbeat
 from lmres.quorum.membership.membership import Membership
-from tests import leaks
+from tests.support import leaks
 
 END_S = 5.0
 

@@ -12,7 +12,7 @@ from typing import TypeVar
 from lmres.quorum.collectives.gloo import GlooGroup
 from lmres.quorum.collectives.torch_store import RunStore
 from tests.e2e.forked import run_python
-from tests.memory_store import MemoryStore
+from tests.support.memory_store import MemoryStore
 
 T = TypeVar("T")
 

@@ -21,7 +21,7 @@ from lmres.quorum.collectives.units import CollectiveGate, Contributors, UnitTra
 from lmres.quorum.membership.heartbeat import Heartbeat
 from lmres.quorum.membership.membership import Membership
 from lmres.rendezvous.protocol.records import EpochMember
-from tests.memory_store import MemoryStore
+from tests.support.memory_store import MemoryStore
 
 T = TypeVar("T")
 

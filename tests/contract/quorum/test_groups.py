@@ -44,7 +44,7 @@ from lmres.store.api import Put, Range, Txn
 from lmres.system.auth import Secret
 from tests.contract.quorum.kit import on_all
 from tests.contract.quorum.members import following
-from tests.memory_store import MemoryStore
+from tests.support.memory_store import MemoryStore
 
 
 def test_a_cut_ends_the_collectives_of_all_ranks() -> None:

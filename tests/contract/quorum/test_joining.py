@@ -29,7 +29,7 @@ from lmres.quorum.epoch import HeldState
 from lmres.quorum.healing.receiver import HealReceiver
 from lmres.quorum.healing.sender import HealSender
 from tests.contract.quorum.members import Giving, Members
-from tests.messages import mentions
+from tests.support.messages import mentions
 
 
 @pytest.fixture

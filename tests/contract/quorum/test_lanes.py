@@ -32,7 +32,7 @@ from lmres.quorum.membership.membership import Membership
 from lmres.rendezvous.protocol.records import EpochMember
 from tests.contract.quorum.kit import on_all
 from tests.contract.quorum.members import Lane, Members, replicas_in
-from tests.memory_store import MemoryStore
+from tests.support.memory_store import MemoryStore
 
 
 @pytest.mark.parametrize("kind", ["gradients", "program"])

@@ -23,8 +23,8 @@ from lmres.quorum.membership.membership import Membership
 from lmres.rendezvous.protocol.codec import encode
 from lmres.rendezvous.protocol.records import Epoch, EpochMember
 from lmres.store.api import Put, Txn, TxnResult
-from tests.memory_store import MemoryStore
-from tests.messages import mentions
+from tests.support.memory_store import MemoryStore
+from tests.support.messages import mentions
 
 HOST = "127.0.0.1"
 PTRACE_ATTACH = 16

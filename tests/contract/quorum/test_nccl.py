@@ -15,7 +15,7 @@ from lmres.quorum.collectives.states import JoiningQuorum
 from lmres.quorum.epoch import HeldState
 from tests.contract.quorum.communicator import CpuCommunicator
 from tests.contract.quorum.members import Members
-from tests.messages import mentions
+from tests.support.messages import mentions
 
 
 def sums(kind: type, monkeypatch: pytest.MonkeyPatch) -> list[list[float]]:

@@ -11,7 +11,7 @@ import psutil
 
 from lmres.drill.cluster import wait_until
 from tests.contract.quorum.suspended import LIMIT_S
-from tests.suspend import suspended
+from tests.support.suspend import suspended
 
 
 def test_no_wait_ends_because_all_processes_were_stopped(tmp_path: Path) -> None:

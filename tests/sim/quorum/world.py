@@ -7,7 +7,6 @@ from dataclasses import replace
 from typing import Any
 
 from lmres.rendezvous.protocol.control_cycle import CycleOutcome, FreezeVault
-from tests import orders
 from tests.sim.findings import Findings
 from tests.sim.process import Process
 from tests.sim.quorum.oracle import GroupOracle, RunOracle
@@ -15,6 +14,7 @@ from tests.sim.quorum.replicas import Replicas
 from tests.sim.scenario import Scenario
 from tests.sim.states import States
 from tests.sim.world import World
+from tests.support import cycle_commands
 
 
 class GroupWorld:
@@ -71,7 +71,7 @@ class ReplicaProcess(Process):
     def _end(self, outcome: CycleOutcome) -> None:
         """After a success torch waits for exit code 0 of its workers, unless the agent stops them."""
         has_failed = self.workers is not None and self.workers.state != "done" and not self.waiting
-        if not has_failed or orders.stops(outcome):
+        if not has_failed or cycle_commands.stops(outcome):
             super()._end(outcome)
 
     def _mind_the_vault(self, outcome: CycleOutcome) -> None:

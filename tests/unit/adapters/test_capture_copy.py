@@ -20,7 +20,7 @@ from lmres.adapters.capture.layout import plan_layout
 from lmres.adapters.capture.state import TrainingState
 from lmres.errors import CaptureError
 from lmres.system import linux
-from tests.messages import mentions
+from tests.support.messages import mentions
 from tests.unit.adapters import capture_kit as kit
 
 

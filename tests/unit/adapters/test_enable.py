@@ -22,8 +22,8 @@ from lmres.adapters.interpose.tracing import Tracing, gettrace
 from lmres.errors import ConfigError
 from lmres.gemini.files import write
 from lmres.gemini.files.layout import run_folder
-from tests.contract.durable_kit import make
-from tests.messages import mentions
+from tests.contract.gemini.durable_kit import make
+from tests.support.messages import mentions
 from tests.unit.adapters.enable_kit import (
     Program,
     again,

@@ -10,7 +10,7 @@ import pytest
 from lmres.adapters.enabled import files
 from lmres.errors import CaptureError, ConfigError
 from lmres.gemini.files import layout
-from tests.contract.files_kit import clone, rewrite, tree
+from tests.contract.gemini.files_kit import clone, rewrite, tree
 from tests.unit.adapters.enable_kit import (
     Program,
     again,

@@ -15,8 +15,8 @@ from lmres.adapters.program.engine import ProgramEngine
 from lmres.adapters.spi.framework import Framework, release
 from lmres.adapters.spi.registry import compatibility_warnings, used_frameworks
 from lmres.adapters.variables.scopes import is_user_file
-from tests.messages import mentions
-from tests.repository import ROOT
+from tests.support.messages import mentions
+from tests.support.repository import ROOT
 
 
 @pytest.mark.parametrize(
@@ -34,7 +34,9 @@ def test_a_remark_about_another_version(monkeypatch: pytest.MonkeyPatch, version
 
 @pytest.mark.parametrize("framework", [each for each in FRAMEWORKS if each.packages], ids=lambda each: each.name)
 def test_the_tested_version_is_the_newest_of_the_range(framework: Framework) -> None:
-    pins = "".join(path.read_text() for path in [*ROOT.glob("tests/frameworks*.txt"), ROOT / "constraints.txt"])
+    pins = "".join(
+        path.read_text() for path in [*ROOT.glob("tests/requirements/frameworks*.txt"), ROOT / "constraints.txt"]
+    )
     package = next(iter(framework.packages.values()))
     pinned = re.findall(rf"^{package}==(\d+\.\d+)", pins, re.MULTILINE)
     assert max(map(release, pinned)) == release(framework.versions[1])

@@ -9,7 +9,7 @@ import pytest
 
 from lmres.adapters.interpose import patches, table
 from lmres.cli.main import main
-from tests.repository import ROOT
+from tests.support.repository import ROOT
 
 OF_FORK_SERVER = ("bootstrap/preimport.py", "onpath/sitecustomize.py")
 OWNERS = {"kind", "base", "owner", "module", "saver", "loader"}

@@ -21,7 +21,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from lmres.adapters.replay.parts import ReplayCatalog
 from lmres.adapters.spi.replay_copy import ReplayGuard
 from tests.e2e.programs.scout import layouts
-from tests.messages import mentions
+from tests.support.messages import mentions
 from tests.unit.adapters.replay_kit import Rank, Traces, differing
 
 pytestmark = pytest.mark.filterwarnings("ignore:FSDP2-wrapped module")

@@ -38,7 +38,7 @@ from torch import nn
 from lmres.adapters.variables import frames, scopes
 from lmres.adapters.variables.serialization import restore_objects, serialize_objects
 from lmres.adapters.variables.write import TooShort
-from tests.messages import mentions
+from tests.support.messages import mentions
 from tests.unit.adapters.variables_kit import Program, carry, carry_new
 
 

@@ -13,7 +13,7 @@ from lmres.gemini.protocol.inventory import (
 )
 from lmres.rendezvous.protocol.codec import decode, encode
 from lmres.store.api import MAX_VALUE_BYTES
-from tests.samples import copy_of
+from tests.support.samples import copy_of
 
 PART = StatePart(digest="0123456789abcdef" * 2, length=10**12)
 

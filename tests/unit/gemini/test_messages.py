@@ -15,7 +15,7 @@ from lmres.gemini.protocol.coordinator import GroupVerdict, VaultReport
 from lmres.gemini.protocol.inventory import SnapshotKey
 from lmres.gemini.protocol.messages import Assignment, RestoreRequest
 from lmres.gemini.wire.channel import MessageReader, pack
-from tests.samples import copy_of
+from tests.support.samples import copy_of
 
 COPY = copy_of(1, 5, origin=2, has=("own",), trust="unverified")
 KEY = SnapshotKey(5, 2)

@@ -14,8 +14,8 @@ from lmres.gemini.protocol.inventory import (
     encode_topology,
 )
 from lmres.gemini.protocol.restore import NothingToRestore, RestoreChoice, choose_restore_step, find_copies
-from tests.messages import mentions
-from tests.samples import copy_of
+from tests.support.messages import mentions
+from tests.support.samples import copy_of
 
 TOPOLOGY = encode_topology(nodes=2, local_world_size=1)
 

@@ -13,7 +13,7 @@ from lmres.gemini.protocol.messages import SetAside
 from lmres.gemini.protocol.retention import Retention
 from lmres.gemini.vault.listing import CheckpointCatalog
 from lmres.gemini.vault.saving import Saver
-from tests.samples import PART, copy_of
+from tests.support.samples import PART, copy_of
 
 BOUND_S = 30
 

@@ -43,8 +43,8 @@ from lmres.rendezvous.protocol.records import (
     VaultSummary,
 )
 from lmres.store.api import Put, Txn
-from tests.memory_store import MemoryStore
-from tests.samples import config_of, member_of, plan_of
+from tests.support.memory_store import MemoryStore
+from tests.support.samples import config_of, member_of, plan_of
 
 KEYS = RunKeys(run="demo")
 RUN = RunAddress("h:1", "demo")

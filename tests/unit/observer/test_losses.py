@@ -19,7 +19,7 @@ from lmres.rendezvous.protocol.events import EventDeriver
 from lmres.rendezvous.protocol.leases import with_losses
 from lmres.rendezvous.protocol.plan import Cause
 from lmres.rendezvous.protocol.records import Lease, LossCurve, LossPoint
-from tests.samples import plan_of
+from tests.support.samples import plan_of
 from tests.unit.observer.kit import Run, event
 
 

@@ -9,8 +9,8 @@ from lmres.observer.metrics import METRICS, MetricsAggregator
 from lmres.rendezvous.protocol.control_cycle import CycleInputs, CycleOutcome
 from lmres.rendezvous.protocol.plan import Cause
 from lmres.rendezvous.protocol.records import Lease, VaultSummary
-from tests.repository import ROOT
-from tests.samples import plan_of
+from tests.support.repository import ROOT
+from tests.support.samples import plan_of
 
 PLAN = plan_of(
     2,

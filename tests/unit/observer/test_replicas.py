@@ -23,7 +23,7 @@ from lmres.rendezvous.protocol.records import (
     Unprotected,
 )
 from tests import stored
-from tests.messages import mentions
+from tests.support.messages import mentions
 from tests.unit.observer.kit import STEP, Replicas
 
 

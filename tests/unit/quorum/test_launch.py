@@ -9,7 +9,7 @@ from lmres.policy import parse_policy
 from lmres.quorum.endpoint import ReplicaSettings
 from lmres.quorum.launch import replica_env, replica_rdzv_conf
 from lmres.rendezvous.options import AgentOptions, split_conf
-from tests.unit.options_kit import options
+from tests.unit.rendezvous.options_kit import options
 
 
 def parsed(conf: str) -> AgentOptions:

@@ -8,8 +8,8 @@ from lmres.gemini.protocol.inventory import SnapshotInventory, StatePart
 from lmres.rendezvous.protocol import records
 from lmres.rendezvous.protocol.plan import ActiveNode, Cause, ExceptionInfo, FailureStreak, Plan, Quarantined, Strike
 from lmres.scout.health.pairs import PairCheck, PairResult
-from tests.samples import config_of, copy_of, member_of
-from tests.unit.scout.sights import group, report_of, worker
+from tests.support.samples import config_of, copy_of, member_of
+from tests.unit.scout.sightings_kit import group, report_of, worker
 
 CAUSE = Cause(
     failure_class="user_exception",

@@ -16,7 +16,7 @@ from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.records import Evidence, Lease, Member, RunKeys
 from lmres.store.api import Put, Range, Txn, TxnResult
 from lmres.store.tcp.engine import StoreEngine
-from tests.samples import config_of, member_of
+from tests.support.samples import config_of, member_of
 
 INTERVAL, TIMEOUT = 500, 3000
 KEYS = RunKeys(run="unit")

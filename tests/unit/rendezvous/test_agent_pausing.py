@@ -6,9 +6,9 @@ from lmres.rendezvous.protocol.pausing import MIN_PAUSE_TIMEOUT_MS, NEXT_BOUNDAR
 from lmres.rendezvous.protocol.records import HostHealth, NodeOverride, Paused
 from lmres.rendezvous.protocol.timing import REPLACEMENT_RETRY_MS
 from lmres.store.tcp.engine import StoreEngine
-from tests import orders
-from tests.messages import mentions
-from tests.unit.rendezvous.holdings_kit import asked, keeping, let_tell, stands, tell
+from tests.support import cycle_commands
+from tests.support.messages import mentions
+from tests.unit.rendezvous.inventory_kit import asked, keeping, let_tell, stands, tell
 from tests.unit.rendezvous.kit import KEYS, crash, let, put
 
 
@@ -36,7 +36,7 @@ def test_the_workers_pause_in_two_moves(engine: StoreEngine) -> None:
     stands(b, 9, 9)
     let(a, b, ms=250)
     let(a, b, ms=250)
-    assert [orders.freeze(n.outcome) for n in (a, b) if n.outcome is not None] == [1, 1]
+    assert [cycle_commands.freeze(n.outcome) for n in (a, b) if n.outcome is not None] == [1, 1]
     assert asked(a, b) == [9, 9], "they stand until they are stopped"
     let_tell((a, b, c), ms=2_000)
     plan = a.agent.view.newest_plan()
@@ -70,16 +70,16 @@ def test_after_a_withdrawn_reason_the_next_plan_waits_for_the_workers_again(engi
     drain(engine, "b")
     let(a, b, c, ms=500)
     assert asked(a, b) == [NEXT_BOUNDARY, NEXT_BOUNDARY]
-    assert [orders.freeze(n.outcome) for n in (a, b) if n.outcome is not None] == [None, None]
+    assert [cycle_commands.freeze(n.outcome) for n in (a, b) if n.outcome is not None] == [None, None]
 
 
 def test_the_wait_has_a_limit(engine: StoreEngine) -> None:
     a, b, c = keeping(engine, "abc")
     drain(engine, "b")
     let(a, b, c, ms=MIN_PAUSE_TIMEOUT_MS - 500)
-    assert [orders.freeze(n.outcome) for n in (a, b) if n.outcome is not None] == [None, None]
+    assert [cycle_commands.freeze(n.outcome) for n in (a, b) if n.outcome is not None] == [None, None]
     let(a, b, c, ms=1_000)
-    assert [orders.freeze(n.outcome) for n in (a, b) if n.outcome is not None] == [1, 1]
+    assert [cycle_commands.freeze(n.outcome) for n in (a, b) if n.outcome is not None] == [1, 1]
 
 
 def test_a_worker_that_can_not_pause_ends_the_wait_at_once(engine: StoreEngine) -> None:
@@ -88,7 +88,7 @@ def test_a_worker_that_can_not_pause_ends_the_wait_at_once(engine: StoreEngine) 
     let(a, b, c, ms=250)
     stands(a, 9, problem="rank 0 is not protected")
     let(a, b, c, a, ms=250)
-    assert a.outcome is not None and orders.freeze(a.outcome) == 1
+    assert a.outcome is not None and cycle_commands.freeze(a.outcome) == 1
     assert asked(a, b) == [None, None]
 
 
@@ -110,9 +110,9 @@ def test_a_replacement_that_would_lose_all_steps_is_abandoned_for_a_while(engine
         for node in (b, a, c):
             outcome = node.round(after_ms=250)
             tell(node)
-            if orders.freeze(outcome) is None:
+            if cycle_commands.freeze(outcome) is None:
                 node.see(holdings=None)  # as the edge, when the vault is thawed
-        frozen += [n.outcome is not None and orders.freeze(n.outcome) is not None for n in (a, b, c)]
+        frozen += [n.outcome is not None and cycle_commands.freeze(n.outcome) is not None for n in (a, b, c)]
     plan = a.agent.view.newest_plan()
     assert plan is not None and plan.generation == 1
     assert True in frozen, "the vaults were asked"
@@ -120,4 +120,4 @@ def test_a_replacement_that_would_lose_all_steps_is_abandoned_for_a_while(engine
     assert a.outcome is not None and "training goes on" in a.outcome.waiting_for
     crash(b)
     let(b, a, ms=250)
-    assert orders.freeze(a.outcome) == 1 and mentions(a.outcome.waiting_for, "saved state", "a, b")
+    assert cycle_commands.freeze(a.outcome) == 1 and mentions(a.outcome.waiting_for, "saved state", "a, b")

@@ -8,7 +8,7 @@ from lmres.rendezvous.protocol.planner.fallback import RESUME_ERROR
 from lmres.rendezvous.protocol.records import Recovered, Rehearsal, RehearsalDeclined
 from lmres.store.tcp.engine import StoreEngine
 from tests.golden.story import started
-from tests.unit.rendezvous.holdings_kit import asked, keeping, stands
+from tests.unit.rendezvous.inventory_kit import asked, keeping, stands
 from tests.unit.rendezvous.kit import KEYS, let, put
 
 REQUEST = Rehearsal(number=1, generation=1, reason="a try")

@@ -8,8 +8,8 @@ from lmres.rendezvous.protocol.planner.corruption import CorruptionEvidence, evi
 from lmres.rendezvous.protocol.records import Member
 from lmres.rendezvous.protocol.view import StoreView
 from lmres.store.api import StoreEntry
-from tests.messages import mentions
-from tests.samples import member_of, plan_of
+from tests.support.messages import mentions
+from tests.support.samples import member_of, plan_of
 from tests.unit.rendezvous.kit import KEYS
 
 

@@ -7,7 +7,7 @@ from lmres.rendezvous.protocol.planner.decide import decide
 from lmres.rendezvous.protocol.planner.decisions import ClockObservations, Wait
 from lmres.rendezvous.protocol.records import Finished
 from tests.golden.story import Story, started
-from tests.messages import mentions
+from tests.support.messages import mentions
 
 
 def unhealthy(story: Story, node: str) -> Cause:

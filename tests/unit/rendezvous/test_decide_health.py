@@ -2,7 +2,7 @@
 
 from lmres.rendezvous.protocol.planner.decisions import Wait
 from tests.golden.story import Story, started
-from tests.messages import mentions
+from tests.support.messages import mentions
 
 
 def test_an_unhealthy_node_gets_no_strike_and_costs_no_restart() -> None:

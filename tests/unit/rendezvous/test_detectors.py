@@ -13,7 +13,7 @@ from lmres.gemini.protocol.inventory import SnapshotKey
 from lmres.rendezvous.agent.detectors.detectors import Detectors
 from lmres.rendezvous.protocol.plan import Cause
 from lmres.rendezvous.protocol.planner import corruption
-from tests.contract.agent_kit import ME, context
+from tests.contract.rendezvous.agent_kit import ME, context
 
 OUTCOME: Any = SimpleNamespace(plan=None, look=None, slot=0)
 PLAN = SimpleNamespace(generation=3, origin=3, from_generation=2)

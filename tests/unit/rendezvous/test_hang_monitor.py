@@ -35,10 +35,10 @@ from lmres.scout.hangs.report import (
 from lmres.scout.hangs.thread_stacks import ThreadStack
 from lmres.scout.hangs.timeout import StallHistory
 from lmres.store.tcp import wire
-from tests.contract.agent_kit import context
-from tests.samples import member_of, plan_of
-from tests.unit.scout import sights
-from tests.waiting import eventually
+from tests.contract.rendezvous.agent_kit import context
+from tests.support.samples import member_of, plan_of
+from tests.support.waiting import eventually
+from tests.unit.scout import sightings_kit
 
 T0 = 1_000_000
 MS = 1_000_000
@@ -523,7 +523,7 @@ def test_every_report_fits_into_a_record() -> None:
 
 
 def of_many(count: int, groups: tuple[GroupObservation, ...], stack: tuple[str, ...]) -> HangReport:
-    return sights.report_of(*(sights.worker(rank, *groups, stack=stack) for rank in range(count)))
+    return sightings_kit.report_of(*(sightings_kit.worker(rank, *groups, stack=stack) for rank in range(count)))
 
 
 def test_an_unknown_phase_does_not_make_the_record_unreadable() -> None:

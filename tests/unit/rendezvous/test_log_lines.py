@@ -10,7 +10,7 @@ from lmres.rendezvous.agent.context import rank_log_extra
 from lmres.rendezvous.agent.reporting.log_output import RankDedupFilter
 from lmres.rendezvous.agent.reporting.protection import ProtectionSummaryLogger, warn_if_snapshots_disabled
 from lmres.rendezvous.protocol.records import VaultSummary
-from tests.messages import mentions
+from tests.support.messages import mentions
 
 KEEPING = VaultSummary(memory_bytes=3 << 30, memory_limit_bytes=8 << 30, safe_step=1, copies=2, copies_wanted=2)
 

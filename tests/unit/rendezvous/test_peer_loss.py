@@ -9,9 +9,9 @@ from lmres.rendezvous.protocol.peer_loss import DisconnectKind, ReconnectResult,
 from lmres.rendezvous.protocol.records import Gone, Member, PeerLoss
 from lmres.store.api import Range, Txn
 from lmres.store.tcp.engine import StoreEngine
-from tests import orders
-from tests.messages import mentions
-from tests.samples import member_of
+from tests.support import cycle_commands
+from tests.support.messages import mentions
+from tests.support.samples import member_of
 from tests.unit.rendezvous.kit import INTERVAL, KEYS, TIMEOUT, Node, finish, let, put, running
 
 
@@ -89,7 +89,9 @@ def test_two_witnesses_find_a_dead_node_long_before_the_timeout(engine: StoreEng
     plan = a.agent.view.newest_plan()
     assert plan is not None and plan.active_map() == {"0": "a", "1": "c"}
     b.round(after_ms=2 * INTERVAL)
-    assert b.outcome is not None and orders.stops(b.outcome), "whoever was declared lost and lives stops its workers"
+    assert b.outcome is not None and cycle_commands.stops(b.outcome), (
+        "whoever was declared lost and lives stops its workers"
+    )
 
 
 def test_the_round_is_due_when_the_loss_can_be_found(engine: StoreEngine) -> None:

@@ -6,7 +6,7 @@ from lmres.rendezvous.protocol.records import Member, NodeOverride, Ready, Regis
 from lmres.rendezvous.protocol.view import StoreView
 from lmres.store.api import StoreEntry
 from tests.golden.story import Story, started
-from tests.samples import member_of
+from tests.support.samples import member_of
 
 KEYS = RunKeys(run="r")
 

@@ -1,4 +1,7 @@
-"""Signs of work that need a GPU or a collective. ``tests/contract/test_inspection.py`` has those of real processes."""
+"""Signs of work that need a GPU or a collective.
+
+``tests/contract/rendezvous/test_stack_inspection.py`` has those of real processes.
+"""
 
 from dataclasses import replace
 

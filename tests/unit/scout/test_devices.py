@@ -7,7 +7,7 @@ import pytest
 
 from lmres.scout.hangs.localize import HangDiagnosis, localize, localize_timeout
 from lmres.scout.hangs.report import DeviceObservation, GroupObservation, WorkerObservation
-from tests.unit.scout.sights import QUIET_MS, group, sights, worker
+from tests.unit.scout.sightings_kit import QUIET_MS, group, sights, worker
 
 
 def on_gpu(entered: int, started: int, **fields: Any) -> GroupObservation:

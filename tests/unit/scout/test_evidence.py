@@ -12,7 +12,7 @@ from lmres.scout.evidence import (
     killed_loader_pid,
     may_be_out_of_memory,
 )
-from tests.messages import mentions
+from tests.support.messages import mentions
 
 CONSEQUENCES = [
     ("ConnectionResetError", "[Errno 104] Connection reset by peer"),

@@ -23,7 +23,7 @@ from lmres.scout.health.rules import (
     one_line,
     update_gpu_baseline,
 )
-from tests.messages import mentions
+from tests.support.messages import mentions
 
 GIB, MIB = 1 << 30, 1 << 20
 

@@ -8,7 +8,7 @@ import pytest
 
 from lmres.scout.hangs.localize import HangDiagnosis, localize
 from lmres.scout.hangs.report import CollectiveRecord, Phase, WorkerObservation
-from tests.unit.scout.sights import TIMEOUT_MS, group, marks, node, report_of, sights, worker
+from tests.unit.scout.sightings_kit import TIMEOUT_MS, group, marks, node, report_of, sights, worker
 
 ALL = (0, 1, 2, 3)
 

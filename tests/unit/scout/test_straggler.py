@@ -6,7 +6,7 @@ import pytest
 
 from lmres.scout.hangs.report import RankTiming
 from lmres.scout.straggler import REPORT_COOLDOWN_MS, StragglerDetector, StragglerVerdict
-from tests.messages import mentions
+from tests.support.messages import mentions
 
 BUSY_US, INPUT_US = 20_000, 2_000
 Costs = Callable[[int, int], tuple[int, int]]

@@ -1,0 +1,171 @@
+"""The level of a restore follows from what was found, and from the hashes that the earlier process has left."""
+
+from collections.abc import Sequence
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import torch
+
+from lmres.adapters.verification import ranks
+from lmres.adapters.verification.step_hashes import StepHashes, hash_batch
+from lmres.adapters.verification.verifier import MAX_SHOWN_FINDINGS, ResumeVerifier, join_findings
+from lmres.errors import NotExact, Unproved
+from lmres.link.settings import ResumeSettings
+from tests.support.messages import mentions
+
+STEP, RESTORED, BATCH, WEIGHTS, OTHER = 10, 100, 101, 102, 999
+
+
+def log() -> memoryview:
+    return memoryview(bytearray(1 << 17))
+
+
+def fail(error: Exception) -> None:
+    raise error
+
+
+class Restarted:
+    """A worker after its restore. ``left``: the hashes of the batch and of the weights, for each lost step."""
+
+    def __init__(self, *left: tuple[int, int], after: "Restarted | None" = None, **settings: Any) -> None:
+        self.memory = memory = after.memory if after else log()
+        earlier = StepHashes(memory)
+        for step, (batch, weights) in enumerate(left, STEP + 1):
+            earlier.add("batches", step, batch)
+            earlier.add("weights", step, weights)
+        self.reports: list[tuple[str, int, str, str]] = []
+        needed = dict.fromkeys(("vault", "run_id", "topology"), "") | {"generation": 1, "resume_step": STEP}
+        given = ResumeSettings(resume="auto", interval_steps=1, overhead_budget=0.01, **needed, **settings)
+        report: Any = SimpleNamespace(returned=lambda *told: self.reports.append(told), proved=lambda way, _: None)
+        self.engine: Any = SimpleNamespace(learned=after.engine.learned if after else {}, steps=0)
+        self.proof = ResumeVerifier(self.engine, StepHashes(memory), given, report, fail)
+        self.proof.load_expected(earlier.process_id)
+
+    def run(self, *steps: tuple[int, Any], differences: Sequence[str] = (), doubts: Sequence[str] = ()) -> list[Any]:
+        """Return the level and what was verified, of each report."""
+        self.proof.findings.differences.extend(differences)
+        self.proof.findings.possible_differences.extend(doubts)
+        self.proof.on_restored(STEP, RESTORED)
+        for step, (batch, weights) in enumerate(steps, STEP + 1):
+            self.proof.record_batch(step, batch)
+            self.proof.record_step(step, weights)
+            self.proof.after_step()
+        return [(level, verified) for level, _, _, verified in self.reports]
+
+
+def on_device(number: int, *, is_there: bool = False) -> Any:
+    return SimpleNamespace(is_there=is_there, number=lambda: number)
+
+
+@pytest.mark.parametrize(
+    ("then", "now", "plain", "with_doubt"),
+    [
+        ((BATCH, WEIGHTS), (BATCH, WEIGHTS), ("exact", "weights"), "exact"),
+        ((BATCH, RESTORED), (BATCH, RESTORED), ("exact", "batches"), "state"),
+        ((BATCH, 0), (BATCH, WEIGHTS), ("exact", "batches"), "state"),
+        ((0, 0), (BATCH, WEIGHTS), ("exact", "none"), "state"),
+        ((BATCH, WEIGHTS), (OTHER, OTHER), ("state", "none"), "state"),
+    ],
+    ids=["equal", "frozen", "died in it", "new step", "other batch"],
+)
+def test_the_first_step_decides(then: Any, now: Any, plain: tuple[str, str], with_doubt: str) -> None:
+    assert Restarted(then).run(now) == [plain]
+    assert Restarted(then).run(now, doubts=["a doubt"]) == [(with_doubt, plain[1])]
+
+
+def test_other_weights_fail_the_attempt_unless_the_next_one_shows_that_the_program_does_not_repeat_itself() -> None:
+    worker = None
+    for _ in range(2):
+        with pytest.raises(Unproved, match=f"step {STEP + 1} gave other parameters"):
+            (worker := Restarted((BATCH, WEIGHTS), after=worker)).run((BATCH, OTHER))
+    for _ in range(2):  # the second time that is known
+        worker = Restarted((BATCH, WEIGHTS), after=worker)
+        assert worker.run((BATCH, OTHER + 1)) == [("state", "batches")]
+
+
+@pytest.mark.parametrize(("steps", "level"), [(0, "state"), (1, "state"), (2, "exact")])
+def test_what_cannot_be_seen_needs_two_steps_once_in_a_run(steps: int, level: str) -> None:
+    worker = None
+    for left in ([(BATCH, WEIGHTS)] * steps, []):
+        worker = Restarted(*left, after=worker)
+        worker.proof.findings.unverified.append("reader cannot be seen into")
+        assert worker.run((BATCH, WEIGHTS), (BATCH, WEIGHTS))[-1][0] == level
+
+
+def test_nothing_is_reported_before_a_step() -> None:
+    assert Restarted((BATCH, WEIGHTS)).run(differences=["best was 1, is 2"]) == []
+
+
+def test_a_difference_is_named_although_the_weights_are_equal() -> None:
+    worker = Restarted((BATCH, WEIGHTS))
+    assert worker.run((BATCH, WEIGHTS), differences=["best was 1, is 2"]) == [("state", "weights")]
+    assert worker.reports[0][1:3] == (STEP, "best was 1, is 2")
+
+
+def test_a_later_step_lowers_the_level_once() -> None:
+    worker = Restarted(*[(BATCH, WEIGHTS)] * 3)
+    assert [level for level, _ in worker.run((BATCH, WEIGHTS), (OTHER, OTHER), (OTHER, OTHER))] == ["exact", "state"]
+    assert mentions(worker.reports[1][2], f"step {STEP + 2}", "batch")
+
+
+def test_steps_that_may_have_been_computed_wrongly_prove_nothing() -> None:
+    assert Restarted((BATCH, WEIGHTS), distrusts_log=True).run((BATCH, OTHER)) == [("exact", "none")]
+
+
+def test_the_policy_exact_fails_as_early_as_it_can() -> None:
+    with pytest.raises(NotExact, match=r"best was 1.*workers\.resume"):
+        Restarted(exact_only=True).run(differences=["best was 1, is 2"])
+    with pytest.raises(NotExact, match="batch"):
+        Restarted((BATCH, WEIGHTS), exact_only=True).run((OTHER, OTHER))
+    assert Restarted((BATCH, WEIGHTS), exact_only=True).run((BATCH, WEIGHTS), doubts=["a"]) == [("exact", "weights")]
+
+
+def test_a_finding_of_any_rank_counts_unless_this_one_has_restarted_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ranks, "first_nonempty", lambda own, _: ["rank 1 has lost a variable", *own[1:]])
+    together, alone = Restarted(), Restarted()
+    alone.proof.verify_locally()
+    assert (together.run((BATCH, WEIGHTS)), alone.run((BATCH, WEIGHTS))) == ([("state", "none")], [("exact", "none")])
+
+
+def test_a_newer_checkpoint_of_the_program_is_compared_with_nothing() -> None:
+    worker = Restarted((BATCH, WEIGHTS))
+    worker.proof.report_user_checkpoint(20, STEP)
+    worker.proof.record_step(21, OTHER)
+    worker.proof.after_step()
+    assert [(level, step) for level, step, _, _ in worker.reports] == [("own_checkpoint", 20)]
+
+
+def test_a_sentence_names_each_finding_once_and_has_a_limit() -> None:
+    assert join_findings(["a", "b", "a"]) == "a; b"
+    assert join_findings(range(MAX_SHOWN_FINDINGS + 2)).endswith(f"{MAX_SHOWN_FINDINGS - 1}; and 2 more")
+
+
+def test_the_hashes_of_a_process_are_told_from_those_of_others_and_have_a_limit() -> None:
+    first = StepHashes(memory := log())
+    for step in range(1, 5001):
+        first.add("weights", step, step)
+    first.add("saved", 4000, WEIGHTS)
+    second = StepHashes(memory)
+    second.add("weights", 5000, OTHER)
+    left = second.read(first.process_id, "weights")
+    assert max(left) == 4999 and len(left) < 2000 and all(step == number for step, number in left.items())
+    assert (second.read(second.process_id, "weights"), second.read(first.process_id, "batches")) == ({5000: OTHER}, {})
+    assert (second.step_saved_with(WEIGHTS), second.step_saved_with(OTHER)) == (4000, None)
+
+
+def test_no_step_waits_for_a_device() -> None:
+    hashes = StepHashes(log())
+    hashes.add("weights", 1, late := on_device(WEIGHTS))
+    assert hashes.read(hashes.process_id, "weights") == {}
+    late.is_ready = True
+    hashes.poll()
+    assert hashes.read(hashes.process_id, "weights") == {1: WEIGHTS}
+
+
+def test_the_hash_of_a_batch_follows_its_values_and_shapes_wherever_they_lie() -> None:
+    x = torch.arange(6.0)
+    for wrap in (lambda x: ((x,), {}), lambda x: ((), {"x": x}), lambda x: (({"inputs": [x]},), {})):
+        assert hash_batch(wrap(x)) == hash_batch(wrap(x.clone())) != 0
+        assert len({hash_batch(wrap(each)) for each in (x, x + 1, x.flip(0), x.reshape(2, 3))}) == 4
+    assert hash_batch((("text", 1), {})) == 0

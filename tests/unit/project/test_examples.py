@@ -1,0 +1,131 @@
+"""The examples for schedulers: manifests that Kubernetes accepts, and policies that fit them."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import jsonschema
+import pytest
+
+from lmres.policy.load import load_policy
+from lmres.system.container import leave_exit_code
+from tests.support.kubernetes_kit import POD_ENDS, PodEnd, manifests
+from tests.support.repository import EXAMPLES
+
+SCHEMAS = json.loads(Path(__file__).with_name("kubernetes_schemas.json").read_text())
+
+
+def pod_and_job(jobset: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+    (replicated,) = jobset["replicatedJobs"]
+    job = dict(replicated["template"]["spec"])
+    return job.pop("template")["spec"], job
+
+
+@pytest.mark.parametrize("name", ["jobset.yaml", "trainer.yaml"])
+def test_manifests_have_only_fields_that_exist(name: str) -> None:
+    for kind, found in manifests(name).items():
+        jsonschema.validate(found, {**SCHEMAS, "$ref": f"#/{kind}"})
+
+
+def test_both_manifests_start_the_same_pods() -> None:
+    """They differ in what Trainer fills in."""
+    pod, job = pod_and_job(manifests("jobset.yaml")["JobSet"]["spec"])
+    trainers, trainers_job = pod_and_job(manifests("trainer.yaml")["TrainingRuntime"]["spec"]["template"]["spec"])
+    assert job == {**trainers_job, "parallelism": 5, "completions": 5}
+    for each in (pod, trainers):
+        each["containers"][0].pop("args")
+    assert pod == trainers
+
+
+def test_the_state_is_saved_before_the_pod_is_killed() -> None:
+    pod, _ = pod_and_job(manifests("jobset.yaml")["JobSet"]["spec"])
+    policy = load_policy(EXAMPLES / "kubernetes" / "policy.yaml")
+    assert policy.recovery.leave_within_s < pod["terminationGracePeriodSeconds"]
+    mounts = [mount["mountPath"] for mount in pod["containers"][0]["volumeMounts"]]
+    assert policy.checkpoint.durable.directory in mounts
+
+
+def jobset_of(name: str) -> dict[str, Any]:
+    found = manifests(name)
+    return dict((found["JobSet"] if "JobSet" in found else found["TrainingRuntime"]["spec"]["template"])["spec"])
+
+
+def job_reaction(job: dict[str, Any], end: PodEnd) -> str:
+    """The first rule that matches counts."""
+    if end.code == 0:
+        return "SuccessPolicy" if job["successPolicy"]["rules"] == [{"succeededCount": 1}] else "waits"
+    for rule in job["podFailurePolicy"]["rules"]:
+        if codes := rule.get("onExitCodes"):
+            matches = (end.code in codes["values"]) == (codes["operator"] == "In")
+        else:
+            matches = end.is_disrupted and {"type": "DisruptionTarget", "status": "True"} in rule["onPodConditions"]
+        if matches and rule["action"] == "FailIndex":
+            return "MaxFailedIndexesExceeded" if job["maxFailedIndexes"] == 0 else "one pod less"
+        if matches:
+            return "PodFailurePolicy" if rule["action"] == "FailJob" else "replaced"
+    return "replaced"
+
+
+@pytest.mark.parametrize("end", POD_ENDS, ids=lambda end: f"{end.code}{'-disrupted' * end.is_disrupted}")
+@pytest.mark.parametrize("name", ["jobset.yaml", "trainer.yaml"])
+def test_what_follows_the_end_of_a_pod(name: str, end: PodEnd) -> None:
+    jobset = jobset_of(name)
+    assert job_reaction(pod_and_job(jobset)[1], end) == end.job
+    if end.jobset:
+        rules = jobset["failurePolicy"]["rules"]
+        actions = (rule["action"] for rule in rules if end.job in rule.get("onJobFailureReasons", [end.job]))
+        assert next(actions, "RestartJobSet") == end.jobset
+
+
+def test_a_deleted_pod_does_not_end_the_run() -> None:
+    pod, job = pod_and_job(jobset_of("jobset.yaml"))
+    code = leave_exit_code({each["name"]: each.get("value", "") for each in pod["containers"][0]["env"]})
+    assert job_reaction(job, PodEnd(code, False, "")) == "replaced"
+
+
+def test_the_pods_of_lost_hosts_are_found() -> None:
+    template = jobset_of("jobset.yaml")["replicatedJobs"][0]["template"]["spec"]["template"]
+    remover = manifests("lost-pods.yaml")["CronJob"]["spec"]["jobTemplate"]["spec"]["template"]
+    (container,) = remover["spec"]["containers"]
+    key, value = next(each["value"] for each in container["env"] if each["name"] == "SELECTOR").split("=")
+    assert template["metadata"]["labels"][key] == value
+    compile(container["command"][-1], "lost-pods.yaml", "exec")
+
+
+@pytest.mark.parametrize("name", ["jobset.yaml", "trainer.yaml"])
+def test_there_is_room_for_an_agent_whose_pod_was_removed(name: str) -> None:
+    pod, _ = pod_and_job(jobset_of(name))
+    least, most = map(int, pod["containers"][0]["args"][0].removeprefix("--nnodes=").split(":"))
+    assert least < pod_and_job(jobset_of("jobset.yaml"))[1]["parallelism"] < most
+
+
+def test_the_image_fits_the_pods() -> None:
+    lines = (EXAMPLES / "kubernetes" / "Dockerfile").read_text().splitlines()
+    said = dict(line.split(" ", 1) for line in lines if line.startswith(("USER ", "ENTRYPOINT ")))
+    pod, _ = pod_and_job(jobset_of("jobset.yaml"))
+    assert said["USER"] == "{runAsUser}:{runAsGroup}".format(**pod["securityContext"])
+    assert json.loads(said["ENTRYPOINT"]) == pod["containers"][0]["command"]
+
+
+def test_nccl_gets_what_it_needs_for_rdma() -> None:
+    """Kubernetes gives an added capability only to root. Without the libraries, NCCL silently uses TCP."""
+    pod, _ = pod_and_job(jobset_of("jobset.yaml"))
+    (container,) = pod["containers"]
+    assert pod["securityContext"]["runAsUser"] == 0
+    assert container["securityContext"]["capabilities"] == {"drop": ["ALL"], "add": ["IPC_LOCK"]}
+    assert any(name.startswith("rdma/") for name in container["resources"]["limits"])
+    lines = (EXAMPLES / "kubernetes" / "Dockerfile").read_text().splitlines()
+    commands = " ".join(line for line in lines if not line.startswith("#"))
+    assert {"libibverbs1", "ibverbs-providers"} <= set(commands.split()) and ".whl)[gpu," in commands
+
+
+@pytest.mark.parametrize("script", ["slurm/train.sbatch", "ssh/train.sh"])
+def test_scripts_pass_shellcheck(script: str) -> None:
+    if shutil.which("shellcheck") is None:
+        pytest.skip("no shellcheck here: apt-get install shellcheck")
+    done = subprocess.run(["shellcheck", EXAMPLES / script], capture_output=True, text=True, timeout=60, check=False)
+    assert done.returncode == 0, done.stdout
