@@ -159,9 +159,10 @@ SECTIONS = (
             "\nbut their parameters and fields may change."
         ),
         listed={
-            "lmres.adapters.capture.restore": "Misfit apply",
+            "lmres.adapters.capture.restore": "Loaded Misfit apply read",
+            "lmres.adapters.spi.forms": "Like",
             "lmres.quorum.epoch": "Epoch",
-            "lmres.rendezvous.protocol.planner.decide": "Commit Decision Wait decide",
+            "lmres.rendezvous.protocol.planner.decide": "Commit Decision Observed Rules Wait decide",
         },
         pins_signatures=False,
     ),

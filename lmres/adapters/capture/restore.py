@@ -23,7 +23,7 @@ from typing import Any
 
 import torch
 
-from lmres.adapters.capture import program, subclasses
+from lmres.adapters.capture import layout, program, subclasses
 from lmres.adapters.capture.collect import SCALER_TENSORS, SCALER_VALUES
 from lmres.adapters.capture.copy import contiguous_strides
 from lmres.adapters.capture.layout import LoadedSnapshot
@@ -731,3 +731,8 @@ def _parse_placements(names: Sequence[str]) -> list[object] | None:
         else:
             return None
     return placements
+
+
+# Deprecated names that earlier releases exported.
+Loaded = LoadedSnapshot
+read = layout.read

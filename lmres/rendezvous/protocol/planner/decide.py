@@ -875,3 +875,8 @@ def handle_no_standby(
         plan=_with_state_preserved(rules, newest, plan, case.state, steps_made, is_requested=steps_made > 0),
         settle=settle,
     )
+
+
+# Deprecated names that earlier releases exported.
+Observed = ClockObservations
+Rules = RecoveryRules
