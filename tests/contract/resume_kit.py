@@ -377,7 +377,7 @@ def _life_of_rank(job: dict[str, Any], rank: int, port: int) -> int:
         code = end.code if isinstance(end.code, int) else int(end.code is not None)
     except BaseException:
         if attachment is not None:
-            attachment.settle()
+            attachment.on_crash()
         traceback.print_exc()
         code = 3
     atexit._run_exitfuncs()
@@ -419,27 +419,27 @@ def _attach(job: dict[str, Any], rank: int) -> Any:
     resumes = job["mode"] == "resume"
     restored = vault.restored(job["step"], job["later"], job["ranks"]) if resumes else None
     report = SimpleNamespace(
-        loaded=lambda size: None,
-        alive=lambda: None,
-        seeks=lambda: None,
-        captured=note("captured"),
-        restored=note("restored"),
-        returned=note("returned"),
-        proved=note("proved"),
-        nonfinite=note("nonfinite"),
+        report_state_loaded=lambda size: None,
+        mark_progress=lambda: None,
+        report_seeking=lambda: None,
+        report_snapshot=note("captured"),
+        report_restored=note("restored"),
+        report_resume_level=note("returned"),
+        report_verified=note("proved"),
+        report_nonfinite=note("nonfinite"),
         send=lambda message: (
             note("numbers")(message.detail) if hasattr(message, "trouble") else note("losses")(*message.losses)
         ),
-        end_for=lambda found: note("off")(found.detail),
-        off=note("off"),
-        armed=note("armed"),
-        replays=note("replays"),
-        unsought=note("unsought"),
-        compared=lambda reason, armed: note("compared")(reason),
-        loop_ended=lambda step, is_stopped: note("stopped" if is_stopped else "loop_ended")(step),
-        saves=lambda path: None,
-        loads=lambda path, written_s: None,
-        pause_at=lambda: 0,
+        report_and_exit=lambda found: note("off")(found.detail),
+        report_protection_off=note("off"),
+        report_protection_on=note("armed"),
+        report_replay_coverage=note("replays"),
+        report_cannot_seek=note("unsought"),
+        report_comparison_status=lambda reason, armed: note("compared")(reason),
+        report_loop_end=lambda step, is_stopped: note("stopped" if is_stopped else "loop_ended")(step),
+        report_user_save=lambda path: None,
+        report_user_load=lambda path, written_s: None,
+        requested_pause_step=lambda: 0,
     )
     settings = ResumeSettings(
         vault="",
@@ -486,10 +486,12 @@ def _watch(note: Callable[..., None]) -> None:
     from lmres.link.page import PAGE_BYTES
 
     session = SimpleNamespace(
-        page=bytearray(PAGE_BYTES), events=itertools.count(1), send=lambda message: note(json.loads(message.encode()))
+        page=bytearray(PAGE_BYTES),
+        event_counter=itertools.count(1),
+        send=lambda message: note(json.loads(message.encode())),
     )
     watch = build(session)  # type: ignore[arg-type]
-    atexit.register(lambda: note({"marks": next(session.events), "left": watch.phase_stack}))
+    atexit.register(lambda: note({"marks": next(session.event_counter), "left": watch.phase_stack}))
 
 
 @dataclass
@@ -520,15 +522,15 @@ class FileVault:
         self._sizes: tuple[int, int] | None = None
         self.pid = os.getppid()
         self._grants: list[Any] = []
-        self.memories: tuple[memoryview, ...] = ()
+        self.buffer_views: tuple[memoryview, ...] = ()
         self._turn = 0
-        self.round_s = self.safe_after_s = 0.0
-        self.agreed = GroupSchedule()
+        self.snapshot_timeout_s = self.safe_after_s = 0.0
+        self.agreed_steps = GroupSchedule()
 
     def reserve(self, *, shared_bytes: int, own_bytes: int, layout: str) -> None:
         self._sizes = (shared_bytes, own_bytes)
-        self.memories = tuple(memoryview(bytearray(size)) for size in self._sizes * 2)
-        self._grants = [self.memories[:2], self.memories[2:]]
+        self.buffer_views = tuple(memoryview(bytearray(size)) for size in self._sizes * 2)
+        self._grants = [self.buffer_views[:2], self.buffer_views[2:]]
 
     def poll_grant(self, step: int | None = None) -> Any:
         if step in self._keep:
@@ -569,13 +571,13 @@ class FileVault:
     def has_grant(self) -> bool:
         return bool(self._grants)
 
-    def pace(self, **_: Any) -> None:
+    def report_intervals(self, **_: Any) -> None:
         pass
 
-    def can_replay(self, replays: bool) -> None:
+    def set_can_replay(self, can_replay: bool) -> None:
         """Keep the same two slots."""
 
-    def replayed(self, **_: Any) -> None:
+    def report_replay(self, **_: Any) -> None:
         """Ignore the results. The test only checks that replays do not change the program."""
 
     def restored(self, step: int, later: int, ranks: int) -> Any:
@@ -589,8 +591,8 @@ class FileVault:
             shared=memoryview(shared),
             own=memoryview(own),
             bytes=len(shared) + len(own),
-            rest=None,
-            other=saved if saved.ranks != ranks else None,
+            await_remainder=None,
+            reshard_source=saved if saved.ranks != ranks else None,
         )
 
 
