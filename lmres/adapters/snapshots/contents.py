@@ -270,7 +270,7 @@ class ProgramContents:
             time=time.time(),
             lifetime=process.lifetime(),
             settings=process.changed_since(self._setup_settings),
-            used={kind: [last_used for _, last_used, _ in getattr(objects, kind).all()] for kind in REGISTRY_NAMES},
+            used={kind: [last_used for _, last_used, _ in getattr(objects, kind).entries()] for kind in REGISTRY_NAMES},
             stepped=stepped_positions,
             evaluation_counts=engine.step_state.eval_is_training,
             internals=[

@@ -237,7 +237,7 @@ class LegacyWriter(VariableWriter):
 
         numbers = [number for number, _ in self._notes.living[kind]]
         if len(live) > len(last_steps) or kind == "roots":
-            return [(numbers.index(number), instance) for number, _, instance in tracked.all() if number in numbers]
+            return [(numbers.index(number), obj) for number, _, obj in tracked.entries() if number in numbers]
         by_last_use = sorted(range(len(last_steps)), key=last_steps.__getitem__)
         most_recent = by_last_use[len(last_steps) - len(live) :]
         return zip(sorted(most_recent), live, strict=True)
