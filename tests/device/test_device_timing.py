@@ -13,22 +13,23 @@ WATCHED = """
 
     memory = bytearray(page.PAGE_BYTES)
     page.HEADER.pack_into(memory, 0, page.PAGE_MAGIC, page.PAGE_VERSION, 1)
-    watch = install.build(types.SimpleNamespace(page=memory, events=itertools.count(1), send=lambda line: None))
+    session = types.SimpleNamespace(page=memory, event_counter=itertools.count(1), send=lambda line: None)
+    watch = install.build(session)
     gloo_threads.install()
     dist.init_process_group("nccl")
     x, model = torch.ones(8, device="cuda"), torch.nn.Linear(8, 8).cuda()
     dist.all_reduce(x)
 
     def end_step(step):
-        page.COUNTERS.pack_into(memory, page.COUNTERS_AT, step, 0)
+        page.COUNTERS.pack_into(memory, page.COUNTERS_OFFSET, step, 0)
         model(x)
 
     def pace_after(steps):
         end = time.monotonic() + 60
-        while (pace := decode(bytes(memory), bytes(memory)).device_pace)[:1] != (steps + 1,):
+        while (pace := decode(bytes(memory), bytes(memory)).device_timing)[:1] != (steps + 1,):
             assert time.monotonic() < end, f"waited for {steps} measured steps: {pace}"
             time.sleep(0.02)
-        assert watch.on and watch.device.on
+        assert watch.enabled and watch.timeline.enabled
         assert not any(fakecuda.host_syncs("adapters/watch/", main=main) for main in (True, False))
         return pace
 

@@ -8,8 +8,8 @@ PROGRAM = """
     import os, threading, time
     from fakecuda.nccl.group import ProcessGroupNCCL as Simulated
     from lmres import quorum
-    from lmres.quorum.collectives.nccl import NcclGroup, NcclUse
-    from lmres.quorum.collectives.gloo import reducing
+    from lmres.quorum.collectives.nccl import NcclGroup, NcclAvailability
+    from lmres.quorum.collectives.gloo import allreduce_options
 
     launches, launch = [], Simulated.launch
 
@@ -41,8 +41,8 @@ PROGRAM = """
 """
 WAYS = {
     "between replicas": (
-        "group = NcclGroup(dist.distributed_c10d._get_default_store(), rank, 2, 30, use=NcclUse())",
-        "group.start('allreduce', [ours], reducing(dist.ReduceOp.SUM))",
+        "group = NcclGroup(dist.distributed_c10d._get_default_store(), rank, 2, 30, availability=NcclAvailability())",
+        "group.start('allreduce', [ours], allreduce_options(dist.ReduceOp.SUM))",
         "group.wait([work])",
     ),
     "by itself": (

@@ -8,14 +8,14 @@ from lmres.scout.health.probes import pair_process
 
 rank = int(os.environ["RANK"])
 pair_process.GPU_TILES, pair_process.COLLECTIVE_BYTES[True] = 2, 1024
-assert pair_process.try_product(1) == {"devices": 1}
+assert pair_process.check_matmul(1) == {"devices": 1}
 meeting = dist.TCPStore("127.0.0.1", int(os.environ["MASTER_PORT"]))
 if rank == 0:
     listener = socket.create_server(("127.0.0.1", 0))
     meeting.set("port", str(listener.getsockname()[1]))
 channel = listener.accept()[0] if rank == 0 else socket.create_connection(("127.0.0.1", int(meeting.get("port"))))
-relay = pair_process._Relay(channel)
-print(sorted(pair_process.try_collective(relay, rank, 1)), dist.get_backend(), flush=True)
+relay = pair_process._RelayStore(channel)
+print(sorted(pair_process.check_all_reduce(relay, rank, 1)), dist.get_backend(), flush=True)
 meeting.set(f"done {rank}", "")
 meeting.wait([f"done {1 - rank}"])
 os._exit(0)

@@ -33,4 +33,5 @@ print("done")
 
 def test_a_group_of_nccl_and_a_quantized_mean() -> None:
     ranks = kit.run_ranks(PROGRAM, 2, f"127.0.0.1:{free_port()}")
-    assert [(rank.stdout.split()[-1], "NCCL does not start" in rank.stderr) for rank in ranks] == [("done", False)] * 2
+    warning = "failed to initialize NCCL"
+    assert [(rank.stdout.split()[-1], warning in rank.stderr) for rank in ranks] == [("done", False)] * 2

@@ -57,7 +57,7 @@ def test_the_first_step_is_compared(nursery: Nursery, tmp_path: Path, shift: str
     trial.recorded(STEP - 2, STEP + 1)
     resumed = trial.resumed(STEP - 2, later=STEP + 1, env={"SHIFT": shift})
     assert (resumed.level[0], resumed.verified) == (level, verified)
-    assert ("another batch" in resumed.level[1]) == (level == "state")
+    assert ("a different batch" in resumed.level[1]) == (level == "state")
 
 
 def resumed_with_noise(nursery: Nursery, folder: Path, words: str, **env: str) -> Life:

@@ -13,7 +13,8 @@ WATCHED = """
 
     memory = bytearray(page.PAGE_BYTES)
     page.HEADER.pack_into(memory, 0, page.PAGE_MAGIC, page.PAGE_VERSION, 1)
-    watch = install.build(types.SimpleNamespace(page=memory, events=itertools.count(1), send=lambda line: None))
+    session = types.SimpleNamespace(page=memory, event_counter=itertools.count(1), send=lambda line: None)
+    watch = install.build(session)
     gloo_threads.install()
     dist.init_process_group("nccl")
     rank, host_group = dist.get_rank(), dist.new_group(backend="gloo")

@@ -48,7 +48,7 @@ def continue_and_lose_a_worker(folder: Path, name: str, *arguments: str) -> None
         assert run.cluster.all_events("protection_off") == []
         degraded = run.cluster.all_events("resume_degraded")
         assert [(told["to"], told["step"]) for told in degraded] == [("state", STEP)] * (name in WITHOUT_LOOPS)
-        assert all("no record of the loops" in told["reason"] for told in degraded)
+        assert all("does not record the position in the training loop" in told["reason"] for told in degraded)
 
 
 def newest(files: Path) -> Path:

@@ -82,5 +82,5 @@ def test_a_late_read_that_fails_ends_the_attempt_and_the_next_one_reads_at_once(
     trial = trial_of(nursery, tmp_path, "replaced")
     recorded, failed = trial.recorded(7, 8), trial.resumed(7)
     assert (failed.codes, failed.noted("failure")[0][2], failed.noted("restored")) == ([1], "ResumeError", [])
-    assert "was replaced during the set-up" in failed.noted("failure")[0][1]
+    assert "was replaced while the program was loading it" in failed.noted("failure")[0][1]
     assert said(resumed(trial, recorded, 8, settings={"failures": 1}), "READ") == [f"READ {ALL}"]

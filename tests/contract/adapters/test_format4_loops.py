@@ -26,7 +26,7 @@ class Shape:
         for step in loops.STEPS[self._name]:
             life = self.live("resume", f"from{step}", step=step)
             assert life.codes == [0], (step, life.noted("failure"), life.err)
-            assert life.level[0] == "state" and "no record of the loops" in life.level[1]
+            assert life.level[0] == "state" and "does not record the position in the training loop" in life.level[1]
             assert_ends_alike(life, clean)
 
 
@@ -63,7 +63,7 @@ def test_a_state_whose_place_is_unknown_is_refused_before_any_step(nursery, tmp_
 def test_steps_of_map_go_on_from_the_state_and_say_what_is_lost(nursery, tmp_path):
     life = Shape(nursery, "mapped", tmp_path).live("resume", "run", step=9)
     assert life.codes == [0] and [note[1] for note in life.noted("restored")] == [9]
-    assert "map makes the steps" in life.level[1] and "may make more steps" in life.level[1]
+    assert "steps run inside map()" in life.level[1] and "may run more steps" in life.level[1]
 
 
 def test_the_file_of_an_earlier_phase_stays(nursery, tmp_path):
@@ -71,7 +71,7 @@ def test_the_file_of_an_earlier_phase_stays(nursery, tmp_path):
     (tmp_path / "run" / "r0" / "head.pt").write_bytes(b"of the first phase")
     life = Shape(nursery, "own_optimizers", tmp_path).live("resume", "run", step=14)
     assert life.codes == [0] and life.files == [{"head.pt": b"of the first phase"}]
-    assert "one round of the ended loop" in life.level[1]
+    assert "one iteration of the finished loop" in life.level[1]
 
 
 def test_the_next_state_knows_the_loop_that_was_left(nursery, tmp_path):

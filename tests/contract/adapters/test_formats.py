@@ -55,6 +55,10 @@ def test_a_program_continues_from_the_files_of_each_release(nursery, clean, tmp_
     if ranks != RANKS:
         assert first.level[0] == "state" and len({words.split()[0] for words in last_words(first)}) == 1
     elif name in kit.WITHOUT_LOOPS:
-        assert last_words(first) == clean and first.level[0] == "state" and "no record of the loops" in first.level[1]
+        assert (
+            last_words(first) == clean
+            and first.level[0] == "state"
+            and "does not record the position in the training loop" in first.level[1]
+        )
     else:
         assert last_words(first) == clean and first.level == ("exact", "")

@@ -39,8 +39,8 @@ def test_a_job_with_other_data_that_would_make_no_step_is_refused(nursery, tmp_p
     trial, _ = at_the_end(nursery, tmp_path, shape, 6)
     other = trial.resumed(6, settings=FINISHED, arguments=(shape, "6", "5"))
     ((_, message, kind),) = other.noted("failure")
-    assert kind == "StateMismatch" and "has finished at step 6" in message and "rows" in message
-    assert "other data" in other.err[0] and other.last_words == [""]
+    assert kind == "StateMismatch" and "already finished at step 6" in message and "rows" in message
+    assert "different data" in other.err[0] and other.last_words == [""]
 
 
 @pytest.mark.parametrize("shape", ["agreed", "agreed saves", "header", "either", "nested", "called"])

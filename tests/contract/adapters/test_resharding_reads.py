@@ -43,7 +43,7 @@ class Watched(CheckpointSource):
     """``headers``: the ranks whose own part was read."""
 
     def __init__(self, folder: Path) -> None:
-        super().__init__(folder, "run", SnapshotKey(5, 1), one_by_one=OLD)
+        super().__init__(folder, "run", SnapshotKey(5, 1), max_single_scans=OLD)
         self.headers: set[int] = set()
 
     def read(self, rank: int, part: str, offset: int, into: memoryview) -> None:
@@ -91,6 +91,6 @@ def test_a_rank_reads_few_headers(
 @pytest.mark.parametrize(("is_reversed", "wrong"), [(False, 5), (False, 29), (True, 29)])
 def test_some_rank_finds_a_replica_with_other_values(tmp_path: Path, is_reversed: bool, wrong: int) -> None:
     save(tmp_path, ["R", "S(0)"], [4, 12], is_reversed=is_reversed, wrong=wrong)
-    with pytest.raises(ReshardRefused, match=rf"\b{wrong}\b.* had other values"):
+    with pytest.raises(ReshardRefused, match=rf"\b{wrong}\b.* had different values"):
         for rank in range(7):
             resharding(Watched(tmp_path), rank, 7)

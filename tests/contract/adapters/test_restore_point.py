@@ -9,7 +9,7 @@ from tests.contract.resume_kit import PROGRAMS, Start
 
 UNSOUGHT = [
     ("no_source", "has no source"),
-    ("map", "map makes the steps"),
+    ("map", "steps run inside map()"),
     ("recursion", "recurse calls itself"),
     ("opaque", "seen (a HASH)"),
 ]
@@ -35,8 +35,8 @@ def test_a_plain_loop_is_not_named(program: Start) -> None:
 
 LOOP = "    while step < 10:\n        train()\n"
 EDITS = {
-    "has made a step": "    def rounds():\n        while step < 10:\n            train()\n\n    rounds()\n",
-    "has ended": "    sys.exit(0)\n",
+    "ran an optimizer step": "    def rounds():\n        while step < 10:\n            train()\n\n    rounds()\n",
+    "ended": "    sys.exit(0)\n",
 }
 
 
@@ -48,9 +48,9 @@ def test_a_program_that_has_not_arrived_fails(program: Start, tmp_path: Path, sa
     script.write_text(script.read_text().replace(LOOP, EDITS[says]))
     life = trial.resumed(5)
     ((_, message, kind),) = life.noted("failure")
-    assert life.codes == [1] and kind == "ResumeError" and f"{says} before it was back at step 5" in message
+    assert life.codes == [1] and kind == "ResumeError" and f"{says} before it could resume at step 5" in message
     assert not any(map(life.noted, ("restored", "returned", "captured")))
-    if says == "has made a step":  # the last attempt needs no loop
+    if says == "ran an optimizer step":  # the last attempt needs no loop
         last = trial.live("resume", "last", step=5, images=tmp_path / "images", settings={"direct": True})
         assert last.level[0] == "state" and last.noted("captured")[0][1] == 6 and last.last_words[0].endswith(" 10")
 

@@ -39,7 +39,10 @@ def test_an_edit_of_the_loss_is_noticed(program: Start, tmp_path: Path) -> None:
     trial = program(str(script))
     trial.recorded(9, 10)
     script.write_text(script.read_text().replace("model(x), y)", "model(x), y, label_smoothing=0.5)"))
-    assert trial.resumed(9, later=10).level == ("state", "step 10 gave other parameters than before the restart")
+    assert trial.resumed(9, later=10).level == (
+        "state",
+        "step 10 produced different parameters than before the restart",
+    )
 
 
 def test_a_new_job_with_another_output_folder_is_exact(program: Start) -> None:
@@ -147,7 +150,7 @@ def test_verified_says_what_was_equal(program: Start, kind: str, later: int, lev
     trial.recorded(8, 9)
     resumed = trial.resumed(8, later=later)
     assert (resumed.level[0], resumed.verified) == (level, verified)
-    assert ("another batch" in resumed.level[1]) == (kind == "hidden_batch")
+    assert ("a different batch" in resumed.level[1]) == (kind == "hidden_batch")
 
 
 @pytest.mark.parametrize(("kind", "step"), [("hidden_now", 9), ("hidden_later", 10)])
@@ -156,7 +159,7 @@ def test_a_repeated_step_with_another_result_shows_hidden_state(program: Start, 
     trial.recorded(8, 11)
     resumed = trial.resumed(8, later=11)
     ((_, message, error),) = resumed.noted("failure")
-    assert error == "Unproved" and f"step {step} gave" in message and len(resumed.noted("captured")) <= step - 9
+    assert error == "Unproved" and f"step {step} produced" in message and len(resumed.noted("captured")) <= step - 9
 
 
 def test_a_restore_that_was_not_exact_is_no_evidence_for_the_next(program: Start, tmp_path: Path) -> None:

@@ -24,5 +24,7 @@ def test_the_version_number_does_not_end_a_run_that_must_be_exact(program: Start
 
 
 def test_an_adapter_that_does_not_fit_costs_only_exactness(program: Start) -> None:
-    resumed = program("zero_grad.py", "before").is_state(5, "does not fit", "save", adapter="own_adapters:DoesNotFit")
+    resumed = program("zero_grad.py", "before").is_state(
+        5, "is incompatible", "save", adapter="own_adapters:DoesNotFit"
+    )
     assert not resumed.noted("off")

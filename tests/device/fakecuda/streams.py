@@ -162,7 +162,10 @@ class Stream(torch.Stream):
     def drain(self) -> None:
         """Wait for all that was launched. This is not counted: it is for the simulator's own needs."""
         if not self.query():
-            self.record_event().mark.wait()
+            # Block in this frame. Hang detection would take a deeper one, which CUDA does not have, for rare work.
+            mark = self.record_event().mark
+            mark.release()
+            threading.Event.wait(mark)
         context.enter()
 
     def is_capturing(self) -> bool:
@@ -188,12 +191,15 @@ class Mark(threading.Event):
         self._number = stream.launched
 
     def wait(self, timeout: float | None = None) -> bool:
-        """Wait for the stream. With seeded timing, the operations before this mark are no longer held back."""
+        self.release()
+        return super().wait(timeout)
+
+    def release(self) -> None:
+        """Call this before waiting. With seeded timing, the operations before this mark are no longer held back."""
         if self._schedule is not None and not self.is_set():
             if timing.is_background_thread():
                 super().wait(timing.BACKGROUND_WAIT_S)
             self._schedule.release(self._number)
-        return super().wait(timeout)
 
     def reach(self) -> None:
         self.reached_s = time.perf_counter()

@@ -161,7 +161,7 @@ def the_step_waits_for_a_late_copy_and_the_host_does_not():
         assert not pending.done and fakecuda.host_syncs() == syncs
         gate.set()
         copied, tensors = pending.finish(), slot.image().tensors
-        assert (copied.torn, copied.finite, copied.all_finite) == ("", True, True)
+        assert (copied.torn_reason, copied.finite, copied.all_finite) == ("", True, True)
         assert all(tensors[name].eq(value).all() for name in ("r0.p.0", "r0.p.1", "x.counter"))
 
 
@@ -175,7 +175,7 @@ def a_state_on_the_host_with_a_batch_on_the_device():
     pending.before_step()
     assert not pending.done
     gate.set()
-    assert pending.finish().torn == "" and slot.image().tensors["x.batch"].eq(1).all()
+    assert pending.finish().torn_reason == "" and slot.image().tensors["x.batch"].eq(1).all()
 
 
 @case
@@ -194,7 +194,7 @@ def memory_is_not_reused_under_the_copy_and_not_kept_longer():
     pending.before_step()
     assert torch.cuda.memory_allocated() <= before - other.nbytes
     gate.set()
-    assert pending.finish().torn == "" and slot.image().tensors["o0.g0.0.average"].eq(1).all()
+    assert pending.finish().torn_reason == "" and slot.image().tensors["o0.g0.0.average"].eq(1).all()
 
 
 @case
@@ -210,13 +210,15 @@ def untracked_changes_are_found():
         slot = Slot(TrainingState(roots=(model,)))
         pending = slot.start()
         change(model[0])
-        assert pending.finish().torn
+        assert pending.finish().torn_reason
         expected, gate, syncs = host(model[0]), slot.hold_stream(), fakecuda.host_syncs()
         pending = slot.start()  # from now on the program's stream waits at once
         change(model[0])
         assert fakecuda.host_syncs() == syncs
         gate.set()
-        assert pending.finish().torn == "" and torch.equal(view_as_bits(slot.image().tensors["r0.p.0"]), expected)
+        assert pending.finish().torn_reason == "" and torch.equal(
+            view_as_bits(slot.image().tensors["r0.p.0"]), expected
+        )
 
 
 @case
@@ -246,11 +248,11 @@ def a_wrong_guess_is_found_and_not_repeated():
         parameter.grad = torch.zeros_like(parameter)
     slot = Slot(TrainingState(roots=(model,)))
     slot.start().finish()
-    assert [guess.settle() for guess in slot.guesses] == [True] and "grad.r0.p.bias" not in slot.image().tensors
+    assert [guess.verify() for guess in slot.guesses] == [True] and "grad.r0.p.bias" not in slot.image().tensors
     model.bias.grad[2] = -0.0
     assert "grad.r0.p.bias" in [item.name for item in Collector().collect(slot.state).own]
     slot.start().finish()
-    assert [guess.settle() for guess in slot.guesses] == [False]
+    assert [guess.verify() for guess in slot.guesses] == [False]
     slot.start().finish()
     assert slot.guesses == [] and torch.equal(
         view_as_bits(slot.image().tensors["grad.r0.p.bias"]), host(model.bias.grad)
@@ -258,9 +260,9 @@ def a_wrong_guess_is_found_and_not_repeated():
 
     baseline, table, guesses = Baseline(), torch.ones(8).cuda(), []
     baseline.add_tensor(table)
-    assert baseline.is_constant(table, guesses) and guesses.pop().settle()
+    assert baseline.is_constant(table, guesses) and guesses.pop().verify()
     table.data += 1
-    assert baseline.is_constant(table, guesses) and not guesses.pop().settle()
+    assert baseline.is_constant(table, guesses) and not guesses.pop().verify()
     assert not baseline.is_constant(table, guesses) and not guesses
 
 
@@ -274,7 +276,7 @@ def memories_stay_pinned_while_they_are_used():
     for step in range(18):
         slot.shared, slot.own = memories[step % 6 * 2 :][:2]
         slot.state = TrainingState(roots=slot.state.roots, extra_tensors={"batch": torch.ones(step, device="cuda")})
-        assert slot.start().finish().torn == ""
+        assert slot.start().finish().torn_reason == ""
     assert (fakecuda.stats["registered"], fakecuda.stats["unregistered"]) == (14, 2)
     slot.copier.release_buffers()
     assert fakecuda.stats["unregistered"] == 14
@@ -291,7 +293,7 @@ def a_copy_pins_the_pieces_that_it_needs_and_crosses_no_border():
     by_program = sum(count for call, count in fakecuda.registrations.items() if call.thread == "MainThread")
     assert by_program <= slot.layout.own_bytes // PIECE + 2
     assert fakecuda.stats["registered"] <= slot.layout.total_bytes // PIECE + 4
-    assert pending.finish().torn == "" and is_copied(slot)
+    assert pending.finish().torn_reason == "" and is_copied(slot)
     gate.set()
     slot.copier.release_buffers()
     assert fakecuda.stats["unregistered"] == fakecuda.stats["registered"] and not slot.copier._pinner.failed_chunks
@@ -301,7 +303,7 @@ def a_copy_pins_the_pieces_that_it_needs_and_crosses_no_border():
 def memory_that_is_pinned_in_part_still_works():
     fakecuda.pinned.REGISTRABLE = 8 * PIECE
     slot = Slot(of_many_pieces(), is_pinned=False)
-    assert slot.start().finish().torn == "" and is_copied(slot) and slot.copier._pinner.failed_chunks
+    assert slot.start().finish().torn_reason == "" and is_copied(slot) and slot.copier._pinner.failed_chunks
 
 
 @case
@@ -321,7 +323,7 @@ def with_one_connection_the_program_waits_for_no_more_than_one_round():
         until(torch.cuda.current_stream().query, "the program's copy has ended")
         until(later.reached.is_set, "the second round is queued")
         later.set()
-        assert read.wait().eq(value).all() and pending.finish().torn == "" and is_copied(slot)
+        assert read.wait().eq(value).all() and pending.finish().torn_reason == "" and is_copied(slot)
 
 
 @case
@@ -331,14 +333,14 @@ def the_thread_does_not_wait_for_a_device_that_hangs():
     pending = slot.start()
     slot.copier.executor.submit(int).result(30)
     gate.set()
-    assert pending.finish().torn == "" and is_copied(slot)
+    assert pending.finish().torn_reason == "" and is_copied(slot)
 
 
 @case
 def memory_that_cannot_be_pinned_still_works():
     slot = Slot(TrainingState(roots=(holder(torch.ones(9).cuda()),)))
     assert slot.copier._pinner.failed_chunks == 2
-    assert slot.start().finish().torn == "" and slot.image().tensors["r0.p.0"].eq(1).all()
+    assert slot.start().finish().torn_reason == "" and slot.image().tensors["r0.p.0"].eq(1).all()
 
 
 @case
@@ -349,7 +351,7 @@ def a_replica_that_stores_nothing_has_the_same_checksum():
             model[change].data[1] = 7
         slot = Slot(TrainingState(roots=(model,)))
         copied = slot.start(wants_checksum=True, **how).finish()
-        assert copied.torn == "" and any(slot.shared[:512]) is not bool(how)
+        assert copied.torn_reason == "" and any(slot.shared[:512]) is not bool(how)
         return copied.checksum
 
     stored = checksum(None)

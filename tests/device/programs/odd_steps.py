@@ -33,7 +33,7 @@ def fail_during_a_capture(attachment):
 
     def sizes():
         yield from [4] * 6
-        with torch.cuda.stream(attachment.checkpointer._writer.copier._stream(torch.device("cuda", 0))):
+        with torch.cuda.stream(attachment.checkpointer._writer.copier._stream_for(torch.device("cuda", 0))):
             gates.append(fakecuda.hang())
         yield 0
 
@@ -47,7 +47,7 @@ def a_failed_program_finishes_its_capture():
     attachment = protect()
     _model, gate = fail_during_a_capture(attachment)
     threading.Timer(0.2, gate.set).start()
-    attachment.settle()
+    attachment.on_crash()
     assert NOTES.sealed[-1] == 6 and not NOTES.problems, NOTES
 
 
@@ -55,7 +55,7 @@ def a_failed_program_does_not_wait_for_a_device_that_hangs():
     checkpointer.FLUSH_TIMEOUT_S = 0.05
     attachment = protect()
     _model, gate = fail_during_a_capture(attachment)
-    attachment.settle()
+    attachment.on_crash()
     gate.set()
     assert NOTES.sealed[-1] == 5 and not NOTES.problems, NOTES
 
@@ -122,7 +122,7 @@ def a_wrong_snapshot_is_never_sealed_and_soon_replaced():
         model(torch.ones(2, 4)).sum().backward()
         optimizer.step()
         if step == 299:
-            copier.thread.submit(gate.wait, 60)
+            copier.executor.submit(gate.wait, 60)
     assert NOTES.problems == ["a capture was discarded"] * 2, NOTES
     assert [step // 10 for step in NOTES.sealed] == [10, 20, 30] and not {200, 300} & set(NOTES.sealed), NOTES
 

@@ -40,12 +40,12 @@ def copy_from_clones(*, records):
     """Copy from clones that the program's stream makes, and free them when their copies are queued."""
     init, queue = DeviceCopy.__init__, DeviceCopy.enqueue
 
-    def clone(self, stream, pins, *, shared, **more):
+    def clone(self, stream, pinner, *, shared, **more):
         clones = [(replace(item, tensor=item.tensor.detach().clone()), view) for item, view in shared]
-        init(self, stream, pins, shared=clones, **more)
+        init(self, stream, pinner, shared=clones, **more)
 
-    def queue_and_free(self, hurry):
-        queue(self, hurry)
+    def queue_and_free(self, stop_pacing):
+        queue(self, stop_pacing)
         if not self._options.full_check:
             for each in self._sources if records else ():
                 each.record_stream(self._stream)

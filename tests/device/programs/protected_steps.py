@@ -38,9 +38,9 @@ class Vault:
 
     step_hashes = memoryview(mmap.mmap(-1, 1 << 20))
     pid = os.getppid()
-    round_s = safe_after_s = 0.0
-    agreed = GroupSchedule()
-    memories = property(lambda _: tuple(NOTES.memories))
+    snapshot_timeout_s = safe_after_s = 0.0
+    agreed_steps = GroupSchedule()
+    buffer_views = property(lambda _: tuple(NOTES.memories))
 
     def reserve(self, *, shared_bytes, own_bytes, layout):
         NOTES.memories = [memoryview(mmap.mmap(-1, size)) for size in (shared_bytes, own_bytes) * BUFFERS]
@@ -55,7 +55,9 @@ class Vault:
         step, own_length, shared_length = snapshot.step, snapshot.own_length, snapshot.shared_length
         NOTES.sealed.append(step)
         captured = SnapshotReader(
-            SimpleNamespace(step=step, own=grant.own[:own_length], shared=grant.shared[:shared_length], rest=None)
+            SimpleNamespace(
+                step=step, own=grant.own[:own_length], shared=grant.shared[:shared_length], await_remainder=None
+            )
         )
         NOTES.has_gradients |= any(name.startswith("grad.") for name in captured.loaded.tensors)
         tensors, found = captured.tensors()[0], dict(nodes.reachable_nodes(captured.graph, [0]))
@@ -73,9 +75,9 @@ class Vault:
     def report(self, message):
         """Name the extra step that is asked for, as the coordinator does."""
         assert isinstance(message, CaptureMissed), message
-        self.agreed = GroupSchedule(extra_step=message.extra_step)
+        self.agreed_steps = GroupSchedule(extra_step=message.extra_step)
 
-    def pace(self, **_):
+    def report_intervals(self, **_):
         pass
 
 
@@ -86,9 +88,14 @@ def protect(interval_steps=1):
     def ignore(*_):
         pass
 
-    report = SimpleNamespace(captured=ignore, armed=ignore, off=NOTES.problems.append, pause_at=lambda: 0)
-    report.unsought = report.report_and_exit = NOTES.problems.append
-    report.compared = lambda reason, armed: NOTES.problems.append(reason)
+    report = SimpleNamespace(
+        report_snapshot=ignore,
+        report_protection_on=ignore,
+        report_protection_off=NOTES.problems.append,
+        requested_pause_step=lambda: 0,
+    )
+    report.report_cannot_seek = report.report_and_exit = NOTES.problems.append
+    report.report_comparison_status = lambda reason, armed: NOTES.problems.append(reason)
     report.send = ignore
     settings = ResumeSettings(
         vault="",

@@ -25,10 +25,10 @@ class Way:
         self._seeker = Seeker(route, self, self.sandbox, match_any_caller=False)
         self._seeker.start()
 
-    def at_first_loop(self, frame: FrameType) -> None:
+    def on_first_loop(self, frame: FrameType) -> None:
         self.sandbox.begin()
 
-    def at_head(self, frame: FrameType, loop: Any, *, is_last: bool) -> None:
+    def on_loop_head(self, frame: FrameType, loop: Any, *, is_last: bool) -> None:
         if is_last:
             self._seeker.stop()
             self.sandbox.end()

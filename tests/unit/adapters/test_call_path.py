@@ -22,7 +22,7 @@ from lmres.adapters.resume.seeker import Seeker
 from tests.support.messages import mentions
 
 NO_SANDBOX: Any = SimpleNamespace(
-    WATCHED=(), excuses=0, guards=lambda _: False, guard_call=id, after_refusals=id, before_new_tracers=id
+    WATCHED=(), skip_count=0, guards=lambda _: False, guard_call=id, set_blocked_call_hook=id, set_new_tracer_hook=id
 )
 
 

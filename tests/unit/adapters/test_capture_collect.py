@@ -80,7 +80,7 @@ def test_gradients_are_missing_zero_or_tensors(value: float, stored: str | None)
 def test_an_unsupported_tensor_raises_an_error_with_its_name(tensor: torch.Tensor, words: str) -> None:
     model = nn.Module()
     model.register_buffer("odd", tensor)
-    with pytest.raises(CaptureError, match=rf"buffer 'odd'.*root 0.*{words}"):
+    with pytest.raises(CaptureError, match=rf"buffer 'odd'.*model 0.*{words}"):
         collect(TrainingState(roots=(model,)))
 
 
@@ -118,7 +118,7 @@ def test_an_unsupported_value_raises_an_error_with_its_place() -> None:
 def test_optimizer_state_of_a_parameter_without_group_is_refused() -> None:
     program = kit.build("sgd", 1)
     program.optimizer.state[torch.ones(5)] = {"a": torch.ones(1)}
-    with pytest.raises(CaptureError, match=r"\[5\].*no group"):
+    with pytest.raises(CaptureError, match=r"\[5\].*not in its param_groups"):
         collect(program.state())
 
 

@@ -70,7 +70,7 @@ def test_a_copy_runs_in_the_background_and_is_complete(slot: Slot, held: threadi
     pending.before_step()
     assert pending.done
     copied = pending.finish()
-    assert (copied.torn, copied.finite) == ("", True)
+    assert (copied.torn_reason, copied.finite) == ("", True)
     assert copied.blocking_ms > 0
     kit.from_bytes(TrainingState(roots=(Slot().model,)), (bytes(slot.own), bytes(slot.shared)))
 
@@ -195,7 +195,7 @@ def test_a_read_only_slot_is_refused(slot: Slot) -> None:
 
 def test_one_copy_at_a_time(slot: Slot, held: threading.Event) -> None:
     pending = slot.start()
-    with pytest.raises(CaptureError, match="previous copy"):
+    with pytest.raises(CaptureError, match="previous snapshot copy"):
         slot.start()
     held.set()
     pending.finish()

@@ -183,18 +183,18 @@ def with_other_optimizer(program: kit.Program) -> None:
 
 
 MISFITS: dict[str, tuple[Any, str]] = {
-    "no root": (lambda p: TrainingState(), "the number of roots was 1, but is 0 here"),
+    "no root": (lambda p: TrainingState(), "the number of models was 1, but is 0 here"),
     "scheduler": (
         lambda p: setattr(p, "scheduler", torch.optim.lr_scheduler.StepLR(p.optimizer, 1)),
         "the number of schedulers was 0, but is 1 here",
     ),
     "missing": (
         lambda p: delattr(p.model, "last"),
-        "parameters of root 0 that were captured, but are missing here: 'last.weight', 'last.bias'",
+        "parameters of model 0 that were captured, but are missing here: 'last.weight', 'last.bias'",
     ),
     "added": (
         lambda p: setattr(p.model, "more", nn.Linear(1, 1)),
-        "parameters of root 0 that are here, but were not captured: 'more.weight', 'more.bias'",
+        "parameters of model 0 that are here, but were not captured: 'more.weight', 'more.bias'",
     ),
     "shape": (
         lambda p: setattr(p.model, "last", nn.Linear(8, 2)),
@@ -212,7 +212,7 @@ MISFITS: dict[str, tuple[Any, str]] = {
     ),
     "other parameter": (
         lambda p: p.optimizer.param_groups[0]["params"].reverse(),
-        "parameter 0 of group 0 should be '.*', but is another one",
+        "parameter 0 of group 0 should be '.*', but is a different tensor",
     ),
     "untied": (
         lambda p: setattr(p.model.third, "weight", p.model.frozen.weight),
@@ -265,7 +265,7 @@ def test_other_kinds_of_scheduler_and_scaler() -> None:
         kit.from_bytes(second.state(), kit.to_bytes(first.state()))
     first, second = trained("scaler"), kit.build("scaler", 1)
     second.scaler = torch.amp.GradScaler("cpu", enabled=False)
-    with pytest.raises(CaptureError, match="gradient scaler 0 was captured switched on"):
+    with pytest.raises(CaptureError, match="gradient scaler 0 was captured with enabled=True"):
         kit.from_bytes(second.state(), kit.to_bytes(first.state()))
 
 

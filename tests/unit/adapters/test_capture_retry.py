@@ -21,4 +21,4 @@ def test_the_delay_doubles_up_to_a_limit_and_each_series_is_reported_once(error,
             now_s += 1
             assert retry.resume_if_due()
         retry.record_success()
-        assert report.off.call_count == series
+        assert report.report_protection_off.call_count == series

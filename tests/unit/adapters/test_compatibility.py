@@ -88,7 +88,7 @@ def test_a_name_that_is_gone_costs_one_level_at_most(install: Install, name: str
     found = install(name, lambda *each: "" if each == (place, method) else each[1])
     ((cost, sentence),) = found.adapter.misfits().items()
     assert cost == COSTS.get(place.partition(":")[0].rpartition(".")[2], "exactness")
-    assert mentions(sentence, name, "not fit") and method.partition("(")[0] in sentence
+    assert mentions(sentence, name, "is incompatible") and method.partition("(")[0] in sentence
     assert found.problems == []
 
 

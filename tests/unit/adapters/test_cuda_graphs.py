@@ -68,13 +68,13 @@ def test_recorded_steps_end_the_protection_but_count(graph: Graph) -> None:
     steps: list[int] = []
     problems: list[str] = []
     engine = ProgramEngine(resume_step=0, on_step=steps.append, on_problem=problems.append)
-    engine.set_checkpointer(checkpointer := Mock(**{"wants_head.return_value": False}))
+    engine.set_checkpointer(checkpointer := Mock(**{"needs_loop_head.return_value": False}))
     model, optimizer = Thing(), Thing()
     engine.on_forward(model, ((), {}))
     engine.attempted(optimizer)
     graph.capture_begin()
     engine.on_forward(model, ((), {}))
-    assert not checkpointer.at_boundary.called and problems == []
+    assert not checkpointer.on_boundary.called and problems == []
     engine.before_step()
     engine.attempted(optimizer)
     graph.capture_end()

@@ -128,7 +128,8 @@ def test_parameters_whose_memory_is_freed_between_steps_are_not_read():
 def test_changes_are_counted_only_if_replicas_are_compared(monkeypatch, ranks, compares, updates):
     monkeypatch.setenv("WORLD_SIZE", str(ranks))
     engine = ProgramEngine(resume_step=0, on_step=Mock(), on_problem=pytest.fail)
-    others = {name: Mock() for name in ("report", "contents", "own", "hashes", "proof", "handlers", "before_bad_end")}
+    names = ("reporter", "contents", "user_checkpoints", "hashes", "verifier", "handlers", "before_fault_exit")
+    others = {name: Mock() for name in names}
     checkpointer = Checkpointer(engine, replace(RARE, compares_replicas=compares), NoVault(), **others)
     engine.set_checkpointer(checkpointer)
     checkpointer.on_optimizer_step(torch.optim.SGD(torch.nn.Linear(2, 2).parameters(), lr=0.1), is_new_step=True)

@@ -128,7 +128,7 @@ def test_a_failure_is_said_once_and_training_continues(tmp_path: Path, capsys: p
     folder.touch()
     program.train(4)
     written()
-    assert capsys.readouterr().err.count("cannot be saved") == 1
+    assert capsys.readouterr().err.count("failed to save a checkpoint") == 1
     folder.unlink()
     program.train(5)
     again(tmp_path)
@@ -226,7 +226,7 @@ def test_without_a_loop_it_says_that_no_state_is_saved(tmp_path: Path, capsys: p
     program = Program(tmp_path)
     program.optimizer.step()
     program.optimizer.step()
-    assert mentions(capsys.readouterr().err, "no state", "optimizer.step()", "loop")
+    assert mentions(capsys.readouterr().err, "no checkpoint", "optimizer.step()", "loop")
 
 
 # -- which steps, how often

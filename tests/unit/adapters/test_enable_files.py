@@ -62,7 +62,7 @@ def test_a_directory_that_never_answers_is_refused(tmp_path: Path, monkeypatch: 
     over = threading.Event()
     monkeypatch.setattr(files, "STORAGE_TIMEOUT_S", 1.0)
     monkeypatch.setattr(layout, "scan", lambda *_: over.wait(60) and layout.ScanResult())
-    refused(tmp_path, "has not answered")
+    refused(tmp_path, "did not respond")
     over.set()
 
 

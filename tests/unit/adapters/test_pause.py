@@ -31,19 +31,19 @@ class Agent:
     def passed_s(self) -> float:
         return self.now_s - self.began_s
 
-    def pause_at(self) -> int:
+    def requested_pause_step(self) -> int:
         return next((word for since_s, word in reversed(self.words) if self.passed_s >= since_s), 0)
 
-    def paused(self, step: int, *, not_before: int = 0, problem: str = "") -> None:
+    def report_paused(self, step: int, *, not_before: int = 0, problem: str = "") -> None:
         self.told.append((step, not_before, problem))
 
-    def beyond(self) -> int:
+    def extra_steps_before_pause(self) -> int:
         return self.more
 
-    def goes_on(self, step: int) -> None:
+    def report_pause_timeout(self, step: int) -> None:
         self.gone_on.append(step)
 
-    def alive(self) -> None:
+    def mark_progress(self) -> None:
         self.marks.append(self.passed_s)
 
     def boundary(self, step: int, save: Callable[[], bool] = lambda: True) -> bool:

@@ -22,8 +22,8 @@ def trained(pace, *, step_s, for_s, **costs):
     spent_s = 0.0
     while (work_s := pace.interval * step_s) <= for_s:
         span = CostSample(steps=pace.interval, wall_s=work_s + costs.get("capture_s", 0.0), **costs)
-        pace.passed(span)
-        pace.follow(pace.choice.steps)
+        pace.add_sample(span)
+        pace.set_group_interval(pace.choice.steps)
         for_s, spent_s = for_s - work_s, spent_s + span.cost_s
     return spent_s, for_s
 
@@ -44,18 +44,33 @@ CHOICES = {
         "failures",
     ),
     "the budget wins with slow steps": ({}, {"step_s": 3, "for_s": 120, "capture_s": 0.126}, 8, "budget"),
-    "so it does over checkpoints": ({"files_s": 5}, {"step_s": 3, "for_s": 120, "capture_s": 0.126}, 8, "budget"),
+    "so it does over checkpoints": (
+        {"checkpoint_interval_s": 5},
+        {"step_s": 3, "for_s": 120, "capture_s": 0.126},
+        8,
+        "budget",
+    ),
     "a bound wins over the budget": ({"max_interval_s": 7}, {"step_s": 3, "for_s": 60, "capture_s": 1}, 2, "bound"),
     "and over a fixed interval": ({"max_interval_s": 7, "interval_steps": 5}, {"step_s": 3, "for_s": 60}, 2, "bound"),
     "a fixed interval stays": ({"interval_steps": 5}, {"step_s": 0.01, "for_s": 1, "capture_s": 0.04}, 5, "fixed"),
-    "checkpoints by time": ({"files_s": 30}, {"step_s": 1, "for_s": DAY_S, "capture_s": 0.03}, 16, "files"),
-    "checkpoints by steps": ({"files_steps": 10}, {"step_s": 1, "for_s": DAY_S, "capture_s": 0.03}, 8, "files"),
+    "checkpoints by time": (
+        {"checkpoint_interval_s": 30},
+        {"step_s": 1, "for_s": DAY_S, "capture_s": 0.03},
+        16,
+        "files",
+    ),
+    "checkpoints by steps": (
+        {"checkpoint_interval_steps": 10},
+        {"step_s": 1, "for_s": DAY_S, "capture_s": 0.03},
+        8,
+        "files",
+    ),
     "replicas are compared": ({}, {"step_s": 9, "for_s": 30 * DAY_S, "capture_s": 0.5}, 64, "corruption"),
-    "processor time counts": ({}, {"step_s": 3, "for_s": 120, "beside_s": 0.126}, 8, "budget"),
+    "processor time counts": ({}, {"step_s": 3, "for_s": 120, "background_s": 0.126}, 8, "budget"),
     "a long transfer counts": ({}, {"step_s": 9, "for_s": 600, "safe_after_s": 5}, 4, "budget"),
     "a slow device": ({}, {"step_s": 1, "for_s": 60, "copy_steps": 3}, 4, "device"),
     "a replica needs fewer": (
-        {"is_of_replica": True},
+        {"is_quorum_mode": True},
         {"step_s": 0.02, "for_s": 30, "capture_s": 0.003},
         256,
         "failures",
@@ -115,8 +130,8 @@ def test_slower_steps_are_noticed_before_the_next_capture():
 @pytest.mark.parametrize(
     ("rules", "steps", "since_s", "wanted"),
     [
-        ({"is_of_replica": True}, 1, 30.0, 1),
-        ({"is_of_replica": True}, 50, 5.0, 32),
+        ({"is_quorum_mode": True}, 1, 30.0, 1),
+        ({"is_quorum_mode": True}, 50, 5.0, 32),
         ({"interval_steps": 1000, "max_interval_s": 2}, 20, 2.0, 16),
         ({"interval_steps": 1000}, 20, 2000.0, 0),
     ],

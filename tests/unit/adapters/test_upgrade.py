@@ -29,11 +29,11 @@ OLD = kit.WITHOUT_LOOPS
 
 def captured(name, folder):
     own, shared = kit.parts(kit.newest(kit.unpack(name, folder / name) / "durable"))
-    return SnapshotReader(SimpleNamespace(own=own, shared=shared, step=STEP, rest=None))
+    return SnapshotReader(SimpleNamespace(own=own, shared=shared, step=STEP, await_remainder=None))
 
 
 def loaders(state):
-    return msgspec.msgpack.decode(state.note(upgrade.GENERATORS))[1].values()
+    return msgspec.msgpack.decode(state.read_blob(upgrade.GENERATORS))[1].values()
 
 
 def write(variables, values):
@@ -48,7 +48,7 @@ def test_the_files_have_no_path_and_no_host(name, tmp_path):
             assert (entry.uname, entry.gname) == ("", "")
             assert not re.findall(rb"(?<![\w/])(?:/[\w.-]{2,}){2,}", archive.extractfile(entry).read()), entry.name
     assert (HERE / f"{name}.tar.xz").stat().st_size < 100_000
-    life = captured(name, tmp_path).notes.set_up.life
+    life = captured(name, tmp_path).metadata.set_up.life
     assert life["host"] == life["MASTER_ADDR"] == "host"
 
 
@@ -57,7 +57,7 @@ def test_the_same_step_of_the_same_program_is_read_alike(name, tmp_path):
     old, new, present = (captured(each, tmp_path) for each in (name, "format-4", kit.PRESENT))
     assert old.loaded.meta["format"] == FORMAT and not old.has_graph
     assert old.loaded.meta.keys() == present.loaded.meta.keys()
-    assert json.loads(old.note(upgrade.BASELINE_VALUES)) == json.loads(new.note(upgrade.BASELINE_VALUES))
+    assert json.loads(old.read_blob(upgrade.BASELINE_VALUES)) == json.loads(new.read_blob(upgrade.BASELINE_VALUES))
     for key in ("changed", "python_generators", "tensors"):
         assert getattr(LegacyMetadata.from_snapshot(old), key) == getattr(LegacyMetadata.from_snapshot(new), key), key
     generators = [each.loaded.tensors[each.loaded.meta["rng"]["cpu"]] for each in (old, new)]

@@ -542,7 +542,7 @@ def test_buffers_that_the_first_round_has_made_before_its_forward_come_back() ->
 
     _, now, differences = carry(made, add_one, lambda: {"one": None, "many": []})
     assert (now["one"].tolist(), torch.cat(now["many"]).tolist(), differences) == ([1, 1], [1, 1], [])
-    _, now, _ = carry(made, add_one, lambda: {"one": None, "many": []}, is_switched_off=True)
+    _, now, _ = carry(made, add_one, lambda: {"one": None, "many": []}, may_be_disabled=True)
     assert now == {"one": None, "many": []}
 
 
@@ -551,7 +551,7 @@ def test_a_row_that_the_first_round_has_buffered_comes_back_or_is_named(size: in
     earlier = Program({"buffer": [torch.ones(size)]})
     capture, later = earlier.capture(), Program({"buffer": []})
     later.held["buffer"].append(torch.zeros(size))  # the stream was started again, and has drawn another row
-    differences = later.restore(capture, is_same_start=True)
+    differences = later.restore(capture, has_same_settings=True)
     if size == 2:
         assert (later.held["buffer"][0].tolist(), differences) == ([1, 1], [])
     else:
@@ -600,19 +600,19 @@ def test_a_generator_that_the_first_round_has_made_comes_back() -> None:
         lambda: SimpleNamespace(generator=torch.Generator()),
         lambda held: torch.rand(1, generator=held.generator),
         lambda: SimpleNamespace(generator=None),
-        is_same_start=True,
+        has_same_settings=True,
     )
     assert differences == [] and torch.equal(now.generator.get_state(), then.generator.get_state())
 
 
-@pytest.mark.parametrize(("is_same_start", "expected"), [(True, 1), (False, 0)])
-def test_a_counter_with_its_first_value_is_restored_without_a_warm_up(is_same_start, expected):
+@pytest.mark.parametrize(("has_same_settings", "expected"), [(True, 1), (False, 0)])
+def test_a_counter_with_its_first_value_is_restored_without_a_warm_up(has_same_settings, expected):
     """The earlier baseline is from the first forward, where the counter was 1. In a new job, 0 may be a new setting."""
     _, now, _ = carry(
         lambda: SimpleNamespace(phase=1, port=1234, restarts=2),
         id,
         lambda: SimpleNamespace(phase=0, port=4321, restarts=0),
-        is_same_start=is_same_start,
+        has_same_settings=has_same_settings,
         process_ids=[(2, 0)],
     )
     assert now == SimpleNamespace(phase=expected, port=4321, restarts=0)

@@ -37,7 +37,9 @@ class Restarted:
         self.reports: list[tuple[str, int, str, str]] = []
         needed = dict.fromkeys(("vault", "run_id", "topology"), "") | {"generation": 1, "resume_step": STEP}
         given = ResumeSettings(resume="auto", interval_steps=1, overhead_budget=0.01, **needed, **settings)
-        report: Any = SimpleNamespace(returned=lambda *told: self.reports.append(told), proved=lambda way, _: None)
+        report: Any = SimpleNamespace(
+            report_resume_level=lambda *told: self.reports.append(told), report_verified=lambda way, _: None
+        )
         self.engine: Any = SimpleNamespace(learned=after.engine.learned if after else {}, steps=0)
         self.proof = ResumeVerifier(self.engine, StepHashes(memory), given, report, fail)
         self.proof.load_expected(earlier.process_id)
@@ -54,8 +56,8 @@ class Restarted:
         return [(level, verified) for level, _, _, verified in self.reports]
 
 
-def on_device(number: int, *, is_there: bool = False) -> Any:
-    return SimpleNamespace(is_there=is_there, number=lambda: number)
+def on_device(number: int, *, is_ready: bool = False) -> Any:
+    return SimpleNamespace(is_ready=is_ready, number=lambda: number)
 
 
 @pytest.mark.parametrize(
@@ -77,7 +79,7 @@ def test_the_first_step_decides(then: Any, now: Any, plain: tuple[str, str], wit
 def test_other_weights_fail_the_attempt_unless_the_next_one_shows_that_the_program_does_not_repeat_itself() -> None:
     worker = None
     for _ in range(2):
-        with pytest.raises(Unproved, match=f"step {STEP + 1} gave other parameters"):
+        with pytest.raises(Unproved, match=f"step {STEP + 1} produced different parameters"):
             (worker := Restarted((BATCH, WEIGHTS), after=worker)).run((BATCH, OTHER))
     for _ in range(2):  # the second time that is known
         worker = Restarted((BATCH, WEIGHTS), after=worker)
@@ -89,7 +91,7 @@ def test_what_cannot_be_seen_needs_two_steps_once_in_a_run(steps: int, level: st
     worker = None
     for left in ([(BATCH, WEIGHTS)] * steps, []):
         worker = Restarted(*left, after=worker)
-        worker.proof.findings.unverified.append("reader cannot be seen into")
+        worker.proof.findings.unverified.append("reader is opaque")
         assert worker.run((BATCH, WEIGHTS), (BATCH, WEIGHTS))[-1][0] == level
 
 

@@ -22,7 +22,7 @@ class Pages:
         self.memory = mmap.mmap(self.reader.fd, page.PAGE_BYTES)
         page.HEADER.pack_into(self.memory, 0, page.PAGE_MAGIC, page.PAGE_VERSION, PID)
         self.told: list[str] = []
-        inner: Any = SimpleNamespace(send=lambda message: True, page=self.memory, events=itertools.count(1))
+        inner: Any = SimpleNamespace(send=lambda message: True, page=self.memory, event_counter=itertools.count(1))
         self.watch = WorkerWatch(inner, "/nowhere/torch/", self.told.append)
         self.watch.start()
 
