@@ -4,9 +4,9 @@ Workers that are stopped leave their addresses in that file, and their successor
 """
 
 import contextlib
+import posix
 import sys
 from collections.abc import Mapping
-from pathlib import Path
 
 from lmres.adapters.interpose import patches, table
 
@@ -22,7 +22,8 @@ def install(environment: Mapping[str, str]) -> None:
         if environment.get("RANK") == "0":
             for old_generation in range(1, generation):
                 with contextlib.suppress(OSError):  # torch reports a folder that cannot be written
-                    Path(_generation_path(path, old_generation)).unlink()
+                    # During the setup, os.unlink is patched to keep recent files, which it takes for outputs.
+                    posix.unlink(_generation_path(path, old_generation))
         return original(_generation_path(path, generation), world_size)
 
     patches.set_attribute(table.FILE_STORE, module, "FileStore", create)
