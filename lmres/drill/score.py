@@ -112,6 +112,9 @@ def score_bursts(
     injected: Sequence[InjectedFault], events: Iterable[EventFields], steps: Iterable[ObservedStep], rules: ScoringRules
 ) -> list[BurstScore]:
     """Return the score of each burst, in order."""
+    if not injected:
+        return []
+
     # All agents report the same, and one that joins later reports old plans too.
     unique_events: dict[tuple[object, ...], EventFields] = {}
     for event in sorted(events, key=lambda event: float(event["time"])):

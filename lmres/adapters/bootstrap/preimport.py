@@ -317,7 +317,8 @@ def _thread_count() -> int:
     """Return the number of threads, without those that a library starts again after a fork."""
     count = 0
     for thread in os.listdir("/proc/self/task"):  # noqa: PTH208
-        with open(f"/proc/self/task/{thread}/comm") as file:
+        ignore_exited = contextlib.suppress(FileNotFoundError, ProcessLookupError)
+        with ignore_exited, open(f"/proc/self/task/{thread}/comm") as file:
             if file.read() != "jemalloc_bg_thd\n":
                 count += 1
     return count

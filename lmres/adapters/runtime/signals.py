@@ -234,8 +234,9 @@ class SignalDeferrer:
         self._is_delivering = True
         try:
             while self._deferred:
-                with_handler = (number for number, action in self._deferred.items() if callable(action))
-                oldest = next(iter(self._deferred))
+                deferred = self._deferred.copy()  # another signal may arrive during the iteration
+                with_handler = (number for number, action in deferred.items() if callable(action))
+                oldest = next(iter(deferred))
                 number = next(with_handler, oldest)
                 self._run_action(number, self._deferred.pop(number), frame)
         finally:
