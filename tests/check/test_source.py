@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.check import style
 from tests.check.parts import ROOT
 
 
@@ -23,6 +24,13 @@ def test_formatting():
 
 def test_lint():
     check("ruff", "check", ".")
+
+
+def test_style():
+    violations, densities = style.check([ROOT / "lmres"])
+    assert violations == []
+    for name, density in densities.items():
+        assert density <= style.MAX_PER_1000_LINES[name], name
 
 
 def test_types():
