@@ -62,7 +62,7 @@ def main() -> None:
 
 def watched() -> WorkerWatch:
     page = mmap.mmap(-1, PAGE_BYTES)
-    session: Any = SimpleNamespace(page=page, events=itertools.count(1), send=lambda line: None, watch=None)
+    session: Any = SimpleNamespace(page=page, event_counter=itertools.count(1), send=lambda line: None, watch=None)
     return build(session)
 
 
@@ -70,7 +70,7 @@ def watched() -> WorkerWatch:
 
 
 def marks() -> dict[str, float]:
-    session: Any = SimpleNamespace(page=mmap.mmap(-1, PAGE_BYTES), events=itertools.count(1))
+    session: Any = SimpleNamespace(page=mmap.mmap(-1, PAGE_BYTES), event_counter=itertools.count(1))
     watch = WorkerWatch(session, "", lambda reason: None)
     watch.start()
     group = WatchedGroup("0", "0-1")

@@ -14,7 +14,7 @@ from tests.device.tolerance import abridged, deviations, typical_tolerance
 
 _PLACEMENT = re.compile(r"^fakecuda: (\d+) forwards on the device, (\d+) on the host$", re.MULTILINE)
 _ERROR = re.compile(r"^(?:\[rank\d+\]: )?([\w.]*(?:Error|Exception|Unsupported)(?::.*)?)$", re.MULTILINE)
-_COMPLAINT = re.compile(r"^.*\blmres\b.*(?:replay failed|capture failed|not protected).*$", re.MULTILINE)
+_COMPLAINT = re.compile(r"^.*\blmres\b.*(?:replay failed|failed to capture a snapshot|not protected).*$", re.MULTILINE)
 
 
 @dataclass(frozen=True)

@@ -69,7 +69,10 @@ def repeat_a_step(trial: Trial, *, step: int = 5, files: int) -> Life:
     resumed = trial.resumed(step, files=files)
     assert resumed.codes == [0] * trial.ranks, (resumed.noted("failure"), resumed.err)
     assert len(resumed.noted("restored")) == trial.ranks
-    assert not any("does not fit" in note[3] for note in (*recorded.noted("armed"), *resumed.noted("returned")))
+    assert not any(
+        "is incompatible" in note[3] or "does not fit" in note[3]
+        for note in (*recorded.noted("armed"), *resumed.noted("returned"))
+    )
     assert recorded.last_words == clean.last_words
     assert resumed.last_words == clean.last_words
     return recorded

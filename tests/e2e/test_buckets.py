@@ -26,7 +26,12 @@ from tests.support.s3_server import (
 
 PROGRAM = "permitted.py"
 LAST_STEP, INTERVAL = 25, 2
-WORDS = {"killed": "cannot be reached", "busy": "stays busy", "full": "has room", "refused": "refuses access"}
+WORDS = {
+    "killed": "cannot be reached",
+    "busy": "is throttling requests",
+    "full": "free space",
+    "refused": "denied access",
+}
 """For each fault, what its message must say."""
 
 
@@ -130,7 +135,7 @@ def messages(run: Run, words: str) -> list[int]:
 def restored(run: Run) -> list[int]:
     """Return the steps that ``lmres.enable`` has restored."""
     logs = "".join(node.log for node in run.cluster.nodes.values())
-    return [int(step) for step in re.findall(r"state of step (\d+) is restored", logs)]
+    return [int(step) for step in re.findall(r"restored the checkpoint of step (\d+)", logs)]
 
 
 def test_a_job_that_is_stopped_continues_on_empty_hosts(store: Store) -> None:
@@ -185,7 +190,7 @@ def test_a_job_waits_for_a_store_that_is_absent(store: Store) -> None:
 
 def test_a_job_whose_login_is_refused_does_not_start(store: Store) -> None:
     with store.job("first", AWS_SECRET_ACCESS_KEY="a-wrong-secret") as run:
-        assert_refuses(run, 64, "s3://bucket refuses access", "AWS_SECRET_ACCESS_KEY")
+        assert_refuses(run, 64, "s3://bucket denied access", "AWS_SECRET_ACCESS_KEY")
 
 
 # -- lmres.enable
@@ -202,7 +207,7 @@ def test_enable_continues_after_the_server_was_killed_in_an_upload(store: Store)
     store.mend()
     store.gate.busy = ""
     with store.job("second", enable=True, AWS_ENDPOINT_URL=f"http://localhost:{store.gate.server_port}") as run:
-        wait_until("the message", lambda: any(messages(run, "waits for it")))
+        wait_until("the message", lambda: any(messages(run, "retrying, because it may hold a checkpoint")))
         store.mend()
         run.assert_bitwise()
         assert restored(run) == [5]

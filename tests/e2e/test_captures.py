@@ -22,7 +22,7 @@ def test_the_last_step_is_captured_whatever_the_interval(tmp_path: Path, interva
 
 
 KEPT_OUTPUTS = (str(PROGRAMS / "kept_outputs.py"),)
-OVERDUE = "a fault would cost more than planned"
+OVERDUE = "a failure would lose more steps than planned"
 
 
 @pytest.mark.parametrize("mode", ["restart", "quorum"])
@@ -52,4 +52,4 @@ def test_the_log_says_once_that_captures_do_not_keep_up(tmp_path: Path) -> None:
     with cluster(tmp_path, nnodes="2:2", policy=policy, program=KEPT_OUTPUTS, env=env) as made:
         _, b = made.form("a", "b")
         wait_until("the warning", lambda: OVERDUE in b.log)
-        assert b.log.count(OVERDUE) == 1 and "rank 1 has made" in b.log
+        assert b.log.count(OVERDUE) == 1 and "rank 1 ran" in b.log

@@ -87,7 +87,7 @@ def kill_a_worker(c: Cluster) -> None:
     text = lmres(c, "incidents")
     assert "<- first cause" in text and "phases in seconds" in text and max(map(len, text.splitlines())) <= 100
     run_the_commands_of_the_docs(c)
-    assert "valid here: 2" in lmres(c, "incidents", "9", code=64)
+    assert "valid ids: 2" in lmres(c, "incidents", "9", code=64)
 
 
 def drain_and_readmit(c: Cluster) -> None:

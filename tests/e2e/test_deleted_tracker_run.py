@@ -71,4 +71,4 @@ def test_the_next_job_begins_a_new_run_in_the_tracker(tmp_path, tracker):
                 shutil.rmtree(params.parent)
             deleted.update(runs)
             (tmp_path / "late").unlink(missing_ok=True)
-    assert len(runs) == 2 and "begins a new one" in node.log
+    assert len(runs) == 2 and "starting a new run" in node.log

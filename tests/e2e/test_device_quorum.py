@@ -31,7 +31,7 @@ def on_gpus(folder: Path, kind: str, quorum: str, *, names: str = "ab", policy: 
     ) as run:
         yield run
         for node in run.agents.nodes.values():
-            assert "NCCL does not start" not in node.log
+            assert "failed to initialize NCCL" not in node.log
         assert all(math.isfinite(note["first"]) for rank in range(2 * run.agents.nproc) for note in run.notes(rank))
 
 

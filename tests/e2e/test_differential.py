@@ -28,10 +28,10 @@ ODD_NUMBERS = (
     "overflow",
     "tiny_loss",
 )
-PAUSE_NOTICE = re.compile(r"rank (\d) has been paused for \d+ s at (.*?)\. It ")
+PAUSE_NOTICE = re.compile(r"rank (\d) has made no training progress for \d+ s at (.*?)\. It ")
 ORDINARY = re.compile(
     r"this agent is |the run is protected|the run has succeeded|long wait for other ranks|.* before its first step;"
-    r"|.* has received SIGUSR2|.* has been exiting for|.*straggler"
+    r"|.* received SIGUSR2|.* has been exiting for|.*straggler"
 )
 """Everything else that lmres logs counts as a warning."""
 

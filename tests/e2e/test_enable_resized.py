@@ -64,7 +64,7 @@ def test_a_step_with_a_damaged_shard_is_passed_over(start: Start, tmp_path: Path
     data = bytearray(file.read_bytes())
     data[-1] ^= 1
     file.write_bytes(data)
-    assert mentions(start("fsdp2", 1, 2).err[0], "step 3", str(file), "damaged", "step 2 is restored")
+    assert mentions(start("fsdp2", 1, 2).err[0], "step 3", str(file), "damaged", "restored the checkpoint of step 2")
 
 
 def test_ranks_with_models_of_their_own_are_refused(start: Start, tmp_path: Path) -> None:

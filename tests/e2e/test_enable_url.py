@@ -86,10 +86,12 @@ def test_a_failure_is_said_once_and_removes_no_step(url: str, gate: Gate, capsys
     gate.busy = r"^PUT .*\.json"
     train(program, 5)
     (line,) = capsys.readouterr().err.splitlines()
-    assert mentions(line, "cannot be saved", "s3://bucket stays busy", "503") and saved(url) == [2, 1]
+    assert mentions(line, "failed to save a checkpoint", "s3://bucket is throttling requests", "503") and saved(
+        url
+    ) == [2, 1]
     gate.busy = None
     train(program, 6)
-    assert mentions(capsys.readouterr().err, "saved again", "step 6") and saved(url) == [6, 2]
+    assert mentions(capsys.readouterr().err, "checkpointing works again", "step 6") and saved(url) == [6, 2]
 
 
 def test_a_step_that_is_saved_again_after_its_epoch_is_never_half_new(url: str, gate: Gate) -> None:
@@ -109,21 +111,21 @@ def test_a_store_that_takes_no_file_gives_its_state(url: str, gate: Gate, capsys
     gate.busy = "^PUT"
     program = again(url)
     train(program, 4)
-    assert program.session.resume_step == 2 and capsys.readouterr().err.count("cannot be saved") == 1
+    assert program.session.resume_step == 2 and capsys.readouterr().err.count("failed to save a checkpoint") == 1
 
 
 def test_a_store_that_cannot_be_read_is_not_taken_for_empty(
     url: str, gate: Gate, server: S3Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with logged_in({**server.environment, "AWS_SECRET_ACCESS_KEY": "a-wrong-secret"}):
-        with pytest.raises(ConfigError, match=r"refuses access.*AWS_ACCESS_KEY_ID") as caught:
+        with pytest.raises(ConfigError, match=r"denied access.*AWS_ACCESS_KEY_ID") as caught:
             Program(url)
         assert "a-wrong-secret" not in str(caught.value)
     with pytest.raises(ConfigError, match="s3://typo does not exist"):
         Program("s3://typo/run")
     gate.busy = ""
     monkeypatch.setattr(files, "STORAGE_TIMEOUT_S", 1.0)
-    with pytest.raises(ConfigError, match=r"stays busy|has not answered"):
+    with pytest.raises(ConfigError, match=r"is throttling requests|no response within|did not respond"):
         Program(url)
 
 

@@ -51,8 +51,8 @@ def test_any_host_may_be_lost_and_then_another(tmp_path: Path) -> None:
                 c.start(name, prefix=net.prefix(name), conf={**ETCD, "secret_file": str(secret)})
                 if name == "h2":  # so the first two are active
                     c.nodes["h1"].wait_event("plan_committed")
-            wait_until("the third member", lambda: "runs a member" in c.nodes["h3"].log)
-            replaced = f"instead of lmres-{net.address('h1')}:29400"
+            wait_until("the third member", lambda: "started an etcd member" in c.nodes["h3"].log)
+            replaced = f"to replace the lost member lmres-{net.address('h1')}:29400"
             for generation, victim in ((1, "h1"), (2, "h2")):
                 wait_until("warm workers", partial(c.is_warm, generation))
                 c.nodes[victim].kill_node()

@@ -22,7 +22,7 @@ def test_what_the_first_release_did_not_store_is_named(tmp_path):
         assert node.wait_exit() == 0, run.logs()
         (told,) = run.cluster.all_events("resume_degraded")
         assert (told["to"], told["step"]) == ("state", STEP)
-        assert "left out the tensors" in told["reason"] and "in batches(loader)" in told["reason"]
+        assert "omitted tensors" in told["reason"] and "in batches(loader)" in told["reason"]
 
 
 def test_what_is_stored_changes_only_with_the_format(tmp_path):

@@ -70,7 +70,7 @@ def assert_recovered(run: Run) -> None:
 @pytest.mark.parametrize(
     ("kind", "at", "words"),
     [
-        ("spin", 12, ("hangs.py:", "spin_in_c", "using the processor")),
+        ("spin", 12, ("hangs.py:", "spin_in_c", "using the CPU")),
         ("loader", 12, ("waits for its data loader", "hangs.py:")),
         ("save", 10, ("reads or writes a checkpoint", "hangs.py:")),
     ],
@@ -144,7 +144,7 @@ def test_ranks_that_wait_for_a_rank_with_progress_are_left_alone(tmp_path: Path)
     """A rank evaluates for twice the timeout, but makes progress."""
     with three(tmp_path, "--evaluate", str(2 * TIMEOUT_S), standby=False) as run:
         run.assert_bitwise()
-        waiting = [n for n in run.cluster.nodes.values() if "asking what all ranks are doing" in n.log]
+        waiting = [n for n in run.cluster.nodes.values() if "inspecting all ranks for a hang" in n.log]
         assert waiting, run.logs()
         assert false_alarms(run) == []
         assert run.generation() == 1

@@ -22,7 +22,7 @@ def ward(
 
 
 def is_unfit(node: Node) -> bool:
-    return "this host is unfit" in node.log
+    return "this host is unhealthy" in node.log
 
 
 @pytest.mark.parametrize("interval", [1, 7])
@@ -78,7 +78,7 @@ def test_an_unfit_standby_is_not_chosen_until_it_is_fit_again(tmp_path: Path) ->
         assert plan["active"] == {"0": "a", "1": "t"}
         run.wait_generation(2)
         health_command.set_healthy("s")
-        wait_until("s is fit", lambda: "fit for training again" in s.log)
+        wait_until("s is fit", lambda: "this host is healthy again" in s.log)
         run.wait_steps(2)
         t.kill_node()
         assert a.wait_event("plan_committed", to_generation=3)["active"] == {"0": "a", "1": "s"}

@@ -108,7 +108,7 @@ def test_a_short_cut_of_the_cable_is_forgiven(tmp_path: Path) -> None:
         b = c.start("h2", prefix=net.prefix("h2"))
         a.wait_step(3)
         net.cut("h2")
-        wait_until("the agent notices", lambda: "does not answer" in b.log, 20)
+        wait_until("the agent notices", lambda: "store is not responding" in b.log, 20)
         net.mend("h2")
         tell_to_stop(c)
         assert [a.wait_exit(), b.wait_exit()] == [0, 0]

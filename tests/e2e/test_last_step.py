@@ -51,10 +51,12 @@ def test_a_finished_run_is_in_files_and_later_jobs_know_it(tmp_path: Path, mode:
     with job(tmp_path, "same", "--after", "saves", mode=mode) as run:
         assert codes(run) == [0, 0] and run.printed() == [], run.logs()
         assert ends(run.folder) == ends(first.folder)
-        assert mentions(run.cluster.nodes["a"].log, "has finished")
+        assert mentions(run.cluster.nodes["a"].log, "training already finished")
     with job(tmp_path, "other", "--after", "saves", "--data", "1", mode=mode) as run:
         assert codes(run) == [64, 64] and not ends(run.folder), run.logs()
-        assert mentions(run.cluster.nodes["a"].log, f"finished at step {LAST}", "other data", "another --rdzv-id")
+        assert mentions(
+            run.cluster.nodes["a"].log, f"finished at step {LAST}", "data or settings differ", "another --rdzv-id"
+        )
     with job(tmp_path, "longer", "--after", "saves", "--epochs", "4", mode=mode) as run:
         assert codes(run) == [0, 0] and sorted(run.printed()) == list(range(LAST + 1, 33)), run.logs()
         assert mode == "quorum" or ends(run.folder) == clean_end(("endings.py", "--epochs", "4"), 2)
@@ -105,7 +107,7 @@ def test_no_success_without_rank_0(tmp_path: Path) -> None:
         run.wait_step(LAST - 8)
         first, second = (run.cluster.active(1)[slot] for slot in (0, 1))
         first.kill_node()
-        assert second.wait_exit() == 75 and mentions(second.log, "rank 0", "started again"), run.logs()
+        assert second.wait_exit() == 75 and mentions(second.log, "rank 0", "must be restarted"), run.logs()
     with job(tmp_path, "next", "--after", "saves", mode="quorum") as run:
         assert codes(run) == [0, 0] and run.printed(1) == [], run.logs()
     assert (tmp_path / "model.pt").exists()

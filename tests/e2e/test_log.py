@@ -134,5 +134,5 @@ def test_a_job_whose_only_step_is_damaged_says_so_and_leaves_the_files_alone(tmp
         node = run.cluster.start("a")
         assert node.wait_exit() == 64
     said = "\n".join(ours(node))
-    assert mentions(said, str(flipped), "has changed", "untouched") and "set aside" not in said, said
+    assert mentions(said, str(flipped), "has changed", "left them unchanged") and "set aside" not in said, said
     assert {path: path.read_bytes() for path in files.glob("*/step-*/*")} == before

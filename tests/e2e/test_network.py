@@ -114,7 +114,7 @@ def test_replicas_that_can_not_connect_end_with_75_and_the_state_in_files(tmp_pa
             net.set_data_link(name, "down")
         assert [node.wait_exit(300) for node in run.cluster.nodes.values()] == [75] * 2
         _, last = first.events("plan_committed")
-        assert mentions(last["reason"], "network has failed", "can not connect") and not last["quarantined"]
+        assert mentions(last["reason"], "network failed", "cannot connect") and not last["quarantined"]
         listed = subprocess.check_output([*LMRES, "checkpoints", "list", str(files)], text=True, timeout=60)
         assert last["recovery_step"] >= captured and f" {last['recovery_step']} " in listed, listed
 
@@ -176,7 +176,7 @@ def test_network_errors_that_go_on_end_with_75_and_the_state_in_files(tmp_path: 
         first = run.cluster.nodes["a"]
         run.wait_step(4)
         broken.touch()
-        assert mentions(first.wait_event("plan_committed", to_generation=5)["reason"], "network has failed 4 times")
+        assert mentions(first.wait_event("plan_committed", to_generation=5)["reason"], "network failed 4 times")
         assert {event["verdict"] for event in run.cluster.all_events("host_checked")} == {"passed"}
         if recovers:
             broken.unlink()

@@ -138,7 +138,7 @@ def test_a_scaler_that_skips_every_step_is_reported(tmp_path: Path) -> None:
         nodes = run.cluster.form("a", "b")
         assert [node.wait_exit() for node in nodes] == [0, 0] and not plans(run), run.logs()
         (fault,) = nodes[1].events("fault_detected")
-        assert "not been finite since step 10" in fault["detail"]
+        assert "has been NaN or infinite since step 10" in fault["detail"]
 
 
 def test_a_rollback_by_hand_leaves_out_updates(tmp_path: Path) -> None:

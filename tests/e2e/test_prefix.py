@@ -109,7 +109,7 @@ def test_a_training_without_lmres_is_reported_while_it_runs(tmp_path):
 def test_a_worker_that_is_a_launcher_is_reported(tmp_path):
     with Shell(tmp_path) as shell:
         shell.start("lmres run --nproc-per-node=1 -- bash -c 'torchrun --standalone $P/for_srun.py --alone'")
-        shell.wait_for("a worker has started torch.distributed.run, a second launcher")
+        shell.wait_for("a worker started torch.distributed.run, a second launcher")
 
 
 @pytest.mark.parametrize("program", ["for_srun.py", "with_lightning.py . --no-checkpoints"])

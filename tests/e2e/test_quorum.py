@@ -37,7 +37,7 @@ def test_the_others_go_on_when_a_worker_is_killed_and_it_comes_back(tmp_path: Pa
         assert links and all("127.0.0.2" in (each.laddr.ip, each.raddr.ip) for each in links), links
         run.end()
         assert "from another replica" in run.holder(victim).log
-        assert "replica 1 takes" in run.holder(first).log
+        assert "replica 1 rejoined" in run.holder(first).log
         assert {note["pid"] for note in run.notes(0)} == {first}, "slot 0 was never stopped"
         assert "program: rank 0 begins" in run.holder(first).log, "the program sets up its own logging"
         assert run.agents.all_events("quorum_changed", members=[0], reason="replica 1 left")
@@ -69,7 +69,7 @@ def test_the_others_go_on_when_a_replica_is_frozen_hangs_or_fails(tmp_path: Path
                 (tmp_path / "notes" / f"{trouble} 1").touch()
             run.wait_back(1, victim)
         run.end()
-        assert "process has not answered" in run.holder(first).log, "the heartbeat finds a frozen replica"
+        assert "process sent no heartbeat" in run.holder(first).log, "the heartbeat finds a frozen replica"
         assert {note["pid"] for note in run.notes(0)} == {first}
 
 
@@ -78,7 +78,7 @@ def test_a_replica_with_another_structure_does_not_train_on(tmp_path: Path) -> N
         first, victim = run.pid(0), run.pid(1)
         node = run.holder(victim)
         os.kill(victim, signal.SIGKILL)
-        wait_until("the refusal", lambda: mentions(node.log, "would not continue the same training", "gradient hook"))
+        wait_until("the refusal", lambda: mentions(node.log, "would diverge from the original run", "gradient hook"))
         run.wait_steps(0, MORE_STEPS)
         later = [note["pid"] for note in run.notes(1) if note["pid"] != victim]
         assert len(later) == len(set(later)) and {note["pid"] for note in run.notes(0)} == {first}
@@ -144,7 +144,7 @@ def test_a_standby_takes_the_slot_of_a_lost_node(tmp_path: Path, capsys: pytest.
             assert (incident["failure_class"], incident["action"]) == ("node_lost", "replace")
             assert [seen["node_id"] for seen in incident["evidence"]] == [lost.name]
             assert main(["incidents", "--rdzv-id", run.agents.run_id, *source]) == 0
-            assert "started again on" in capsys.readouterr().out
+            assert "was restarted on" in capsys.readouterr().out
         run.end(lost)
         assert len(run.holder(pids[1]).events("fault_detected", failure_class="node_lost", replica=0)) == 1
         assert len(run.agents.all_events("agent_parked")) == 1
@@ -312,7 +312,7 @@ def test_a_replica_that_dies_after_the_others_have_ended_does_not_train_alone(tm
         assert (notes / f"{slot} has saved").exists() == (slot == 0)
         assert sum(node.log.count(f"rank {1 - slot} begins") for node in run.agents.nodes.values()) == 2 - slot
         assert {note["pid"] for note in run.notes(1 - slot)} == {other}, "no step is made again"
-        assert ("replica 1 was not there" in run.holder(victim).events("run_finished")[0]["reason"]) == (slot == 1)
+        assert ("replica 1 missed the end" in run.holder(victim).events("run_finished")[0]["reason"]) == (slot == 1)
 
 
 @pytest.mark.parametrize(("algorithm", "saves_every"), [("local_sgd", 0), ("diloco", 8)])

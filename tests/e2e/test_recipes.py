@@ -238,4 +238,4 @@ def test_three_jobs_with_a_time_limit_end_like_one(
 
         cluster.ask("scontrol", "requeue", job)
         wait_until("the fourth job", lambda: log().count("the run succeeded\n") == 2, START_S)
-        assert "the run has finished" in log() and steps(log()) == made, log()
+        assert "training already finished" in log() and steps(log()) == made, log()

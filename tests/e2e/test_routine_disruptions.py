@@ -42,7 +42,7 @@ def test_a_chain_of_jobs_that_stop_themselves_makes_each_step_once(tmp_path, mod
     for number, steps in enumerate([range(1, 8), range(8, 15), range(15, 22), range(22, 25)]):
         with job(tmp_path, str(number), "limit", mode=mode) as run:
             assert codes(run) == [0, 0] and run.printed() == list(steps), run.logs()
-            assert mentions(run.cluster.nodes["a"].log, "has stopped itself") == (number < 3)
+            assert mentions(run.cluster.nodes["a"].log, "exited before its last step") == (number < 3)
     assert mode == "quorum" or ends(run.folder) == clean_end(CLEAN, 2)
 
 
@@ -72,7 +72,9 @@ def test_an_outage_of_the_data_server_gets_pauses(tmp_path, mode, is_lasting):
     with job(tmp_path, "run", "server", mode=mode, max_restarts=1, conf=conf, env={"STEP_S": "0.1"}) as run:
 
         def is_down():
-            return run.steps() >= 5 and (is_lasting or "so the start waits 2 s" not in run.cluster.nodes["a"].log)
+            return run.steps() >= 5 and (
+                is_lasting or "so the restart is delayed by 2 s" not in run.cluster.nodes["a"].log
+            )
 
         with server(tmp_path, is_down):
             assert codes(run) == [75 if is_lasting else 0] * 2, run.logs()

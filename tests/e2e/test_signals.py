@@ -102,8 +102,10 @@ def test_a_flag_that_follows_from_a_signal_is_not_captured(tmp_path: Path, way: 
         for slot in (1,) if has_stopped else (0, 1):
             os.kill(run.cluster.active(1)[slot].worker_pids(1)[0], signal.SIGTERM)
         run.assert_bitwise()
-        assert "handles SIGTERM" in run.logs() and "rank 1 has received SIGTERM" in run.logs()
-        assert ("can end the loop" in run.logs(), run.generation()) == (has_stopped, 1 + has_stopped), run.logs()
+        assert "handles SIGTERM" in run.logs() and "rank 1 received SIGTERM" in run.logs()
+        assert ("can end the training loop" in run.logs(), run.generation()) == (has_stopped, 1 + has_stopped), (
+            run.logs()
+        )
 
 
 def test_a_signal_in_the_first_step_is_no_success(tmp_path: Path) -> None:
@@ -111,7 +113,7 @@ def test_a_signal_in_the_first_step_is_no_success(tmp_path: Path) -> None:
     with running(tmp_path, "late_stop.py", "property", env={"STEP_S": "0.05", "AT_ONCE": "1"}) as run:
         run.cluster.form("a", "b")
         run.assert_bitwise()
-        assert "rank 1 has received SIGTERM" in run.logs()
+        assert "rank 1 received SIGTERM" in run.logs()
 
 
 def test_variables_that_change_by_chance_after_a_signal_do_not_end_the_captures(tmp_path: Path) -> None:
@@ -120,7 +122,7 @@ def test_variables_that_change_by_chance_after_a_signal_do_not_end_the_captures(
         run.wait_held()
         os.kill(node.worker_pids(1)[0], signal.SIGKILL)
         run.assert_bitwise()
-        assert "'is_warm' has changed" in node.log and "'score' has changed" not in node.log
+        assert "'is_warm' changed" in node.log and "'score' changed" not in node.log
         assert node.wait_event("plan_committed", to_generation=2)["recovery_step"] > 100
 
 

@@ -7,7 +7,7 @@ import pytest
 from tests.e2e.cluster import cluster, wait_until
 from tests.e2e.replicas import training
 
-LONG_WAIT = "import lmres.rendezvous.protocol.planner.ordering as o; o.ORDER_MS = 600_000"
+LONG_WAIT = "import lmres.rendezvous.protocol.planner.ordering as o; o.ORDER_WAIT_MS = 600_000"
 TORCHRUN = "import runpy, sys; sys.argv = sys.argv[3:]; runpy.run_module('torch.distributed.run', run_name='__main__')"
 
 

@@ -35,7 +35,7 @@ def test_a_long_way_back_of_one_rank_is_no_hang(tmp_path: Path) -> None:
         wait_held(tmp_path)
         kill_rank(run, 1)
         assert_restored_once(run)
-        assert "read up to its place" in run.cluster.nodes["b"].log
+        assert "rereading it to restore its position" in run.cluster.nodes["b"].log
 
 
 @pytest.mark.parametrize(

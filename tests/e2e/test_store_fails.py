@@ -26,7 +26,7 @@ def test_a_store_frozen_for_20_seconds_is_forgiven(tmp_path: Path) -> None:
         before = a.log.count("step ")
         os.kill(store, signal.SIGCONT)
         assert before > 4, "training went on meanwhile"
-        wait_until("the store answers again", lambda: "answers again" in a.log)
+        wait_until("the store answers again", lambda: "is responding again" in a.log)
         os.kill(b.worker_pids(1)[0], signal.SIGKILL)
         assert a.wait_event("plan_committed", generation=2)["action"] == "restart"
         for node in (a, b):

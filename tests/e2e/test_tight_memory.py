@@ -62,5 +62,5 @@ def test_a_vault_leaves_the_memory_that_a_worker_has_needed_before(tmp_path: Pat
     with running(tmp_path, "generating.py", "0", "300", nnodes="1:1", policy=policy, env={"STEP_S": "0.01"}) as run:
         (node,) = run.cluster.form("a")
         assert node.wait_exit() == 0
-        peak = re.search(r"beside the workers' peak, which takes (\d+)\.\d MiB more", node.log)
+        peak = re.search(r"after reserving (\d+)\.\d MiB for the workers' peak", node.log)
         assert peak is not None and 100 < int(peak[1]) <= 320, node.log

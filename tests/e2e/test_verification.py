@@ -24,6 +24,6 @@ def test_a_failed_proof_takes_the_next_way(tmp_path: Path, kind: str, attempts: 
         if level:
             assert node.events("recovery_completed")[-1]["level"] == level and max(run.printed()) == 20
         else:
-            assert "has not continued the same training" in node.log and "set aside" in node.log
+            assert "diverged from the original run" in node.log and "set aside" in node.log
         if level == "exact":
             run.assert_bitwise()

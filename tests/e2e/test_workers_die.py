@@ -154,7 +154,7 @@ import dataclasses, sys
 from torch.distributed.run import main
 from lmres.rendezvous.agent import worker_group as group
 
-nothing, group.UNKILLABLE_S = group.stop_workers([], 0), 1.0
+nothing, group.UNKILLABLE_AFTER_S = group.stop_workers([], 0), 1.0
 group.stop_workers = lambda workers, *_, **__: dataclasses.replace(nothing, unkillable=tuple(w.pid for w in workers))
 main(sys.argv[4:])
 """

@@ -38,7 +38,7 @@ def train(given: Options, backend: str) -> None:
         run.end()
         assert {note["pid"] for note in run.notes(0)} == {pids[0]}, "the other replica was stopped"
         for node in made.nodes.values():
-            assert "NCCL does not start" not in node.log, node.log
+            assert "failed to initialize NCCL" not in node.log, node.log
     steps = [end - start for start, end in itertools.pairwise(times)]
     row(f"a step with {backend}", statistics.median(steps) * 1000, "ms")
     row("the longest after a replica was killed", max(steps[before - 1 :]) * 1000, "ms")

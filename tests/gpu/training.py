@@ -52,7 +52,7 @@ def run_trial(trial: GpuTrial) -> None:
     for phase in PHASES:
         if recovery[phase] is not None:
             row(f"{trial.strategy} recovery: {phase.removesuffix('_s').replace('_', ' ')}", recovery[phase], "s")
-    assert "starts cold" not in node.log, node.log
+    assert "starts cold" not in node.log and "warm start failed" not in node.log, node.log
 
 
 def main() -> None:

@@ -59,17 +59,17 @@ def test_etcd_goes_away_and_comes_back_and_then_a_worker_and_a_node_are_lost(tmp
             nodes = a, b, _ = run.begin("a", "b", "s")
 
             member.kill()
-            wait_until("the agents notice", lambda: all("does not answer" in node.log for node in nodes))
+            wait_until("the agents notice", lambda: all("store is not responding" in node.log for node in nodes))
             run.wait_steps(3)
             member.start()
-            wait_until("the store is back", lambda: all("answers again" in node.log for node in nodes))
+            wait_until("the store is back", lambda: all("is responding again" in node.log for node in nodes))
 
             run.signal_worker(b)
             run.recovers("process_crash", "ab")
             a.kill_node()
             run.recovers("node_lost", "sb")
             run.end()
-        assert "runs a member" not in a.log + b.log
+        assert "started an etcd member" not in a.log + b.log
         with closing(client_of(member.port, prefix="/lmres")) as store:
             (left,) = store.transact(Txn(success=(Range(prefix=""),)), timeout_ms=9_000).reads
         assert not left, "the last agent deletes the run's keys"
@@ -88,7 +88,7 @@ def test_replicas_are_killed_frozen_and_lost_while_the_others_train(tmp_path):
 
         os.kill(victim := run.pid(1), signal.SIGSTOP)
         run.wait_back(1, victim)
-        assert "process has not answered" in run.holder(first).log
+        assert "process sent no heartbeat" in run.holder(first).log
         assert {note["pid"] for note in run.notes(0)} == {first}, "replica 0 was never stopped"
 
         last, lost = run.pid(1), run.holder(first)

@@ -104,7 +104,7 @@ def test_a_bucket_refuses_for_a_while_and_then_all_hosts_are_lost(tmp_path):
         with job(tmp_path / "first", directory, write_every=4, nnodes="2:2") as run:
             a, b = run.begin("a", "b")
             gate.is_refusing = True
-            wait_until("the message", lambda: "refuses access" in a.log + b.log)
+            wait_until("the message", lambda: "denied access" in a.log + b.log)
             step = run.wait_steps(2)
             gate.is_refusing = False
             written = run.wait(

@@ -16,17 +16,17 @@ from common import CLASSES, FEATURES, finish, net, pace
 from torch.nn.parallel import DistributedDataParallel
 
 PARTS = {
-    "loops": ("lmres.adapters.program.call_path", "LoopWatch.at_step"),
+    "loops": ("lmres.adapters.program.call_path", "LoopTracker.on_step"),
     "capture": ("lmres.adapters.capture.collect", "Collector.collect"),
     "vault": ("lmres.gemini.client.worker", "WorkerVault.poll_grant"),
-    "restore": ("lmres.adapters.resume.restore_point", "Arrival.put_models"),
-    "head": ("lmres.adapters.resume.program_writer", "ProgramWriter.take_items"),
-    "tensors": ("lmres.adapters.variables.write_tensors", "TensorWriter.kept"),
+    "restore": ("lmres.adapters.resume.restore_point", "RestorePoint.restore_models"),
+    "head": ("lmres.adapters.resume.program_writer", "ProgramWriter.fast_forward_loop"),
+    "tensors": ("lmres.adapters.variables.write_tensors", "TensorWriter.model_tensor"),
     "variables": ("lmres.adapters.resume.program_writer", "ProgramWriter.write"),
     "comparison": ("lmres.adapters.resume.program_writer", "ProgramWriter.check"),
-    "settings": ("lmres.adapters.resume.restore_point", "Arrival._tune"),
-    "verdict": ("lmres.adapters.verification.verifier", "ResumeProof.note_step"),
-    "replay": ("lmres.adapters.replay.player", "Player.at_boundary"),
+    "settings": ("lmres.adapters.resume.restore_point", "RestorePoint._apply_new_settings"),
+    "verdict": ("lmres.adapters.verification.verifier", "ResumeVerifier.record_step"),
+    "replay": ("lmres.adapters.replay.player", "Replayer.on_step_boundary"),
 }
 
 
@@ -47,7 +47,7 @@ def plant(part: str, kind: str, generation: str = "") -> None:
     owner, name = path.split(".")
     setattr(getattr(sys.modules[module], owner), name, broken)
     # A part of ours may take 30 s; nobody wants to wait for that here.
-    sys.modules["lmres.adapters.runtime.agent_link"].current().attachment.engine.ours.limit._least_s = 2.0
+    sys.modules["lmres.adapters.runtime.agent_link"].current().attachment.engine.ours.limit._base_s = 2.0
 
 
 def main() -> None:
