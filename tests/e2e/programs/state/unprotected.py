@@ -18,8 +18,8 @@ if os.environ.get("STUCK") == os.environ["RANK"]:
     from lmres.gemini.client.worker import WorkerVault
 
     seal = WorkerVault.seal
-    WorkerVault.seal = lambda self, grant, **about: (
-        seal(self, grant, **about) if exists("heal") else self.discard(grant)
+    WorkerVault.seal = lambda self, grant, snapshot: (
+        seal(self, grant, snapshot) if exists("heal") else self.discard(grant)
     )
 
 dist.init_process_group("gloo")
