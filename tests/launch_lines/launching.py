@@ -54,6 +54,7 @@ def isolated(folder: Path) -> Iterator[None]:
     """Disable the network, simulate GPUs, and keep all files in ``folder``."""
     server = MagicMock()  # lmres opens a loopback server to find a free port
     server.return_value.__enter__.return_value.getsockname.return_value = ("127.0.0.1", 45000)
+    server.return_value.__enter__.return_value.accept.return_value = (MagicMock(), ("127.0.0.1", 45001))
     with pytest.MonkeyPatch.context() as patches:
         for lookup in ("getaddrinfo", "gethostbyname", "gethostbyname_ex", "gethostbyaddr"):
             patches.setattr(socket, lookup, _no_network)

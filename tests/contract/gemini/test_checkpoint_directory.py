@@ -434,7 +434,7 @@ def test_copies_of_a_lost_host_are_set_aside_while_the_next_generation_begins(st
     ]
 
 
-@pytest.mark.parametrize(("ranks", "within_s", "why"), [((0, 1), BOUND_S, "rank 1"), ((0,), 0.0, "did not end")])
+@pytest.mark.parametrize(("ranks", "within_s", "why"), [((0, 1), BOUND_S, "rank 1"), ((0,), 0.0, "did not finish")])
 def test_a_failure_to_set_aside_is_reported_and_captures_go_on(
     stack: ExitStack, tmp_path: Path, ranks: tuple[int, ...], within_s: float, why: str
 ) -> None:

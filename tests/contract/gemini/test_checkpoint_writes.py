@@ -358,7 +358,7 @@ def test_a_flipped_byte_is_found_by_the_digest(tmp_path: Path, name: str) -> Non
     for each in ("shared", "own"):
         into = memoryview(bytearray(found.part(each).length))
         if each == name:
-            with pytest.raises(DurableError, match=f"has changed: the digest of its {name} part"):
+            with pytest.raises(DurableError, match=f"has changed since it was written: the digest of its {name} part"):
                 read_part(tmp_path, RUN, found, each, into)
         else:
             read_part(tmp_path, RUN, found, each, into)
@@ -448,7 +448,7 @@ def test_a_file_that_changes_after_the_scan(tmp_path: Path) -> None:
     with pytest.raises(DurableError, match="safetensors is missing"):
         read_part(tmp_path, RUN, found, "own", into)
     os.mkfifo(done / "rank-000000.safetensors")
-    with pytest.raises(DurableError, match="plain file"):
+    with pytest.raises(DurableError, match="regular file"):
         read_part(tmp_path, RUN, found, "own", into)
 
 

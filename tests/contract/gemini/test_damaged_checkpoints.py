@@ -47,7 +47,7 @@ HARMS: dict[str, tuple[str, Callable[[bytes], bytes | None], str, str]] = {
     "flipped byte": (DATA, lambda data: data[:-1] + bytes([data[-1] ^ 1]), "has changed", CHECK),
     "missing": (DATA, lambda _: None, "is missing", SHARE),
     "empty manifest": (MANIFEST, lambda _: b"", "it is empty", CHECK),
-    "changed manifest": (MANIFEST, lambda data: data.replace(b"true", b"false"), "check sum", CHECK),
+    "changed manifest": (MANIFEST, lambda data: data.replace(b"true", b"false"), "checksum", CHECK),
     "manifest of another step": (MANIFEST, with_fields(step=7), "step 7", MOVE),
     "manifest of another run": (MANIFEST, with_fields(run_id="other"), "run 'other'", MOVE),
 }
@@ -90,7 +90,7 @@ def test_the_step_before_is_used(directory: str, kind: str, tmp_path: Path, caps
     assert mentions(text, *facts, "newest intact step is 2") and text.count(str(path)) == 1, text
     export = "export", directory, "--to", tmp_path / "out"
     if kind == "flipped byte":  # only reading shows it
-        assert mentions(text := printed(capsys, *export, code=75), *facts, "Nothing is exported"), text
+        assert mentions(text := printed(capsys, *export, code=75), *facts, "Nothing was exported"), text
     else:
         assert mentions(text := printed(capsys, *export, code=0), *facts, "step 2", "step 3 is skipped"), text
         assert mentions(text := printed(capsys, "list", directory, code=0), *facts, "complete step is 2"), text
@@ -113,7 +113,7 @@ def test_a_missing_rank_and_a_stray_file(directory: str, capsys: pytest.CaptureF
 
 def assert_refused(directory: str, capsys: pytest.CaptureFixture[str], *facts: str) -> None:
     for action, code in (("list", 0), ("verify", 1)):
-        assert mentions(text := printed(capsys, action, directory, code=code), *facts, "does not start"), text
+        assert mentions(text := printed(capsys, action, directory, code=code), *facts, "refuse to start"), text
     with pytest.raises(ConfigError) as refusal:
         Program(directory)
     assert mentions(str(refusal.value), *facts, "another directory")

@@ -231,12 +231,14 @@ def test_the_own_part_comes_first_if_the_worker_asks_for_that(stack: ExitStack, 
     first = begin(2).await_restore(BOUND_S, own_first=True)
     assert (
         first is not None
-        and first.rest is not None
+        and first.await_remainder is not None
         and not first.shared
         and not node.told(vault_events.SnapshotRestored)
     )
-    whole = first.rest(partial((node.folder / "shared").unlink, missing_ok=True))  # called also without progress
-    assert whole is not None and whole.rest is None and (whole.own, whole.bytes) == (first.own, first.bytes)
+    whole = first.await_remainder(
+        partial((node.folder / "shared").unlink, missing_ok=True)
+    )  # called also without progress
+    assert whole is not None and whole.await_remainder is None and (whole.own, whole.bytes) == (first.own, first.bytes)
     check_whole(whole, 0)
 
 

@@ -117,4 +117,4 @@ def test_a_mount_that_renames_but_has_no_sync(tmp_path: Path, monkeypatch: pytes
     make().write(tmp_path)
     assert probe(tmp_path) == StorageProbeResult() and steps(tmp_path) == [10]
     monkeypatch.setattr(os, "write", refuse)  # the upload has ended with the sync
-    assert "after a sync" in probe(tmp_path).problem
+    assert "after fsync" in probe(tmp_path).problem

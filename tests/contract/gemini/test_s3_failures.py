@@ -76,7 +76,12 @@ class Answer(BaseHTTPRequestHandler):
 @pytest.fixture(scope="module")
 def server() -> Iterator[Script]:
     with Script() as script, logged_in(environment(script.server_port)), pytest.MonkeyPatch.context() as patch:
-        for name, value in {"PAUSE_S": 0.0, "THROTTLED_PAUSE_S": 0.0, "TRIES": 2, "_RENEW_S": 1e9}.items():
+        for name, value in {
+            "BACKOFF_S": 0.0,
+            "THROTTLED_BACKOFF_S": 0.0,
+            "MAX_ATTEMPTS": 2,
+            "_RECONNECT_AFTER_S": 1e9,
+        }.items():
             patch.setattr(client, name, value)
         threading.Thread(target=script.serve_forever, args=(0.01,)).start()
         yield script
@@ -92,14 +97,14 @@ def script(server: Script) -> Script:
 @pytest.mark.parametrize(
     ("answer", "field", "words", "tries"),
     [
-        (error(503, "SlowDown"), "unlisted", "stays busy (503 SlowDown", 2),
-        ((429, ""), "unlisted", "stays busy (429", 2),
+        (error(503, "SlowDown"), "unlisted", "is throttling requests (503 SlowDown", 2),
+        ((429, ""), "unlisted", "is throttling requests (429", 2),
         (error(500, "InternalError"), "unlisted", "fails (500", 2),
         ((502, "<html><body>Bad Gateway</body></html>"), "unlisted", "fails (502", 2),
         (error(507, "XMinioStorageFull"), "unlisted", "is full", 1),
         (error(403, "QuotaExceeded"), "unlisted", "is full", 1),
-        (error(403, "AccessDenied"), "unreadable", "refuses access", 1),
-        (error(400, "ExpiredToken"), "unreadable", "refuses access", 1),
+        (error(403, "AccessDenied"), "unreadable", "denied access", 1),
+        (error(400, "ExpiredToken"), "unreadable", "denied access", 1),
         (error(404, "NoSuchBucket"), "unreadable", "does not exist", 1),
         (error(400, "InvalidArgument"), "unreadable", "rejects", 1),
     ],

@@ -101,8 +101,8 @@ def test_a_scan_of_some_ranks_or_one_step(directory: str) -> None:
         for rank in (0, 1, 2):
             make(step=step, rank=rank).write(directory)
     assert found(directory, ranks=[1, 7]) == [(20, 1), (10, 1)]
-    assert found(directory, only=SnapshotKey(10, 1)) == [(10, 0), (10, 1), (10, 2)]
-    assert found(directory, ranks=[0], only=SnapshotKey(30, 1)) == found(directory, ranks=[]) == []
+    assert found(directory, only_key=SnapshotKey(10, 1)) == [(10, 0), (10, 1), (10, 2)]
+    assert found(directory, ranks=[0], only_key=SnapshotKey(30, 1)) == found(directory, ranks=[]) == []
 
 
 def test_marks_and_removal(directory: str) -> None:
@@ -138,7 +138,7 @@ def test_damage_is_noticed_also_after_a_scan(directory: str) -> None:
         check_whole(directory)
     manifest = folder / layout.manifest_name(0)
     overwrite(manifest, open_storage(manifest).read_small(manifest).replace(b"true", b"null"))
-    assert "check sum" in layout.scan(directory, RUN).damaged
+    assert "checksum" in layout.scan(directory, RUN).damaged
     made.write(directory)
     overwrite(folder / "rank-000000.safetensors", b"short")
     assert "5 bytes" in layout.scan(directory, RUN).damaged
@@ -220,7 +220,7 @@ def test_a_bucket_that_fails_is_not_taken_for_a_lost_or_damaged_step(server: S3S
             assert not isinstance(caught.value, StateError)  # for which the step would be banned
             return str(caught.value)
 
-        assert "refuses access" in refusal(2, SuspectStepRange(step=10, origin=1, until=1))
+        assert "denied access" in refusal(2, SuspectStepRange(step=10, origin=1, until=1))
         vault_kit.until(
             lambda: any("abandoned" in told.reason for told in node.told(vault_events.OperationFailed)), "a warning"
         )
@@ -228,8 +228,8 @@ def test_a_bucket_that_fails_is_not_taken_for_a_lost_or_damaged_step(server: S3S
         vault_kit.until(lambda: node.vault.freeze(2), "the vault has read the bucket")
         files = CheckpointDirectory(directory)
         (step,) = files.steps()
-        assert "refuses access" in refusal(3)
-        with pytest.raises(DurableError, match="refuses access"):
+        assert "denied access" in refusal(3)
+        with pytest.raises(DurableError, match="denied access"):
             verify_step(files, step)
 
 
@@ -340,7 +340,7 @@ def test_a_wrong_login_is_not_taken_for_an_empty_directory(server: S3Server) -> 
             make(step=20).write(directory)
         scans = [layout.scan(directory, RUN), layout.scan(directory, RUN, [0], SnapshotKey(10, 1))]
         for text in (str(caught.value), probe(directory).problem, *(scan.unreadable for scan in scans)):
-            assert "refuses access" in text and "AWS_ACCESS_KEY_ID" in text and secret not in text
+            assert "denied access" in text and "AWS_ACCESS_KEY_ID" in text and secret not in text
         assert layout.prune(directory, RUN, {(20, 1)}).problems
     assert found(directory) == [(10, 0)]
 

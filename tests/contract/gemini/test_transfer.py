@@ -126,7 +126,7 @@ def test_a_pull_fails_if_the_peer_breaks_every_connection(parts: Parts) -> None:
 def test_no_server_listens() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
-    with pytest.raises(TransferError, match="not be connected"):
+    with pytest.raises(TransferError, match="was unreachable"):
         pull(port, HUNDRED, limits=QUICK)
 
 
@@ -190,7 +190,7 @@ def test_a_pull_from_a_silent_server_fails() -> None:
         sock.settimeout(3600)  # only the puller can end this
         sock.recv(1)
 
-    with Liar(silent) as liar, pytest.raises(TransferError, match="for too long"):
+    with Liar(silent) as liar, pytest.raises(TransferError, match="timed out"):
         pull(liar.port, StatePart(digest="0" * 32, length=MB), limits=QUICK)
 
 
@@ -226,7 +226,7 @@ def test_the_time_limit_ends_a_pull_that_never_gets_an_answer() -> None:
 def test_a_server_that_accepts_but_does_not_answer() -> None:
     with (
         socket.create_server(("127.0.0.1", 0)) as listener,
-        pytest.raises(TransferError, match=r"too long.*\b3 times"),
+        pytest.raises(TransferError, match=r"timed out.*\b3 times"),
     ):
         pull(listener.getsockname()[1], HUNDRED, limits=QUICK)
 
@@ -360,7 +360,7 @@ def test_closing_the_puller_ends_a_handshake() -> None:
             sock.settimeout(BOUND_S)
             assert sock.recv(1)
             puller.close()
-            with pytest.raises(TransferError, match="was ended"):
+            with pytest.raises(TransferError, match="was cancelled"):
                 pulled.result(BOUND_S)
 
 
@@ -370,10 +370,10 @@ def test_closing_the_puller_ends_its_pulls(parts: Parts) -> None:
         puller = Puller("127.0.0.1", proxy.port, run_id=RUN)
         closer = threading.Thread(target=lambda: (until(lambda: proxy.forwarded > MB, "bytes flow"), puller.close()))
         closer.start()
-        with pytest.raises(TransferError, match="was ended"):
+        with pytest.raises(TransferError, match="was cancelled"):
             puller.pull(part, memory(LENGTH))
         closer.join()
-        with pytest.raises(TransferError, match="was ended"):
+        with pytest.raises(TransferError, match="was cancelled"):
             puller.pull(part, memory(LENGTH))
 
 

@@ -250,7 +250,7 @@ def test_a_stopped_vault_does_not_block_a_worker(node: Node) -> None:
 
 def test_a_worker_that_left_during_the_handshake_does_not_block_the_next_one(node: Node) -> None:
     node.assign(1, 0)
-    with stopped(node.vault.pid), pytest.raises(VaultError, match="welcome"):
+    with stopped(node.vault.pid), pytest.raises(VaultError, match="handshake reply"):
         WorkerVault.connect(node.path, rank=0, generation=1, timeout_s=0.1)
     worker = node.reserving(0, 1, 4096)
     capture(worker, 1, size=4096)
@@ -325,7 +325,7 @@ def test_a_worker_of_another_generation_or_rank_is_refused(node: Node) -> None:
         WorkerVault.connect(node.path, rank=0, generation=4, timeout_s=0.3)
     with pytest.raises(VaultError, match="run-1"):
         WorkerVault.connect(node.path, rank=0, generation=3, run_id="run-9")
-    with pytest.raises(VaultError, match="no vault answers"):
+    with pytest.raises(VaultError, match="failed to connect to the vault"):
         WorkerVault.connect(node.folder / "none.sock", rank=0, generation=3, timeout_s=0.2)
 
 

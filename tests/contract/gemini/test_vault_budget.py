@@ -201,7 +201,7 @@ def test_replay_gets_its_buffers_when_the_copies_turn_out_to_be_small(hosts_of) 
     hosts.holds(4)
     for step in range(2, 8):
         for worker in hosts.workers:
-            worker.replayed(step=step, part=0, parts=1, what="part", digest="right", steady=True)
+            worker.report_replay(step=step, part=0, parts=1, what="part", digest="right", steady=True)
         hosts.train(step, step)
     assert hosts.status("anchor")[0] is not None
     assert not any(node.told(vault_events.NoMemoryForAnchors) for node in hosts.nodes)
@@ -227,7 +227,7 @@ def test_a_program_that_can_not_be_replayed_gets_no_buffers_for_it(hosts_of) -> 
     hosts.train(1, 1)
     for first, replays, parts in ((2, False, 4), (7, True, 8), (12, False, 4)):
         for worker in hosts.workers:
-            worker.can_replay(replays)
+            worker.set_can_replay(replays)
         hosts.train(first, first + 4)
         hosts.holds(parts)
     assert hosts.restart() == 16

@@ -222,5 +222,5 @@ def test_captures_continue_without_memory_for_kept_keys(stack: ExitStack, tmp_pa
         capture(worker, step)
         group.until_safe(step)
     (told,) = node.told(vault_events.NoMemoryForAnchors)
-    assert "four buffers" in told.reason and not node.told(vault_events.NoMemoryForState)
+    assert "four snapshot buffers" in told.reason and not node.told(vault_events.NoMemoryForState)
     assert node.status()["anchor"] is None

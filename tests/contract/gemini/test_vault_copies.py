@@ -215,13 +215,13 @@ def test_the_group_agrees_on_one_interval_and_reports_the_overhead(stack: ExitSt
     for worker, wanted in zip(workers, (64, 256), strict=True):
         worker.report_intervals(choice=IntervalChoice(steps=wanted, replay_steps=512), overhead={"captures": 0.01})
     for worker in workers:
-        until(lambda worker=worker: worker.agreed.interval == 256, f"the interval of rank {worker.rank}")
+        until(lambda worker=worker: worker.agreed_steps.interval == 256, f"the interval of rank {worker.rank}")
         assert worker.agreed_steps.replay_interval == 512
     assert group.nodes[0].status()["ranks"]["0"]["overhead"] == {"captures": 0.01}
     assert group.nodes[0].status()["ranks"]["0"]["interval"] == 256
     workers[1].report_intervals(choice=IntervalChoice(steps=2, replay_steps=2), overhead={})
     for worker in workers:
-        until(lambda worker=worker: worker.agreed.interval == 64, f"the shorter interval of rank {worker.rank}")
+        until(lambda worker=worker: worker.agreed_steps.interval == 64, f"the shorter interval of rank {worker.rank}")
 
 
 def test_a_key_is_not_safe_before_its_copies_exist(stack: ExitStack, tmp_path: Path) -> None:
@@ -493,7 +493,7 @@ def test_a_restore_waits_for_a_stopped_source(stack: ExitStack, tmp_path: Path, 
         restored_whole(again)
     else:
         os.kill(pid, signal.SIGKILL)
-        with pytest.raises(VaultError, match=r"no whole copy.*rank 0") as told:
+        with pytest.raises(VaultError, match=r"no intact copy.*rank 0") as told:
             again.await_restore(BOUND_S)
         assert not isinstance(told.value, StateError), "the snapshot itself may be intact"
 

@@ -262,7 +262,7 @@ def test_a_holder_that_dies_while_the_workers_read_does_not_condemn_the_key(run_
     run.start("abcd")
     run.train(1)
     run.plan("a")  # the others wait as standbys
-    other = run.workers[0].await_restore(BOUND_S).other
+    other = run.workers[0].await_restore(BOUND_S).reshard_source
     run.lose("b")
     other.read(3, "own", 0, memoryview(bytearray(OWN)))
     run.lose("d")

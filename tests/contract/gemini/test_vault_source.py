@@ -56,7 +56,7 @@ def test_ranges_come_from_the_next_holder_and_at_last_from_files(
         return query_vaults(vaults, *arguments, **more)
 
     monkeypatch.setattr(source_module, "query_vaults", ask)
-    source = source_of(stack, group, 1, secret=secret, likely=lambda rank: [f"n{rank}"])
+    source = source_of(stack, group, 1, secret=secret, preferred_nodes=lambda rank: [f"n{rank}"])
     with_files = source_of(stack, group, 1, secret=secret, fallback=CheckpointSource(directory, RUN, SnapshotKey(1, 1)))
     wanted = shared_bytes(1, SIZE, 1)
 
@@ -69,7 +69,7 @@ def test_ranges_come_from_the_next_holder_and_at_last_from_files(
         source.snapshot_info(3)
     with pytest.raises(StateError, match="step 2"):
         source_of(stack, group, 2, secret=secret).snapshot_info(0)
-    with pytest.raises(TransferError, match="does not accept"):
+    with pytest.raises(TransferError, match="did not accept"):
         source_of(stack, group, 1, secret=Secret(b"another secret of the same user")).snapshot_info(0)
 
     os.kill(group.nodes[1].status()["pid"], signal.SIGKILL)
@@ -87,7 +87,7 @@ def test_a_silent_vault_is_passed_over(stack: ExitStack, tmp_path: Path) -> None
     pid = group.nodes[0].status()["pid"]
     os.kill(pid, signal.SIGSTOP)
     stack.callback(os.kill, pid, signal.SIGCONT)
-    source = source_of(stack, group, 1, likely=lambda _: ["n0"], timeout_s=3.0)
+    source = source_of(stack, group, 1, preferred_nodes=lambda _: ["n0"], timeout_s=3.0)
     assert read(source, 0, "shared", 8, 16) == shared_bytes(1, 16, 0)
 
 
@@ -112,7 +112,7 @@ def test_a_held_step_stays_until_its_reader_goes_or_paused_workers_need_the_buff
             )
 
     write(1)
-    with pytest.raises(VaultAway, match="does not decide"):
+    with pytest.raises(VaultAway, match="not currently the snapshot coordinator"):
         StepHold(group.nodes[1].peer, None, run_id=RUN, secret=None)
     with StepHold(coordinator, None, run_id=RUN, secret=None) as hold:
         assert (hold.key, hold.directory) == ((1, 1), str(directory))

@@ -38,14 +38,14 @@ def replicas_end(monkeypatch: pytest.MonkeyPatch, leaves_nothing: None) -> Itera
     after(Membership, "__init__", memberships.append)
     after(QuorumSession, "__init__", replicas.append)
     after(GlooGroup, "__init__", groups.add)
-    after(GlooGroup, "_leave_behind", lambda group: left_behind.append(True))
+    after(GlooGroup, "_leak_backend", lambda group: left_behind.append(True))
     yield
     for each in replicas:
         each.stop()
     report = threading.excepthook
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(threading, "excepthook", lambda error: error.exc_type is SystemExit or report(error))
-        for changed in (*(each.threads.changed for each in replicas), *(each._changed for each in memberships)):
+        for changed in (*(each.threads.condition for each in replicas), *(each._condition for each in memberships)):
             with changed:
                 changed.wait = lambda timeout=None: sys.exit()
                 changed.notify_all()
@@ -55,7 +55,7 @@ def replicas_end(monkeypatch: pytest.MonkeyPatch, leaves_nothing: None) -> Itera
     for heartbeat in pulses:
         heartbeat.close()
     for group in list(groups):
-        group.leave()
+        group.abort_and_wait()
         group.free()
     if left_behind:  # gloo can not end a group in which a collective was cut at a bad moment
         leaks.excuse_gloo(before)

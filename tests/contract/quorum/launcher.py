@@ -60,12 +60,14 @@ def unchanged(program: Path, port: int, out: Path, slot: int, slots: int, *, is_
         distributed_c10d.ProcessGroupNCCL = SimpleNamespace(Options=SimpleNamespace)
         nccl.Communicator, rules = CpuCommunicator, replace(rules, nccl=nccl.NcclAvailability())
     replicas = join_replicas(place, store, RunKeys(run="test"), "127.0.0.1", rules, timeout_s=30.0)
-    report: Any = SimpleNamespace(pause_at=lambda: 0)
-    report.off = report.proved = report.restored = report.returned = report.unsought = print
-    report.compared = lambda reason, armed: print(reason)
-    report.alive = report.saves = report.loads = report.began = report.send = lambda *_, **__: None
+    report: Any = SimpleNamespace(requested_pause_step=lambda: 0)
+    report.report_protection_off = report.report_verified = report.report_restored = print
+    report.report_resume_level = report.report_cannot_seek = print
+    report.report_comparison_status = lambda reason, armed: print(reason)
+    report.mark_progress = report.report_program_start = report.send = lambda *_, **__: None
+    report.report_user_save = report.report_user_load = lambda *_, **__: None
     replica_engine.Reporter, replica_engine.fail_worker = lambda session: report, fail
-    session: Any = SimpleNamespace(follow=int, reached=int, protect_with=id)  # also the counter
+    session: Any = SimpleNamespace(use_external_count=int, advance_to=int, set_attachment=id)  # also the counter
     engine = replica_engine.ReplicaEngine(None, 0, None, session, session)
     configure_logging(os.environ.get("LOG_LEVEL", "debug"))
     shared = RunStore(store.clone(), "/lmres/test/program/")

@@ -58,22 +58,22 @@ class Giving(ReplicatedProgram):
 def following(engine: ProgramEngine) -> ReplicaEngine:
     """Return the engine of quorum mode around this one, without the patches and the snapshots of a worker."""
     found: Any = object.__new__(ReplicaEngine)
-    vars(found).update(_engine=engine, _parts=None, _variables=None)
+    vars(found).update(_engine=engine, _attachment=None, _variables=None)
     return cast(ReplicaEngine, found)
 
 
 def replicas_in(lane: Any, local: GlooGroup | None = None, **rules: Any) -> Any:
     """Return three replicas, as a rank sees them whose lane is this group. ``local`` joins the ranks of this one."""
     replicas: Any = SimpleNamespace(
-        rules=QuorumConfig(**{"size": 3, **rules}),
+        config=QuorumConfig(**{"num_slots": 3, **rules}),
         slots=tuple(range(lane.size)),
         contributors=Contributors(),
-        presence=CollectiveGate(),
-        connected=lambda units: lane,
+        gate=CollectiveGate(),
+        get_group=lambda units: lane,
     )
-    replicas.on_unit_finished = lambda: replicas.contributors.note(replicas.slots)
-    replicas.new_group = lambda: UnitTracker(replicas, 0)
-    replicas.ranks = ReplicaRanks(local, replicas.presence, lambda: None)
+    replicas.on_unit_finished = lambda: replicas.contributors.record(replicas.slots)
+    replicas.new_tracker = lambda: UnitTracker(replicas, 0)
+    replicas.ranks = ReplicaRanks(local, replicas.gate, lambda: None)
     return replicas
 
 

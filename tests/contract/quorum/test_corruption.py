@@ -56,8 +56,10 @@ class Training:
         engine.saved_step, engine.snapshot_interval = self._saved_step, 64
         engine.may_differ, engine.changes = False, None
         engine.invalidate_snapshots = lambda after: withdrawn.extend(range(after + 1, engine.steps + 1))
-        report: Any = SimpleNamespace(compared=lambda reason, armed: None, differs=self.found.append)
-        engine.report = report
+        report: Any = SimpleNamespace(
+            report_comparison_status=lambda reason, armed: None, report_difference=self.found.append
+        )
+        engine.reporter = report
         settings = Policy(
             checkpoint=Checkpoint(interval_steps=self._every),
             detection=Detection(corruption=Corruption(interval_steps=self._every, replay=False)),

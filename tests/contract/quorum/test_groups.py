@@ -335,13 +335,13 @@ class Epochs:
 
     def __init__(self, me: EpochMember) -> None:
         other = EpochMember(slot=1, life="other", pulses=("127.0.0.1 1",))
-        self.me, self.rank = me, 0
+        self.local_member, self.rank = me, 0
         self.epochs = [Epoch(number=1, members=(me,)), Epoch(number=2, members=(me, other))]
 
-    def join(self, may_begin_anew: bool) -> Epoch:
+    def join(self, allow_fresh_start: bool) -> Epoch:
         return self.epochs[0]
 
-    def next(self, after: int) -> Epoch:
+    def wait_for_epoch(self, after: int) -> Epoch:
         while after >= len(self.epochs):
             time.sleep(0.1)
         return self.epochs[after]
@@ -349,7 +349,7 @@ class Epochs:
     def renew(self, *arguments: object) -> None:
         """Do nothing."""
 
-    remove = note_taking_part = note_holders = renew
+    remove = set_participating = record_state_holders = renew
 
 
 def test_the_results_of_the_set_up_end_with_the_first_step() -> None:

@@ -140,7 +140,7 @@ def test_a_newcomer_says_why_it_gets_no_state(
     with Members() as both:
         here, newcomer = both.create(0), both.create(1)
         here.join(JoiningQuorum(held_state=HeldState.IDENTICAL))
-        unprotected: Any = SimpleNamespace(is_protected=False, follow_with=print, end=int, steps=0)
+        unprotected: Any = SimpleNamespace(is_protected=False, set_callbacks=print, end=int, steps=0)
         sender, steps = HealSender(unprotected, here, unprotected, unprotected), itertools.count(1)
         sender.on_step_boundary(next(steps), unprotected)
         assert not caplog.messages, "no newcomer is there"
@@ -148,7 +148,7 @@ def test_a_newcomer_says_why_it_gets_no_state(
 
         def has_said() -> bool:
             sender.on_step_boundary(next(steps), unprotected)
-            return any(mentions(each, "waits", "replica 0", "protection is off") for each in caplog.messages)
+            return any(mentions(each, "waiting", "replica 0", "protection is off") for each in caplog.messages)
 
         wait_until("the newcomer's warning", has_said)
         assert sum(each.startswith("replica 0") for each in caplog.messages) == 1, "the other one says so once"
@@ -345,14 +345,14 @@ def test_replicas_of_several_ranks_wait_if_they_are_too_few() -> None:
 
 def test_a_replica_that_comes_back_trains_only_with_min_replicas() -> None:
     with Members() as alone:
-        here, asked = alone.create(0, least=2), []
+        here, asked = alone.create(0, min_replicas=2), []
 
         def note(step: int) -> NoReturn:
             asked.append(here.connector.min_replicas)
             sys.exit()
 
         here.rejoin = note  # type: ignore[method-assign]
-        others: Any = SimpleNamespace(has_begun=lambda: True, stored=None)
+        others: Any = SimpleNamespace(has_started=lambda: True, stored_snapshot=None)
         with pytest.raises(SystemExit):
             HealReceiver(others, here, others, others).fetch_first_state()
     assert asked == [2]

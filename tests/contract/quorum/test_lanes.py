@@ -45,7 +45,7 @@ def test_all_ranks_of_a_replica_get_the_same_if_another_one_dies_between_their_c
         if kind == "program":
             ProgramGroup(None, local.rank, 6, replicas=replicas).allreduce([tensor])
             return float(tensor)
-        reductions = ReductionBatch(replicas, replicas.new_group(), local_group=local)
+        reductions = ReductionBatch(replicas, replicas.new_tracker(), local_group=local)
         reductions.start(Reduction(tensor=tensor, restore=lambda: None))
         reductions.finish()
         return float(tensor)
@@ -86,7 +86,7 @@ def test_only_the_destination_gets_the_result_of_a_gather_into_one_tensor() -> N
 
     def work(group: GlooGroup) -> tuple[int, int]:
         replicas = replicas_in(group)
-        replicas.rules = QuorumConfig(num_slots=2)
+        replicas.config = QuorumConfig(num_slots=2)
         ours = ProgramGroup(None, group.rank, 2, replicas=replicas, enable_reconfigure=False)
         ours.gather_single(outputs[group.rank], torch.tensor([5.0 + group.rank]), options)
         return ours.rank(), ours.size()
@@ -117,15 +117,15 @@ def test_ranks_step_only_if_all_have_means_over_the_same_replicas(monkeypatch: p
         before, after = (replicas_in(Lane(living, living), local) for living in (3 - local.rank, 2))
         ranks[local.rank] = replicas = before
         deadline = SimpleNamespace(within=lambda *_: contextlib.nullcontext())
-        replicas.connector = SimpleNamespace(deadline=deadline, await_entry=lambda _: None)
-        for name in ("serve", "enter", "at_boundary", "give_within_step", "stop_giving"):
+        replicas.connector = SimpleNamespace(deadline=deadline, wait_for_agreement=lambda _: None)
+        for name in ("set_program", "join", "on_step_boundary", "allow_mid_step_donation", "disallow_donation"):
             setattr(replicas, name, lambda *arguments, **settings: None)
         here, committed = Manager(rank=local.rank, world_size=1), []
         for _ in range(2):
             here.start_quorum()
             here.allreduce(torch.ones(1)).wait()
             committed.append(here.should_commit())
-            replicas.slots, replicas.connected = after.slots, after.connected
+            replicas.slots, replicas.get_group = after.slots, after.get_group
         return committed
 
     assert on_all(2, work) == [[False, True]] * 2
@@ -251,7 +251,7 @@ def test_a_program_may_end_with_exit(code: int | None, monkeypatch: pytest.Monke
     monkeypatch.delattr(sys, "last_type", raising=False)
     notes: list[bool] = []
     membership = SimpleNamespace(leave=lambda *, has_finished: notes.append(has_finished))
-    replicas: Any = SimpleNamespace(is_new=False, finish=lambda: None, stop=lambda: None, membership=membership)
+    replicas: Any = SimpleNamespace(is_joining=False, finish=lambda: None, stop=lambda: None, membership=membership)
     with pytest.raises(SystemExit):
         try:
             sys.exit(code)

@@ -206,7 +206,7 @@ def test_arguments_without_a_use_are_named(lighthouse, caplog):
 def test_without_a_lighthouse_the_timeout_of_the_group_is_named(monkeypatch, caplog):
     monkeypatch.setenv("LMRES_QUORUM_ENDPOINT", f"127.0.0.1:{free_port()}")
     quorum.Manager(quorum.ProcessGroupGloo(LONG), rank=0, world_size=1).shutdown()
-    assert "does not use the timeout of its group" in caplog.text
+    assert "does not use the timeout of its process group" in caplog.text
 
 
 @pytest.mark.parametrize("ranks", [1, 2])

@@ -41,9 +41,9 @@ def test_replicas_are_equal_if_the_program_calls_several_models() -> None:
     def work(group: GlooGroup) -> list[float]:
         encoder, decoder = linear(), linear()
         engine: Any = engine_with(models_of(encoder))
-        steps = ModelAverager(engine, replicas_in(group, enters_every=2), is_diloco=True)
+        steps = ModelAverager(engine, replicas_in(group, sync_every=2), is_diloco=True)
         steps.on_step_boundary(0)
-        engine.roots.use(decoder, 0)
+        engine.roots.record_use(decoder, 0)
         for step in range(1, 5):
             with torch.no_grad():
                 for model in engine.roots:
@@ -61,7 +61,7 @@ def test_a_program_may_train_one_model_after_the_other() -> None:
     def work(group: GlooGroup) -> list[float]:
         def train(engine: Any, steps: ModelAverager, model: torch.nn.Linear, first: int) -> float:
             for step in range(first, first + 4):
-                engine.roots.use(model, step)
+                engine.roots.record_use(model, step)
                 steps.on_step_boundary(step)
                 with torch.no_grad():
                     model.weight += 1 + group.rank
@@ -71,7 +71,7 @@ def test_a_program_may_train_one_model_after_the_other() -> None:
         runs = []
         for _ in range(2):
             engine: Any = engine_with(WeakRegistry())
-            runs.append((engine, ModelAverager(engine, replicas_in(group, enters_every=2), is_diloco=True)))
+            runs.append((engine, ModelAverager(engine, replicas_in(group, sync_every=2), is_diloco=True)))
         kept, dropped = linear(), [linear()]
         complete = train(*runs[0], kept, 0)
         train(*runs[0], dropped[0], 4)
@@ -91,14 +91,14 @@ def test_one_rank_may_have_called_another_model_first() -> None:
 
     def work(group: GlooGroup) -> float:
         engine: Any = engine_with(WeakRegistry())
-        steps, bare = ModelAverager(engine, replicas_in(group, enters_every=2), is_diloco=True), linear()
+        steps, bare = ModelAverager(engine, replicas_in(group, sync_every=2), is_diloco=True), linear()
         if group.rank == 0:
-            engine.roots.use(bare, 0)
+            engine.roots.record_use(bare, 0)
             with torch.no_grad():
                 bare.weight += 1
         steps.on_step_boundary(0)
         model = torch.nn.Sequential(bare)
-        engine.roots.use(model, 0)
+        engine.roots.record_use(model, 0)
         for step in range(1, 7):
             with torch.no_grad():
                 bare.weight += step + group.rank
@@ -132,9 +132,9 @@ def test_all_ranks_of_a_replica_have_the_same_parameters_after_an_average() -> N
 def test_replicas_average_also_if_their_state_can_not_be_captured() -> None:
     """Else each would train for itself, or the others would wait for this one."""
     engine = ProgramEngine(resume_step=0, on_step=lambda step: None, on_problem=lambda reason: None)
-    engine.checkpointer = SimpleNamespace(forget=lambda: None)  # type: ignore[assignment]
+    engine.checkpointer = SimpleNamespace(drop_references=lambda: None)  # type: ignore[assignment]
     averages: list[int] = []
-    replicas: Any = SimpleNamespace(serve=id, end=int, refuse=lambda reason: None)
+    replicas: Any = SimpleNamespace(set_program=id, end=int, refuse_donation=lambda reason: None)
     HealSender(following(engine), replicas, replicas, replicas, boundary_hooks=[averages.append])
     engine.refuse("a communication hook keeps a state")
     model = linear()

@@ -74,7 +74,7 @@ def test_a_kernel_that_all_have_launched_and_that_does_not_end_is_repeated(
 
     monkeypatch.setattr(nccl, "KERNEL_TIMEOUT_S", 0.1)
     assert sums(StuckOnce, monkeypatch) == [[3, 3]] * 2
-    assert mentions(caplog.text, "NCCL", "not ended")
+    assert mentions(caplog.text, "NCCL", "not finish")
 
 
 def test_all_use_gloo_if_one_can_not_start(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
@@ -86,7 +86,7 @@ def test_all_use_gloo_if_one_can_not_start(monkeypatch: pytest.MonkeyPatch, capl
 
     monkeypatch.setattr(nccl, "INIT_TIMEOUT_S", 0.5)
     assert sums(Refused, monkeypatch) == [[3, 3]] * 2
-    assert mentions(caplog.text, "NCCL", "not start")
+    assert mentions(caplog.text, "NCCL", "failed to initialize")
 
 
 def test_all_use_gloo_without_a_gpu(monkeypatch: pytest.MonkeyPatch) -> None:

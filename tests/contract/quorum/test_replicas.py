@@ -75,7 +75,7 @@ def test_the_others_continue_if_the_last_rank_with_data_dies(tmp_path: Path, mon
     digests = train("join.py", tmp_path, 3, 8, "0@3")
     assert unequal_steps(digests) == [3], "rank 0 has not finished epoch 3"
     assert digests[3][1] == digests[3][2]
-    assert all("not come back" in (tmp_path / f"{slot}.log").read_text() for slot in range(3))
+    assert all("cannot rejoin" in (tmp_path / f"{slot}.log").read_text() for slot in range(3))
 
 
 def test_unusual_gradients_are_right_after_a_death(tmp_path: Path) -> None:

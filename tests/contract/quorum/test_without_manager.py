@@ -91,7 +91,7 @@ def test_groups_meet_by_their_handles_in_the_given_order(groups, monkeypatch):
     assert found == [(True, 3.0, 1, 2), (True, 3.0, 0, 2)]
     with pytest.raises(ValueError, match="expected this group's"):
         made[2].reconfigure(pair)
-    with pytest.raises(RuntimeError, match="cannot connect to the others"):
+    with pytest.raises(RuntimeError, match="cannot connect to the other replicas"):
         made[2].reconfigure(ReconfigureOptions(uuid=2, handles=[third, first], timeout=SHORT))
 
 

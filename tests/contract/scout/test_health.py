@@ -241,7 +241,7 @@ def test_a_child_that_keeps_the_pipe_open_does_not_block() -> None:
 
 def test_start_and_end_of_the_commands_process_are_reported() -> None:
     seen: list[tuple[str, int]] = []
-    run("exit 0", on_spawn=lambda pid: seen.append(("spawn", pid)), on_gone=lambda pid: seen.append(("gone", pid)))
+    run("exit 0", on_spawn=lambda pid: seen.append(("spawn", pid)), on_exit=lambda pid: seen.append(("gone", pid)))
     assert [name for name, _ in seen] == ["spawn", "gone"] and seen[0][1] == seen[1][1]
 
 

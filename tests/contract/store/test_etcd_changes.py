@@ -119,7 +119,7 @@ def test_the_watch_of_an_area_ends_when_only_other_areas_are_read(pair, ranges) 
     reader, writer = pair
     for _ in range(changes.MAX_IDLE_READS):
         reader.store.transact(Txn(success=(Range(prefix="/lmres/r/ctl/"),)), timeout_ms=LONG_MS)
-    assert reader.store._changes.watches() == []
+    assert reader.store._change_reader.watches() == []
     write(writer, a="1")
     assert reader.read() == {"a": "1"}
 
@@ -162,7 +162,7 @@ def test_deleted_keys_and_markers_are_not_read_and_an_older_revision_can_be_aske
 @pytest.mark.parametrize("fate", ["lost", "silent"])
 def test_a_range_takes_the_place_of_a_failed_watch(pair, ranges, monkeypatch: pytest.MonkeyPatch, fate: str) -> None:
     reader, writer = pair
-    (watch,) = reader.store._changes.watches()
+    (watch,) = reader.store._change_reader.watches()
     if fate == "lost":
         watch.abort()
     else:

@@ -130,7 +130,7 @@ def test_a_member_that_can_not_live_here_is_reported_and_tried_again(
 
     def ends() -> int:
         upkeep.poll()
-        return caplog.text.count("has ended, and")
+        return caplog.text.count("on this host exited")
 
     with caplog.at_level("WARNING", "lmres"):
         wait_until("it has ended twice", lambda: ends() == 2)

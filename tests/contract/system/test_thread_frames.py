@@ -10,7 +10,7 @@ from tests.support.repository import ROOT
 
 PROGRAM = """
 import gc, os, threading, time
-from lmres.adapters.runtime import start_parts
+from lmres.adapters.runtime import startup_profiler
 
 class Garbage:
     def __del__(self):
@@ -21,8 +21,8 @@ class Garbage:
 def pause():
     time.sleep(0.003)
 
-start_parts.MIN_PAUSE_S = 0.001
-start_parts.StartParts(None)
+startup_profiler.MIN_INTERVAL_S = 0.001
+startup_profiler.StartupProfiler(None)
 for allocations in list(range(6)) * 10:  # after so many more, the next collection is due
     gc.collect(0)
     garbage = Garbage()

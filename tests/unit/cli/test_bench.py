@@ -24,15 +24,15 @@ def checked(*argv: str) -> argparse.Namespace:
     ("argv", "words"),
     [
         (("--timeout", "0"), "--timeout: found '0'"),
-        (("--timeout", "nan"), "more than 0"),
+        (("--timeout", "nan"), "above 0"),
         (("--timeout", "soon"), "seconds"),
         (("--faults", "disk"), "invalid choice: 'disk'"),
-        (("--nnodes", "2:3"), "give --rdzv-endpoint too"),
+        (("--nnodes", "2:3"), "also pass --rdzv-endpoint"),
         (("--rdzv-endpoint", "h:1", "--nnodes", "3:3"), "less than MAX"),
         (("--rdzv-endpoint", "h:1", "--nnodes", "1:2"), "at least 2"),
         (("--rdzv-endpoint", "h:port"), "port"),
-        (("--policy", "/no/such/file"), "can not be read"),
-        (("--keep", "/proc/no"), "can not be made"),
+        (("--policy", "/no/such/file"), "cannot be read"),
+        (("--keep", "/proc/no"), "cannot create"),
         (("--frobnicate",), "unrecognized arguments"),
     ],
 )
@@ -77,6 +77,6 @@ def test_rendering() -> None:
     assert " - " in lines[1]
     assert lines[3:] == [
         "worker killed: 0.40 s to the next step",
-        "node killed here: the other hosts print the recovery",
+        "node killed here: see the output of the other hosts for the recovery time",
     ]
     assert mentions(bench.render({}, width=100), "no recovery")

@@ -166,7 +166,12 @@ def large_host(monkeypatch) -> None:
         ("detection.corruption.replay: no", 64, "ok", ("50.0 GiB: 4 x",)),
         ("checkpoint.durable: {directory: d, interval_s: null}", 64, "ok", ("112.5 GiB: 9 x",)),
         ("mode: quorum", 64, "ok", ("50.0 GiB: 4 x",)),
-        ("", 4, "warn", ("1600.0 GiB: 8 x", "wrongly (DOES NOT FIT)", "at least 0.67", "detection.corruption.replay")),
+        (
+            "",
+            4,
+            "warn",
+            ("1600.0 GiB: 8 x", "corruption (DOES NOT FIT)", "at least 0.67", "detection.corruption.replay"),
+        ),
         ("", 1, "warn", ("3200.0 GiB: 4 x", "protected (DOES NOT FIT)", "more hosts")),
     ],
 )

@@ -36,7 +36,7 @@ def run_result(*events: dict[str, Any], step_ms: float = 50.0, **last_rank: Any)
         (run_result(digest="b", weights=(3.0, 4.00001)), "ok", "rounding"),
         (run_result(digest="b", weights=(3.0, 4.01)), "fail", "differ"),
         (run_result(digest="b", weights=(3.0, math.nan)), "fail", "differ"),
-        (run_result({"event": "generation_started", "resume_step": 0}), "fail", "no exact resume"),
+        (run_result({"event": "generation_started", "resume_step": 0}), "fail", "did not resume exactly"),
         (run_result({"event": "resume_degraded", "to": "state", "reason": "another batch"}), "fail", "another batch"),
         (run_result({"event": "protection_off", "parts": ["checkpoint"], "reason": "no memory"}), "fail", "no memory"),
         (run_result({"event": "protection_off", "parts": ["corruption"], "reason": "one replica"}), "ok", "step 64"),

@@ -80,8 +80,8 @@ def test_files_that_can_not_be_read(tmp_path: Path, capsys: Captured) -> None:
     for name, part in (
         ("latin", "line 2 is not UTF-8"),
         ("big", "bytes"),
-        ("none", "can not be read"),
-        ("", "can not"),
+        ("none", "cannot be read"),
+        ("", "cannot"),
     ):
         assert main(["policy", "check", str(tmp_path / name)]) == 64
         assert part in capsys.readouterr().err

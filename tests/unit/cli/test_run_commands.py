@@ -140,7 +140,7 @@ def test_no_store_is_69_in_one_line_and_in_json(command: list[str], capsys: Capt
 
 def test_a_foreign_service_is_69(foreign: str, capsys: Captured) -> None:
     assert main(["status", "--rdzv-endpoint", foreign]) == 69
-    assert "not a store" in capsys.readouterr().err
+    assert "not an lmres store" in capsys.readouterr().err
 
 
 def test_usage_errors_are_one_json_value_too(capsys: Captured) -> None:
@@ -188,7 +188,7 @@ def test_status_says_what_fits_into_memory(run: Run) -> None:
     tight = replace(fits, buffers=2, lacks="copies", shortage="raise the fraction")
     run.renews("a", keeping=fits).renews("b", keeping=tight).renews("c", keeping=tight)
     text = " ".join(run.text().split())
-    assert mentions(text, "a: everything fits: 4 x", "42.0 GiB", "b, c: no memory for the copies", "raise the fraction")
+    assert mentions(text, "a: everything fits: 4 x", "42.0 GiB", "b, c: no memory for copies", "raise the fraction")
 
 
 def test_status_of_a_running_run(run: Run) -> None:
@@ -209,7 +209,7 @@ def test_status_of_a_smaller_group() -> None:
     run.form(1)
     text = " ".join(run.text().split())
     assert "world size 1 (1 node x 1;" in text
-    assert mentions(text, "without it", "1 of 2 nodes", "60 s")
+    assert mentions(text, "remaining nodes continue", "1 of 2 nodes", "60 s")
     run.plan(replace(run.first_plan(("a",), ()), reshard_refused=True))
     assert mentions(" ".join(run.text().split()), "1 of 2 nodes", "not grow", "resharded")
 
@@ -470,7 +470,7 @@ def test_incidents_from_the_events_of_several_agents(run: Run, tmp_path: Path, c
     out = capsys.readouterr().out
     assert "3.00 s" in out and "1 unreadable" in out and "killed by SIGKILL" in out
     assert main(["incidents", "7", "--events", str(one)]) == 64
-    assert "valid here: 2" in capsys.readouterr().err
+    assert "valid ids: 2" in capsys.readouterr().err
     assert main(["incidents", "--events", str(one), "--rdzv-id", "x"]) == 64
     assert main(["incidents", "--events", str(tmp_path)]) == 64
 
@@ -521,13 +521,13 @@ def test_drain_without_a_standby_waits_and_can_be_taken_back() -> None:
     run = Run("a", "b")
     held = run.drain("b")
     assert held.replaced_by is None and "until one joins" in held.message
-    assert run.status().state == "running" and "training goes on" in run.status().reason
+    assert run.status().state == "running" and "training continues" in run.status().reason
     held = run.readmit("b")
     assert "keeps slot 1" in held.message and mentions(run.status().reason, "generation 1", "running")
 
 
 def test_drain_of_a_standby_and_of_one_that_is_gone(run: Run) -> None:
-    assert "no slot" in run.drain("c").message and run.roles()["c"] == "drained"
+    assert "not be assigned a slot" in run.drain("c").message and run.roles()["c"] == "drained"
     assert run.readmit("c").role == "standby"
     run.put(KEYS.key(Gone, "c"), Gone(node_id="c", incarnation="c1", how="left", reason="x", by="c"))
     assert "has left" in run.drain("c").message
@@ -631,7 +631,7 @@ def test_writing_gives_up_after_some_attempts(run: Run) -> None:
         (KEYS.key(NodeOverride, "b"), NodeOverride(node_id="b", kind="readmit", generation=1, reason=str(i)))
         for i in range(99)
     ]
-    with pytest.raises(NoSuchRun, match=r"not change.*'demo'"):
+    with pytest.raises(NoSuchRun, match=r"failed to write the request.*'demo'"):
         hold_node(Observer(RUN, Meddler(run, list(others))), "b", "drain", "x")
 
 

@@ -103,12 +103,12 @@ def test_a_wrong_campaign_is_refused(tmp_path: Path, text: str, words: str) -> N
     ("argv", "words"),
     [
         (("smok",), "no campaign 'smok'; allowed: full, replay, smoke, soak"),
-        (("none.yaml",), "can not be read"),
+        (("none.yaml",), "cannot be read"),
         (("smoke", "trace.csv"), "only be given for replay"),
         (("smoke", "--minutes", "3"), "has a list of faults"),
-        (("soak", "--minutes", "0"), "allowed: minutes, more than 0"),
-        (("replay", "none.csv"), "can not be read"),
-        (("smoke", "--keep", "/proc/no"), "can not be made"),
+        (("soak", "--minutes", "0"), "allowed: a number of minutes above 0"),
+        (("replay", "none.csv"), "cannot be read"),
+        (("smoke", "--keep", "/proc/no"), "cannot create"),
     ],
 )
 def test_wrong_arguments_are_refused(

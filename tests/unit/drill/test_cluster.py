@@ -56,7 +56,7 @@ def test_all_processes_of_a_run_are_ended(tmp_path: Path) -> None:
 def test_waiting_for_an_event_ends_with_the_agent(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         node = cluster.run("a", [sys.executable, "-c", "print('planted'); exit(3)"])
-        with pytest.raises(ClusterError, match=r"a ended.*\b3\b.*agent_joined(.|\n)*planted"):
+        with pytest.raises(ClusterError, match=r"a exited.*\b3\b.*agent_joined(.|\n)*planted"):
             node.wait_event("agent_joined")
 
 

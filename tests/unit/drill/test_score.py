@@ -74,7 +74,7 @@ def test_a_killed_worker() -> None:
     ("report", "problem"),
     [
         ([], "not reported; expected: process_crash"),
-        ([reported(101, "hang", ("b", 1))], "another class; expected: process_crash"),
+        ([reported(101, "hang", ("b", 1))], "wrong failure class; expected: process_crash"),
         ([reported(101, "process_crash")], "not name b"),
         (
             [reported(101, "process_crash", ("b", 1)), reported(101, "hang", ("a", 0))],

@@ -66,7 +66,7 @@ def test_small_replicas_keep_a_shared_part_each() -> None:
 @pytest.mark.parametrize(
     ("size", "texts"),
     [
-        (20, ("four buffers", "1192.15 GiB", "at least 0.65", "detection.corruption.replay")),
+        (20, ("four snapshot buffers", "1192.15 GiB", "at least 0.65", "detection.corruption.replay")),
         (42, ("312.93 GiB", "1251.73 GiB", "at least 0.68", "checkpoint.replicas")),
         (200, ("2980.25 GiB", "more memory", "more hosts")),
     ],

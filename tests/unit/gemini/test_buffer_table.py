@@ -81,7 +81,9 @@ def test_a_pinned_buffer_is_not_granted() -> None:
 
 
 def test_only_sealed_buffers_are_readable() -> None:
-    rank = LocalRank(0, SimpleNamespace(options=SimpleNamespace(anchors=False), contents=PartIndex()), on_sealed=print)
+    rank = LocalRank(
+        0, SimpleNamespace(options=SimpleNamespace(anchors=False), part_index=PartIndex()), on_sealed=print
+    )
     with closing(rank):
         older, newer = rank.buffers
         older.transition(BufferState.SEALED, FIRST)

@@ -247,7 +247,7 @@ def test_a_training_that_is_not_reproducible_is_recognized_in_the_third_attempt(
 
 
 def test_repeated_steps_show_who_was_wrong() -> None:
-    group = Group(2, base=SnapshotKey(1, 0), questioned=(SnapshotKey(2, 0), {0: "d2", 1: "flipped"}))
+    group = Group(2, base=SnapshotKey(1, 0), tied_mismatch=(SnapshotKey(2, 0), {0: "d2", 1: "flipped"}))
     group.step(2)
     (finding,) = group.findings()
     assert finding.check == "again" and finding.ranks == (1,) and finding.groups == ((0,), (1,))
@@ -255,7 +255,7 @@ def test_repeated_steps_show_who_was_wrong() -> None:
 
 
 def test_if_neither_digest_comes_again_no_rank_is_accused() -> None:
-    group = Group(2, base=SnapshotKey(1, 0), questioned=(SnapshotKey(2, 0), {0: "x", 1: "y"}))
+    group = Group(2, base=SnapshotKey(1, 0), tied_mismatch=(SnapshotKey(2, 0), {0: "x", 1: "y"}))
     group.step(2)
     assert group.findings() == []
 
@@ -268,7 +268,7 @@ def test_a_majority_decides_at_once() -> None:
 
 
 def test_without_holding_back_a_key_that_differs_is_safe_but_not_verified() -> None:
-    group = Group(3, holds_back=False)
+    group = Group(3, rejects_mismatches=False)
     group.step(1)
     group.step(2, {1: "flipped"})
     assert group.safe == key(2) and len(group.findings()) == 1 and group.coordinator.verdict().verified == ()
@@ -335,18 +335,18 @@ def agreed(*parts: int) -> dict[str, frozenset[int]]:
 
 
 def test_without_a_certified_key_no_key_is_trusted() -> None:
-    group = Group(agreed=agreed(1))
+    group = Group(agreed_ranks=agreed(1))
     group.replayed(1, 0)
     group.replayed(2, 1, differs={0: "wrong"})
     (finding,) = group.findings()
     assert finding.trusted is None
-    later = Group(base=SnapshotKey(7, 0), agreed=agreed(0))
+    later = Group(base=SnapshotKey(7, 0), agreed_ranks=agreed(0))
     later.replayed(8, 0, differs={0: "wrong"})
     assert later.findings()[0].trusted is None
 
 
 def test_a_restored_anchor_is_trusted() -> None:
-    group = Group(base=SnapshotKey(7, 0), certified=True, agreed=agreed(0))
+    group = Group(base=SnapshotKey(7, 0), is_base_certified=True, agreed_ranks=agreed(0))
     group.replayed(8, 0, differs={0: "wrong"})
     assert group.findings()[0].trusted == SnapshotKey(7, 0)
 
@@ -423,7 +423,7 @@ def test_two_ranks_that_never_agreed_are_not_accused() -> None:
 
 
 def test_if_a_replay_still_differs_on_another_node_the_program_causes_it() -> None:
-    known: dict[str, Any] = {"agreed": agreed(0), "accused": {}, "unlike": set()}
+    known: dict[str, Any] = {"agreed_ranks": agreed(0), "mismatch_nodes": {}, "excluded_parts": set()}
     first = Group(**known)
     first.replayed(1, 0)
     first.replayed(2, 0, differs={1: "later"})
@@ -439,7 +439,7 @@ def test_if_a_replay_still_differs_on_another_node_the_program_causes_it() -> No
 
 
 def test_if_all_ranks_differ_in_a_part_the_program_causes_it() -> None:
-    group = Group(agreed=agreed(0))
+    group = Group(agreed_ranks=agreed(0))
     group.replayed(1, 0, differs={0: "a", 1: "b", 2: "c"})
     assert group.findings() == [] and group.certifier.history.excluded_parts == {"part 0"}
 
@@ -488,7 +488,7 @@ def test_a_part_that_no_rank_can_compute_counts_as_passed(group: Group) -> None:
 
 
 def test_a_doubted_part_is_cleared_after_it_passed_twice() -> None:
-    group = Group(2, base=SnapshotKey(7, 0), doubted="part 1")
+    group = Group(2, base=SnapshotKey(7, 0), suspect_part="part 1")
     rotation(group, 8)
     assert group.findings() == []
     rotation(group, 11)
@@ -499,7 +499,7 @@ def test_a_doubted_part_is_cleared_after_it_passed_twice() -> None:
 
 
 def test_replays_before_the_doubted_step_do_not_clear_the_part() -> None:
-    group = Group(2, base=SnapshotKey(7, 0), doubted="part 1", doubted_at=15)
+    group = Group(2, base=SnapshotKey(7, 0), suspect_part="part 1", suspect_step=15)
     rotation(group, 8)
     rotation(group, 11)
     rotation(group, 14)
@@ -542,7 +542,7 @@ def test_strangers_do_not_count(ranks: int) -> None:
 
 def test_a_late_hub_learns_the_replicas_from_the_next_key() -> None:
     """It knows neither which ranks are replicas nor what the generation began from."""
-    group = Group(late=True, agreed=agreed(1))
+    group = Group(is_replacement=True, agreed_ranks=agreed(1))
     group.coordinator.safe = key(4)  # as the vaults report it
     for step in range(1, 5):  # the vault of rank 0 has lost these replays
         said = ((2, ReplayResult(step=step, part=0, parts=PARTS, what="part 0", digest="same")),)
@@ -610,7 +610,7 @@ def test_ranks_that_compute_with_their_place_are_compared_with_those_of_the_same
 
 
 def test_a_part_of_the_same_name_in_another_stage_clears_no_doubt() -> None:
-    group = Group(4, doubted="part 1", doubted_on=frozenset({2, 3}))
+    group = Group(4, suspect_part="part 1", suspect_ranks=frozenset({2, 3}))
     for step in range(1, 6):
         divided(group, step, [2, 2, 5, 5])
     assert group.findings() == []

@@ -34,7 +34,7 @@ def persister_of(tmp_path: Path) -> Persister:
     services = SimpleNamespace(
         options=SimpleNamespace(retention=Retention(), run_id=RUN, durable_directory=str(tmp_path)),
         loop=None,
-        writing=SimpleNamespace(run=lambda work, done: done(work(), None)),
+        write_executor=SimpleNamespace(run=lambda work, done: done(work(), None)),
     )
     persister = Persister(services)
     persister.assign(Assignment(generation=1, ranks=(0,), world_size=2, topology=TOPOLOGY), lineage=1)

@@ -18,39 +18,39 @@ def group():
 
 
 def test_the_safe_key_is_the_newest_that_all_vaults_have(group):
-    assert group.report(has("a", 1, 2, settled_step=2)).safe is None
-    assert group.report(has("b", 1, settled_step=1)).safe == key(1)
-    assert group.report(has("b", 1, 2, settled_step=2)).safe == key(2)
+    assert group.add_reports(has("a", 1, 2, settled_step=2)).safe is None
+    assert group.add_reports(has("b", 1, settled_step=1)).safe == key(1)
+    assert group.add_reports(has("b", 1, 2, settled_step=2)).safe == key(2)
 
 
 def test_safe_never_goes_back(group):
-    group.report(has("a", 2, settled_step=2))
-    group.report(has("b", 2, settled_step=2))
-    group.report(has("a", 1, settled_step=1))
-    assert group.report(has("b", 1, settled_step=1)).safe == key(2)
+    group.add_reports(has("a", 2, settled_step=2))
+    group.add_reports(has("b", 2, settled_step=2))
+    group.add_reports(has("a", 1, settled_step=1))
+    assert group.add_reports(has("b", 1, settled_step=1)).safe == key(2)
 
 
 def test_a_key_that_one_vault_missed_is_aborted_for_good(group):
-    group.report(has("a", 1, settled_step=1))
-    verdict = group.report(has("b", settled_step=1))
-    assert verdict.is_aborted(key(1)) and verdict.reusable(key(1))
-    assert not verdict.is_aborted(key(2)) and not verdict.reusable(key(2))
-    verdict = group.report(has("b", 1, settled_step=1))
+    group.add_reports(has("a", 1, settled_step=1))
+    verdict = group.add_reports(has("b", settled_step=1))
+    assert verdict.is_aborted(key(1)) and verdict.is_reusable(key(1))
+    assert not verdict.is_aborted(key(2)) and not verdict.is_reusable(key(2))
+    verdict = group.add_reports(has("b", 1, settled_step=1))
     assert verdict.safe is None and verdict.is_aborted(key(1))
 
 
 def test_all_ranks_capture_at_the_longest_requested_interval(group):
-    assert group.report(has("a", settled_step=-1)).steps.interval == 0
-    assert group.report(has("a", settled_step=-1, interval=64)).steps.interval == 64
-    assert group.report(has("b", settled_step=-1, interval=128)).steps.interval == 128
-    assert group.report(has("b", settled_step=-1, interval=8)).steps.interval == 64
+    assert group.add_reports(has("a", settled_step=-1)).steps.interval == 0
+    assert group.add_reports(has("a", settled_step=-1, interval=64)).steps.interval == 64
+    assert group.add_reports(has("b", settled_step=-1, interval=128)).steps.interval == 128
+    assert group.add_reports(has("b", settled_step=-1, interval=8)).steps.interval == 64
 
 
 def test_a_key_that_waits_for_its_copies_is_not_aborted(group):
-    group.report(has("a", 1, settled_step=1))
-    verdict = group.report(VaultReport(node_id="b", seen=keys(1), settled_step=0))
+    group.add_reports(has("a", 1, settled_step=1))
+    verdict = group.add_reports(VaultReport(node_id="b", seen=keys(1), settled_step=0))
     assert not verdict.is_aborted(key(1))
-    assert group.report(has("b", 1, settled_step=1)).safe == key(1)
+    assert group.add_reports(has("b", 1, settled_step=1)).safe == key(1)
 
 
 def test_a_key_that_some_ranks_missed_is_aborted():
@@ -122,8 +122,8 @@ def test_one_missed_capture_causes_no_back_off():
 
 def test_aborted_keys_do_not_pile_up(group):
     for step in range(1, 500):
-        group.report(has("a", *([step] if step % 2 else []), settled_step=step))
-        verdict = group.report(has("b", *([] if step % 2 else [step]), settled_step=step))
+        group.add_reports(has("a", *([step] if step % 2 else []), settled_step=step))
+        verdict = group.add_reports(has("b", *([] if step % 2 else [step]), settled_step=step))
         assert len(verdict.aborted) < 5
 
 
@@ -237,7 +237,7 @@ def test_a_late_coordinator_takes_over_the_safe_key():
     verdict = group.add_reports(has("c", 5, 6, settled_step=6, safe=key(6)))
     assert group.has_all_reports
     assert verdict.safe == key(6)
-    verdict = group.report(has("a", 9, settled_step=9))
-    assert not verdict.reusable(key(6)), "the safe key stays until a newer one is safe"
-    group.report(has("b", 9, settled_step=9))
-    assert group.report(has("c", 9, settled_step=9)).safe == key(9)
+    verdict = group.add_reports(has("a", 9, settled_step=9))
+    assert not verdict.is_reusable(key(6)), "the safe key stays until a newer one is safe"
+    group.add_reports(has("b", 9, settled_step=9))
+    assert group.add_reports(has("c", 9, settled_step=9)).safe == key(9)

@@ -24,7 +24,7 @@ class Group:
     def __init__(self) -> None:
         self.timers: list = []
         options = messages.VaultOptions(run_id="r", node_id="n0", address="127.0.0.1")
-        loop = SimpleNamespace(after=lambda _s, act: self.timers.append(act))
+        loop = SimpleNamespace(call_later=lambda _s, act: self.timers.append(act))
         self.coordinator = CoordinatorLink(SimpleNamespace(options=options, loop=loop), on_verdict=lambda *_: None)
         self.channels = {name: Channel() for name in NAMES[1:]}
 

@@ -28,7 +28,7 @@ def test_memory_that_the_workers_need_at_their_peak_is_not_available() -> None:
     assert between_steps.with_peak_reserve([4 * GIB, 4 * GIB]).limit == GIB
     assert between_steps.with_peak_reserve([6 * GIB, 6 * GIB]).limit == 2 * GIB, "these peaks cannot have come together"
     assert between_steps.with_peak_reserve([12 * GIB]).limit == 0
-    assert "peak, which takes 8.00 GiB more" in between_steps.with_peak_reserve([8 * GIB]).describe_limit(
+    assert "reserving 8.00 GiB for the workers' peak" in between_steps.with_peak_reserve([8 * GIB]).describe_limit(
         2 * GIB, "use more hosts"
     )
 

@@ -106,7 +106,7 @@ def test_a_message_with_missing_descriptors_or_over_the_limit_is_refused(
 ) -> None:
     here, there = ends
     here.sendall(pack(messages.AwaitSnapshot(), 1))
-    with pytest.raises(RecordError, match="1 descriptors"):
+    with pytest.raises(RecordError, match="1 file descriptors"):
         MessageReader(there).read()
     here.sendall(struct.pack("!IB", messages.MAX_MESSAGE_BYTES + 1, 0))
     with pytest.raises(RecordError, match="at most"):

@@ -158,7 +158,7 @@ def stocks(draw):
 def sum_up_keys(held, count, topology, banned) -> set[SnapshotKey]:
     """Return the keys that all ranks can restore, straight from the definition."""
     copies = [c for h in held for c in h.copies]
-    parts = {p for c in copies for p in c.held()}
+    parts = {p for c in copies for p in c.stored_parts()}
     keys = {c.key for c in copies if c.topology == topology}
     return {
         key
@@ -181,15 +181,15 @@ def test_the_newest_complete_key_is_always_chosen(stock):
         assert (found.step, found.origin) == max(whole)
         check_sources(held, slots, found)
     else:
-        assert not whole and found.lost == any(h.ever for h in held)
+        assert not whole and found.is_state_lost == any(h.ever for h in held)
     assert found == pick(*reversed(held), slots=slots, topology=topology, banned=banned)
 
 
 def check_sources(held, slots, found) -> None:
     for slot, node in enumerate(slots):
         needed = {p for c in find_copies(held, (found.step, found.origin), [slot]) for _, p in c.parts()}
-        here = {p for h in held if h.node_id == node for c in h.copies if c.place == "memory" for p in c.held()}
-        memory = {p for h in held for c in h.copies if c.place == "memory" for p in c.held()}
+        here = {p for h in held if h.node_id == node for c in h.copies if c.place == "memory" for p in c.stored_parts()}
+        memory = {p for h in held for c in h.copies if c.place == "memory" for p in c.stored_parts()}
         assert (found.source[slot] == "local") == (needed <= here)
         assert (found.source[slot] == "durable") == (not needed <= memory)
 

@@ -32,10 +32,10 @@ def test_the_next_directory_is_tried_if_one_hangs_and_gets_the_shared_part(tmp_p
     )
     with closing(Segment(PART.length)) as segment:
         services = SimpleNamespace(
-            loop=SimpleNamespace(call=calls.put, after=lambda _, then: timers.append(then)),
+            loop=SimpleNamespace(call_soon=calls.put, call_later=lambda _, then: timers.append(then)),
             options=SimpleNamespace(run_id="run", durable_directory=hung, retention=Retention()),
-            contents=SimpleNamespace(reading=lambda _: nullcontext(SimpleNamespace(segment=segment))),
-            changed=lambda: None,
+            part_index=SimpleNamespace(open_part=lambda _: nullcontext(SimpleNamespace(segment=segment))),
+            notify_changed=lambda: None,
             emit=events.append,
         )
         saver = Saver(

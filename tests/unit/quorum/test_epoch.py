@@ -123,7 +123,7 @@ def test_a_damaged_slot_is_refused() -> None:
 
 
 def test_members_must_be_in_order() -> None:
-    with pytest.raises(ValueError, match=r"order.*slots"):
+    with pytest.raises(ValueError, match=r"ascending slots"):
         epoch(1, 0)
 
 
@@ -138,7 +138,7 @@ def test_who_has_a_result_hands_it_on() -> None:
 
 
 def test_programs_that_differ_are_refused() -> None:
-    with pytest.raises(ValueError, match=r"group 0.*finished"):
+    with pytest.raises(ValueError, match=r"group 0.*completed"):
         plan_reconciliation([progress_of(4), progress_of(6)])
 
 

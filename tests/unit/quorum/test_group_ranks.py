@@ -9,7 +9,7 @@ from lmres.errors import ProgramError
 from lmres.quorum.collectives.program_group import ProgramGroup
 from lmres.quorum.transparent.interpose import is_within_replica
 
-REPLICAS: Any = SimpleNamespace(rules=SimpleNamespace(size=3), ranks=SimpleNamespace(size=4))
+REPLICAS: Any = SimpleNamespace(config=SimpleNamespace(num_slots=3), ranks=SimpleNamespace(size=4))
 
 
 @pytest.mark.parametrize("ranks", [[5], [4, 6], [8, 9, 10, 11], [7, 4]])

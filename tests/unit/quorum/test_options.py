@@ -16,7 +16,7 @@ def options(nodes: int, most: int) -> AgentOptions:
 def test_the_nodes_must_be_enough_for_the_policy() -> None:
     check_node_count(options(4, 6), Quorum(replica_nodes=2, min_replicas=2))
     check_node_count(options(2, 6), Quorum(world="dynamic", min_replicas=6))
-    with pytest.raises(ConfigError, match="no multiple"):
+    with pytest.raises(ConfigError, match="expected a multiple"):
         check_node_count(options(3, 4), Quorum(replica_nodes=2))
     with pytest.raises(ConfigError, match="at most 2"):
         check_node_count(options(2, 6), Quorum(min_replicas=3))

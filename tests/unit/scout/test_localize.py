@@ -234,11 +234,11 @@ def test_our_own_files_are_not_the_programs_code(folder: str) -> None:
     ours = f"{folder}/lmres/quorum/collectives/replicas.py:680 meet"
     stack = ("/home/me/lmres/train.py:41 main", ours, "/usr/lib/python3.12/threading.py:355 wait")
     found = localize(sights(waiting(0), waiting(1), late(2, phase="user", stack=stack), waiting(3)))
-    assert "call of lmres, at /home/me/lmres/train.py:41" in found.detail and "own code" not in found.detail
+    assert "call to lmres, at /home/me/lmres/train.py:41" in found.detail and "own code" not in found.detail
 
 
 BEHIND = {
-    "it spins": ([late(2, state="R")], "attributed", [2], ["using the processor"]),
+    "it spins": ([late(2, state="R")], "attributed", [2], ["using the CPU"]),
     "its program has ended": ([late(2, state="Z")], "attributed", [2], ["rank 2 on c has ended"]),
     "an unknown phase": ([late(2, phase="dreaming")], "attributed", [2], ["is in the program's own code"]),
     "it waits for something unknown": ([late(2, phase="collective")], "inconclusive", [2], []),

@@ -98,8 +98,10 @@ def fit_after(*readings: dict | None) -> bool:
 
 def test_which_ports_make_a_host_unhealthy() -> None:
     assert fit_after({"state": "DOWN"}, {"state": "DOWN"}), "it has no cable"
-    assert fit_after({"errors": 7, "downed": 2}, *[{"errors": 9, "downed": 2}] * 5), "old errors, and a burst"
+    assert fit_after({"errors": 7, "link_down_count": 2}, *[{"errors": 9, "link_down_count": 2}] * 5), (
+        "old errors, and a burst"
+    )
     assert not fit_after({}, {"state": "INIT"})
     assert not fit_after({}, None)
-    assert not fit_after({}, *[{"downed": 1}] * 5), "it went down between two readings"
+    assert not fit_after({}, *[{"link_down_count": 1}] * 5), "it went down between two readings"
     assert not fit_after(*({"errors": n} for n in range(TREND_READINGS + 1)))

@@ -20,7 +20,7 @@ def test_before_the_run_begins_it_lives_as_long_as_its_agent() -> None:
         member = lifetime()
         assert lives(member, newest, 900_000, has_agent=True)
         assert not lives(member, newest, SHUTDOWN_GRACE_MS)
-        assert mentions(member.stop_reason, "agent ended", "before")
+        assert mentions(member.stop_reason, "agent exited", "before")
 
 
 def test_one_that_was_added_later_does_not_wait_for_ever() -> None:
@@ -66,4 +66,4 @@ def test_it_waits_out_a_broken_network() -> None:
     assert lives(member, 7, 1_000)
     assert lives(member, None, 79_000) and lives(member, 8, 1_000)
     assert not lives(member, None, 80_000)
-    assert "out of reach" in member.stop_reason
+    assert "unreachable" in member.stop_reason

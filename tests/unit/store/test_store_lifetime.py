@@ -8,22 +8,39 @@ LONG = 10**9
 # What happens, in order: a call with the name of an agent, milliseconds that pass, or whether the server has ended.
 RULES = {
     "a limited wait for the first agent": [59_999, "lives", 1, "over"],
-    "a connected agent keeps it alive": ["joined a", LONG, "lives"],
-    "it ends shortly after the last bye": ["joined a", "said_bye a", LONG, "lives", "left a", "lives", 100, "over"],
+    "a connected agent keeps it alive": ["on_connect a", LONG, "lives"],
+    "it ends shortly after the last bye": [
+        "on_connect a",
+        "on_bye a",
+        LONG,
+        "lives",
+        "on_disconnect a",
+        "lives",
+        100,
+        "over",
+    ],
     "an agent that left without a bye is expected back": [
-        *("joined a", "left a", 4_999, "lives"),
-        *("joined a", LONG, "lives"),
-        *("left a", 5_000, "over"),
+        *("on_connect a", "on_disconnect a", 4_999, "lives"),
+        *("on_connect a", LONG, "lives"),
+        *("on_disconnect a", 5_000, "over"),
     ],
     "it waits for an expected agent after the bye of another": [
-        *("joined a", "joined b", "left a", "said_bye b", "left b"),
+        *("on_connect a", "on_connect b", "on_disconnect a", "on_bye b", "on_disconnect b"),
         *(4_999, "lives", 1, "over"),
     ],
     "an agent is present until its last connection closes": [
-        *("joined a", "joined a", "said_bye a", "left a", LONG, "lives"),
-        *("left a", 100, "over"),
+        *("on_connect a", "on_connect a", "on_bye a", "on_disconnect a", LONG, "lives"),
+        *("on_disconnect a", 100, "over"),
     ],
-    "a new hello cancels a bye": ["joined a", "said_bye a", "joined a", "left a", "left a", 4_999, "lives"],
+    "a new hello cancels a bye": [
+        "on_connect a",
+        "on_bye a",
+        "on_connect a",
+        "on_disconnect a",
+        "on_disconnect a",
+        4_999,
+        "lives",
+    ],
 }
 
 

@@ -27,7 +27,7 @@ def system(*, lookup: Lookup = never, local: frozenset[str] = LOCAL, route: str 
         host,
         system_lookup=lambda name: tuple(lookup(name)),
         local_addresses=lambda: local,
-        route_address=lambda _: route,
+        default_route_address=lambda _: route,
     )
 
 
@@ -79,7 +79,7 @@ def test_a_numeric_address_is_never_looked_up(text: str) -> None:
 
 
 def test_a_name_that_can_not_be_one_is_not_tried_again() -> None:
-    with pytest.raises(ConfigError, match="no host name"):
+    with pytest.raises(ConfigError, match="not a valid host name"):
         resolved("a" * 80 + ".x", timeout_s=60, lookup=lambda name: [name.encode("idna").decode()])
 
 

@@ -38,7 +38,7 @@ def test_equal_ends_agree_however_the_bytes_arrive(secret: Secret | None, piece:
 @pytest.mark.parametrize(
     ("protocol", "theirs", "ours", "word"),
     [
-        (VAULT, Secret(b"of another run"), SECRET, "another secret"),
+        (VAULT, Secret(b"of another run"), SECRET, "different secret"),
         (VAULT, None, SECRET, "no secret_file"),
         (VAULT, SECRET, None, "no secret_file"),
         (WireProtocol("vault", 2), None, None, "version 2"),  # its copies have a third part
@@ -64,7 +64,7 @@ def test_a_foreign_service_gets_no_answer(data: bytes) -> None:
 def test_a_recorded_proof_has_no_effect() -> None:
     refusals, recorded = meet(Handshake(VAULT, SECRET, is_server=False), Handshake(VAULT, SECRET, is_server=True))
     assert not refusals
-    with pytest.raises(NotTrusted, match="another secret"):
+    with pytest.raises(NotTrusted, match="different secret"):
         Handshake(VAULT, SECRET, is_server=True).feed(recorded)
 
 
@@ -72,7 +72,7 @@ def test_a_proof_for_another_protocol_has_no_effect() -> None:
     client, server = Handshake(STORE, SECRET, is_server=False), Handshake(VAULT, SECRET, is_server=True)
     server.feed(client.take_output().replace(STORE.preamble, VAULT.preamble))
     client.feed(server.take_output().replace(VAULT.preamble, STORE.preamble))
-    with pytest.raises(NotTrusted, match="another secret"):
+    with pytest.raises(NotTrusted, match="different secret"):
         server.feed(client.take_output())
 
 

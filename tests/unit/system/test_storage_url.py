@@ -61,7 +61,7 @@ def test_a_url_stays_as_it_is(url: str) -> None:
         ("s3://b/../ck", r"\.\."),
         ("simplecache::s3://b/ck", "chained"),
         ("https://b.example/ck", "AWS_ENDPOINT_URL"),
-        ("memory://ck", "ends with the process"),
+        ("memory://ck", "lost when the process exits"),
         ("s4://b/ck", "no installed package"),
     ],
 )
