@@ -75,7 +75,9 @@ def as_large(*, is_large: bool = True) -> Iterator[None]:
     with ExitStack() as patches:
         if is_large:
             patches.enter_context(mock.patch.object(records, "MAX_SMALL_RUN_AGENTS", 2))
-            patches.enter_context(mock.patch.multiple(store_cache, FEW_AGENTS=2, DECIDERS=2, PAGE=2))
+            patches.enter_context(
+                mock.patch.multiple(store_cache, MAX_SMALL_RUN_AGENTS=2, NUM_DECIDERS=2, REPORT_PAGE_SIZE=2)
+            )
         yield
 
 

@@ -62,7 +62,7 @@ def sights(world: World) -> set[str]:
             found.add("name in use")
         if "taken over" in process.end_reason:
             found.add("name taken over")
-        if "at most (--nnodes)" in process.end_reason:
+        if "(--nnodes) and already has" in process.end_reason:
             found.add("too many")
     found |= {f"etcd: {observation}" for observation in world.cluster.sights}
     if world.oracle.run_number > 1:
@@ -75,7 +75,7 @@ def sights(world: World) -> set[str]:
 STATE_WORDS = {
     "newer state incomplete": "is incomplete",
     "newer state banned": "is banned",
-    "state lost": "would have kept states on disk",
+    "state lost": "to keep checkpoints on disk",
     "state could not be restored": "can not be restored",
     "state set aside": "is set aside",
     "state restored without seeking": "without seeking",

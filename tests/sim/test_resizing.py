@@ -31,7 +31,7 @@ def sights(world: World) -> set[str]:
             "grows": plan.newcomers,
             "refused when smaller": is_refusal and plan.set_aside,
             "refused when larger": is_refusal and before.newcomers and plan.recovery_step,
-            "fails when larger": not is_refusal and "the larger group has failed" in plan.reason,
+            "fails when larger": not is_refusal and "the group failed after growing" in plan.reason,
         }
         found |= {what for what, is_so in happened.items() if is_so}
     return found
@@ -53,9 +53,9 @@ def _newest_state(rules: Any, head: Any, active: Any, why: str) -> Any:
 SUFFICIENT = (1, 15, 16)
 """In these seeds every way was seen when this was written."""
 PLANTED: dict[str, tuple[Any, str, Any, int]] = {
-    "failed_growth_is_kept": (growth, "undone", lambda *_, **__: (), 1),
+    "failed_growth_is_kept": (growth, "slots_to_revert", lambda *_, **__: (), 1),
     "grows_without_pause": (restarts, "paused_state", _newest_state, 1),
-    "grows_despite_refusal": (growth, "obstacle", lambda *_: "", 1),
+    "grows_despite_refusal": (growth, "blocked_reason", lambda *_: "", 1),
 }
 """What is patched, and the seed that found the bug when this was written."""
 

@@ -19,7 +19,7 @@ def test_the_stores_host_is_evicted(seed: int) -> None:
 
 def test_a_run_is_saved_and_asks_for_a_new_start() -> None:
     ends = (p for seed in SEEDS for p in run_seed(seed, evicted="n0").processes if p.exit_code == 75)
-    assert any("store ends" in p.end_reason and "all files" in p.end_reason for p in ends)
+    assert any("hosts the store is exiting" in p.end_reason and "all files" in p.end_reason for p in ends)
 
 
 def test_a_host_that_leaves_like_any_other_is_found() -> None:

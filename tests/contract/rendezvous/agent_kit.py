@@ -27,13 +27,13 @@ def context(**parts: Any) -> AgentContext:
     usual: dict[str, Any] = {
         "run_id": "r",
         "policy": Policy(),
-        "attach": True,
+        "attaches_to_workers": True,
         "agent": SimpleNamespace(me=ME),
         "events": None,
         "guardian": None,
         "state_dir": None,
         "local_world_size": 1,
-        "poke": lambda: None,
+        "wake": lambda: None,
     }
     return AgentContext(**{**usual, **parts})
 
@@ -47,7 +47,7 @@ class Harness:
         self.changed = threading.Event()
         self.guardian = Guardian(token="t" * 16, timeout_s=30)
         self.worker_group = WorkerGroup(
-            context(guardian=self.guardian, attach=False, policy=QUICK, poke=self.changed.set),
+            context(guardian=self.guardian, attaches_to_workers=False, policy=QUICK, wake=self.changed.set),
             token=f"token-{time.monotonic_ns()}",
             fork_server=None,
             on_message=lambda worker, message: self.notes.append(msgspec.to_builtins(message)),

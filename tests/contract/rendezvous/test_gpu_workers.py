@@ -107,10 +107,10 @@ def test_a_driver_that_does_not_answer_holds_up_nothing(monkeypatch: pytest.Monk
 ABORTS = """
 import ctypes, os, sys
 sys.path.insert(0, sys.argv[1])
-from lmres.adapters.bootstrap import last_words
+from lmres.adapters.bootstrap import exit_capture
 if sys.argv[3] == "buffer":
     channel = int(os.environ["LMRES_WORKER_FDS"].split(",")[0])
-    os.write(channel, b'{"kind": "abort_buffer", "fd": %d}\\n' % last_words.keep_stderr())
+    os.write(channel, b'{"kind": "abort_buffer", "fd": %d}\\n' % exit_capture.capture_native_stderr())
     if (child := os.fork()) == 0:
         libc = ctypes.CDLL(None)
         libc.fputs(b"what():  uncorrectable ECC error in a child\\n" * 99, ctypes.c_void_p.in_dll(libc, "stderr"))

@@ -46,7 +46,7 @@ class Patient:
             state_dir=folder,
             guardian=Guardian(token="t" * 16, timeout_s=30),
             events=self.events,
-            poke=self.poke,
+            wake=self.poke,
         )
         self.fitness = HealthMonitor(shared, self)  # type: ignore[arg-type]
 

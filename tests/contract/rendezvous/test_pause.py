@@ -23,7 +23,7 @@ import os, sys, time
 sys.path[:0] = [{root!r}]
 from lmres.adapters.runtime import agent_link
 from lmres.adapters.bootstrap.attach import attach
-from lmres.link.page import COUNTERS, COUNTERS_AT
+from lmres.link.page import COUNTERS, COUNTERS_OFFSET
 from lmres.adapters.runtime.reporter import Reporter
 from lmres.adapters.snapshots import pause as pausing
 from lmres.adapters.snapshots.pause import WorkerPause
@@ -34,18 +34,18 @@ pausing.MAX_PAUSE_S = {stand_s}
 worker_pause = WorkerPause(reporter)
 def save():
     if step < {not_before}:
-        reporter.paused(step, not_before={not_before})
+        reporter.report_paused(step, not_before={not_before})
         time.sleep(0.1)
         return False
     return True
 for step in range(1, {steps} + 1):
     time.sleep({step_s})
-    COUNTERS.pack_into(session.page, COUNTERS_AT, step, time.monotonic_ns())
+    COUNTERS.pack_into(session.page, COUNTERS_OFFSET, step, time.monotonic_ns())
     if {unprotected} == step:
-        reporter.off("planted")
+        reporter.report_protection_off("planted")
     if {uncovered} == step:
-        reporter.replays(0, 3, "planted")
-    if worker_pause.is_asked(step):
+        reporter.report_replay_coverage(0, 3, "planted")
+    if worker_pause.is_requested(step):
         worker_pause.pause(step, save)
 time.sleep({linger_s})
 """

@@ -35,7 +35,7 @@ def pair(tmp_path: Path) -> Iterator[Pair]:
     made.close()
 
 
-HIDE = "import os; from lmres.adapters.bootstrap.attach import _hide; _hide(os.environ)"
+HIDE = "import os; from lmres.adapters.bootstrap.attach import _clear_agent_variables as hide; hide(os.environ)"
 """What ``import torch`` does to the environment. Until then a cold worker has variables for a launcher's children."""
 
 ALL_THERE_IS = """
@@ -184,7 +184,7 @@ def test_children_of_every_kind(pair: Pair) -> None:
                     print(method, pool.apply(work, (Thing(1),)).n)
             with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("spawn")) as pool:
                 print(pool.submit(work, Thing(5)).result().n)
-            from lmres.adapters.bootstrap.attach import _hide; _hide(os.environ)
+            from lmres.adapters.bootstrap.attach import _clear_agent_variables; _clear_agent_variables(os.environ)
             child = "import os, sys; print(sys.path, sorted(k for k in os.environ if 'LMRES' in k or 'PYTHON' in k))"
             print(subprocess.run([sys.executable, "-c", child], capture_output=True, text=True).stdout)
         """,

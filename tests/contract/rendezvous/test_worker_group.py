@@ -146,4 +146,4 @@ def test_a_watch_that_fails_in_the_worker_is_remembered(harness: Harness) -> Non
     )
     harness.worker_group.begin_generation(1, 1, {})
     worker = harness.launch([sys.executable, "-S", "-c", program])
-    eventually(lambda: worker.reported.unwatched == "no such thing")
+    eventually(lambda: worker.reported.unwatched_reason == "no such thing")

@@ -423,7 +423,7 @@ while not os.path.exists(path): time.sleep(0.01)
 print(worker.pid, guardian.pid if guardian else 0, flush=True)
 while True:
     if guardian:
-        fenced_s = guardian.pulse()
+        fenced_s = guardian.heartbeat()
         if fenced_s is not None: print('fenced', fenced_s, worker.exit_status(), flush=True)
     time.sleep(0.05)
 """

@@ -46,7 +46,7 @@ class Pair:
         self.server = ForkServer(guardian, token=self.token, **{"launch": None, "preload": False, **options})
         self.server.add_imports(modules)
         self.server.start()
-        self.watched = Watched(token=self.token, prepare_env=bootstrap_env, forks=self.server)
+        self.watched = Watched(token=self.token, prepare_env=bootstrap_env, fork_server=self.server)
         self.program = folder / "program"
         self.program.mkdir()
 

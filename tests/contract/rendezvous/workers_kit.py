@@ -63,7 +63,7 @@ class Watched:
                 "on_exit": self._exit,
                 "on_report": self._report,
                 "on_error": self.errors.put,
-                "may_show": lambda worker, status: self.open,
+                "is_exit_visible": lambda worker, status: self.open,
                 **options,
             }
         )

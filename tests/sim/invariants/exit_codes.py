@@ -22,15 +22,15 @@ class ExitCodes(Invariant):
                 self.fail(f"{first} ends the run with {code}, {process.name} with {end.exit_code}")
         if end.exit_code == ExitCode.BAD_CONFIGURATION and not self._refusable(process, end):
             self.fail(f"{process.name} was refused without a reason: {end.reason}")
-        if end.exit_code == ExitCode.INFRASTRUCTURE_LOST and "the store has lost" in end.reason:
+        if end.exit_code == ExitCode.INFRASTRUCTURE_LOST and "the store lost" in end.reason:
             self._check_lost(process, end)
 
     def _refusable(self, process: Process, end: AgentExit) -> bool:
         if "files under its id" in end.reason:
             return bool(self.world.states.files)
         if "does not fit the program" in end.reason:
-            return "rather than" in end.reason
-        if "at most (--nnodes)" in end.reason:
+            return "rather than train again" in end.reason
+        if "(--nnodes) and already has" in end.reason:
             return len(self.world.processes) > self.world.scenario.max_nodes
         return sum(p.node_id == process.node_id for p in self.world.processes) > 1
 

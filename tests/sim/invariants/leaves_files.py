@@ -17,7 +17,7 @@ from tests.sim.process import Process
 
 TOLD = re.compile(r": \w+ received|stopped by the operator")
 """Not "is gone (SIGTERM received)": then a node has left, and the others were not told to."""
-WANTING = ("no standby is there", "no standby came within")
+WANTING = ("no standby is available", "no standby joined within")
 
 
 class LeavesFiles(Invariant):
@@ -76,7 +76,7 @@ class LeavesFiles(Invariant):
     def ends(self, process: Process, end: AgentExit) -> None:
         """Nobody goes before the files are there, but for want of time or of a writer."""
         plan = process.agent.view.newest_plan()
-        if plan is None or not plan.writers or not end.run_over or "is over already" in end.reason:
+        if plan is None or not plan.writers or not end.run_over or "run already ended" in end.reason:
             return  # an agent that came after the end has nothing to wait for
         key = SnapshotKey(plan.recovery_step, plan.recovery_origin)
         ranks = self.world.states.files.get(key, set())

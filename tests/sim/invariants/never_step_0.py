@@ -13,5 +13,9 @@ class NeverStep0(Invariant):
         newest = newest_state(self, plan, previous, self.oracle.read(plan).told)
         if newest is not None and plan.action != "stop":
             self.fail(f"{plan.plan_id} goes to step 0, but {newest} is held")
-        if "rather than" in plan.reason and "set aside" not in plan.reason and "is not written" not in plan.reason:
+        if (
+            "rather than train again" in plan.reason
+            and "set aside" not in plan.reason
+            and "is not written" not in plan.reason
+        ):
             self.fail(f"{plan.plan_id} does not say where {newest} is")

@@ -28,7 +28,7 @@ class QuarantineHolds(Invariant):
         # A replica that is asked to leave does so first. A reserve takes its slot with the next plan.
         is_of_replica = plan.group is not None or plan.reason.startswith("replica ")
         lacks_node = plan.action == "shrink" and not is_of_replica and "without" in plan.reason
-        is_undone = "the larger group has failed" in plan.reason
+        is_undone = "the group failed after growing" in plan.reason
         if lacks_node and not is_undone and (unused := self.oracle.read(plan).reserves - active):
             self.fail(f"{plan.plan_id} shrinks the group although {sorted(unused)} could take a slot")
 

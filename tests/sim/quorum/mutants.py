@@ -36,21 +36,29 @@ def _patch(owner: object, name: str, new: object) -> Patch:
 
 
 PLANTED: dict[str, tuple[Patch, str, int]] = {
-    "any_plan_stops_all": (_patch(Agent, "_orders_for_workers", _stop_for_any_plan), "groups_apart", 2),
+    "any_plan_stops_all": (_patch(Agent, "_worker_commands", _stop_for_any_plan), "groups_apart", 2),
     "one_group_ends_the_run": (_patch(replicas._GroupRules, "donors", ()), "groups_apart", 10),
-    "drained_without_asking": (_patch(replicas._GroupRules, "_let_leave", _drain_at_once), "last_state_stays", 43),
+    "drained_without_asking": (_patch(replicas._GroupRules, "_request_leave", _drain_at_once), "last_state_stays", 43),
     "the_last_one_leaves": (
-        _patch(epoch, "leavers", lambda now, present: tuple(i for i in present if now.members[i].leaves)),
+        _patch(epoch, "leaving_members", lambda now, present: tuple(i for i in present if now.members[i].leaves)),
         "last_state_stays",
         43,
     ),
-    "replicas_count_their_stop": (_patch(SilenceTimer, "is_over", _on_plain_clock), "stops_are_no_silence", 29),
-    "agents_count_their_stop": (_patch(LeaseTable, "_forgive_gap", lambda *_, **__: None), "stops_are_no_silence", 99),
-    "latecomer_trains_alone": (_patch(Epoch, "is_last", False), "one_result", 261),
-    "newcomer_removes_the_last": (_patch(epoch, "STOPPED_S", epoch.UNREACHABLE_TIMEOUT_S), "newest_state_wins", 60),
-    "the_last_sender_gives_up": (_patch(epoch, "is_replaceable", lambda *_: True), "newest_state_wins", 32),
-    "sender_has_no_limit": (_patch(epoch, "sender_patience_s", lambda *_: 1e9), "hand_overs_end", 12),
-    "newcomer_spares_any_sender": (_patch(epoch, "newcomer_patience_s", lambda **_: 45.0), "hand_overs_end", 16),
+    "replicas_count_their_stop": (_patch(SilenceTimer, "is_expired", _on_plain_clock), "stops_are_no_silence", 29),
+    "agents_count_their_stop": (
+        _patch(LeaseTable, "_discount_read_gap", lambda *_, **__: None),
+        "stops_are_no_silence",
+        99,
+    ),
+    "latecomer_trains_alone": (_patch(Epoch, "is_training_finished", False), "one_result", 261),
+    "newcomer_removes_the_last": (
+        _patch(epoch, "STOPPED_MEMBER_TIMEOUT_S", epoch.UNREACHABLE_TIMEOUT_S),
+        "newest_state_wins",
+        60,
+    ),
+    "the_last_sender_gives_up": (_patch(epoch, "has_alternative_donor", lambda *_: True), "newest_state_wins", 32),
+    "sender_has_no_limit": (_patch(epoch, "donor_timeout_s", lambda *_: 1e9), "hand_overs_end", 12),
+    "newcomer_spares_any_sender": (_patch(epoch, "eviction_timeout_s", lambda **_: 45.0), "hand_overs_end", 16),
 }
 """Name to patch, invariant, and the seed at which the search begins: the one that found the bug last time."""
 MUTANTS = {name: patch for name, (patch, _, _) in PLANTED.items()}

@@ -66,15 +66,15 @@ MISSING = {
     "there is no standby": lambda: Healthy().loses("c"),
     "no standby: if a node is lost": lambda: Healthy().write(UNFIT),
     "c: not used, because it is unhealthy: ECC errors": lambda: Healthy(nodes="abcd").write(UNFIT),
-    "a, b: the state has only one copy": lambda: Healthy().keeps("ab", copies=1),
+    "a, b: the training state has only one copy": lambda: Healthy().keeps("ab", copies=1),
     "only one copy": lambda: Healthy('{"checkpoint": {"replicas": 1}}').keeps("ab", copies=1, copies_wanted=1),
     "2 copies instead of 3": lambda: Healthy('{"checkpoint": {"replicas": 3}}'),
     "b: no step can be restored": lambda: Healthy().keeps("b", safe_step=None),
     "a: the disk is full": lambda: Healthy().keeps("a", problem="the disk is full"),
     "c: no ib0": lambda: Healthy().keeps("c", detour="no ib0"),
     "b: writing a checkpoint takes 41.0 s": lambda: Healthy().keeps("a", write_s=20.0).keeps("b", write_s=41.0),
-    "Raise it to 26 s": lambda: Healthy().keeps("a", write_s=13.0),
-    "c: no memory for the copies": lambda: Healthy().keeps("c", lacks="copies"),
+    "Raise the setting to 26 s": lambda: Healthy().keeps("a", write_s=13.0),
+    "c: no memory for copies": lambda: Healthy().keeps("c", lacks="copies"),
     "not protected on b: NaN": lambda: Healthy().write(Unprotected(generation=1, node_id="b", reason="NaN")),
     "training state is not kept": lambda: Healthy('{"checkpoint": {"enabled": false}}'),
     "detection is off": lambda: Healthy('{"detection": {"enabled": false}}'),
@@ -82,12 +82,12 @@ MISSING = {
     "the loop has no source": lambda: Healthy().write(
         ResumeWarning(generation=1, node_id="a", warning="the loop has no source")
     ),
-    "have not made a step": lambda: Healthy().restarts(),
+    "have not completed a step": lambda: Healthy().restarts(),
     "did not restore the state (start)": lambda: Healthy().restarts("start"),
     "only 1 of 2 nodes": lambda: Healthy().shrinks(),
     "a: no restarts left": lambda: Healthy().write(READY),
     "d: could not join": lambda: Healthy().write(Refused(node_id="d", host="h", reason="another policy")),
-    "replica 1: does not train (lost)": lambda: Replicas("ab").loses("b").members(0),
+    "replica 1: not training (lost)": lambda: Replicas("ab").loses("b").members(0),
 }
 
 

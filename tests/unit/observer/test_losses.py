@@ -141,7 +141,7 @@ def test_what_several_nodes_find_counts_once():
     counts = {labels: count for labels, count in figures.values(0)["lmres_bad_numbers_total"].items() if count}
     assert counts == {("nonfinite", "recover"): 2, ("spike", "report"): 2}
     repeat, skip, *reported = messages = rules.pop_due(0)
-    assert "repeated" in repeat.title and "leaves out step 100" in skip.title
+    assert "repeated" in repeat.title and "skips step 100" in skip.title
     assert [each.detail for each in reported] == ["spike at 200", "spike at 250"]
     assert len({each.key for each in messages}) == 4 and rules.pop_due(1e9) == []
 
@@ -153,7 +153,7 @@ def test_replicas_that_go_back_one_after_the_other_are_one_message():
         own = {"replica": replica, "from_generation": number - 1, "skipped": skipped}
         rules.add_event(event("plan_committed", number, 0.0, **about, **own), "token")
     repeat, same, skip, again = rules.pop_due(0)
-    assert repeat.key == same.key != skip.key == again.key and "leaves out step 35" in skip.title
+    assert repeat.key == same.key != skip.key == again.key and "skips step 35" in skip.title
 
 
 def test_only_the_node_whose_workers_send_losses_has_the_gauges():

@@ -103,8 +103,8 @@ def test_slots_that_were_never_used_are_no_replicas():
 @pytest.mark.parametrize(
     ("nodes", "least", "dead", "heir", "words"),
     [
-        ("abs", 1, "", "s", "after a step"),
-        ("ab", 1, "", None, "slot 0 is empty after a step"),
+        ("abs", 1, "", "s", "at a step boundary"),
+        ("ab", 1, "", None, "slot 0 is vacated at a step boundary"),
         ("ab", 2, "", None, "keeps slot 0"),
         ("abs", 1, "b", None, "keeps slot 0"),  # it has the only state, and the standby goes to the lost replica
     ],

@@ -82,7 +82,7 @@ def test_the_stop_has_its_own_time():
 def test_a_last_state_that_is_not_written_is_not_restorable(fault):
     status = fault(stopped(**WRITTEN)).status()
     assert (status.state, status.health, status.restorable_step) == ("stopped", "warning", 5)
-    assert status.warnings[0].startswith("c: the last state is not in files")
+    assert status.warnings[0].startswith("c: failed to write the final checkpoint")
 
 
 def test_a_state_that_is_set_aside_is_restorable_and_a_discarded_one_is_not():

@@ -26,7 +26,7 @@ def tell(node: Node) -> None:
     assert node.outcome is not None
     if cycle_commands.freeze(node.outcome) is not None:
         node.see(
-            holdings=SnapshotInventory(
+            inventory=SnapshotInventory(
                 node_id=node.name, incarnation="told by the vault", generation=cycle_commands.freeze(node.outcome)
             )
         )
@@ -48,7 +48,7 @@ def keeping(engine: StoreEngine, names: str, *, step: int | None = None, **confi
     let_tell(nodes, ms=2500)
     for node in nodes[:2]:
         node.starts()
-        node.see(holdings=None, step=step)
+        node.see(inventory=None, step=step)
     let_tell(nodes, ms=500)
     return nodes
 

@@ -119,7 +119,7 @@ def _sorted(seen: Mapping[str, Any]) -> dict[str, Any]:
     single = [seen[name] for name in ("paused", "health", "hang_report", "stepped") if seen.get(name) is not None]
     lease = Lease(incarnation="", counter=0, **{name: seen[name] for name in IN_LEASE if name in seen})
     rest = {name: value for name, value in seen.items() if name not in (*IN_LEASE, *FACTS)}
-    return {**rest, "lease": lease, "facts": (*lists, *single)}
+    return {**rest, "lease": lease, "reports": (*lists, *single)}
 
 
 def let(*nodes: Node, ms: int, step_ms: int = 250) -> None:

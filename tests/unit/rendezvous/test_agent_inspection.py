@@ -86,7 +86,7 @@ def test_an_ambiguous_failure_needs_reports_that_are_newer_than_it() -> None:
     let(a, b, c, ms=1_000)
     finds(a, reaction="recover", weight="secondary")
     let(a, b, ms=1_000)
-    assert generation(a) == 1 and mentions(a.outcome.waiting_for, "heartbeat", "of c")
+    assert generation(a) == 1 and mentions(a.outcome.waiting_for, "heartbeat", "from c")
     let(a, b, c, ms=1_000)
     assert generation(a) == 2
 

@@ -23,7 +23,7 @@ def test_the_start_waits_until_all_nodes_have_reported(engine: StoreEngine) -> N
     a, b = nodes_of(engine, "ab")
     let(a, b, ms=1000)
     assert cycle_commands.freeze(a.outcome) == cycle_commands.freeze(b.outcome) == 0
-    assert mentions(a.outcome.waiting_for, "saved state", "a, b")
+    assert mentions(a.outcome.waiting_for, "available snapshots", "a, b")
     let_tell([a, b], ms=1500)
     assert generation(a) == 1 and a.outcome.formed is not None
 
@@ -54,7 +54,7 @@ def test_a_node_that_sends_heartbeats_but_no_report_is_skipped(engine: StoreEngi
     a, b = keeping(engine, "ab")
     crash(b)
     let_tell([b, a], ms=INVENTORY_TIMEOUT_MS - 1500, deaf="b")
-    assert generation(a) == 1 and mentions(a.outcome.waiting_for, "saved state", "from b")
+    assert generation(a) == 1 and mentions(a.outcome.waiting_for, "available snapshots", "from b")
     let_tell([b, a], ms=3500, deaf="b")
     assert generation(a) == 2
     assert mentions(a.agent.view.newest_plan().reason, "without", "report", "from b")
@@ -84,7 +84,7 @@ def test_a_silent_active_node_is_waited_for_until_it_is_lost(engine: StoreEngine
     let_tell([a, c], ms=3 * INTERVAL)
     crash(a)
     let_tell([a, c], ms=750)
-    assert generation(a) == 1 and mentions(a.outcome.waiting_for, "saved state", "from b")
+    assert generation(a) == 1 and mentions(a.outcome.waiting_for, "available snapshots", "from b")
     let_tell([a, c], ms=TIMEOUT)
     assert generation(a) == 2 and a.agent.view.newest_plan().active_map() == {"0": "a", "1": "c"}
 
@@ -105,7 +105,7 @@ def test_a_report_from_before_the_group_formed_is_repeated(engine: StoreEngine) 
     a, b = nodes_of(engine, "ab")
     let_tell([a, b], ms=1500)
     early = SnapshotInventory(node_id="a", incarnation="a.1", generation=1)
-    a.see(holdings=early)
+    a.see(inventory=early)
     put(engine, KEYS.key(SnapshotInventory, "a"), early)
     formed = a.agent.view.revision_of(Formed, 1)
     a.round(after_ms=250)
@@ -150,7 +150,7 @@ def test_in_a_large_run_agents_that_do_not_decide_freeze_too(engine: StoreEngine
     far = next(n for n in nodes if n.agent.cache.decider_index() is None)
     for node in nodes[:34]:
         node.starts()
-        node.see(holdings=None)
+        node.see(inventory=None)
     let_tell(nodes, ms=500)
     crash(far)
     let_tell(nodes, ms=500)  # an observer reads the evidence, and calls the others
@@ -167,7 +167,7 @@ def test_unusable_new_agents_do_not_extend_the_wait_for_a_standby(engine: StoreE
     c = Node(engine, "c", min_nodes=2, max_nodes=3, checkpointing=ON)
     c.now_ms = a.now_ms
     let_tell([a, c], ms=5_000, deaf="c")
-    assert mentions(a.outcome.waiting_for, "saved state", "from c")
+    assert mentions(a.outcome.waiting_for, "available snapshots", "from c")
     let_tell([a, c], ms=8_000, deaf="c")
     assert a.outcome.end is not None and a.outcome.end.exit_code == 75
 
@@ -176,13 +176,13 @@ def test_a_late_agent_reports_its_vaults_address_and_later_its_holdings(engine: 
     a, b = keeping(engine, "ab")
     c = Node(engine, "c", min_nodes=2, max_nodes=3, checkpointing=ON)
     c.now_ms = a.now_ms
-    c.see(holdings=SnapshotInventory(node_id="c", incarnation="?", generation=0, address="addr-c", port=7))
+    c.see(inventory=SnapshotInventory(node_id="c", incarnation="?", generation=0, address="addr-c", port=7))
     let(a, b, c, ms=500)
     held = said_by(a, c)
     assert (held.incarnation, held.address, held.port, held.copies) == ("c.1", "addr-c", 7, ())
     crash(b)
     let_tell([a, b], ms=750)
-    assert generation(a) == 1 and mentions(a.outcome.waiting_for, "saved state", "from c")
+    assert generation(a) == 1 and mentions(a.outcome.waiting_for, "available snapshots", "from c")
     let_tell([a, b, c], ms=1500)
     assert generation(a) == 2
 
@@ -192,7 +192,7 @@ def test_a_report_made_while_the_group_forms_does_not_count_afterwards(engine: S
     b.see(waiting=False)  # so that the group does not form by itself
     let_tell([a, b], ms=1500)
     assert generation(b) == 1
-    b.see(holdings=SnapshotInventory(node_id="b", incarnation="b.1", generation=1))
+    b.see(inventory=SnapshotInventory(node_id="b", incarnation="b.1", generation=1))
     ready = Ready(generation=1, node_id="b", incarnation="b.1", address="addr-b", master_port=29500, restarts_left=3)
     put(engine, KEYS.key(Ready, 1, "b"), ready)
     steps = b.begin()
@@ -218,7 +218,7 @@ def test_holdings_from_before_the_group_formed_are_not_repeated_without_need_but
     let_tell([b, a], ms=1500)
     assert generation(a) == 2
     for node in (a, b):
-        node.see(holdings=SnapshotInventory(node_id=node.name, incarnation="told by the vault", generation=2, port=1))
+        node.see(inventory=SnapshotInventory(node_id=node.name, incarnation="told by the vault", generation=2, port=1))
     let(a, b, a, ms=250)
     assert said_by(a, b).generation == 2 and a.agent.view.formed(2) is None
     for node in (a, b):
@@ -228,7 +228,7 @@ def test_holdings_from_before_the_group_formed_are_not_repeated_without_need_but
     assert valid_inventories(a.agent.view, 2) == ()
     for node in (a, b):
         node.starts()
-        node.see(holdings=None)
+        node.see(inventory=None)
     let(a, b, ms=500)
     assert said_by(a, b) == SnapshotInventory(node_id="b", incarnation="b.1", generation=0, port=1)
 
@@ -237,7 +237,7 @@ def test_all_agents_learn_the_address_of_a_restarted_vault(engine: StoreEngine) 
     """An active agent reports the new address while its workers run. Its earlier holdings no longer count."""
     a, b, _ = nodes = keeping(engine, "abc")
     for port in (4001, 4002):
-        b.see(holdings=SnapshotInventory(node_id="b", incarnation="any", generation=0, address="10.0.0.2", port=port))
+        b.see(inventory=SnapshotInventory(node_id="b", incarnation="any", generation=0, address="10.0.0.2", port=port))
         let(*nodes, ms=750)
         said = said_by(a, b)
         assert (said.port, said.generation, said.copies) == (port, 0, ())

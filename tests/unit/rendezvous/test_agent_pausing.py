@@ -111,13 +111,13 @@ def test_a_replacement_that_would_lose_all_steps_is_abandoned_for_a_while(engine
             outcome = node.round(after_ms=250)
             tell(node)
             if cycle_commands.freeze(outcome) is None:
-                node.see(holdings=None)  # as the edge, when the vault is thawed
+                node.see(inventory=None)  # as the edge, when the vault is thawed
         frozen += [n.outcome is not None and cycle_commands.freeze(n.outcome) is not None for n in (a, b, c)]
     plan = a.agent.view.newest_plan()
     assert plan is not None and plan.generation == 1
     assert True in frozen, "the vaults were asked"
     assert True not in frozen[30:], "once, and not over and over"
-    assert a.outcome is not None and "training goes on" in a.outcome.waiting_for
+    assert a.outcome is not None and "training continues" in a.outcome.waiting_for
     crash(b)
     let(b, a, ms=250)
-    assert cycle_commands.freeze(a.outcome) == 1 and mentions(a.outcome.waiting_for, "saved state", "a, b")
+    assert cycle_commands.freeze(a.outcome) == 1 and mentions(a.outcome.waiting_for, "available snapshots", "a, b")

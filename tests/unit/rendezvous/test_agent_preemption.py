@@ -51,7 +51,7 @@ def holds(*nodes: Node, step: int = 9) -> None:
             **parts,
         )
         where = {"node_id": node.name, "incarnation": "told by the vault", "address": "10.0.0.1", "port": 4000}
-        node.see(holdings=SnapshotInventory(generation=1, copies=(copy,), **where))
+        node.see(inventory=SnapshotInventory(generation=1, copies=(copy,), **where))
 
 
 def pause_and_report(*nodes: Node) -> None:
@@ -147,7 +147,7 @@ def test_workers_that_do_not_pause_cost_only_their_share_of_the_time(engine: Sto
     assert cycle_commands.freeze(outcome(a)) == 1
     holds(a, b, step=6)
     let(a, b, ms=500)
-    assert head(a).recovery_step == 6 and mentions(head(a).reason, "step 6", "of 8")
+    assert head(a).recovery_step == 6 and mentions(head(a).reason, "step 6", "reached step 8")
 
 
 def test_vaults_that_do_not_report_cost_only_their_share_of_the_time(engine: StoreEngine) -> None:
@@ -231,7 +231,7 @@ def test_without_a_directory_no_agent_waits(engine: StoreEngine) -> None:
     told(a, b)
     let(a, b, a, ms=500)
     assert ends(a, b) == [1, 1]
-    assert mentions(head(a).reason, "8 steps", "lost") and "checkpoint.durable.directory" in head(a).reason
+    assert mentions(head(a).reason, "8 completed steps", "lost") and "checkpoint.durable.directory" in head(a).reason
 
 
 def test_after_the_operators_stop_there_is_plenty_of_time(engine: StoreEngine) -> None:
@@ -343,7 +343,7 @@ def test_without_a_directory_the_stores_end_names_the_lost_steps(engine: StoreEn
     told(a)
     let(a, b, c, ms=GATHER_MS + 1_000)
     assert ends(a, b, c) == [75, 75, 75]
-    assert mentions(head(a).reason, "8 steps", "lost", "checkpoint.durable.directory")
+    assert mentions(head(a).reason, "8 completed steps", "lost", "checkpoint.durable.directory")
 
 
 def test_the_stores_host_is_told_to_end_before_the_first_plan(engine: StoreEngine) -> None:

@@ -373,7 +373,7 @@ def test_a_finished_run_refuses_new_agents_while_old_ones_live(engine: StoreEngi
     d.round(after_ms=INTERVAL)
     assert d.outcome.end is not None
     assert d.outcome.end.exit_code == 1
-    assert "over already" in d.outcome.end.reason
+    assert "already ended" in d.outcome.end.reason
     assert c.round().end.exit_code == 1
 
 
@@ -476,7 +476,7 @@ def test_the_damaged_registration_of_another_agent_is_not_replaced(engine: Store
     put(engine, KEYS.key(Member, "a"), "{torn")
     other = Node(engine, "a", process="other", min_nodes=2, max_nodes=3)
     other.round()
-    assert "not be read" in other.outcome.waiting_for
+    assert "cannot be read" in other.outcome.waiting_for
     let(a, b, other, ms=1500)
     assert other.outcome.end.exit_code == 64
     assert a.outcome.end is None
@@ -487,7 +487,7 @@ def test_a_newcomer_does_not_replace_a_node_whose_registration_it_can_not_read(e
     put(engine, KEYS.key(Member, "a"), "{torn")
     newcomer = Node(engine, "c", min_nodes=2, max_nodes=3)
     let(newcomer, ms=TIMEOUT - INTERVAL)
-    assert mentions(newcomer.outcome.waiting_for, "registration of a", "not be read", "alive")
+    assert mentions(newcomer.outcome.waiting_for, "registration of a", "cannot be read", "alive")
     let(a, b, newcomer, ms=1500)
     assert head(newcomer).generation == 1
     assert mentions(newcomer.outcome.waiting_for, "generation 1", "running")
@@ -526,7 +526,7 @@ def test_a_broken_connection_waits_for_heartbeats(engine: StoreEngine) -> None:
     a.see(faults=(evidence(a, generation=1, weight="secondary"),))
     let(a, b, d, ms=1500)  # c has died
     assert head(a).generation == 1
-    assert mentions(a.outcome.waiting_for, "heartbeat", "of c")
+    assert mentions(a.outcome.waiting_for, "heartbeat", "from c")
     let(a, b, d, ms=TIMEOUT)
     assert head(a).failure_class == "node_lost"
     assert head(a).active_map() == {"0": "a", "1": "b", "2": "d"}

@@ -72,7 +72,7 @@ def test_without_a_majority_an_older_state_is_restored_and_no_node_accused() -> 
 def test_a_rank_is_wrong_if_only_its_replica_is_finite() -> None:
     (charge,) = of({"check": "state", "groups": [[0], [2]], "ranks": [2]}, plan_with("a", "b"))
     assert charge.attributed and charge.evict and charge.cause.rank == 2
-    assert mentions(charge.cause.detail, "rank 0", "not finite")
+    assert mentions(charge.cause.detail, "rank 0", "non-finite")
 
 
 def test_the_policy_may_ask_for_reports_only() -> None:

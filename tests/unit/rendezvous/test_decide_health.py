@@ -60,15 +60,15 @@ def test_an_unhealthy_node_is_not_replaced_if_all_steps_would_be_lost() -> None:
     lost = unfit_with_states().waits(step=8)
     assert (
         lost.abandoned == "node_unhealthy b"
-        and mentions(lost.reason, "8 steps", "again")
-        and "training goes on" in lost.reason
+        and mentions(lost.reason, "8 steps", "repeated")
+        and "training continues" in lost.reason
     )
     assert unfit_with_states().commits(step=0).action == "replace"
 
 
 def test_an_abandoned_replacement_is_not_tried_again_at_once() -> None:
     again = unfit_with_states("0@7/1", "1@7/1").waits(step=8, abandoned="node_unhealthy b")
-    assert not again.abandoned and not again.freeze and not again.pause and "training goes on" in again.reason
+    assert not again.abandoned and not again.freeze and not again.pause and "training continues" in again.reason
 
 
 def test_a_drain_is_tried_although_another_replacement_was_abandoned() -> None:
@@ -79,13 +79,13 @@ def test_a_drain_is_tried_although_another_replacement_was_abandoned() -> None:
 def test_without_kept_states_an_unhealthy_node_is_not_replaced_after_the_first_step() -> None:
     story = started(standbys="c").health("b", "gpu: lost")
     waits = story.waits(step=3)
-    assert mentions(waits.reason, "3 steps", "again") and not waits.freeze and not waits.pause
+    assert mentions(waits.reason, "3 steps", "repeated") and not waits.freeze and not waits.pause
     assert started(standbys="c").health("b", "gpu: lost").commits().action == "replace"
 
 
 def test_if_all_steps_would_be_lost_a_drained_node_is_replaced_but_not_a_slow_one() -> None:
     slow = started(nodes="abc", standbys="d").finds("a", "straggler", "b", "slow in compute", reaction="replace")
-    assert "training goes on" in slow.waits(step=3).reason
+    assert "training continues" in slow.waits(step=3).reason
     assert started(standbys="c").operator("drain", "b").commits(step=3).failure_class == "drain"
 
 

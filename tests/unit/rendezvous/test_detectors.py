@@ -36,14 +36,14 @@ class Bench:
         self.events: list[dict[str, Any]] = []
         self.pokes = 0
         view = SimpleNamespace(newest_plan=lambda: PLAN, plans_after=lambda generation: (), member=lambda node_id: None)
-        agent = SimpleNamespace(own=view, me=ME, cache=SimpleNamespace(leases=None))
+        agent = SimpleNamespace(group_records=view, me=ME, cache=SimpleNamespace(leases=None))
         worker_group = SimpleNamespace(
             generation=3, faults=SimpleNamespace(add=lambda cause, at_ms, charge: self.evidence.append(charge))
         )
         events = SimpleNamespace(
             emit=lambda event, generation, **fields: self.events.append({"event": event, **fields})
         )
-        shared = context(agent=agent, events=events, guardian=Mock(), attach=False, poke=self.poke)
+        shared = context(agent=agent, events=events, guardian=Mock(), attaches_to_workers=False, wake=self.poke)
         self.detectors = Detectors(shared, worker_group)  # type: ignore[arg-type]
 
     def poke(self) -> None:

@@ -52,7 +52,7 @@ class Host:
             fence=lease,
         )
 
-    def round(self, _inputs: CycleInputs) -> Any:
+    def run_cycle(self, _inputs: CycleInputs) -> Any:
         yield Txn()
         return "outcome"
 

@@ -47,9 +47,9 @@ MS = 1_000_000
 @dataclass
 class Page:
     view: PageView | None
-    blind: str = ""
+    read_error: str = ""
 
-    def look(self, pid: int | None = None) -> PageView | None:
+    def read(self, pid: int | None = None) -> PageView | None:
         return self.view
 
 
@@ -67,13 +67,13 @@ class Worker:
         return self.pid
 
     @property
-    def place(self) -> WorkerIdentity:
+    def identity(self) -> WorkerIdentity:
         return WorkerIdentity(generation=1, rank=self.rank, local_rank=self.rank)
 
     def exit_status(self) -> int | None:
         return self.status
 
-    def note_overdue(self, is_overdue: bool) -> None:
+    def set_overdue(self, is_overdue: bool) -> None:
         self.is_overdue = is_overdue
 
 
@@ -138,7 +138,7 @@ class Scene:
             policy=Policy(detection=Detection(hang_timeout_s=cast(Any, setting), straggler=straggler)),
             agent=agent,
             events=SimpleNamespace(emit=lambda event, generation, **fields: self.events.append((event, fields))),
-            poke=self._poke,
+            wake=self._poke,
         )
         self.history = StallHistory()
         self.hang_monitor = self.watch(1, slot=slot, ranks=ranks)
@@ -542,7 +542,7 @@ def test_a_large_sighting_is_cut() -> None:
 
 def test_a_failed_thread_is_reported_once_and_replaced_in_the_next_generation(scene: Scene) -> None:
     broken = scene.workers[0].progress
-    broken.look = lambda pid=None: 1 / 0  # type: ignore[method-assign,assignment]
+    broken.read = lambda pid=None: 1 / 0  # type: ignore[method-assign,assignment]
     scene.hang_monitor.start()
     thread = scene.hang_monitor._thread
     thread.join(10)

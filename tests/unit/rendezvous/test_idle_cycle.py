@@ -8,7 +8,7 @@ from tests.unit.rendezvous.kit import INTERVAL, Node, let
 
 
 def usable(view):
-    return view.derived("usable", lambda: usable_agents(view))
+    return view.memoize("usable", lambda: usable_agents(view))
 
 
 def lines_of_a_round(hosts: int) -> int:

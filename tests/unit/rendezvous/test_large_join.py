@@ -50,7 +50,7 @@ def formed(engine: StoreEngine, count: int, *, standbys: int = 0) -> list[Node]:
     for number, node in enumerate(nodes):
         node.agent.cache.me = replace(node.agent.me, failure_domain=f"rack{number // 8}", pulse_port=1 + number)
         node.see(
-            holdings=SnapshotInventory(node_id="?", incarnation="?", generation=0, address=node.name, port=2 + number)
+            inventory=SnapshotInventory(node_id="?", incarnation="?", generation=0, address=node.name, port=2 + number)
         )
     let(*nodes, ms=3000, step_ms=500)
     assert all(node.outcome.formed for node in nodes[standbys:])
@@ -75,7 +75,7 @@ def test_every_agent_knows_where_all_others_are(roster: str) -> None:
     elif roster == "outdated":
         engine.apply(Txn(success=(Delete(key=KEYS.key(Member, nodes.pop(0).name)),)))
         put(engine, KEYS.key(RemovedKeys), RemovedKeys(number=7, generation=0, paths=()))
-    nodes[20].see(holdings=replace(nodes[20].inputs["holdings"], port=9999))  # its vault was restarted
+    nodes[20].see(inventory=replace(nodes[20].inputs["inventory"], port=9999))  # its vault was restarted
     engine.read.clear()
     nodes.append(Node(engine, "late", min_nodes=config.min_nodes, max_nodes=config.max_nodes))
     let(*nodes, ms=1000, step_ms=500)

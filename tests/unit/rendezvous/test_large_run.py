@@ -108,12 +108,12 @@ def test_one_vault_reads_the_whole_directory_and_the_start_waits_for_it() -> Non
     engine, kept = StoreEngine(), Checkpointing(enabled=True, directory="/files")
     nodes = [Node(engine, f"n{i:02d}", min_nodes=34, max_nodes=34, checkpointing=kept) for i in range(34)]
     for node in nodes:
-        node.see(holdings=SnapshotInventory(node_id=node.name, incarnation="?", generation=0, is_partial=True))
+        node.see(inventory=SnapshotInventory(node_id=node.name, incarnation="?", generation=0, is_partial=True))
     let(*nodes, ms=2000, step_ms=500)
     orders = {node.name: order for node in nodes for order in node.outcome.commands if isinstance(order, FreezeVault)}
     assert len(orders) == 34 and [name for name, order in orders.items() if order.list_all_ranks] == ["n00"]
     assert nodes[0].outcome.plan is None
-    nodes[0].see(holdings=SnapshotInventory(node_id="n00", incarnation="?", generation=0))
+    nodes[0].see(inventory=SnapshotInventory(node_id="n00", incarnation="?", generation=0))
     let(*nodes, ms=1000, step_ms=500)
     assert nodes[-1].outcome.plan.generation == 1
 

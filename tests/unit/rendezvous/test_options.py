@@ -48,11 +48,11 @@ def test_every_key() -> None:
         ({"zzz": "1"}, ["zzz: unknown key", "valid here: ", "state_dir"]),
         ({"a\nb": "1"}, ["'a\\nb': unknown key"]),
         ({"store_type": "tpc"}, ["store_type: found 'tpc'", "did you mean 'tcp'?"]),
-        ({"ports": "29420-29400"}, ["ports: found '29420-29400'; allowed: two ports"]),
+        ({"ports": "29420-29400"}, ["ports: found '29420-29400'; allowed: a port range"]),
         ({"ports": "29400-29402"}, ["ports: found '29400-29402'; allowed: a range of at least 4 ports"]),
-        ({"secret_file": "s"}, ["secret_file: found 's'; allowed: a path that begins with /"]),
+        ({"secret_file": "s"}, ["secret_file: found 's'; allowed: an absolute path"]),
         ({"etcd_prefix": "/x"}, ["etcd_prefix: found '/x'; it needs store_type=etcd"]),
-        ({"store_type": "etcd", "etcd_prefix": "x"}, ["etcd_prefix: found 'x'; allowed: / and a name"]),
+        ({"store_type": "etcd", "etcd_prefix": "x"}, ["etcd_prefix: found 'x'; allowed: a path that starts with /"]),
         ({"store_type": "etcd", "etcd_cert": "c"}, ["etcd_cert, etcd_key: found only one"]),
         ({"store_type": "etcd", "etcd_user": "u"}, ["etcd_user, etcd_password_file: found only one"]),
         ({"timeout": "soon"}, ["timeout: found 'soon'; allowed: seconds"]),
@@ -74,7 +74,7 @@ def test_every_key() -> None:
         ({"state_dir": "a\0b"}, ["state_dir: found 'a\\x00b'"]),
         (
             {"lm_resiliency_worker_config": "a", "policy": "b"},
-            ["lm_resiliency_worker_config: found 'a'", "policy has 'b'", "one of the two"],
+            ["lm_resiliency_worker_config: found 'a'", "policy is 'b'", "one of the two"],
         ),
     ],
 )
@@ -151,7 +151,7 @@ def test_endpoints(text: str, want: tuple[str, int]) -> None:
     ],
 )
 def test_bad_endpoints(text: str) -> None:
-    with pytest.raises(ConfigError, match=r"--rdzv-endpoint: found .*(allowed|give)"):
+    with pytest.raises(ConfigError, match=r"--rdzv-endpoint: found .*(allowed|use)"):
         parse_endpoint(text)
 
 

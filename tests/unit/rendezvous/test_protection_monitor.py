@@ -126,7 +126,9 @@ def test_a_known_problem_is_named_as_the_cause():
 def test_what_was_reported_by_others_is_not_repeated():
     run = Training().train(10, 1000)
     run.capturing = ()
-    assert run.exposure.end("no memory") is not None and run.exposure.end("still none") is None
+    assert (
+        run.exposure.mark_unprotected("no memory") is not None and run.exposure.mark_unprotected("still none") is None
+    )
     assert run.train(100, 1000).changes == [] and run.exposure.reason == "no memory"
     peer = Training()
     peer.is_copied, peer.is_explained = False, True
@@ -136,7 +138,7 @@ def test_what_was_reported_by_others_is_not_repeated():
 def test_a_state_from_before_the_end_is_no_return():
     run = Training().train(19, 10)
     run.capturing = ()
-    assert run.exposure.end("not finite", 20).step == 20
+    assert run.exposure.mark_unprotected("not finite", 20).step == 20
     assert run.train(2000, 10).changes == [] and run.keeping.safe_step == 19
 
 

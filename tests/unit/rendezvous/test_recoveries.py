@@ -22,15 +22,15 @@ class Agent:
 
     def __init__(self, *, is_replica=False, restores=0):
         self.plans, self.events = [], []
-        view = SimpleNamespace(plans_after=lambda _: tuple(self.plans), under=lambda _: ())
+        view = SimpleNamespace(plans_after=lambda _: tuple(self.plans), scan=lambda _: ())
         context = SimpleNamespace(
-            agent=SimpleNamespace(own=view),
+            agent=SimpleNamespace(group_records=view),
             events=SimpleNamespace(emit=lambda event, generation, **fields: self.events.append((event, fields))),
             me=SimpleNamespace(node_id="a"),
             local_world_size=2,
-            attach=True,
-            is_replica=is_replica,
-            poke=lambda: None,
+            attaches_to_workers=True,
+            is_quorum_mode=is_replica,
+            wake=lambda: None,
         )
         self.reports = recoveries.RecoveryReporter(context)
         self._first: Plan = started().newest_plan()
@@ -43,10 +43,12 @@ class Agent:
         self.worker_group = SimpleNamespace(
             generation=number, started_ms=now_ms(), stopped_ms=None, step=0 if attached else None, has_failure=False
         )
-        self.worker_group.succeeded = 0
+        self.worker_group.succeeded_generation = 0
         self.page = SimpleNamespace(in_loop=False)
         worker = SimpleNamespace(
-            training_pid=1, reported=SimpleNamespace(seeks=False), progress=SimpleNamespace(look=lambda _: self.page)
+            training_pid=1,
+            reported=SimpleNamespace(is_seeking=False),
+            progress=SimpleNamespace(read=lambda _: self.page),
         )
         self.worker_group.current = [worker]
         self.reports.on_plan(self.plans[-1])
@@ -101,7 +103,7 @@ def test_imports_are_part_of_the_start(is_seen, start_s, restore_s, monkeypatch)
         monkeypatch.setattr(recoveries, "now_ms", lambda: began_ms + 1000 * seconds)
         return agent
 
-    at(0).reports.formed(2)
+    at(0).reports.on_group_formed(2)
     at(4).say("watch_status", armed=True)
     agent.page.in_loop = is_seen
     at(9).say()
@@ -148,7 +150,7 @@ def test_a_new_job_that_continues_from_files_reports_its_level_but_no_recovery()
 
 def test_workers_without_our_parts_count_from_the_start():
     agent = Agent().plan(made=30, fallback=BY_ITSELF).say("first_step", step=1)
-    agent.plan(made=40, fallback=BY_ITSELF, attached=False).reports.settle()
+    agent.plan(made=40, fallback=BY_ITSELF, attached=False).reports.finish_attempt()
     assert [(to, lost) for _, to, lost in agent.degraded] == [("start", 30), ("start", 40)]
     assert agent.completed == [(False, "start", 30)]
 

@@ -164,7 +164,7 @@ def test_the_wait_for_a_standby_ends_although_the_last_plan_waits_for_another_va
             held = asked and SnapshotInventory(
                 node_id=node.name, incarnation="any", generation=asked.generation, group=group
             )
-            node.see(holdings=held)
+            node.see(inventory=held)
 
     live(a, b, ms=3000)
     live(a, ms=TIMEOUT + 20_000 + 2000)

@@ -15,7 +15,7 @@ FILES = "0@10/1^1 1@10/1^1 0@20/1^1 1@20/1^1"
 
 def asks(story, step, number=1):
     request = Rollback(number=number, generation=story.view.generation, step=step, reason="a spike")
-    story.put(story.keys.of(Rollback), request)
+    story.put(story.keys.key(Rollback), request)
     return request
 
 
@@ -56,7 +56,7 @@ def test_no_later_plan_takes_an_abandoned_step(story):
     rolled_back(story)
     assert held(story.forms().exits("b", -9, step=12), "12/2").commits().recovery_step == 12
     asks(story.forms(), 20, 2)
-    assert "abandoned" in held(story, "13/3").waits().record.reason
+    assert "discarded" in held(story, "13/3").waits().record.reason
     asks(story, 20, 3)
     plan = held(story, "21/3", f"{FILES} 0@20/3^1 1@20/3^1").commits()
     assert (plan.recovery_step, plan.recovery_origin) == (20, 3)
@@ -64,7 +64,11 @@ def test_no_later_plan_takes_an_abandoned_step(story):
 
 @pytest.mark.parametrize(
     ("step", "more", "why"),
-    [(15, "", "is not kept"), (15, "0@15/1^1", "not all ranks"), (15, "0@15/0^7 1@15/0^7", "another start")],
+    [
+        (15, "", "has no snapshot or checkpoint"),
+        (15, "0@15/1^1", "not all ranks"),
+        (15, "0@15/0^7 1@15/0^7", "different training run"),
+    ],
 )
 def test_a_step_that_is_not_kept_is_declined_with_those_that_are(story, step, more, why):
     request = asks(story, step)
@@ -81,7 +85,7 @@ def test_files_that_are_not_read_yet_are_waited_for_but_never_end_the_run(story)
 
 
 def test_the_last_finite_state_is_taken_again_although_nan_has_followed_it(story):
-    story.put(story.keys.of(Banned, 25, 1), Banned(step=25, origin=1, reason="not finite"))
+    story.put(story.keys.key(Banned, 25, 1), Banned(step=25, origin=1, reason="not finite"))
     _, plan = rolled_back(story, 25)
     assert (plan.recovery_step, plan.set_aside) == (25, None)
 
@@ -103,7 +107,7 @@ def test_a_failure_after_a_step_of_as_many_ranks_on_fewer_nodes_does_not_shrink_
         for node in "ab":
             found = story.view.get(SnapshotInventory, node)
             earlier = [replace(c, topology="2 ranks as 1 nodes of 2") if c.step == 10 else c for c in found.copies]
-            story.put(story.keys.of(SnapshotInventory, node), replace(found, copies=tuple(earlier)))
+            story.put(story.keys.key(SnapshotInventory, node), replace(found, copies=tuple(earlier)))
         return story
 
     story = started(checkpointing=True, directory="/files", on_no_standby="shrink")
@@ -115,16 +119,16 @@ def test_a_failure_after_a_step_of_as_many_ranks_on_fewer_nodes_does_not_shrink_
 
 def test_a_withdrawn_request_and_a_program_that_has_ended_restart_nothing(story):
     asks(story, 10)
-    story.put(story.keys.of(RollbackDeclined, 1), RollbackDeclined(number=1, reason="too late"))
+    story.put(story.keys.key(RollbackDeclined, 1), RollbackDeclined(number=1, reason="too late"))
     assert held(story).waits().is_steady
-    story.put(story.keys.of(Done, 1, "a"), Done(generation=1, node_id="a", incarnation="a.1"))
+    story.put(story.keys.key(Done, 1, "a"), Done(generation=1, node_id="a", incarnation="a.1"))
     asks(story, 10, 2)
     assert story.waits().record is not None
 
 
 def test_the_command_fails_if_the_step_turns_out_to_be_damaged(story):
     request, _ = rolled_back(story, 20)
-    story.put(story.keys.of(Banned, 20, 1), Banned(step=20, origin=1, reason="damaged"))
+    story.put(story.keys.key(Banned, 20, 1), Banned(step=20, origin=1, reason="damaged"))
     story.forms().raises("b", STATE_DAMAGED, "another digest").holds("a", files=FILES).holds("b", files=FILES)
     assert story.commits().recovery_step == 10
     recovers(story)

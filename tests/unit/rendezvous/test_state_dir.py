@@ -53,7 +53,7 @@ def test_an_open_folder_of_ours_is_closed_and_a_shared_one_refused(tmp_path: Pat
     path.chmod(0o777)
     assert mode(prepare_state_dir(path)) == 0o700
     path.chmod(0o1777)
-    with pytest.raises(ConfigError, match=r"shares.*inside"):
+    with pytest.raises(ConfigError, match=r"shared.*subdirectory"):
         prepare_state_dir(path)
     assert mode(path) == 0o1777
 
@@ -67,7 +67,7 @@ def test_a_link_or_a_file_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="symbolic link"):
         prepare_state_dir(tmp_path / "dangling")
     (tmp_path / "file").touch()
-    with pytest.raises(ConfigError, match="not a folder"):
+    with pytest.raises(ConfigError, match="not a directory"):
         prepare_state_dir(tmp_path / "file")
     with pytest.raises(ConfigError, match=r"state_dir .*file/below.*refused"):
         prepare_state_dir(tmp_path / "file" / "below")
@@ -104,7 +104,7 @@ def test_a_place_that_can_hold_no_file_is_a_configuration_error(tmp_path: Path) 
     (tmp_path / "file").touch()
     (tmp_path / "folder").mkdir()
     for path in (tmp_path / "no" / "c.json", tmp_path / "file" / "c.json", tmp_path / "folder"):
-        with pytest.raises(ConfigError, match=r"write.*exists"):
+        with pytest.raises(ConfigError, match=r"write.*existing"):
             write_private_json(path, {"step": 1})
     assert names(tmp_path) == ["file", "folder"]
 

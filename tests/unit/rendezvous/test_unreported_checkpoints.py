@@ -57,8 +57,8 @@ def test_the_older_step_is_restored_if_the_directory_does_not_answer() -> None:
         node.starts()
     let(a, c, ms=TIMEOUT + 1000)
     held = without_b(*MEMORY, files="0@100/1").view.get(SnapshotInventory, "a")
-    a.see(holdings=replace(held, is_partial=False, unlisted="no answer yet"))
-    c.see(holdings=replace(held, node_id="c", copies=()))
+    a.see(inventory=replace(held, is_partial=False, unlisted="no answer yet"))
+    c.see(inventory=replace(held, node_id="c", copies=()))
     let(a, c, ms=CHECKPOINT_SCAN_TIMEOUT_MS - 2000, step_ms=500)
     assert FreezeVault(generation=1, list_all_ranks=True) in a.outcome.commands
     let(a, c, ms=4000, step_ms=500)

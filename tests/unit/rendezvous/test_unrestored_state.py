@@ -7,13 +7,13 @@ from lmres.link.messages import CannotSeek
 from lmres.policy.schema import Policy
 from lmres.rendezvous.agent.reporting.protection import MAX_LOGGED_WARNINGS, ResumeWarningReporter
 
-CONTINUES = "after a failure the run continues at the level state: "
+CONTINUES = "after a failure the run resumes, but not exactly (level state): "
 
 
 def node(resume="auto"):
     policy = Policy(schema_version=1)
     policy = replace(policy, workers=replace(policy.workers, resume=resume))
-    reporter = ResumeWarningReporter(SimpleNamespace(policy=policy, me=SimpleNamespace(node_id="a"), poke=lambda: None))
+    reporter = ResumeWarningReporter(SimpleNamespace(policy=policy, me=SimpleNamespace(node_id="a"), wake=lambda: None))
 
     def say(reason, rank=0, generation=1):
         reporter.on_worker_message(generation, rank, CannotSeek(reason))
@@ -44,4 +44,7 @@ def test_a_program_can_neither_fill_nor_forge_the_log(caplog):
 
 
 def test_a_run_that_must_be_exact_would_end():
-    assert node("exact")("map") == (1, "after a failure the run ends, because workers.resume is exact: map")
+    assert node("exact")("map") == (
+        1,
+        "after a failure the run stops, because workers.resume is exact and an exact resume is not possible: map",
+    )

@@ -13,7 +13,7 @@ def shown_facts(*ranks: list[tuple[str, str]]) -> dict[str, str]:
     workers = [SimpleNamespace(reported=ReportedState()) for _ in ranks]
     for worker, facts in zip(workers, ranks, strict=True):
         for fact in facts:
-            worker.reported.note(WorkerStatusEntry(*fact))
+            worker.reported.record(WorkerStatusEntry(*fact))
     return WorkerGroup.status_facts.fget(SimpleNamespace(current=workers))
 
 
