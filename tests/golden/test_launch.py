@@ -7,7 +7,7 @@ from tests.golden.story import Story, started
 
 
 def configured(story, **settings):
-    story.put(story.keys.of(RunConfig), replace(story.view.config, **settings))
+    story.put(story.keys.key(RunConfig), replace(story.view.config, **settings))
     story.lines.append(f"configured: {settings}")
     return story
 
