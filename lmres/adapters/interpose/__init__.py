@@ -1,4 +1,5 @@
-"""All that lmres changes in a worker's Python and torch. ``table`` lists it, and only ``patches`` replaces anything.
+"""Patches and hooks that lmres installs in a worker's Python interpreter, torch and other libraries.
 
-A worker imports these modules before the program begins, so they import nothing slow.
+``table`` declares every patch, and only ``patches`` installs them. A worker imports these modules before the program
+starts, so they must not import anything slow.
 """

@@ -1,4 +1,4 @@
-"""The functions of libraries with which a program saves and loads checkpoints of its own."""
+"""Wrap the library functions with which a program saves and loads user checkpoints."""
 
 import sys
 from collections.abc import Callable
@@ -15,14 +15,18 @@ _FUNCTIONS_BY_MODULE = {
     "safetensors.torch": ("save_file", "save_model", "load_file", "load_model"),
 }
 SERIALIZATION_OPENERS = ("_open_zipfile_writer", "_open_file_like")
-"""Of ``torch.serialization``: context managers around the work of ``torch.save`` and ``torch.load``."""
+"""The context managers in ``torch.serialization`` that enclose the I/O of ``torch.save`` and ``torch.load``."""
 
 
 def wrap_checkpoint_functions(
     make_wrapper: Callable[[Callable[..., Any], bool], Callable[..., object]], failure_warning: str
 ) -> None:
-    """Put ``make(original, saves)`` in the place of each, once its library is imported. ``lost``: what to say if that
-    fails."""
+    """Wrap the save and load functions of each supported library as soon as the library is imported.
+
+    Args:
+        make_wrapper: Builds a wrapper, given the original function and whether that function saves a checkpoint.
+        failure_warning: The warning to log if a library cannot be patched.
+    """
 
     def wrap(names: tuple[str, ...], owner: ModuleType | type) -> None:
         package = sys.modules.get(owner.__name__.rpartition(".")[0])
@@ -38,5 +42,5 @@ def wrap_checkpoint_functions(
 
     for module_name, names in _FUNCTIONS_BY_MODULE.items():
         when_imported(module_name, partial(wrap, names), failure_warning)
-    # It writes several files, and may work for a long time between them.
+    # ``save_pretrained`` writes several files, and may spend a long time between two of them.
     when_imported("transformers.modeling_utils", wrap_transformers, failure_warning)

@@ -1,9 +1,9 @@
-"""See an optimizer step that is inside a graph of ``torch.compile``, without adding a graph break.
+"""Detect optimizer steps inside a ``torch.compile`` graph, without adding a graph break.
 
-The optimizers of torch break the graph in ``step``, so our wrappers run as usual. Other optimizers may be traced whole,
-together with our wrappers, which then do not run. But Dynamo repeats the side effects of traced code after each run of
-the graph. So a traced wrapper assigns a global of this module. Dynamo repeats that as an assignment to an attribute of
-the module, and that attribute is a property which calls the listeners.
+The built-in optimizers break the graph in ``step``, so the lmres wrappers run as usual. Dynamo may trace other
+optimizers completely, including the wrappers, which then never run. However, Dynamo replays the side effects of traced
+code after each execution of the graph. A traced wrapper therefore assigns a global of this module. Dynamo replays the
+assignment by setting a module attribute, and that attribute is a property which calls the listeners.
 """
 
 import sys
@@ -14,14 +14,18 @@ from typing import Any
 from lmres.adapters.interpose.patches import skip_compilation
 
 listeners: list[Callable[[Any], None]] = []
-"""Each gets the optimizer, right after the graph with its step has run. The one that was added last is called first."""
+"""Called with the optimizer right after a graph with its step has run, in reverse order of registration."""
 trace_callbacks: list[Callable[[], None]] = []
-"""Each is called when Dynamo has traced a whole step, and so before the first run of that graph."""
+"""Called when Dynamo has traced a complete step, before the first execution of the resulting graph."""
 _optimizer: object = None
 
 
 def record_traced_step(optimizer: object) -> None:
-    """Call this from a wrapper of ``step`` while Dynamo traces it. The last optimizer of a graph counts."""
+    """Make the graph that is being traced notify the listeners after each execution.
+
+    Call this from a wrapper of ``step`` while Dynamo traces it. If a graph steps several optimizers, only the last
+    optimizer is reported.
+    """
     global _optimizer
     _optimizer = optimizer
     _run_trace_callbacks()
@@ -41,7 +45,8 @@ class _NotifyingModule(ModuleType):
     _optimizer = property(lambda module: None, _notify_listeners)
 
 
-# This is what ``torch.compiler.assume_constant_result`` sets, without its import. Dynamo calls such a function.
+# Equivalent to ``torch.compiler.assume_constant_result``, but needs no import. Dynamo calls a marked function instead
+# of tracing it.
 _run_trace_callbacks._dynamo_marked_constant = True  # type: ignore[attr-defined]
 skip_compilation(_notify_listeners.__code__, recursive=True)
 sys.modules[__name__].__class__ = _NotifyingModule

@@ -1,9 +1,9 @@
-"""Keep ``torch.compile`` from compiling lmres.
+"""Prevent ``torch.compile`` from compiling lmres functions.
 
-After a graph break, Dynamo compiles each function that is called below the compiled one, and so would compile our
-wrappers and hooks. One rule prevents that for the whole package: Dynamo treats it as it treats ``torch.nn``. It never
-starts a graph at one of our frames, but it looks through a wrapper that traced code calls. For that case, each wrapper
-asks ``is_compiling`` first and only passes the call on.
+After a graph break, Dynamo compiles every function that the compiled function calls, which would include the lmres
+wrappers and hooks. A single skip rule makes Dynamo treat the whole package like ``torch.nn``: it never starts a graph
+in an lmres frame, but still inlines a wrapper that traced code calls. Each wrapper therefore checks ``is_compiling``
+first, and only forwards the call while it is being traced.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _PACKAGE_DIR = __file__.removesuffix(os.sep.join(("adapters", "interpose", "comp
 
 
 def exclude_from_compilation() -> None:
-    """Apply the rule as soon as Dynamo is imported."""
+    """Register the skip rule for lmres as soon as Dynamo is imported."""
     when_imported("torch._dynamo.trace_rules", _add_skip_rule, "torch.compile may compile internal lmres functions")
 
 
@@ -34,7 +34,7 @@ def _add_skip_rule(rules: ModuleType) -> None:
 
 
 def _patch_check_file(rules: ModuleType) -> None:
-    """Apply the rule in a version of torch that has no list of skipped packages which it looks through."""
+    """Emulate the skip rule in torch versions that lack ``BUILTIN_INLINE_WHEN_CALLED``."""
     original: Callable[..., object] = rules.check_file
     skip_result_type: Any = rules.SkipResult
 

@@ -1,8 +1,8 @@
-"""Call a function as soon as a module has been imported, before the program can use it.
+"""Post-import hooks, which run after a module is imported and before the program can use it.
 
-One ``ImportWatcher`` serves all modules. It is the first finder in ``sys.meta_path`` and lets the other finders find
-the module. It changes the class of the module's loader to a subclass. So the loader looks unchanged (``find_spec``,
-``inspect``, ``pickle``), and it gets its class back as soon as the module runs.
+A single ``ImportWatcher`` at the front of ``sys.meta_path`` serves all modules. It lets the other finders locate a
+module, and then swaps the class of the module's loader for a subclass. The loader therefore looks unchanged to
+``find_spec``, ``inspect`` and ``pickle``. Its original class is restored as soon as the module starts executing.
 """
 
 from __future__ import annotations
@@ -20,8 +20,14 @@ if TYPE_CHECKING:
 
 
 def when_imported(name: str, callback: Callable[[ModuleType], None], failure_warning: str) -> None:
-    """Call ``then(module)`` once: now if the module is there already, else after its import. ``otherwise``: the
-    consequence for the user if this fails, printed as a warning."""
+    """Call ``callback`` once after a module is imported, or immediately if the import has already finished.
+
+    Args:
+        name: The full name of the module.
+        callback: Called with the module.
+        failure_warning: The consequence for the user. It is logged if the import cannot be hooked, or if a deferred
+            callback raises.
+    """
     module = sys.modules.get(name)
     if module is not None and not _is_initializing(module):
         callback(module)
@@ -33,6 +39,7 @@ def when_imported(name: str, callback: Callable[[ModuleType], None], failure_war
 
 
 def prepend_finder(finder: Any) -> None:
+    """Insert a finder at the front of ``sys.meta_path``, or move it there."""
     sys.meta_path[:] = [finder, *(other for other in sys.meta_path if other is not finder)]
 
 
@@ -45,7 +52,13 @@ def _is_initializing(module: ModuleType | None) -> bool:
 
 
 class ImportWatcher:
-    """A finder that finds nothing itself. Other import hooks may call it, and may wrap loaders in loaders."""
+    """A meta path finder that delegates to the other finders and hooks the loaders of watched modules.
+
+    Other import hooks may call this finder, and may wrap the returned loader in another loader.
+
+    Attributes:
+        callbacks: The pending callbacks and their failure warnings, by module name.
+    """
 
     def __init__(self) -> None:
         self.callbacks: dict[str, list[tuple[Callable[[ModuleType], None], str]]] = {}
@@ -55,7 +68,7 @@ class ImportWatcher:
         package = fullname.rpartition(".")[0]
         if package in self.callbacks:
             module = sys.modules.get(package)
-            if _is_initializing(module):  # a finder has passed us by
+            if _is_initializing(module):  # another finder bypassed this watcher
                 self.hook_running_import(package, module)
         if fullname not in self.callbacks:
             return None
@@ -63,7 +76,8 @@ class ImportWatcher:
         finders = list(sys.meta_path)
         own_index = next((i for i, finder in enumerate(finders) if finder is self), -1)
         hooked_before = self._num_hooked
-        for finder in finders[own_index + 1 :]:  # earlier finders have been asked, and one of them may be asking us
+        # Earlier finders were already consulted, and one of them may be the caller.
+        for finder in finders[own_index + 1 :]:
             find_spec = getattr(finder, "find_spec", None)
             if find_spec is None:
                 continue
@@ -74,7 +88,10 @@ class ImportWatcher:
         return None
 
     def hook_running_import(self, name: str, module: Any) -> None:
-        """Wait for the end of an import that has begun: Python then sets ``_initializing`` of the module's spec."""
+        """Run a module's callbacks when its import, which is already in progress, finishes.
+
+        Python marks the end of an import by assigning ``_initializing`` on the module's spec.
+        """
         spec: Any = module.__spec__
         spec_class = type(spec)
         watch = self
@@ -92,20 +109,26 @@ class ImportWatcher:
             def _initializing(self, value: bool) -> None:
                 self.__class__ = spec_class
                 self._initializing = value
-                if name in sys.modules:  # else it has failed, and may be tried again
+                if name in sys.modules:  # otherwise the import failed, and may be retried
                     watch._run_callbacks(name, module)
 
         spec.__class__ = Initializing
 
     def _hook_loader(self, name: str, loader: Any, *, is_innermost: bool) -> None:
-        """Change the loader's class. ``is_only``: no loader inside this one is observed."""
+        """Make a loader run the callbacks after it executes the module.
+
+        Args:
+            name: The full name of the module.
+            loader: The loader from the module's spec.
+            is_innermost: Whether no loader inside ``loader`` is already hooked. Only then is a failure logged.
+        """
         loader_class = type(loader)
         watch = self
         if getattr(loader_class, "_lmres_watch", None) == name:
             return
 
         instance_exec_module = getattr(loader, "__dict__", {}).get("exec_module")
-        if instance_exec_module is not None:  # it would hide our method
+        if instance_exec_module is not None:  # an instance attribute would shadow the subclass's method
 
             def exec_module(module: ModuleType) -> None:
                 instance_exec_module(module)
@@ -119,9 +142,8 @@ class ImportWatcher:
 
             def exec_module(self, module: ModuleType) -> None:
                 self.__class__ = loader_class
-                loader_class.exec_module(
-                    self, module
-                )  # not the instance's, which another hook may have set around this
+                # Bypass the instance attribute, which another hook may have set to a wrapper of this method.
+                loader_class.exec_module(self, module)
                 watch._run_callbacks(name, module)
 
             def __reduce_ex__(self, protocol: object) -> tuple[object, ...]:

@@ -1,8 +1,9 @@
-"""Follow the lines of a few frames for a long time, while the functions that they call run at full speed.
+"""Report the line events of a few long-running frames, without slowing down the functions that they call.
 
-Since Python 3.12, ``sys.monitoring`` does that. Before, a trace function slows every call. So it takes itself off when
-a function is called, and leaves an object with that frame whose end puts it on again. There a debugger or ``coverage``
-goes first, and the lines are followed again from the first step after it has detached.
+Python 3.12 and later provide ``sys.monitoring`` for this. Older versions need a trace function, which slows down every
+call. That trace function therefore uninstalls itself when a function is called, and attaches a token to the new frame
+whose finalizer reinstalls it. In those versions, a debugger or ``coverage`` takes precedence, and line events resume at
+the first step after the tool detaches.
 """
 
 from __future__ import annotations
@@ -15,20 +16,21 @@ import operator
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from inspect import CO_ASYNC_GENERATOR, CO_COROUTINE, CO_GENERATOR
-from sys import gettrace, settrace  # Python's own functions, also while ``tracing`` replaces those in ``sys``
+from sys import gettrace, settrace  # the originals, even while ``tracing`` patches ``sys``
 from threading import get_ident
 from types import CodeType, FrameType
 
 from lmres.adapters.interpose.patches import skip_compilation
 
 RETURN_LINE = 0
-"""In place of a line."""
+"""The line number that is reported when a watched frame returns."""
 SUSPENDABLE_FLAGS = CO_GENERATOR | CO_COROUTINE | CO_ASYNC_GENERATOR
 _TOOL_IDS = (4, 3)
-"""The ids that Python reserves for no kind of tool."""
+"""The ``sys.monitoring`` tool ids that Python does not reserve for a type of tool."""
 
 
 def _acquire_tool_id() -> int | None:
+    """Claim a free ``sys.monitoring`` tool id, or return None if none is available."""
     monitoring = vars(sys).get("monitoring")
     if monitoring is None:
         return None
@@ -41,10 +43,10 @@ def _acquire_tool_id() -> int | None:
 
 @contextlib.contextmanager
 def preserve_opcode_events() -> Iterator[None]:
-    """Let a trace function that is set in here keep the events of instructions when a profile function joins it.
+    """Preserve the opcode events of a trace function set in this block when a profile function is added.
 
-    Since Python 3.12, code forgets who traces its instructions when a second tool first shares an event with the first.
-    So one does that from the start. It has no callback, and its event is rare.
+    Since Python 3.12, a code object forgets which tool traces its instructions when two tools first share an event. To
+    trigger that transition in advance, this registers a dummy tool for a rare event, without a callback.
     """
     with contextlib.ExitStack() as stack:
         tool = _acquire_tool_id()
@@ -57,6 +59,8 @@ def preserve_opcode_events() -> Iterator[None]:
 
 
 class _MonitoringLineWatcher:
+    """The ``LineWatcher`` for Python 3.12 and later, based on ``sys.monitoring``."""
+
     def __init__(self, on_line: Callable[[FrameType, int], None]) -> None:
         self._on_line = on_line
         self._monitoring = vars(sys)["monitoring"]
@@ -65,7 +69,7 @@ class _MonitoringLineWatcher:
         self._frame_ids: set[int] = set()
 
     def watch(self, frames: Sequence[FrameType]) -> None:
-        """Begin, or go on; ``renew`` must follow. No reference to a frame is kept."""
+        """Set the frames to watch, without keeping references to them. Call ``rearm`` afterwards."""
         self._frame_ids = set(map(id, frames))
         monitoring = self._monitoring
         codes = [frame.f_code for frame in frames]
@@ -85,7 +89,7 @@ class _MonitoringLineWatcher:
             monitoring.set_local_events(self._tool_id, code, monitoring.events.LINE | monitoring.events.PY_RETURN)
 
     def rearm(self) -> None:
-        """Put the trace function on, if one is needed. Each call that the running frames make after this is slow."""
+        """Do nothing, because ``sys.monitoring`` needs no trace function."""
 
     def stop(self) -> None:
         while self._codes:
@@ -103,11 +107,13 @@ class _MonitoringLineWatcher:
 
 
 class _TracingLineWatcher:
+    """The ``LineWatcher`` for Python 3.10 and 3.11, based on ``sys.settrace``."""
+
     def __init__(self, on_line: Callable[[FrameType, int], None]) -> None:
         self._on_line = on_line
         self._frame_ids: set[int] = set()
         self._rearm_actions: dict[tuple[int, int], Callable[[], None]] = {}
-        """While frames are followed, how to put the trace function on: by thread and id of the present function."""
+        """Installs the trace function while frames are watched. The key is (thread id, ``id(gettrace())``)."""
         self._rearm = _make_native_dispatcher(self._rearm_actions)
         self._token_class = type(
             "_ReturnToken", (_ReturnToken,), {"__slots__": (), "__del__": staticmethod(self._rearm)}
@@ -115,13 +121,15 @@ class _TracingLineWatcher:
         atexit.register(self.stop)
 
     def watch(self, frames: Sequence[FrameType]) -> None:
+        """Set the frames to watch, without keeping references to them. Call ``rearm`` afterwards."""
         self._frame_ids = set(map(id, frames))
         self._rearm_actions[get_ident(), id(None)] = functools.partial(settrace, self._on_call)
         if gettrace() in (None, self._on_call):
             for frame in frames:
-                frame.f_trace = self._on_event  # a debugger that has detached may have left its function here
+                frame.f_trace = self._on_event  # a detached debugger may have left its trace function here
 
     def rearm(self) -> None:
+        """Install the trace function if needed. This slows down each later call that the running frames make."""
         self._rearm()
 
     def stop(self) -> None:
@@ -131,6 +139,7 @@ class _TracingLineWatcher:
             settrace(None)
 
     def _on_call(self, frame: FrameType, event: str, argument: object) -> _ReturnToken | None:
+        """Disable tracing until the called function returns."""
         code = frame.f_code
         if code.co_flags & SUSPENDABLE_FLAGS or code is _REARM_CODE or gettrace() != self._on_call:
             return None
@@ -148,7 +157,7 @@ class _TracingLineWatcher:
 
 
 class _ReturnToken:
-    """The trace function of a frame that was called. The finalizer of a subclass renews the tracing."""
+    """A no-op trace function for a called frame. A subclass's finalizer re-enables tracing when the frame ends."""
 
     __slots__ = ()
 
@@ -159,8 +168,8 @@ class _ReturnToken:
 def _make_native_dispatcher(actions: dict[tuple[int, int], Callable[[], None]]) -> Callable[[], object]:
     """Return ``lambda: actions.get((get_ident(), id(gettrace())), tuple)()``, but built from C functions only.
 
-    It runs when a function that the loop has called returns. If that function is ``breakpoint()``, the debugger is
-    waiting for the next Python frame, and would stop in ours.
+    The dispatcher runs whenever a call from the watched loop returns. After ``breakpoint()``, the debugger stops in the
+    next Python frame, so a dispatcher written in Python would make it stop inside lmres.
     """
     thread_ids = itertools.starmap(get_ident, itertools.repeat(()))
     tracers = itertools.starmap(gettrace, itertools.repeat(()))
@@ -171,7 +180,7 @@ def _make_native_dispatcher(actions: dict[tuple[int, int], Callable[[], None]]) 
 
 _REARM_CODE = _TracingLineWatcher.rearm.__code__
 LineWatcher = _MonitoringLineWatcher if sys.version_info >= (3, 12) else _TracingLineWatcher
-"""``on_line(frame, line)`` is called before each line of such a frame, and when it returns."""
+"""Calls ``on_line(frame, line)`` before each line of a watched frame, and with ``RETURN_LINE`` when it returns."""
 
 for _callback in (
     _MonitoringLineWatcher._on_line_event,

@@ -1,4 +1,4 @@
-"""Install and remove patches. Each one names its row of ``table``."""
+"""Install and remove monkey patches. Every patch must be declared in ``table``."""
 
 from __future__ import annotations
 
@@ -12,13 +12,23 @@ if TYPE_CHECKING:
 
 _ABSENT = object()
 _installed: list[tuple[Patch, object, str, object, object]] = []
-"""Row, owner, name, what the owner had, and what it has got."""
+"""The patched attributes, as (patch, owner, name, original, replacement)."""
 _PATCH_INDEX = 0
 _setup_only_patches: set[Patch] = set()
 
 
 def set_attribute(patch: Patch, owner: object, name: str, value: object) -> None:
-    """Set an attribute of a module or a class. Raises LookupError if the row has no such target."""
+    """Replace an attribute, and remember its original value for ``remove``.
+
+    Args:
+        patch: The entry of ``table`` that declares the replacement.
+        owner: The module or class to modify.
+        name: The name of the attribute.
+        value: The replacement.
+
+    Raises:
+        LookupError: If ``name`` is not among the targets of ``patch``.
+    """
     if not any(target.endswith(f".{name}") for target in patch.targets):
         raise LookupError(f"{name} is not among the targets of this patch: add it to interpose/table.py")
     _installed.append((patch, owner, name, vars(owner).get(name, _ABSENT), value))
@@ -34,9 +44,19 @@ def wrap(
     make_wrapper: Callable[[Callable[..., Any]], Callable[..., object]],
     *other_modules: object,
 ) -> None:
-    """Replace a function by ``make(original)``. Raises AttributeError.
+    """Replace a function with a wrapper.
 
-    ``also``: other modules that have the function. They get the same wrapper, or it could not be pickled."""
+    Args:
+        patch: The entry of ``table`` that declares the replacement.
+        owner: The module or class that has the function.
+        name: The name of the function.
+        make_wrapper: Builds the wrapper, given the original function.
+        *other_modules: Modules that also export the function. They get the same wrapper, because the function could not
+            be pickled otherwise.
+
+    Raises:
+        AttributeError: If ``owner`` has no such function.
+    """
     original = getattr(owner, name)
     wrapper = as_wrapper(original, make_wrapper(original))
     aliasing_modules = [module for module in other_modules if getattr(module, name, None) is original]
@@ -47,12 +67,19 @@ def wrap(
 def replacing(
     patch: Patch, owner: object, name: str, *other_modules: object
 ) -> Callable[[Callable[..., object]], None]:
-    """Return a decorator that puts its function in the place of the original, as ``wrap`` does."""
+    """Return a decorator that installs the decorated function in place of the original.
+
+    Args:
+        patch: The entry of ``table`` that declares the replacement.
+        owner: The module or class that has the function.
+        name: The name of the function.
+        *other_modules: Modules that also export the function; see ``wrap``.
+    """
     return lambda call: wrap(patch, owner, name, lambda _: call, *other_modules)
 
 
 def as_wrapper(original: Callable[..., object], wrapper: Callable[..., object]) -> Any:
-    """Return ``call``, made to look like ``original``. A compiler skips it, but not the functions that it calls."""
+    """Give ``wrapper`` the metadata of ``original``, and make ``torch.compile`` skip it but not its callees."""
     import functools
 
     skip_compilation(wrapper.__code__)
@@ -60,7 +87,7 @@ def as_wrapper(original: Callable[..., object], wrapper: Callable[..., object]) 
 
 
 def skip_compilation(code: CodeType, *, recursive: bool = False) -> None:
-    """Hide our code from ``torch.compile``, but not the functions that it calls, unless ``all_below``."""
+    """Make ``torch.compile`` skip a code object, and also the functions that it calls if ``recursive`` is set."""
     try:
         from torch._C._dynamo import eval_frame
 
@@ -68,7 +95,7 @@ def skip_compilation(code: CodeType, *, recursive: bool = False) -> None:
         callee_action = actions.SKIP if recursive else actions.DEFAULT
         eval_frame.set_code_exec_strategy(code, eval_frame._FrameExecStrategy(actions.SKIP, callee_action))
     except (AttributeError, ImportError, TypeError):
-        return  # another torch version: the compiler then traces our wrapper too
+        return  # this torch version has a different API, so Dynamo traces the wrapper too
 
 
 def is_installed(patch: Patch) -> bool:
@@ -76,7 +103,7 @@ def is_installed(patch: Patch) -> bool:
 
 
 def remove(patch: Patch) -> None:
-    """Put the originals back. Where the program has replaced our patch, its own stays."""
+    """Restore the original attributes of a patch, except those that the program has since replaced."""
     newest_first = [entry for entry in reversed(_installed) if entry[_PATCH_INDEX] is patch]
     for _, owner, name, original, replacement in newest_first:
         if vars(owner).get(name) is replacement:
@@ -88,13 +115,13 @@ def remove(patch: Patch) -> None:
 
 
 def remove_setup_patches() -> None:
-    """Remove what is needed only until the first step."""
+    """Remove the patches that are needed only until the first step."""
     while _setup_only_patches:
         remove(_setup_only_patches.pop())
 
 
 class TemporaryPatch:
-    """Sets attributes for the time of a ``with`` block."""
+    """A context manager that replaces attributes of a module or class for the duration of a block."""
 
     def __init__(self, patch: Patch, owner: object, values: Mapping[str, object]) -> None:
         self._patch = patch

@@ -1,8 +1,9 @@
-"""Get the events of Python's profile function, without taking them from the program's profiler.
+"""Share Python's profile function between lmres listeners and the program's profiler.
 
-A thread has one profile function. One that the program has set with ``sys.setprofile`` is called after ours, and is put
-back at the end. A profiler in C, such as ``torch.profiler`` with stacks or ``cProfile`` before Python 3.12, can be
-neither called nor put back from Python. It stays, and our listeners then get no events.
+A thread has only one profile function. If the program has set one with ``sys.setprofile``, it is called after the
+listeners, and is restored when the last listener is removed. A native profiler, such as ``torch.profiler`` with stacks
+or ``cProfile`` before Python 3.12, can be neither called nor restored from Python. It stays installed, and the
+listeners receive no events.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ Listener = Callable[[FrameType, str, Any], object]
 
 
 class _ProfileChain:
-    """The profile function while lmres listens. ``theirs``: the program's."""
+    """A profile function that calls the lmres listeners and then the program's profiler."""
 
     __slots__ = ("function", "listeners", "user_profiler")
 
@@ -29,7 +30,7 @@ class _ProfileChain:
         self.function = self._on_event
 
     def _on_event(self, frame: FrameType, event: str, argument: object) -> None:
-        if not self.listeners and sys.getprofile() is self.function:  # the program has saved it, and has set it again
+        if not self.listeners and sys.getprofile() is self.function:  # the program saved and reinstalled this chain
             sys.setprofile(self.user_profiler)
         try:
             for listener in self.listeners:
@@ -50,8 +51,14 @@ _thread_state = _ThreadState()
 
 
 def add(listener: Listener) -> bool:
-    """Call ``listener`` for this thread's events, until ``remove`` or until the program sets another profile function.
-    Call this again after a listener has raised. Returns False if a profiler in C runs."""
+    """Subscribe a listener to the profile events of the current thread.
+
+    The subscription lasts until ``remove`` is called or the program sets another profile function. Call this again
+    after a listener has raised an exception.
+
+    Returns:
+        False if a native profiler is running, in which case the listener is not added.
+    """
     profiler = _current_profiler()
     if profiler is not None and not callable(profiler):
         return False
@@ -72,6 +79,7 @@ def add(listener: Listener) -> bool:
 
 
 def remove(listener: Listener) -> None:
+    """Unsubscribe a listener, and restore the program's profiler if no listener remains."""
     chain = _thread_state.chain
     if chain is None:
         return
@@ -86,18 +94,19 @@ def remove(listener: Listener) -> None:
 
 
 def is_active(listener: Listener) -> bool:
+    """Return whether a listener currently receives the profile events of this thread."""
     chain = _thread_state.chain
     return chain is not None and sys.getprofile() is chain.function and listener in chain.listeners
 
 
 def has_native_profiler() -> bool:
-    """Return whether a profiler in C runs in this thread."""
+    """Return whether a profiler written in C is running in this thread."""
     profiler = sys.getprofile()
     return profiler is not None and not callable(profiler)
 
 
 def _current_profiler() -> Any:
-    """Return the profile function, or the one that Python has removed because a listener has raised."""
+    """Return the current profile function, or the chain that Python uninstalled because a listener raised."""
     dropped_chain = _thread_state.dropped
     _thread_state.dropped = None
     profiler = sys.getprofile()

@@ -1,7 +1,6 @@
-"""Each object that lmres replaces in a worker: what for, why no hook serves, and when.
+"""Declarations of all the patches that lmres installs in a worker.
 
-``lmres doctor --patches`` and the manual show this table. A name is relative to the one before it if it
-begins with a dot.
+``lmres doctor --patches`` and the manual display this table.
 """
 
 from __future__ import annotations
@@ -16,7 +15,15 @@ TABLE: list[Patch] = []
 
 
 class Patch:
-    """One row. ``targets``: full dotted names. ``when``: the time in which it is in force."""
+    """The declaration of a patch. Creating an instance appends it to ``TABLE``.
+
+    Args:
+        targets: The dotted names of the replaced attributes, separated by spaces. A name that starts with a dot belongs
+            to the same module or class as the previous name.
+        when: When the patch is installed.
+        purpose: What lmres uses the patch for.
+        reason: Why a hook cannot be used instead.
+    """
 
     __slots__ = ("purpose", "reason", "targets", "when")
 

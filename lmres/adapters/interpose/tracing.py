@@ -1,9 +1,9 @@
-"""Trace a few frames of the program, and share Python's trace function with the program's own tools.
+"""Trace selected frames of the program, while sharing the trace function with debuggers and ``coverage``.
 
-A thread has one trace function, and each frame has one more. A debugger or ``coverage`` needs the same two places. So
-while lmres traces, it owns both, and passes every event on to that tool, the *guest*. ``sys.settrace`` and
-``sys.gettrace`` are replaced for that time, and then set and return the guest. A tool can therefore attach or detach at
-any moment without ending our tracing, and a program that looks for a debugger does not find lmres.
+Python has one global trace function per thread and one local trace function per frame, and such tools need both. While
+lmres is tracing, it owns both and forwards every event to the tool, which is called the *guest*. During that time,
+``sys.settrace`` and ``sys.gettrace`` are patched to set and return the guest. A tool can therefore attach or detach at
+any moment without interrupting lmres, and a program that checks for a debugger does not detect lmres.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from __future__ import annotations
 import atexit
 import sys
 from collections.abc import Callable, Container
-from sys import gettrace, settrace  # Python's own functions, also while those in ``sys`` are replaced
+from sys import gettrace, settrace  # the originals, even while ``sys`` is patched
 from threading import get_ident
 from types import FrameType
 from typing import Any
@@ -20,43 +20,49 @@ from lmres.adapters.interpose import patches, profile_hook, table
 from lmres.adapters.interpose.patches import skip_compilation
 
 TraceFunction = Callable[..., Any]
-"""Of a debugger or of ``coverage``."""
+"""The trace function of a debugger or of ``coverage``."""
 
 TraceHandler = Callable[[FrameType, str], None]
 FrameSelector = Callable[[FrameType], tuple[TraceHandler, bool] | None]
-"""Returns what gets the events of a frame, and whether it needs each instruction. None: the frame is not traced."""
+"""Returns a frame's event handler and whether it needs opcode events, or None to leave the frame untraced."""
 
 _active_tracings: list[Tracing] = []
-"""The tracings that are on. The last one owns the trace function, and an earlier one is its guest."""
+"""The active tracers, oldest first. The newest owns the trace function, and has its predecessor as a guest."""
 
 
 class Tracing:
-    """One tracing of the thread that starts it."""
+    """A tracer for selected frames of the thread that calls ``start``."""
 
     def __init__(self) -> None:
         self.is_active = False
         self.function_filter: Container[str] | None = None
-        """If set, calls of functions with other names are not looked at, which is much faster."""
+        """If set, only calls of functions with these names are inspected, which is much faster."""
         self._is_paused = False
         self._is_paused_for_token = False
         self._needs_reattach = False
-        """The guest has changed. It may have replaced or deleted the trace functions of running frames."""
+        """Whether the guest has changed, and may have replaced or deleted the trace functions of running frames."""
         self._is_unwinding = False
-        """One of our trace functions has raised, and Python has switched tracing off until ``reinstall``."""
+        """Whether a handler has raised, so that Python has disabled tracing until ``reinstall``."""
         self._thread_id = 0
         self._select_called: FrameSelector = lambda frame: None
         self._guest: TraceFunction | None = None
         self._dispatch = self._on_call
         self._frame_tracers: dict[int, _FrameTracer] = {}
-        """Our trace functions by the id of their frame, so that one which a debugger has replaced can be put back."""
-        atexit.register(self.stop)  # a loop may end while it is traced, and later this module's names are gone
+        """The local trace functions by frame id, kept so that they can be restored if a debugger replaces them."""
+        # A loop may end while it is traced, and the interpreter's shutdown clears this module's globals.
+        atexit.register(self.stop)
 
     @property
     def is_tracing_calls(self) -> bool:
         return self.is_active and not self._is_paused and gettrace() is self._dispatch
 
     def start(self, select_running: FrameSelector, select_called: FrameSelector = lambda frame: None) -> None:
-        """``running`` is asked for the frames that run now, and ``called`` for those that begin later."""
+        """Start tracing the current thread. An already installed trace function becomes the guest.
+
+        Args:
+            select_running: Selects the frames to trace among those that are on the stack now.
+            select_called: Selects the frames to trace among those that start later.
+        """
         self.stop()
         self.is_active = True
         self._is_paused = False
@@ -77,6 +83,7 @@ class Tracing:
         self._reattach_frames()
 
     def stop(self) -> None:
+        """Stop tracing, and hand the trace function back to the guest."""
         if not self.is_active:
             return
         self.is_active = False
@@ -93,8 +100,12 @@ class Tracing:
             settrace(self._guest)
 
     def reinstall(self, *, is_paused: bool = False) -> None:
-        """Trace again after Python has dropped a trace function that has raised. While paused, only the guest gets
-        events, and without a guest the program runs at full speed."""
+        """Reinstall the trace function, which Python removes when it raises an exception.
+
+        Args:
+            is_paused: Whether to deliver events only to the guest. Without a guest, the program then runs at full
+                speed.
+        """
         self._is_paused = is_paused
         if gettrace() not in (None, self._dispatch):
             self._adopt_guest()
@@ -106,7 +117,7 @@ class Tracing:
         return self._guest is None and self._is_owner()
 
     def pause_for(self, token: PauseToken) -> None:
-        """Pause until ``token`` is freed, or until ``end_pause``."""
+        """Pause tracing until ``token`` is garbage collected or ``end_pause`` is called."""
         token.tracing = self
         self._is_paused_for_token = True
         self.reinstall(is_paused=True)
@@ -117,17 +128,17 @@ class Tracing:
             self.reinstall()
 
     def expect_guest(self) -> None:
-        """Take the trace function back right after C code has set it, as ``coverage`` does. Call this on the audit
-        event ``sys.settrace``, which comes before the change.
+        """Prepare to reclaim the trace function right after C code replaces it, as ``coverage`` does.
 
-        Python raises that event too when it drops a trace function that has raised. Tracing must then stay off: a
-        second exception at the start of a ``with`` block's handler would stay in ``sys.exc_info`` for good.
+        Call this on the ``sys.settrace`` audit event, which precedes the change. Python also emits that event when it
+        removes a trace function that has raised. Tracing must then stay off, because a second exception at the start of
+        a ``with`` block's handler would remain in ``sys.exc_info`` permanently.
         """
         if self._is_owner() and not self._is_unwinding:
             profile_hook.add(self._after_foreign_change)
 
     def trace_frame(self, frame: FrameType, on_event: TraceHandler, needs_opcodes: bool) -> None:
-        """Give the events of a running frame to ``on_event``, in place of an earlier function."""
+        """Send the events of a running frame to ``on_event``, replacing any previous handler."""
         tracer = self._ensure_tracer(frame)
         tracer.on_event = on_event
         tracer.needs_opcodes = needs_opcodes
@@ -138,7 +149,7 @@ class Tracing:
         return None if tracer is None else tracer.on_event
 
     def untrace_frame(self, frame: FrameType) -> None:
-        """Stop following a frame. The guest still gets its events."""
+        """Remove the handler of a frame. The guest still receives the frame's events."""
         tracer = self._get_tracer(frame)
         if tracer is None:
             return
@@ -156,6 +167,7 @@ class Tracing:
             self.untrace_frame(frame)
 
     def _is_owner(self) -> bool:
+        """Return whether this is the newest active tracer, and is called from the thread that it traces."""
         return self.is_active and _active_tracings[-1] is self and get_ident() == self._thread_id
 
     def _get_tracer(self, frame: FrameType) -> _FrameTracer | None:
@@ -177,7 +189,7 @@ class Tracing:
             settrace(self._dispatch)
 
     def _reattach_frames(self) -> None:
-        """Put our trace functions in front of those that the guest has given to the running frames."""
+        """Put a ``_FrameTracer`` in front of each trace function that the guest has set on a running frame."""
         self._needs_reattach = False
         for frame in _running_frames():
             tracer = self._frame_tracers.get(id(frame))
@@ -189,7 +201,7 @@ class Tracing:
         self._install()
 
     def _adopt_guest(self) -> None:
-        """Make whatever has replaced our trace function the guest."""
+        """Reclaim the global trace function. If another tool has replaced it, that tool becomes the guest."""
         if not self._is_owner():
             return
         installed = gettrace()
@@ -198,7 +210,7 @@ class Tracing:
             self._needs_reattach = True
         if self._needs_reattach:
             self._reattach_frames()
-        elif installed is not self._dispatch:  # coverage installs itself again at each call
+        elif installed is not self._dispatch:  # coverage reinstalls itself on every call
             self._install()
 
     def _after_foreign_change(self, frame: FrameType, event: str, argument: object) -> None:
@@ -206,12 +218,13 @@ class Tracing:
         self._adopt_guest()
 
     def _on_call(self, frame: FrameType, event: str, argument: object) -> Any:
+        """Handle a call event, as the global trace function."""
         is_wanted = self.function_filter is None or frame.f_code.co_name in self.function_filter
         if not is_wanted and self._guest is None and not self._needs_reattach:
             return None
 
         if not self.is_active or get_ident() != self._thread_id:
-            # the program has saved this function, or the tracing has moved
+            # The program has saved and reinstalled this function, or the tracer has moved to another thread.
             settrace(self._guest)
             if self._guest is None:
                 return None
@@ -219,18 +232,18 @@ class Tracing:
         if frame.f_globals is _GLOBALS:  # a debugger must not stop in the function that has just attached it
             return None
 
-        self._frame_tracers.pop(id(frame), None)  # of an earlier frame at this address
+        self._frame_tracers.pop(id(frame), None)  # a finished frame may have had the same id
         if is_wanted and not self._is_paused:
             if selection := self._select_called(frame):
                 on_event, needs_opcodes = selection
                 self.trace_frame(frame, on_event, needs_opcodes)
             else:
-                self.untrace_frame(frame)  # a generator is called again after each yield
+                self.untrace_frame(frame)  # a generator gets a new call event after each yield
 
         if self._guest is not None:
             self._call_guest(self._guest, frame, argument)
         self._adopt_guest()
-        return None  # the frame keeps the trace function that it has now
+        return None  # keeps the frame's current trace function
 
     def _call_guest(self, guest: TraceFunction, frame: FrameType, argument: object) -> None:
         tracer = self._get_tracer(frame)
@@ -245,7 +258,10 @@ class Tracing:
 
 
 class PauseToken:
-    """Base class of the tokens for ``Tracing.pause_for``. It lives in this module, whose frames no debugger sees."""
+    """Base class for the tokens of ``Tracing.pause_for``. The pause ends when the token is garbage collected.
+
+    The finalizer is defined in this module because its frames are hidden from debuggers.
+    """
 
     tracing: Tracing
 
@@ -254,7 +270,12 @@ class PauseToken:
 
 
 class _FrameTracer:
-    """The trace function of one frame. ``theirs``: the one that the frame would have without us."""
+    """The local trace function of one frame. It calls the lmres handler and then ``next_tracer``.
+
+    Attributes:
+        next_tracer: The trace function that the frame would have without this tracer.
+        had_opcodes: The value that ``f_trace_opcodes`` would have without this tracer.
+    """
 
     __slots__ = ("code", "had_opcodes", "internal_tracer", "needs_opcodes", "next_tracer", "on_event", "tracing")
 
@@ -263,7 +284,7 @@ class _FrameTracer:
         self.code = frame.f_code
         self.next_tracer: TraceFunction | None = frame.f_trace
         self.internal_tracer: TraceFunction | None = None
-        """What another part of lmres had set. It gets the frame back when no guest needs it."""
+        """A trace function set by another part of lmres. It is restored when no guest traces the frame."""
         if self.next_tracer is not None and _is_internal(self.next_tracer):
             self.internal_tracer = self.next_tracer
         self.had_opcodes = frame.f_trace_opcodes
@@ -286,17 +307,17 @@ class _FrameTracer:
                 tracing._is_unwinding = True
                 raise
 
-        if tracing._guest is None:  # a tool that has detached may have left its function behind
+        if tracing._guest is None:  # a detached tool may have left its trace function behind
             self.next_tracer = self.internal_tracer
         if self.next_tracer is None or (event == "opcode" and not self.had_opcodes):
-            return None  # the frame keeps the trace function that it has now
+            return None  # keeps the frame's current trace function
         next_function = self.next_tracer(frame, event, argument)
         if not tracing.is_active:
             return next_function
 
         if next_function:
             self.next_tracer = next_function
-        if not (self.needs_opcodes and frame.f_trace_opcodes):  # since Python 3.13, pdb switches them on and off
+        if not (self.needs_opcodes and frame.f_trace_opcodes):  # pdb toggles opcode events since Python 3.13
             self.had_opcodes = frame.f_trace_opcodes
         if frame.f_trace is not self and frame.f_trace is not self.next_tracer:
             tracing._needs_reattach = True
@@ -321,21 +342,24 @@ def _running_frames() -> list[FrameType]:
 
 
 def _set_guest(function: TraceFunction | None, /) -> None:
-    """``sys.settrace`` while lmres traces. A tool may keep this function, and call it later or in another thread."""
+    """Set the guest. This replaces ``sys.settrace`` while lmres is tracing.
+
+    A tool may keep a reference to this function, and call it after tracing has stopped or from another thread.
+    """
     owner = _active_tracings[-1] if _active_tracings else None
     if owner is None or not owner._is_owner():
         settrace(function)
         return
     if function is owner._dispatch:
         return
-    settrace(None)  # neither the old guest nor the new one is to see the calls below
+    settrace(None)  # hide the following calls from both the old and the new guest
     owner._guest = function
     owner._reattach_frames()
-    owner._needs_reattach = True  # pdb deletes the functions of the frames after this call
+    owner._needs_reattach = True  # pdb deletes the frames' trace functions after this call
 
 
 def _get_guest() -> TraceFunction | None:
-    """``sys.gettrace`` while lmres traces."""
+    """Return the guest. This replaces ``sys.gettrace`` while lmres is tracing."""
     trace_function = gettrace()
     for tracing in reversed(_active_tracings):
         if trace_function is tracing._dispatch:

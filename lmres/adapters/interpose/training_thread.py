@@ -1,20 +1,22 @@
-"""The thread that runs the training loop.
+"""Track which thread runs the training loop.
 
-It starts as the thread that imports torch. Until the first step, another thread can take its place
-(``ProgramEngine.on_other_thread``). Patches pass the calls of all other threads through unchanged.
+Initially this is the thread that imports torch. Another thread can take over until the first step; see
+``ProgramEngine.on_other_thread``. Patches pass calls from all other threads through unchanged.
 """
 
 from threading import get_ident, main_thread
 
 ident = get_ident()
-"""Patches on hot paths compare with this directly."""
+"""The id of the training thread. Patches on hot paths read it directly."""
 
 
 def is_current() -> bool:
+    """Return whether the calling thread is the training thread."""
     return get_ident() == ident
 
 
 def is_main() -> bool:
+    """Return whether the training thread is the main thread."""
     return main_thread().ident == ident
 
 

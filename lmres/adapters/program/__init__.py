@@ -1,1 +1,1 @@
-"""Follow the live program: its steps, loops, objects, data loaders and outputs. Snapshots and resumes build on it."""
+"""Track the steps, loops, objects, data loaders and outputs of a running program, for snapshots and resumes."""

@@ -1,10 +1,10 @@
-"""Decide at which boundaries of a live program a snapshot can be taken.
+"""Decide at which step boundaries a snapshot can be taken.
 
-A boundary lies between an optimizer step and the next training forward. With several optimizers, a forward from before
-the boundary may still be needed after it: a GAN computes a fake image once, for the step of its critic and then for the
-step of its generator. A graph cannot be captured, so such a boundary is not restorable. This shows only when the
-backward runs. The snapshot from there is then discarded, and boundaries after steps of the same optimizer are skipped
-from then on.
+A step boundary lies between an optimizer step and the next training forward. With several optimizers, an autograd graph
+may *cross* a boundary. For example, a GAN generates a fake image once, and uses it for the critic's step and then for
+the generator's step. Autograd graphs cannot be captured, so a snapshot from a crossed boundary cannot be restored. A
+crossing is only detected when the backward pass runs. The snapshot is then discarded, and later boundaries that follow
+a step of the same optimizer are skipped.
 """
 
 from collections import deque
@@ -14,7 +14,7 @@ MAX_SKIPPED_BOUNDARIES = 8
 MAX_DISCARDED_SNAPSHOTS = 3
 HISTORY_LENGTH = 64
 MAX_BACKWARDS_WITHOUT_STEP = 10_000
-"""More backwards than any program accumulates gradients over."""
+"""An upper bound on the number of backward passes over which a program accumulates gradients."""
 NO_STEP_REASON = (
     f"{MAX_BACKWARDS_WITHOUT_STEP} backward passes ran without a step of a torch.optim optimizer, so the steps of this program"
     " cannot be counted. Use a torch.optim optimizer, or let the program save checkpoints"
@@ -27,14 +27,25 @@ CROSSED_BOUNDARY_REASON = (
 
 @dataclass(slots=True)
 class _BoundaryRecord:
-    """One boundary. ``after``: the optimizer that had stepped; ``captured``: the captured step if it is still valid."""
+    """A past step boundary.
+
+    Attributes:
+        optimizer: The number of the optimizer whose step preceded the boundary.
+        captured_step: The step captured at the boundary, or None if there is no valid snapshot.
+    """
 
     optimizer: int
     captured_step: int | None
 
 
 class BoundaryTracker:
-    """Keeps the recent boundaries. ``number`` is that of the newest one. Optimizers are identified by number."""
+    """Tracks recent step boundaries, and detects backward passes that cross them.
+
+    Optimizers are identified by their number in the ``WeakRegistry``.
+
+    Attributes:
+        latest_index: The sequence number of the newest boundary.
+    """
 
     def __init__(self) -> None:
         self.latest_index = 0
@@ -45,29 +56,33 @@ class BoundaryTracker:
         self._num_discarded = 0
         self._last_captured_step = -1
         self._backwards_without_step = 0
-        self._stepped_optimizers: set[int] = set()  # one after the other, without a forward
+        self._stepped_optimizers: set[int] = set()  # since the last forward
         self._was_crossed = False
 
     def record_step(self, optimizer: int, *, had_forward: bool) -> None:
+        """Record an optimizer step, and whether a training forward has run since the previous step."""
         if had_forward:
             self._stepped_optimizers = {optimizer}
         else:
             self._stepped_optimizers = self._stepped_optimizers | {optimizer}
 
     def may_be_crossed(self, num_optimizers: int) -> bool:
-        """Return whether a backward may reach behind the newest boundary. None does if all optimizers have stepped."""
+        """Return whether a backward pass may still cross the newest boundary.
+
+        The boundary counts as safe if all optimizers have stepped and no earlier boundary was crossed.
+        """
         have_all_stepped = 0 < num_optimizers <= len(self._stepped_optimizers)
         return self._was_crossed or not have_all_stepped
 
     def count_backward_without_step(self) -> int:
-        """Count a backward before the first optimizer step. Return how many there have been."""
+        """Count a backward pass that precedes the first optimizer step, and return the total."""
         self._backwards_without_step += 1
         return self._backwards_without_step
 
     def add_boundary(self, step: int, optimizer: int, *, may_capture: bool = True) -> bool:
-        """Add a boundary after a step of this optimizer. Return whether to capture there, at most once per step."""
+        """Record the boundary after an optimizer's step, and return whether to capture there (at most once a step)."""
         if self._history and self._history[-1].captured_step is not None:
-            self._num_discarded = 0  # no backward has reached behind the last snapshot
+            self._num_discarded = 0  # no backward pass has crossed the last snapshot
         self.latest_index += 1
 
         if optimizer in self._unsafe_optimizers:
@@ -86,7 +101,12 @@ class BoundaryTracker:
         return should_capture
 
     def on_backward(self, forward_boundary: int, gradient: object = None) -> None:
-        """A hook, in any thread: a backward uses a forward that ran when ``born`` was the newest boundary."""
+        """Invalidate the boundaries that a backward pass crosses. This tensor hook may run in any thread.
+
+        Args:
+            forward_boundary: The value of ``latest_index`` when the corresponding forward ran.
+            gradient: Passed by autograd, and unused.
+        """
         num_crossed = self.latest_index - forward_boundary
         if num_crossed <= 0:
             return
@@ -101,9 +121,10 @@ class BoundaryTracker:
 
     @property
     def is_always_crossed(self) -> bool:
+        """Whether so many consecutive snapshots were discarded that no boundary seems usable."""
         return self._num_discarded >= MAX_DISCARDED_SNAPSHOTS
 
     def pop_invalid_steps(self) -> list[int]:
-        """Return the captured steps that turned out not to be restorable since the last call."""
+        """Return the steps whose snapshots were invalidated since the last call."""
         steps, self._invalid_steps = self._invalid_steps, []
         return steps

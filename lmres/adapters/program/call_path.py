@@ -1,9 +1,9 @@
-"""Know the loops in which a live program trains, and stop it at the head of one.
+"""Identify the program's training loops, and intercept execution at a loop head.
 
-A snapshot is taken at a *head*: where the body of the innermost loop around a forward and its step begins again. No
-function is called there, so the lines of that one function are traced, from the step on, and only when a snapshot is
-due. The *route* to a head is part of the snapshot: the loops that run, and those that have made steps and have
-ended.
+Snapshots are taken at the *loop head*: the start of the body of the innermost loop that contains both a forward and its
+optimizer step. No function is called there, so lmres traces the lines of the function that contains the loop. Tracing
+starts at the optimizer step, and only when a snapshot is due. Each snapshot stores the *call path* to its loop head:
+the loops that are running, and the training loops that have already ended.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ MAX_CACHED_STACKS = 1024
 NO_LOOP_REASON = "the training steps do not run in a for or while loop"
 _IN_COMPREHENSION = "the training steps run in a comprehension"
 INTRA_STEP_FUNCTIONS: set[CodeType] = set()
-"""Functions of frameworks whose loops make the parts of one step, such as the schedule of a pipeline."""
+"""Framework functions whose loops iterate within a single step, such as a pipeline schedule."""
 _ITERATING_FUNCTIONS = ("map", "starmap", "reduce", "accumulate", "filter")
 _COMPREHENSIONS = ("<listcomp>", "<dictcomp>", "<setcomp>", "<genexpr>")
 
 
 class LoopSite(NamedTuple):
-    """A loop, and the calls that lead to it."""
+    """Identifies a loop by its statement and by the calls that lead to it."""
 
     calls: tuple[StatementId, ...]
     loop: StatementId
@@ -47,8 +47,13 @@ class LoopSite(NamedTuple):
 
 
 class CallPath(NamedTuple):
-    """The loops that lead to a snapshot. ``running``: outermost first; the last one is at its head, or at the statement
-    ``exit`` (``loop_end``)."""
+    """The position in the program at which a snapshot was taken.
+
+    Attributes:
+        running: The running loops, outermost first. The innermost loop is at its head, unless ``exit`` is set.
+        ended: The training loops that have already ended.
+        exit: The statement at which the innermost loop was about to exit, if any; see ``loop_end``.
+    """
 
     running: Sequence[LoopSite]
     ended: Sequence[LoopSite]
@@ -56,6 +61,7 @@ class CallPath(NamedTuple):
 
     @staticmethod
     def from_stored(stored: Any) -> CallPath:
+        """Build a call path from the nested sequences in a snapshot."""
         running, ended, *optional = stored
         exit_statement = StatementId(*optional[0]) if any(optional) else None
         return CallPath(_read_sites(running), _read_sites(ended), exit_statement)
@@ -70,7 +76,11 @@ def _read_sites(stored: Any) -> list[LoopSite]:
 
 
 class ActiveLoop(NamedTuple):
-    """A loop that runs. ``depth``: of the loop's frame, counted from the innermost frame of any kind."""
+    """A loop that is running on the current stack.
+
+    Attributes:
+        depth: The distance from the innermost frame to the loop's frame, counting all frames, not only the program's.
+    """
 
     site: LoopSite
     loop: SourceLoop
@@ -80,7 +90,13 @@ class ActiveLoop(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class StackInfo:
-    """What a stack shows. ``problem``: why a new process could not be brought there."""
+    """The loops that are running on a call stack.
+
+    Attributes:
+        loops: The loops other than setup loops, outermost first.
+        problem: Why a restarted program could not seek to this stack, or an empty string.
+        setup_loops: The enclosing setup loops.
+    """
 
     loops: Sequence[ActiveLoop]
     problem: str
@@ -88,7 +104,7 @@ class StackInfo:
 
 
 def calling_statements(frame: FrameType) -> list[tuple[FrameType, Statement]]:
-    """Return the frames below this one that have a source, each with the statement that it runs."""
+    """Return each caller of ``frame`` that has source code, with the statement that it is executing."""
     calls = []
     for caller in program_stack(frame):
         if caller is frame:
@@ -100,6 +116,7 @@ def calling_statements(frame: FrameType) -> list[tuple[FrameType, Statement]]:
 
 
 def _analyze_stack(innermost: FrameType) -> StackInfo:
+    """Find the running loops on a stack, and any construct that prevents seeking to them."""
     depths: dict[int, int] = {}
     frame: FrameType | None = innermost
     while frame is not None:
@@ -134,7 +151,10 @@ def _analyze_stack(innermost: FrameType) -> StackInfo:
 
 
 def _find_seek_problem(frame: FrameType, callees: Sequence[FrameType]) -> str:
-    """Return what repeats the inner frames and is no loop that could be sought."""
+    """Return why a resume could not seek through ``frame``, or an empty string if it could.
+
+    Seeking fails if ``callees`` are repeated by anything but a plain loop with source code, such as recursion.
+    """
     code = frame.f_code
     function = function_for_frame(frame)
     name = "the main module" if code.co_name == "<module>" else code.co_name
@@ -173,6 +193,7 @@ def _find_seek_problem(frame: FrameType, callees: Sequence[FrameType]) -> str:
 
 
 def _find_driver(nodes: Sequence[ast.AST], callee_name: str) -> str | None:
+    """Return the name of a function, such as ``map``, that a statement uses to call ``callee_name`` repeatedly."""
     for node in nodes:
         if isinstance(node, ast.Call) and node.args:
             driver = ast.unparse(node.func).rpartition(".")[2]
@@ -183,21 +204,26 @@ def _find_driver(nodes: Sequence[ast.AST], callee_name: str) -> str | None:
 
 
 class LoopTracker:
-    """Learns the loops from the stacks of forwards and steps. ``LoopExitWatcher`` describes the two callbacks."""
+    """Identifies the training loops from the call stacks of forwards and optimizer steps.
+
+    Args:
+        on_exit: Called when a training loop ends; see ``LoopExitWatcher``.
+        on_header: Called when the outermost loop is about to start an iteration or to end.
+    """
 
     def __init__(self, on_exit: Callable[[FrameType, LoopExit], None], on_header: Callable[[], None]) -> None:
         self.has_exited = False
-        """The program has left its outermost loop since the last step."""
+        """Whether the program has left its outermost training loop since the last step."""
         self.problem = ""
-        """Why the last step has no head."""
+        """Why the last step has no usable loop head, or an empty string."""
         self.training_loops: Sequence[ActiveLoop] = ()
-        """The loops of the last step, outermost first."""
+        """The loops that enclose the last step, outermost first."""
         self.exit_watcher = LoopExitWatcher(self._handle_exit, on_header)
         self.setup = SetupLoopDetector(self._clear_stack_cache)
         self.has_started = False
-        """A training forward has run in a training loop."""
+        """Whether a training forward has run in a training loop."""
         self.is_driven_from_outside = False
-        """The outermost loop has begun again, and no loop on this thread's stack has called it."""
+        """Whether the outermost loop was entered again, although no loop on this thread's stack encloses it."""
         self._on_exit = on_exit
         self._on_header = on_header
         self._last_step_stack: StackInfo | None = None
@@ -212,6 +238,7 @@ class LoopTracker:
         self._tracing = Tracing()
 
     def inspect_stack(self, frame: FrameType) -> StackInfo:
+        """Return the running loops on the stack that ends at ``frame``. Results are cached."""
         key: list[int] = []
         caller: FrameType | None = frame
         while caller is not None:
@@ -231,7 +258,7 @@ class LoopTracker:
         self._seen_stack_ids.clear()
 
     def check_setup_loops(self, frame: FrameType, *, is_at_step: bool = False) -> None:
-        """Look whether a setup loop has repeated. Do not call this while a resume writes the variables."""
+        """Reclassify setup loops that have repeated. Do not call this while a resume is restoring variables."""
         previous_calls = self.setup.calls
         is_repeated = False
         if is_at_step:
@@ -246,13 +273,13 @@ class LoopTracker:
             self._on_header()
 
     def _has_restarted(self, stack_info: StackInfo) -> bool:
-        """Return whether a step is in an outermost loop that has ended, or repeats the last step without any loop."""
+        """Return whether a step re-enters a finished outermost loop, or repeats the last step outside any loop."""
         if stack_info.loops:
             return self.has_exited and stack_info.loops[0].site in self._scalars_by_site
         return stack_info is self._last_step_stack
 
     def on_forward(self, frame: FrameType) -> bool:
-        """Note a training forward. Return whether it is in a loop."""
+        """Record a training forward, and return whether it runs in a loop."""
         stack_info = self.inspect_stack(frame)
         if not self.has_started and (stack_info.loops or stack_info.setup_loops):
             self.setup.on_forward(frame)
@@ -269,7 +296,12 @@ class LoopTracker:
         return bool(stack_info.loops)
 
     def on_step(self, frame: FrameType, watch_exit: bool = False) -> bool:
-        """Note an optimizer step. Return whether it is in a loop with training forwards."""
+        """Record an optimizer step, and return whether it runs in a loop that contains training forwards.
+
+        Args:
+            frame: The innermost frame at the step.
+            watch_exit: Whether to watch for the end of the enclosing training loops.
+        """
         self.has_exited = False
         stack_info = self.inspect_stack(frame)
         self._last_step_stack = stack_info
@@ -304,12 +336,12 @@ class LoopTracker:
         return bool(training_loops)
 
     def ignore_setup_step(self) -> None:
-        """Note that the set-up has made the last step, so it needed no loop."""
+        """Clear ``NO_LOOP_REASON``, because the last step was part of the setup and needed no loop."""
         if self.problem == NO_LOOP_REASON:
             self.problem = ""
 
     def inner_loop_may_exit_early(self) -> bool:
-        """Return whether an inner loop of the last step can end early while the outermost one goes on."""
+        """Return whether an inner training loop can exit early while the outermost loop continues."""
         for inner_loop in self.training_loops[1:]:
             is_in_other_function = inner_loop.code is not self.training_loops[0].code
             for node in ast.walk(inner_loop.loop.statement.node):
@@ -320,7 +352,7 @@ class LoopTracker:
         return False
 
     def watch_current_loop(self) -> None:
-        """Watch the loop in which a new process has just arrived. It may end before its next step."""
+        """Watch for the end of the loop in which the program has just resumed, which may precede the next step."""
         call_stack = program_stack(sys._getframe())
         for frame in call_stack[setup_depth(call_stack) :]:
             loops = [loop for loop in function_for_frame(frame).loops if loop.contains_line(frame.f_lineno or 0)]
@@ -340,7 +372,7 @@ class LoopTracker:
             self._current_exit = None
 
     def get_call_path(self, frame: FrameType) -> tuple[CallPath, list[Mapping[str, object]]]:
-        """Return the route to this head, and what each ended loop had assigned at its last step."""
+        """Return the call path to ``frame``, and the scalar variables of each ended loop as of its last step."""
         self.check_setup_loops(frame)
         running = [active.site for active in self.inspect_stack(frame).loops]
         exit_id = None
@@ -362,11 +394,11 @@ class LoopTracker:
         return CallPath(running, ended, exit_id), [self._scalars_by_site[site] for site in ended]
 
     def restore_ended_loops(self, ended: Sequence[LoopSite], scalars: Sequence[Mapping[str, object]]) -> None:
-        """Take over the ended loops of the earlier process."""
+        """Restore the ended loops and their scalar variables from a snapshot."""
         self._scalars_by_site.update(zip(ended, scalars, strict=False))
 
     def stop_at_head(self, on_head: Callable[[FrameType], None]) -> None:
-        """Call ``on_head`` once, when the body of a loop that makes steps begins."""
+        """Call ``on_head`` once, when the program next reaches the head of a training loop."""
         self._on_head = on_head
         self._head_offsets = {}
         for step_loop in self._innermost_loops.values():
@@ -374,6 +406,7 @@ class LoopTracker:
         self._tracing.start(self._select_frame, self._select_frame)
 
     def stop_tracing(self) -> None:
+        """Cancel a pending ``stop_at_head``."""
         if self._tracing.is_active:
             self._tracing.stop()
             self.exit_watcher.rearm()
@@ -401,7 +434,7 @@ class LoopTracker:
 
 
 def _read_loop_scalars(frame: FrameType) -> dict[str, object]:
-    """Return the single numbers that the frame's running loops have assigned. No other value is kept alive."""
+    """Return the numbers and scalar tensors that a frame's running loops assigned. No other value is kept alive."""
     scalars = {}
     for name, value in read_loop_variables(frame).items():
         if type(value) in NUMBERS:

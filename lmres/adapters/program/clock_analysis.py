@@ -1,7 +1,8 @@
-"""Find in the source whether a value comes from outside of the training: from a clock, or from whether a file exists.
+"""Static analysis that finds values which depend on a clock or on the existence of a file.
 
-Such a value is *clocked*. It is followed backwards by name: through assignments, through what functions return, and
-from a flag that gets a constant to the ``if`` around it. Arguments are not followed into a function.
+Both kinds of value come from outside the training, and are called *clock-dependent* here. The analysis traces a value
+backwards by name: through assignments, through return values, and from a flag that is assigned a constant to the
+enclosing ``if`` condition. It does not trace arguments into functions.
 """
 
 import ast
@@ -43,7 +44,12 @@ AssignedValue = tuple[ast.expr, SourceFunction]
 
 
 class ClockAnalyzer:
-    """Searches the functions that run in ``frame``, those of their modules, and the methods of the walked objects."""
+    """Finds clock-dependent values in the program's source code.
+
+    Args:
+        frame: The innermost frame. The functions on its stack and in their modules are searched.
+        walk: The program's objects, whose methods are searched too.
+    """
 
     def __init__(self, frame: FrameType, walk: WalkResult) -> None:
         self.running_functions = {function_for_frame(caller): caller for caller in program_stack(frame)}
@@ -54,9 +60,12 @@ class ClockAnalyzer:
         self._ticks_cache: dict[str, int] = {}
 
     def clock_dependencies(self, value: ast.expr, function: SourceFunction, depth: int = 0) -> set[str]:
-        """Return the clocked variables that a value is made of, and attributes and keys with a dot before them.
-        The empty text stands for the clock itself, so the set is empty only if the value is not clocked."""
-        if isinstance(value, (ast.Dict, ast.Tuple, ast.Lambda)):  # such as a loss beside its seconds
+        """Return the clock-dependent names from which an expression in ``function`` is computed.
+
+        Attributes and keys have a leading dot. The empty string represents the clock itself, so the result is empty
+        only if the expression is not clock-dependent.
+        """
+        if isinstance(value, (ast.Dict, ast.Tuple, ast.Lambda)):  # may mix values, such as a loss and a duration
             return set()
         if isinstance(value, ast.Call) and expression_name(value.func).lstrip(".") in _EXTERNAL_FUNCTIONS:
             return {""}
@@ -76,13 +85,14 @@ class ClockAnalyzer:
         return clock_names.union(*(self.clock_dependencies(operand, function, depth) for operand in operands))
 
     def _trace_name(self, name: str, function: SourceFunction, depth: int) -> set[str]:
+        """Return the clock dependencies of all values that are assigned to ``name``."""
         is_local = name in function.code.co_varnames or name in function.code.co_cellvars
         scope = function if is_local else None
         key = (name, scope)
         if key in self._dependency_cache:
             return self._dependency_cache[key]
 
-        self._dependency_cache[key] = set()  # it may be made of itself
+        self._dependency_cache[key] = set()  # ends the recursion if the name depends on itself
         for expression, owner in self.assigned_values(name, scope):
             clock_names = self.clock_dependencies(expression, owner, depth + 1)
             if clock_names:
@@ -92,7 +102,7 @@ class ClockAnalyzer:
         return self._dependency_cache[key]
 
     def ticks_per_second(self, name: str, depth: int = 0) -> int:
-        """Return how much this name counts in a second, if it holds moments of the monotonic clock. Else 0."""
+        """Return the ticks per second of the monotonic timestamps in ``name``, or 0 if it holds no timestamps."""
         if name not in self._ticks_cache and depth < MAX_DEPTH:
             self._ticks_cache[name] = 0
             sources = (
@@ -102,7 +112,10 @@ class ClockAnalyzer:
         return self._ticks_cache.get(name, 0)
 
     def _expression_ticks(self, value: ast.expr, depth: int) -> int:
-        """A moment with an offset is one too. The difference of two is not."""
+        """Return the ticks per second of an expression that yields a monotonic timestamp, or else 0.
+
+        A timestamp plus an offset is a timestamp, but the difference of two timestamps is not.
+        """
         match value:
             case ast.BinOp(left=left, op=ast.Add(), right=right):
                 return self._expression_ticks(left, depth) + self._expression_ticks(right, depth)
@@ -121,7 +134,7 @@ class ClockAnalyzer:
         return 0
 
     def assigned_values(self, name: str, scope: SourceFunction | None) -> Iterator[AssignedValue]:
-        """Yield the values that a name gets, ``within`` one function or else in all."""
+        """Yield each expression assigned to ``name``, with its function. A ``scope`` of None searches everywhere."""
         identifier = name.lstrip(".")
         if scope is not None:
             functions = [scope]
@@ -153,6 +166,7 @@ class ClockAnalyzer:
 
 
 def _searchable_code(namespaces: Iterable[Mapping[str, Any]]) -> dict[CodeType, str]:
+    """Map the code of each function in ``namespaces`` to its module name, excluding torch and lmres."""
     module_by_code = {}
     for namespace in namespaces:
         for member in list(namespace.values()):
@@ -166,7 +180,10 @@ def _searchable_code(namespaces: Iterable[Mapping[str, Any]]) -> dict[CodeType, 
 
 
 def expression_name(node: ast.AST) -> str:
-    """Return the name of a variable, or that of an attribute or a key after a dot. An item has its list's name."""
+    """Return the name that an expression refers to, or an empty string if it has none.
+
+    ``x`` and ``x[i]`` give ``"x"``, while ``obj.x`` and ``obj["x"]`` give ``".x"``.
+    """
     match node:
         case ast.Name(id=name):
             return name
@@ -178,7 +195,7 @@ def expression_name(node: ast.AST) -> str:
 
 
 def _assigned_value(node: ast.AST, name: str, *, is_returned: bool) -> ast.expr | None:
-    """Return what a statement gives to this name."""
+    """Return the expression that a statement stores in ``name``. With ``is_returned``, a return value counts too."""
     match node:
         case ast.Return(value=value) if is_returned:
             return value
@@ -198,7 +215,7 @@ def _assigned_value(node: ast.AST, name: str, *, is_returned: bool) -> ast.expr 
 
 
 def _assigned_dict_value(node: ast.AST, name: str) -> ast.expr | None:
-    """Return what an assignment of a dictionary gives to this key."""
+    """Return the expression for the key ``name`` if the statement assigns a dict literal with that key."""
     if not isinstance(node, ast.Assign):
         return None
     for child in ast.walk(node):
@@ -210,7 +227,7 @@ def _assigned_dict_value(node: ast.AST, name: str) -> ast.expr | None:
 
 
 def named_children(node: GraphNode) -> Iterator[tuple[str, Any, Any]]:
-    """Yield the parts of a node that have a name, spelled as by ``expression_name``, each with its place and itself."""
+    """Yield (name, key, child) for the named children of a graph node. Names are spelled as in ``expression_name``."""
     if not node.names and not node.keys:
         return
     for key, child in node.parts().items():

@@ -1,17 +1,14 @@
-"""Count the program's steps, and call the other parts at the moments that concern them.
+"""The engine counts the program's steps, and dispatches its events to the snapshot, resume and quorum code.
 
-======= ================================================================ ==========================================
-phase   ends                                                             what the program does
-======= ================================================================ ==========================================
-setup   at the first training forward, or the first loop of the route    it runs as in any start
-seek    when the snapshot is restored                                    its first round and the heads of its loops
-                                                                         run, in a sandbox
-live    with the process                                                 it trains
-======= ================================================================ ==========================================
+A worker goes through up to three phases:
 
-A step that a gradient scaler skips counts too, since the program counts it. With several optimizers a new step begins
-when an optimizer steps that has already stepped in the current one. After each step comes one *boundary*: at the head
-of the loop if something is due there, else at the next training forward.
+* ``setup``: The program runs as on a normal start, until the first training forward or the first loop of the call path.
+* ``seek``: The warm-up iteration and the loop heads run in a sandbox, until the snapshot is restored.
+* ``live``: The program trains, until the process exits.
+
+A step that a gradient scaler skips is counted, because the program counts it too. With several optimizers, a new step
+begins when an optimizer steps for the second time. Each step is followed by one *step boundary*. The boundary is
+handled at the loop head if work is due there, and otherwise at the next training forward.
 """
 
 from __future__ import annotations
@@ -53,8 +50,9 @@ from lmres.system.torch_support import explain_error
 _R = TypeVar("_R")
 
 ITERATION_START_KEY = "steps before the present round of the outermost loop"
+"""Key in ``learned`` for the step count at the start of the outermost loop's current iteration."""
 SETUP_DEPTH_KEY = "frames that run only setup loops"
-"""Keys of ``learned``."""
+"""Key in ``learned`` for the number of outer frames that run only setup loops."""
 MAX_STEPS_WITHOUT_FORWARD = 3
 NO_FORWARD_REASON = (
     "optimizer steps ran without a detectable forward pass. The program calls no nn.Module, or calls it inside a"
@@ -66,15 +64,15 @@ MULTIPLE_THREADS_REASON = (
 )
 _LOOP_INSPECTION_FAILED = "failed to inspect the training loop"
 _NO_OPTIMIZER = -1
-DISABLED_DEPTH = 1 << 30  # more than any depth of calls
+DISABLED_DEPTH = 1 << 30  # a value of ``inside`` that no real nesting depth reaches
 ForwardArguments = tuple[Sequence[object], Mapping[str, object]]
-"""The positional and the named arguments of a forward."""
+"""The positional and keyword arguments of a forward."""
 CapturePoint = tuple[FrameType, ForwardArguments | None]
-"""The innermost frame at a boundary, and the arguments of the forward if the boundary is at one."""
+"""The innermost frame at a step boundary, and the forward's arguments (None at a loop head)."""
 
 
 class SnapshotListener(Protocol):
-    """What the engine tells the ``Checkpointer``, which documents the methods."""
+    """The engine's interface to the ``Checkpointer``, which documents these methods."""
 
     captures_at_forward: bool
 
@@ -95,36 +93,39 @@ class SnapshotListener(Protocol):
 
 
 class ResumeListener(Protocol):
-    """Leads a new process to its step. The engine tells it what the program does, until it has called ``start_training``."""
+    """Steers a restarted program to its resume step. It receives events until it calls ``start_training``."""
 
     def before_module(self, module: torch.nn.Module) -> None:
-        """The program calls a module, to train or not."""
+        """Handle a module call by the program, whether or not it is a training forward."""
 
     def on_forward(self, frame: FrameType, arguments: ForwardArguments, *, is_in_loop: bool) -> None:
-        """A training forward begins."""
+        """Handle the start of a training forward."""
 
     def on_step_in_loop(self) -> None:
-        """An optimizer has stepped in a loop with training forwards."""
+        """Handle an optimizer step in a loop that contains training forwards."""
 
     def on_program_end(self) -> None:
-        """The program has ended without an error."""
+        """Handle a successful exit of the program."""
 
     def on_explicit_start(self) -> None:
-        """The program has said that it starts its loop at the step by itself."""
+        """Handle the program's declaration that it starts its loop at the resume step by itself."""
 
     def stop(self) -> None:
-        """The program has failed, or this is a forked child."""
+        """Abandon the resume, because the program has failed or this process is a forked child."""
 
 
 class ReplicaListener(Protocol):
-    """Quorum mode. It is called at each boundary, at the head of the loop if there is one, also without protection."""
+    """The engine's interface to quorum mode.
+
+    It is called at every step boundary, at the loop head if possible, even if the worker is not protected.
+    """
 
     def on_boundary(self, step: int, frame: FrameType, arguments: ForwardArguments | None) -> None: ...
     def before_update(self, optimizer: torch.optim.Optimizer | None) -> None: ...
 
 
 class TrainingEndListener(Protocol):
-    """Is told of each training forward, and of the ends of the loops: ``training_end.TrainingEndHandler``."""
+    """The engine's interface to the ``TrainingEndHandler``, which observes training forwards and loop exits."""
 
     def set_empty_loop_callback(self, callback: Callable[[], None]) -> None: ...
 
@@ -136,7 +137,11 @@ class TrainingEndListener(Protocol):
 
 
 class _InternalScope:
-    """Marks code of the training thread as not the program's own while entered. ``limit`` bounds its time."""
+    """A context manager that marks code in the training thread as internal, so its forwards and steps are ignored.
+
+    Attributes:
+        limit: The time limit that ``ProgramEngine.guarded`` applies to internal code.
+    """
 
     __slots__ = ("_engine", "limit", "on_change")
 
@@ -146,7 +151,7 @@ class _InternalScope:
         self.on_change: Callable[[], None] | None = None
 
     def set_change_callback(self, on_change: Callable[[], None] | None) -> None:
-        """Call this function whenever our code begins or ends. None ends that."""
+        """Call ``on_change`` whenever internal code is entered or left. None removes the callback."""
         self.on_change = on_change
 
     def __enter__(self) -> None:
@@ -167,7 +172,12 @@ class _InternalScope:
 
 
 class EngineStepState(MultiOptimizerCounter):
-    """How the program's steps are counted, and how far the present one is."""
+    """The step counter, and the progress within the current step.
+
+    Attributes:
+        attempts: The number of outermost optimizer steps in this process, including those that changed nothing.
+        started_at: The step at which this process started training, or None before that.
+    """
 
     __slots__ = ("attempts", "eval_is_training", "has_forward", "last_optimizer", "started_at")
 
@@ -176,11 +186,11 @@ class EngineStepState(MultiOptimizerCounter):
         self.attempts = 0
         self.started_at: int | None = None
         self.eval_is_training = False
-        """Count forwards in evaluation mode as training, because the program steps without any other forwards."""
+        """Whether forwards in eval mode count as training, because the program steps without any other forwards."""
         self.last_optimizer: int | None = None
-        """The optimizer that has stepped since the last boundary."""
+        """The number of the last optimizer that stepped, or None once the following boundary is handled."""
         self.has_forward = False
-        """A training forward has begun since the last optimizer step."""
+        """Whether a training forward has started since the last optimizer step."""
 
     def start_at(self, step: int, stepped_optimizers: Iterable[int]) -> None:
         self.count = step
@@ -191,16 +201,16 @@ class EngineStepState(MultiOptimizerCounter):
 
 
 class ProgramEngine(ReleasedEngine):
-    """Knows the program's phase and step, and tells the checkpointer, the resumer and the replica what it does.
+    """Tracks the program's phase and step, and notifies the checkpointer, the resumer and the replica of its events.
 
-    It is the ``spi.engine.Engine`` of the adapters, which describes the members that have no description here.
+    Framework adapters see this class through ``spi.engine.Engine``, which documents the remaining members.
 
     Args:
-        resume_step: The step to return to, 0 for a start from the beginning.
-        on_step: Gets each new step.
-        on_problem: Gets why protection ends.
-        limit: Bounds the time of everything that ``guarded`` runs.
-        skipped: The first and the last step of each stretch whose updates are left out.
+        resume_step: The step to resume from, or 0 to start from the beginning.
+        on_step: Called with the step count after each new step.
+        on_problem: Called with the reason when protection ends.
+        limit: A context manager that limits the duration of the code that ``guarded`` runs.
+        skipped_ranges: The first and last step of each range whose updates are skipped.
     """
 
     def __init__(
@@ -230,7 +240,7 @@ class ProgramEngine(ReleasedEngine):
         self.replica: ReplicaListener | None = None
         self.end_listener: TrainingEndListener | None = None
         self.refusal_reason: str | None = None
-        """Why protection ends as soon as the program is live."""
+        """If set, protection ends for this reason once the program is in the live phase."""
         self._on_step = on_step
         self._on_problem = on_problem
         self._on_disabled: Callable[[], None] | None = None
@@ -241,6 +251,7 @@ class ProgramEngine(ReleasedEngine):
 
     @property
     def is_followed(self) -> bool:
+        """Whether this worker belongs to a replica group in quorum mode."""
         return self.replica is not None
 
     @property
@@ -249,17 +260,19 @@ class ProgramEngine(ReleasedEngine):
 
     @property
     def started_at(self) -> int | None:
-        """The step at which the program's loop began in this process, None before that."""
+        """The step at which this process started training, or None before that."""
         return self.step_state.started_at
 
     def outside(self) -> bool:
+        """Return whether the training thread is calling from the program's code rather than from internal code."""
         return self.inside == 0 and threading.get_ident() == training_thread.ident
 
     def on_other_thread(self, *, builds_optimizer: bool = False) -> None:
         """Handle a training forward, or the creation of an optimizer, outside the training thread.
 
-        That thread takes over if no training loop has begun. A forward counts only in the main thread or in code that
-        names a backward, so that a thread which only evaluates or acts with the model is left alone.
+        The calling thread becomes the training thread if no training loop has started. A forward counts only in the
+        main thread or in code that mentions ``backward``, so a thread that only runs evaluation or inference is
+        ignored.
         """
         if device_waits.is_in_backward():  # activation checkpointing repeats forwards in autograd's thread
             return
@@ -278,7 +291,7 @@ class ProgramEngine(ReleasedEngine):
                 training_thread.claim()
             return
 
-        self.refusal_reason = MULTIPLE_THREADS_REASON  # the training thread acts on it after its next step
+        self.refusal_reason = MULTIPLE_THREADS_REASON  # takes effect after the training thread's next step
         if all(thread.ident != training_thread.ident for thread in threading.enumerate()):
             training_thread.claim()
 
@@ -295,7 +308,7 @@ class ProgramEngine(ReleasedEngine):
         return self.objects.schedulers
 
     def restore_metadata(self, learned: dict[str, Any], lost_times: Sequence[tuple[float, float]]) -> None:
-        """Take over what the earlier process knew."""
+        """Restore ``learned`` and ``lost_times`` from the previous process."""
         self.learned = learned
         self.lost_times = lost_times
         self.loops.setup.max_depth = learned.get(SETUP_DEPTH_KEY, 0)
@@ -304,6 +317,7 @@ class ProgramEngine(ReleasedEngine):
         self.resume_step = step
 
     def is_lost(self, path: str) -> bool:
+        """Return whether a file or directory was last modified in steps that a restart has rolled back."""
         try:
             modified_s = os.stat(path).st_mtime  # noqa: PTH116
         except OSError:
@@ -315,7 +329,7 @@ class ProgramEngine(ReleasedEngine):
         self.objects.set_drop_callback(checkpointer.release)
 
     def set_resumer(self, resumer: ResumeListener | None) -> None:
-        """Tell ``resumer`` what the program does until it has arrived. None: it has given up."""
+        """Send the program's events to ``resumer`` until training starts. Pass None if the resume is abandoned."""
         self.resumer = resumer
 
     def set_end_listener(self, listener: TrainingEndListener) -> None:
@@ -331,8 +345,14 @@ class ProgramEngine(ReleasedEngine):
         self.phase = "seek"
 
     def start_training(self, step: int, stepped_optimizers: Sequence[int] = ()) -> None:
-        """Let the program train from this step on. ``stepped``: the optimizers that have made it, by their numbers."""
-        needs_verification = self.resumer is not None  # after the next step, which needs protection until then
+        """Enter the live phase.
+
+        Args:
+            step: The number of completed steps.
+            stepped_optimizers: The numbers of the optimizers that took part in the last completed step.
+        """
+        # A resume is verified after the next step, so protection must last until then.
+        needs_verification = self.resumer is not None
         self.phase = "live"
         self.resumer = None
         self.steps = step
@@ -348,7 +368,11 @@ class ProgramEngine(ReleasedEngine):
             self.give_up(self.refusal_reason)
 
     def on_forward(self, module: torch.nn.Module, arguments: ForwardArguments) -> None:
-        """Handle the start of a training forward of a module that the program calls. May raise ResumeError."""
+        """Handle the start of a training forward of a module that the program calls.
+
+        Raises:
+            ResumeError: If a resume is in progress and fails.
+        """
         if cuda_graphs.is_recording():
             return
         if self._on_disabled is not None:
@@ -377,7 +401,12 @@ class ProgramEngine(ReleasedEngine):
             )
 
     def on_backward(self, tensors: Sequence[torch.Tensor], *, accumulates_grad: bool) -> None:
-        """Handle the start of a backward from these tensors. ``is_of_loss``: it adds to the gradients."""
+        """Handle the start of a backward pass.
+
+        Args:
+            tensors: The tensors from which the backward pass starts.
+            accumulates_grad: Whether the pass accumulates into ``.grad``, unlike ``torch.autograd.grad``.
+        """
         is_before_steps = accumulates_grad and self.is_protected and not self.step_state.attempts
         if is_before_steps and self.boundaries.count_backward_without_step() >= MAX_BACKWARDS_WITHOUT_STEP:
             self.give_up(NO_STEP_REASON)
@@ -385,6 +414,7 @@ class ProgramEngine(ReleasedEngine):
             self.checkpointer.on_backward(tensors, accumulates_grad=accumulates_grad)
 
     def _on_first_forward(self, frame: FrameType, arguments: ForwardArguments) -> None:
+        """Handle the first training forward of a step."""
         is_in_loop = bool(self.run_or_give_up(_LOOP_INSPECTION_FAILED, self.loops.on_forward, frame))
         if self.resumer is not None:
             self.resumer.on_forward(frame, arguments, is_in_loop=is_in_loop)
@@ -394,9 +424,8 @@ class ProgramEngine(ReleasedEngine):
             self.start_training(self.steps)
             self._notify_replica(frame, arguments)
 
-        self.step_state.has_forward = (
-            is_in_loop or self.step_state.last_optimizer is not None
-        )  # else it may be one of the set-up
+        # A forward that is outside any loop and follows no step may be part of the setup.
+        self.step_state.has_forward = is_in_loop or self.step_state.last_optimizer is not None
         if is_in_loop and self.step_state.attempts == 1:
             self.loops.ignore_setup_step()
         self.loops.stop_tracing()
@@ -405,7 +434,12 @@ class ProgramEngine(ReleasedEngine):
             self.checkpointer.on_forward(frame, arguments, is_in_loop=is_in_loop)
 
     def _on_boundary(self, frame: FrameType, arguments: ForwardArguments | None = None) -> None:
-        """``arguments``: those of the forward that begins, None at the head of the loop."""
+        """Handle the boundary after the last optimizer step, unless it was already handled.
+
+        Args:
+            frame: The innermost frame.
+            arguments: The arguments of the forward that is starting, or None at the loop head.
+        """
         optimizer_number = self.step_state.last_optimizer
         self.step_state.last_optimizer = None
         if optimizer_number is None:
@@ -414,7 +448,7 @@ class ProgramEngine(ReleasedEngine):
         if self.checkpointer is None:
             return
 
-        # A new process can be brought to a head. It gets the snapshot at a forward only if it cannot be.
+        # Prefer the loop head, to which a restarted program can seek. Capturing at a forward is the fallback.
         may_capture = arguments is None or bool(self.loops.problem) or self.checkpointer.captures_at_forward
         should_capture = self.boundaries.add_boundary(self.steps, optimizer_number, may_capture=may_capture)
         if self.boundaries.is_always_crossed:
@@ -434,8 +468,11 @@ class ProgramEngine(ReleasedEngine):
                 self.replica.on_boundary(self.steps, frame, arguments)
 
     def attempted(self, optimizer: torch.optim.Optimizer | None) -> None:
-        """Count an outermost optimizer step, even if it changed nothing. ``optimizer`` is None when the program changes
-        its parameters without one."""
+        """Count an outermost optimizer step, even if it changed no parameter.
+
+        Args:
+            optimizer: The optimizer that stepped, or None if the program updates its parameters manually.
+        """
         if cuda_graphs.is_recording() and cuda_graphs.defer_to_replays(functools.partial(self.attempted, optimizer)):
             self.refuse("an optimizer step is part of a CUDA graph, where the state cannot be captured")
             return
@@ -446,7 +483,8 @@ class ProgramEngine(ReleasedEngine):
             if is_in_loop:
                 self.step_state.record_step(id(optimizer))
                 self.resumer.on_step_in_loop()
-            if self.ours.on_change is None:  # no round runs, so the set-up steps without a training forward
+            # Outside a warm-up iteration, this is a setup step without a training forward.
+            if self.ours.on_change is None:
                 self.step_state.eval_is_training = True
             return
 
@@ -485,7 +523,7 @@ class ProgramEngine(ReleasedEngine):
         self.loops.exit_watcher.rearm()
 
     def _locate_step(self, frame: FrameType) -> bool:
-        """Return whether the step that ends in this frame is in a training loop."""
+        """Update the loop tracker after an optimizer step, and return whether the step is in a training loop."""
         loops = self.loops
         if self.phase != "seek":
             loops.check_setup_loops(frame, is_at_step=True)
@@ -504,10 +542,14 @@ class ProgramEngine(ReleasedEngine):
         return is_in_loop
 
     def is_skipped(self, optimizer: torch.optim.Optimizer | None) -> bool:
-        """Return whether the step that this optimizer is about to make is skipped. None: it is inside a framework's."""
+        """Return whether the upcoming update belongs to a skipped step.
+
+        Args:
+            optimizer: The optimizer that is about to step, or None if the update is nested in a framework's step.
+        """
         if not self.skips or self.resumer is not None or self.inside >= DISABLED_DEPTH:
             return False
-        if optimizer is None and self.phase != "live":  # a framework builds its state
+        if optimizer is None and self.phase != "live":  # a framework is initializing the optimizer state
             return False
 
         stepped = self.step_state.stepped_optimizers
@@ -519,7 +561,7 @@ class ProgramEngine(ReleasedEngine):
         return step in self.skips
 
     def stop_at_head(self) -> None:
-        """Let the boundary after the last step be at the head of the loop, if it is still to come."""
+        """Handle the pending step boundary, if any, at the loop head instead of at the next forward."""
         if (
             self.step_state.last_optimizer is not None
             and self.phase == "live"
@@ -531,6 +573,7 @@ class ProgramEngine(ReleasedEngine):
     def before_step(
         self, optimizer: torch.optim.Optimizer | None = None, *, counted: torch.optim.Optimizer | None = None
     ) -> None:
+        """Notify the replica and the checkpointer that parameters are about to change."""
         if counted is not None and self.skips:
             self._counted_optimizer = weakref.ref(counted)
         else:
@@ -542,11 +585,12 @@ class ProgramEngine(ReleasedEngine):
             self.checkpointer.before_step(self.boundaries.pop_invalid_steps())
 
     def guarded(self, call: Callable[..., _R], *arguments: object) -> _R:
+        """Run a function as internal code, under the time limit."""
         with self.ours.limit, self.ours, profiled("lmres"):
             return call(*arguments)
 
     def run_or_give_up(self, failure_message: str, call: Callable[..., _R], *arguments: object) -> _R | None:
-        """Run internal code. If it fails, protection ends."""
+        """Run a function like ``guarded``. On any error but ``ResumeError``, end protection and return None."""
         try:
             return self.guarded(call, *arguments)
         except ResumeError:
@@ -558,6 +602,7 @@ class ProgramEngine(ReleasedEngine):
             return None
 
     def as_program(self, call: Callable[..., _R], *args: object, **kwargs: object) -> _R:
+        """Call back into the program from internal code, so that the callee's forwards and steps count."""
         saved_depth = self.inside
         self.inside = 0
         self.ours.notify_change()
@@ -568,7 +613,7 @@ class ProgramEngine(ReleasedEngine):
             self.ours.notify_change()
 
     def disable(self) -> None:
-        """Switch all patches off for the rest of this process."""
+        """Deactivate all patches for the rest of this process."""
         self.inside = DISABLED_DEPTH
         self.checkpointer = None
         self.resumer = None
@@ -576,7 +621,7 @@ class ProgramEngine(ReleasedEngine):
         self.loops.stop_tracing()
 
     def disable_at_next_forward(self, callback: Callable[[], None]) -> None:
-        """Take no more snapshots. At the next training forward, switch all patches off and call ``then``."""
+        """Stop taking snapshots. At the next training forward, deactivate all patches and call ``callback``."""
         self.checkpointer = None
         self._on_disabled = callback
 
@@ -584,19 +629,21 @@ class ProgramEngine(ReleasedEngine):
         """Handle the end of the program."""
         if self.checkpointer is not None and self.phase == "live":
             self.checkpointer.check_numerics()
-        self.objects.set_drop_callback(None)  # from now on Python drops everything
+        self.objects.set_drop_callback(None)  # the interpreter is about to free all objects
         self.loops.exit_watcher.stop()
         self.loops.stop_tracing()
         if self.resumer is not None:
             self.resumer.on_program_end()
 
     def refuse(self, reason: str) -> None:
+        """End protection because the program uses an unsupported feature. During setup, wait until training starts."""
         if self.phase == "setup":
             self.refusal_reason = reason
         else:
             self.give_up(reason)
 
     def give_up(self, reason: str) -> None:
+        """End protection and report the reason. During a resume, this is deferred."""
         if self.resumer is not None:  # the snapshot is restored first
             self.refusal_reason = reason
             return

@@ -1,7 +1,7 @@
-"""Let new settings of optimizers and schedulers take effect, although the snapshot has the old ones.
+"""Apply changed optimizer and scheduler settings after a restore, which loads the old settings.
 
-The values that the loop has left in them do not show what the user has changed. The values with which they were built
-do. A schedule with new settings is stepped from its beginning to where the captured one was.
+Training modifies these settings, so their current values do not reveal what the user has changed. Their values at
+construction are compared instead. A scheduler with new settings is stepped from its start to the captured position.
 """
 
 import copy
@@ -26,7 +26,14 @@ _SchedulerStates = list[tuple[LRScheduler, object]]
 
 
 class EpochChange(NamedTuple):
-    """How an epoch has changed: its batches then and now, and how many of them are done."""
+    """A change in the length of an epoch between a snapshot and the resumed program.
+
+    Attributes:
+        length: The batches per epoch in the snapshot.
+        new_length: The batches per epoch now.
+        done: The completed batches of the current epoch in the snapshot.
+        new_done: The corresponding number of batches at the new length.
+    """
 
     length: float = 1
     new_length: float = 1
@@ -38,29 +45,33 @@ class EpochChange(NamedTuple):
         return self.new_length / self.length
 
     def count(self, steps: int) -> int:
-        """Return the steps after which epochs of the new length are at the same place."""
-        for first_step in (0, 1):  # a program may count from either
+        """Convert a step count, so that it refers to the same epoch and position at the new epoch length."""
+        for first_step in (0, 1):  # a program may count steps from 0 or from 1
             epochs, remainder = divmod(steps - first_step - self.done, self.length)
-            if epochs >= 0 and not remainder:  # then the count ends with the last epoch, and not one step beside it
+            # Convert exactly, so that the count is not off by one when the last epoch ends.
+            if epochs >= 0 and not remainder:
                 return round(epochs * self.new_length) + self.new_done + first_step
         return int(steps * self.ratio)
 
 
 def read_hyperparameters(instance: Optimizer | LRScheduler) -> dict[str, object]:
-    """Return the plain settings of a new scheduler, or of each group of a new optimizer."""
+    """Return the plain-data settings of a newly created scheduler or optimizer.
+
+    For an optimizer with several parameter groups, each value is a list with one item per group.
+    """
     groups = getattr(instance, "param_groups", None)
     if groups:
         settings = {key: [group.get(key) for group in groups] for key in groups[0] if not str(key).startswith("param")}
         settings = {key: values[0] if len(values) == 1 else values for key, values in settings.items()}
     else:
         settings = {key: value for key, value in vars(instance).items() if not key.startswith(("_", "last_"))}
-        for function in settings.get("lr_lambdas", ()):  # as Transformers makes its schedules
+        for function in settings.get("lr_lambdas", ()):  # Transformers builds its schedules from partial functions
             settings |= getattr(function, "keywords", {})
     return {key: copy.copy(value) for key, value in settings.items() if _is_plain(value)}
 
 
 def initial_settings(objects: ProgramObjects) -> dict[str, object]:
-    """Return the settings with which the program's optimizers and schedulers were built, by a name for messages."""
+    """Return the initial settings of all optimizers and schedulers, by a display name like "lr of optimizer 0"."""
     settings = {}
     for kind, registry in (("optimizer", objects.optimizers), ("scheduler", objects.schedulers)):
         for index, (number, _, _) in enumerate(registry.entries()):
@@ -70,22 +81,29 @@ def initial_settings(objects: ProgramObjects) -> dict[str, object]:
 
 
 def diff_settings(old: Mapping[str, object], new: Mapping[str, object]) -> list[VariableDifference]:
+    """Return the settings that exist in both mappings and have different values."""
     differing = (path for path in new if path in old and not same_value(old[path], new[path]))
     return [VariableDifference(path, old[path], new[path]) for path in differing]
 
 
 def is_step_scheduler(value: object) -> bool:
-    """Return whether this is a scheduler whose rate depends only on its count."""
+    """Return whether ``value`` is a scheduler whose learning rate depends only on its step count."""
     return issubclass(type(value), LRScheduler) and not isinstance(value, ReduceLROnPlateau)
 
 
 class HyperparameterUpdater:
-    """The optimizers and schedulers as the set-up has built them. Create it at the end of the set-up. ``found``: all
-    objects that the program holds."""
+    """Saves the initial state of the optimizers and schedulers, to reapply their settings after a restore.
+
+    Create it at the end of setup.
+
+    Args:
+        objects: The registries that contain the program's optimizers.
+        reachable_objects: All objects that the program holds. They are searched for schedulers.
+    """
 
     def __init__(self, objects: ProgramObjects, reachable_objects: Iterable[Any]) -> None:
         schedulers = list(filter(is_step_scheduler, reachable_objects))
-        # A scheduler may hold a wrapper of the optimizer, which has the same groups.
+        # A scheduler may hold a wrapper of the optimizer, which shares its parameter groups.
         candidates = [scheduler.optimizer for scheduler in schedulers] + list(objects.optimizers)
         optimizers = {id(optimizer.param_groups): optimizer for optimizer in candidates}
         self._initial_groups = [(optimizer, _copy_groups(optimizer)) for optimizer in optimizers.values()]
@@ -97,11 +115,17 @@ class HyperparameterUpdater:
     def apply(
         self, changed: Collection[VariableDifference], epoch_change: EpochChange, *, is_total_rescaled: bool = False
     ) -> None:
-        """Call it after the restore. ``has_total``: a number of steps in the program's variables has followed the
-        ``stretch``.
+        """Apply the new settings to the restored optimizers and schedulers.
 
-        A schedule whose length has followed it continues at the same part of its way, and any other at the same step.
-        A function may hide its length. So both are tried, and the learning rate shows which is right."""
+        A schedule whose length scales with the epoch length continues at the same fraction of its length. Any other
+        schedule continues at the same step. The length may be hidden inside a function, so both positions are tried,
+        and the restored learning rate decides between them.
+
+        Args:
+            changed: The settings that differ from the snapshot.
+            epoch_change: How the epoch length has changed.
+            is_total_rescaled: Whether a step total in the program's variables has scaled with the epoch length.
+        """
         change_by_key = {change.path.partition(_PATH_SEPARATOR)[0]: change for change in changed}
         integer_changes = [change for change in changed if type(change.saved) is int and type(change.live) is int]
         ratios = [change.live / change.saved for change in integer_changes if change.saved]
@@ -125,7 +149,8 @@ class HyperparameterUpdater:
                 options = [(count, epoch_change.count(count)) for count in counts]
             combinations = list(dict.fromkeys(itertools.product(*options)))
             targets = _best_step_counts(optimizer, groups, schedulers, combinations)
-            if changed or epoch_change.ratio == 1 or list(targets) != counts:  # else a change by the loop would be lost
+            # Recompute only if necessary, because that discards any changes made by the training loop.
+            if changed or epoch_change.ratio == 1 or list(targets) != counts:
                 _step_to(optimizer, groups, schedulers, targets)
 
 
@@ -136,6 +161,7 @@ def _copy_groups(optimizer: Optimizer) -> _ParamGroups:
 def _update_groups(
     optimizer: Optimizer, new_groups: _ParamGroups, change_by_key: Mapping[str, VariableDifference]
 ) -> None:
+    """Apply changed settings to the parameter groups of an optimizer that has no scheduler."""
     for index, (group, new_group) in enumerate(zip(optimizer.param_groups, new_groups, strict=False)):
         restored_lr = group.get("lr")
         group.update({key: value for key, value in new_group.items() if key in change_by_key and _is_plain(value)})
@@ -147,14 +173,24 @@ def _update_groups(
             old_initial_lr = old_initial_lr[index]
         if restored_lr == old_initial_lr or not old_initial_lr:
             group["lr"] = new_group["lr"]
-        else:  # the loop may have lowered it
+        else:  # preserve any decay that the training loop has applied
             group["lr"] = restored_lr * new_group["lr"] / old_initial_lr
 
 
 def _best_step_counts(
     optimizer: Optimizer, groups: _ParamGroups, schedulers: _SchedulerStates, options: list[tuple[int, ...]]
 ) -> tuple[int, ...]:
-    """Return the first of these counts for the schedules, unless others come much nearer to the present rates."""
+    """Choose the scheduler step counts that best reproduce the restored learning rates.
+
+    Args:
+        optimizer: The restored optimizer.
+        groups: The optimizer's parameter groups at the end of setup.
+        schedulers: The optimizer's schedulers, each with its state at the end of setup.
+        options: The candidates, each with one step count per scheduler.
+
+    Returns:
+        The first candidate, unless a later candidate comes much closer.
+    """
     restored_factors = _lr_factors(optimizer)
     best = options[0]
     best_distance = math.inf
@@ -165,7 +201,7 @@ def _best_step_counts(
         for targets in options:
             try:
                 _step_to(optimizer, groups, schedulers, targets)
-            except ValueError:  # a cycle ends before that
+            except ValueError:  # the scheduler's cycle ends before the target
                 continue
             distance = math.dist(restored_factors, _lr_factors(optimizer))
             if distance + 1e-9 < best_distance / 2:
@@ -183,20 +219,28 @@ def _copy_state(scheduler: LRScheduler) -> object:
 def _step_to(
     optimizer: Optimizer, groups: _ParamGroups, schedulers: _SchedulerStates, targets: tuple[int, ...]
 ) -> None:
-    """Load these groups and states, and step each schedule on until its goal."""
+    """Reset an optimizer's settings and schedulers, and then advance each scheduler to a step count.
+
+    Args:
+        optimizer: The optimizer to modify.
+        groups: The settings to load into its parameter groups.
+        schedulers: The schedulers, each with the state to load.
+        targets: The step count that each scheduler must reach.
+    """
     for group, new_group in zip(optimizer.param_groups, groups, strict=False):
         group.update({key: value for key, value in new_group.items() if key != "params" and _is_plain(value)})
     for (scheduler, state), target in zip(schedulers, targets, strict=True):
         scheduler.load_state_dict(merge_functions(copy.deepcopy(state), scheduler.state_dict()))
-        if isinstance(scheduler, LambdaLR) and target > 0:  # the program's own checkpoint may have put it further
+        if isinstance(scheduler, LambdaLR) and target > 0:  # a user checkpoint may have advanced it past the target
             scheduler.last_epoch = min(scheduler.last_epoch, target - 1)
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # that it steps before its optimizer
+            warnings.simplefilter("ignore")  # torch warns if a scheduler steps before its optimizer
             for _ in range(target - _step_count(scheduler)):
                 scheduler.step()
 
 
 def _lr_factors(optimizer: Optimizer) -> list[float]:
+    """Return each parameter group's learning rate relative to its initial learning rate."""
     return [float(group["lr"]) / (float(group.get("initial_lr", 0)) or 1) for group in optimizer.param_groups]
 
 

@@ -20,15 +20,15 @@ from lmres.adapters.variables.scopes import is_user_file, is_user_module
 from lmres.link.referenced_env import CONFIG_SUFFIXES, MAX_FILE_BYTES, referenced_env_variables
 
 MAX_FILES = 64
-"""Of configuration files, and of other files. The first ones that the setup opens are recorded."""
+"""The limit for configuration files and, separately, for other files. The files opened first are used."""
 MAX_MODULES = 512
 ARGUMENT_PREFIX = "argument "
-"""Begins the names that ``SetupInputs.variables`` gives to arguments."""
+"""The prefix of the keys for command-line arguments in ``SetupInputs.variables``."""
 _SYSTEM_FOLDERS = ("/proc/", "/sys/", "/dev/", "/etc/", "/usr/share/", "/usr/lib/")
 
 
 class _RecordingOpen:
-    """Stands in for ``open``. Like a built-in function, it does not become a method if a class stores it."""
+    """A wrapper of ``open`` that reports opened files. Like a built-in, it does not bind as a class attribute."""
 
     __name__ = "open"
 
@@ -48,12 +48,12 @@ class _RecordingOpen:
 
 
 class SetupInputs:
-    """The inputs of this process's setup.
+    """Records the files, environment variables and arguments that this process's setup reads.
 
     Attributes:
-        is_watched: Whether ``watch`` was called. Otherwise nothing is known.
-        paths: The files that the setup has read and has not written, in order.
-        has_unnamed_load: The setup has loaded a checkpoint from a buffer or a URL.
+        is_started: Whether ``start`` was called. Otherwise nothing has been recorded.
+        paths: The files that the setup has read but not written, in order.
+        has_unnamed_load: Whether the setup has loaded a checkpoint from a buffer or a URL.
     """
 
     def __init__(self) -> None:
@@ -82,7 +82,7 @@ class SetupInputs:
         self._is_recording = False
 
     def record_load(self, path: str) -> None:
-        """Record a checkpoint that a library loads, perhaps without ``open``. ``path``: empty if it has none."""
+        """Record a checkpoint that a library loads, possibly without ``open``. Pass "" if it has no path."""
         if path:
             self._record_open(path, "rb")
         elif self._is_recording:
@@ -94,8 +94,11 @@ class SetupInputs:
         return hash_files([*self._config_files(), *other_paths[:MAX_FILES]])
 
     def variables(self, extra_names: Iterable[str] = ()) -> dict[str, str]:
-        """Return the environment variables that the program's modules or configuration files name, and the ``known``
-        ones. The process's arguments are included, because a wrapper script may have computed them."""
+        """Return the environment variables that the program references, and its command-line arguments.
+
+        A variable is included if it appears in the program's modules, in its configuration files or in ``extra_names``.
+        Arguments are included because a wrapper script may have computed them.
+        """
         values = referenced_env_variables([*self.source_files(), *self._config_files()], self._environment)
         values |= {name: self._environment[name] for name in extra_names if name in self._environment}
         return values | self._arguments
@@ -116,7 +119,7 @@ class SetupInputs:
             return
         try:
             path = os.path.abspath(os.fsdecode(file))  # noqa: PTH100
-        except OSError:  # the working directory is gone
+        except OSError:  # the working directory was deleted
             return
 
         is_writable = bool(mode.strip("rbt"))
@@ -134,7 +137,7 @@ def _may_be_input(path: str) -> bool:
         return False
     if path.endswith((".py", ".pyc")) or path.startswith(os.path.expanduser("~/.")):  # noqa: PTH111
         return False
-    return is_user_file(path.rpartition("/")[0] + "/-")  # its cache then has one entry per folder
+    return is_user_file(path.rpartition("/")[0] + "/-")  # a dummy file name gives one cache entry per directory
 
 
 def hash_files(paths: Iterable[str]) -> dict[str, str]:

@@ -1,8 +1,8 @@
-"""Find the objects that the loop has created and that a new process could not build from the snapshot alone.
+"""Find *late objects*: objects that the training loop creates and that cannot be rebuilt from a snapshot alone.
 
-Restoring imports nothing and runs no constructor. So it cannot build an object whose class is defined inside a function
-or in a module that the loop has imported, nor one with a finalizer, nor some inner functions. A resume gets such an
-object by rerunning the iteration that created it (``structure``), and then writes the captured values into it.
+A restore imports no modules and runs no constructors. It therefore cannot build instances of local classes, instances
+of classes from modules that the loop imported, objects with finalizers, or some nested functions. A resume recreates
+such an object by rerunning the iteration that created it (see ``structure``), and then restores its captured values.
 """
 
 import sys
@@ -14,18 +14,18 @@ from lmres.adapters.variables.nodes import GraphNode, Kind
 from lmres.adapters.variables.walk import WalkResult
 
 _LOG_WRITER_LABELS = ("csv:DictWriter", "csv:writer", ":SummaryWriter")
-"""These are not walked. Without one, a program would stop logging, or would write its header again."""
+"""Log writers, whose state is not captured. Without its writer, a program would stop logging or repeat its header."""
 
 
 class LateObjectFinder:
-    """Create it at the end of the setup."""
+    """Finds the late objects in an object graph. Create it at the end of setup."""
 
     def __init__(self) -> None:
         self._setup_modules = frozenset(sys.modules)
         self._needs_rerun_by_label: dict[str, bool] = {}
 
     def find_labels(self, walk_result: WalkResult) -> set[str]:
-        """Return the qualified names of the classes and functions of these objects."""
+        """Return the qualified class or function names of the late objects in ``walk_result``."""
         labels = set()
         for node, value in zip(walk_result.graph, walk_result.objects, strict=True):
             if node.first is not None:
@@ -52,7 +52,12 @@ class LateObjectFinder:
 
 
 def can_be_built(node: GraphNode, libraries: Collection[str]) -> bool:
-    """Return whether this process has what it needs to build a captured object. ``libraries``: as in ``names``."""
+    """Return whether this process can build a captured object without rerunning an iteration.
+
+    Args:
+        node: The captured object.
+        libraries: The packages whose functions a snapshot may refer to; see ``names.find_callable``.
+    """
     if node.data == views.NAMED:
         return names.find_callable(node.label, libraries) is not MISSING
     cls = names.find_class(node.label)

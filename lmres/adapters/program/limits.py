@@ -1,12 +1,13 @@
-"""A time limit for internal code that runs in the program's main thread.
+"""A time limit for lmres code that runs in the program's main thread.
 
-Internal code that hangs would hang the training. So a thread sends ticks to the main thread as signals, whose handler
-counts them and finally raises ``TookTooLong``. Waiting for the device or for another rank does not count:
+A hang in that code would also hang the training. A background thread therefore sends periodic signals, called ticks, to
+the main thread. The signal handler counts them and eventually raises ``TookTooLong``. Time spent waiting for the device
+or for another rank does not count:
 
-* Python runs no handler during a call into C, such as a CUDA synchronization or a wait in the store. So such a call
-  counts as one tick however long it takes, and so does a stop of the process (SIGSTOP). If it never returns, the agent
+* Python runs no signal handler during a call into C, such as a CUDA synchronization or a wait on the store. Such a call
+  counts as one tick however long it takes, as does a suspension by SIGSTOP. If the call never returns, the agent
   detects a hang.
-* A tick is ignored while the device has unfinished work, because we may wait for a thread that waits for the device.
+* Ticks are ignored while the device is busy, because lmres may be waiting for a thread that waits for the device.
 """
 
 import os
@@ -22,11 +23,11 @@ from lmres.errors import LmresError
 TICK_SIGNAL = int(signal.SIGRTMAX) - 4
 TICK_S = 0.5
 GRACE_TICKS = 10
-"""These are neither sent nor counted, so that a block of ordinary length gets no signal."""
+"""The number of initial ticks that are neither sent nor counted, so that a block of normal duration gets no signal."""
 
 
 class TookTooLong(LmresError):
-    """Internal code has used up its time."""
+    """Raised when internal code exceeds its time limit."""
 
     def __init__(self, seconds: float) -> None:
         super().__init__(f"an internal lmres operation in a training step did not finish within {seconds:g} s")
@@ -34,9 +35,11 @@ class TookTooLong(LmresError):
 
 
 class InternalTimeLimit:
-    """Limits the time of a ``with`` block in the main thread. Nested blocks count as one.
+    """A context manager that limits the duration of a block in the main thread. Nested blocks share one limit.
 
-    ``more_s``: returns the time that a large state adds to ``seconds``. It must never return less than before.
+    Args:
+        seconds: The base timeout.
+        extra_s: Returns the additional time allowed for a large training state. The result must never decrease.
     """
 
     def __init__(self, seconds: float, extra_s: Callable[[], float] = lambda: 0.0) -> None:
@@ -48,7 +51,7 @@ class InternalTimeLimit:
         self._is_tick_pending = False
         self._main_thread_id = threading.get_ident()
         if signal.getsignal(TICK_SIGNAL) != signal.SIG_DFL or threading.current_thread() is not threading.main_thread():
-            return  # the program uses the signal itself, so there is no limit
+            return  # the program uses the signal, or no handler can be set from this thread, so there is no limit
         signal.signal(TICK_SIGNAL, self._on_tick)
         self._pid = os.getpid()
         threading.Thread(target=self._send_ticks, name="lmres-limits", daemon=True).start()
@@ -69,7 +72,7 @@ class InternalTimeLimit:
     def _send_ticks(self) -> None:
         timer = threading.Event()
         while not timer.wait(TICK_S):
-            if self._depth and training_thread.is_main():  # Python runs signal handlers only there
+            if self._depth and training_thread.is_main():  # Python runs signal handlers only in the main thread
                 self._ticks += 1
                 if self._ticks > GRACE_TICKS and not self._is_tick_pending:
                     self._is_tick_pending = True

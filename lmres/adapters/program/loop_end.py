@@ -1,8 +1,9 @@
-"""See the program leave its training loops, and bring a new process back to that moment.
+"""Detect when the program exits a training loop, and return a restarted program to that point.
 
-A loop is left at its header, or by a block that ends with ``break``, ``return`` or ``sys.exit``. The snapshot has the
-program as it was at the header, or at the ``if`` or ``try`` of that block: that statement is the route's ``exit``. A
-new process arrives there, and the statement decides again. So the loop ends at once, unless it now goes further.
+A loop exits at its header, or through a block that ends with ``break``, ``return`` or ``sys.exit``. The snapshot
+captures the program at the header, or at the ``if`` or ``try`` statement of that block. This statement is stored as
+``CallPath.exit``. A restarted program resumes at the statement and evaluates it again, so the loop ends immediately
+unless the training has been extended.
 """
 
 import ast
@@ -44,8 +45,15 @@ CANNOT_JUMP = -1
 
 
 class LoopExit(NamedTuple):
-    """The statement that decides to leave, and the frame's offset and iterators then. ``is_count_exhausted``: it is the header
-    of a loop that has used up a count. ``is_inner``: another training loop is around this one."""
+    """The point at which a loop exits.
+
+    Attributes:
+        statement: The statement that decides to exit.
+        offset: The frame's bytecode offset at that statement.
+        iterators: The frame's loop iterators at that statement, by slot on the value stack.
+        is_count_exhausted: Whether the statement is the header of a loop that has reached its iteration count.
+        is_inner: Whether another training loop encloses this loop.
+    """
 
     statement: Statement
     offset: int
@@ -56,8 +64,13 @@ class LoopExit(NamedTuple):
 
 @dataclass(slots=True)
 class _WatchedLoop:
-    """``frame``: its id. ``level``: 0 for the outermost loop. ``deciding`` is set for one line: if the next one is
-    outside, the loop has ended."""
+    """A running loop that is watched for its exit.
+
+    Attributes:
+        exits: The result of ``_find_exits`` for the loop.
+        level: The nesting level, which is 0 for the outermost loop.
+        pending_exit: The exit that the current line may take. It was taken if the next line is outside the loop.
+    """
 
     frame_id: int
     loop: SourceLoop
@@ -67,11 +80,12 @@ class _WatchedLoop:
 
 
 class LoopExitWatcher:
-    """Watches the lines of the training loops, to see them end.
+    """Detects the end of training loops from the line events of their frames.
 
     Args:
-        on_left: Called in the frame of a loop that has ended. Meanwhile that frame shows as it was at the ``LoopExit``.
-        on_header: Called when the outermost loop is about to begin another round, or to end.
+        on_exit: Called with the frame of a loop that has ended. During the call, the frame's offset and iterators
+            appear as they were at the ``LoopExit``.
+        on_header: Called when the outermost loop is about to start an iteration or to end.
     """
 
     def __init__(self, on_exit: Callable[[FrameType, LoopExit], None], on_header: Callable[[], None]) -> None:
@@ -80,12 +94,16 @@ class LoopExitWatcher:
         self._line_watcher = LineWatcher(self._on_line)
         self._watched: list[_WatchedLoop] = []
         self._watched_key: list[tuple[int, SourceLoop]] = []
-        """The frames and loops for which ``_watched`` was made."""
+        """The frame ids and loops from which ``_watched`` was built."""
         self.rearm = self._line_watcher.rearm
 
     def watch(self, loops: Sequence[tuple[FrameType, SourceLoop]], *, is_at_line_start: bool = False) -> None:
-        """``loops``: outermost first. ``has_arrived``: the present line of its frame is about to begin. ``renew`` must
-        follow."""
+        """Set the loops to watch. Call ``rearm`` afterwards.
+
+        Args:
+            loops: The running loops with their frames, outermost first.
+            is_at_line_start: Whether the outermost frame has yet to execute its current line.
+        """
         outermost_frame, _ = loops[0]
         if outermost_frame.f_code.co_flags & SUSPENDABLE_FLAGS or not frames.has_known_layout():
             return
@@ -137,7 +155,7 @@ class LoopExitWatcher:
             elif loop.contains_line(line):
                 if watched.level == 0:
                     self._on_header()
-                # A loop that asks its iterator again has not taken the ``if done: break`` on its last line.
+                # If the loop advances its iterator, it did not take an ``if done: break`` on its last line.
                 is_at_for_iter = loop.target is not None and frame.f_lasti in loop.exit_values
                 is_inner_for_loop = watched.level > 0 and loop.target is not None
                 if (watched.pending_exit is None or is_at_for_iter) and not is_inner_for_loop:
@@ -159,6 +177,7 @@ class LoopExitWatcher:
 
 
 def _header_exit(frame: FrameType, loop: SourceLoop) -> LoopExit | None:
+    """Return the exit that applies if the loop ends at the header that ``frame`` is about to evaluate."""
     if loop.target is None:
         comparison = getattr(loop.statement.node.test, "ops", [None])[0]
         is_counted = isinstance(comparison, (ast.Lt, ast.LtE, ast.Gt, ast.GtE))
@@ -177,7 +196,7 @@ def _header_exit(frame: FrameType, loop: SourceLoop) -> LoopExit | None:
 
 @functools.lru_cache(maxsize=64)
 def _statement_offset(flow: ControlFlow, statement: Statement, offset: int) -> int:
-    """Return the offset at which a statement begins; ``offset`` if it has no instruction."""
+    """Return the offset of a statement's first instruction, or ``offset`` if it has no instructions."""
     indices = (
         index for index in sorted(flow.depths) if statement.first_line <= flow.lines[index] <= statement.last_line
     )
@@ -185,7 +204,10 @@ def _statement_offset(flow: ControlFlow, statement: Statement, offset: int) -> i
 
 
 def _stop_iteration_exit(frame: FrameType, loop: SourceLoop, line: int) -> LoopExit | None:
-    """Return the exit by ``except StopIteration: break``. Before Python 3.12 the lines of a handler are not seen."""
+    """Return the loop's exit through ``except StopIteration: break``, if that could have led to ``line``.
+
+    This exit must be inferred, because the lines of an exception handler are not reported before Python 3.12.
+    """
     function = function_for_frame(frame)
     flow = control_flow(frame.f_code)
     is_outermost = loop.statement.node.col_offset == function.statements[0].node.col_offset
@@ -206,14 +228,17 @@ def _stop_iteration_exit(frame: FrameType, loop: SourceLoop, line: int) -> LoopE
 
 @functools.lru_cache(maxsize=64)
 def _next_for_iter(flow: ControlFlow, start_offset: int) -> tuple[int, int]:
-    """Return the offset of the ``FOR_ITER`` that runs next, after its prefixes, and its slot."""
+    """Return the offset of the next ``FOR_ITER``, past any prefix instructions, and the stack slot of its iterator."""
     upcoming = flow.instructions[flow.index(start_offset) :]
     offset = next(instruction.offset for instruction in upcoming if instruction.opname == "FOR_ITER")
     return offset, flow.iterator_slots(offset)[-1]
 
 
 def _range_iterators(iterator: Any) -> list[object]:
-    """Return the iterators of ranges that end this one. One without any is captured as empty."""
+    """Return the range iterators that bound ``iterator``, including those inside ``zip`` and ``enumerate``.
+
+    An iterator that no range bounds is captured as empty.
+    """
     if type(iterator) is RANGE_ITERATOR:
         return [iterator]
     ranges = []
@@ -225,6 +250,7 @@ def _range_iterators(iterator: Any) -> list[object]:
 
 
 def _is_raising(frame: FrameType, line: int) -> bool:
+    """Return whether the frame has left its loop because of an exception."""
     flow = control_flow(frame.f_code)
     opname = flow.instructions[flow.index(frame.f_lasti)].opname
     if line == RETURN_LINE:
@@ -233,14 +259,14 @@ def _is_raising(frame: FrameType, line: int) -> bool:
 
 
 def _is_one_line_if(statement: Statement) -> bool:
-    """Return whether it is like ``if done: break``, whose line begins before the decision."""
+    """Return whether a statement is like ``if done: break``, whose line event precedes the test of the condition."""
     node = statement.node
     return isinstance(node, ast.If) and node.body[0].lineno == node.test.end_lineno
 
 
 @functools.lru_cache(maxsize=16)
 def _find_exits(function: SourceFunction, loop: SourceLoop) -> dict[int, Statement]:
-    """Return for the first line of each block that leaves the loop the statement that decides it."""
+    """Map the first line of each block that exits the loop to the statement that decides on that exit."""
     statement_by_node = {id(statement.node): statement for statement in function.statements}
     exit_by_line = {}
 
@@ -269,14 +295,14 @@ def _handles_stop_iteration(node: Any, block: Sequence[Any]) -> bool:
 
 
 def is_at_exit_block(frame: FrameType, loop: SourceLoop) -> bool:
-    """Return whether the frame's line begins a block that leaves the loop."""
+    """Return whether the frame's current line starts a block that exits the loop."""
     statement = _find_exits(function_for_frame(frame), loop).get(frame.f_lineno)
     return statement is not None and not _is_one_line_if(statement)
 
 
 @contextlib.contextmanager
 def restoring_at_header(frame: FrameType, loop: SourceLoop) -> Iterator[None]:
-    """Let the snapshot be written into a frame that is about to ask its loop's header for the first time."""
+    """Allow a snapshot to be restored into a frame that is about to evaluate its loop header for the first time."""
     if loop.target is None:
         yield
         return
@@ -295,7 +321,10 @@ def restoring_at_header(frame: FrameType, loop: SourceLoop) -> Iterator[None]:
 
 
 def _advance_to(numbers: Iterator[object], last: int) -> bool:
-    """Take numbers while they rise, as from a progress bar around a range. Return whether ``last`` was among them."""
+    """Consume increasing integers up to ``last``, and return whether ``last`` was found.
+
+    This advances generators such as a progress bar around a range.
+    """
     previous = None
     for number in numbers:
         if type(number) is not int:
@@ -309,8 +338,14 @@ def _advance_to(numbers: Iterator[object], last: int) -> bool:
 
 
 def jump_to_exit(frame: FrameType, loop: SourceLoop, statement: Statement | None) -> int:
-    """Jump from the head of the loop to this statement, and return 0. Python allows no jump into a block, and 3.10 none
-    past a ``break``. Then return its line, to which the program must run, or jump out of the loop. -1: nothing works.
+    """Move a frame from the loop head to the exit statement.
+
+    Python forbids jumps into a block, and Python 3.10 also forbids jumps past a ``break``. If an unconditional exit
+    cannot be reached, the frame jumps out of the loop instead.
+
+    Returns:
+        ``JUMPED`` on success. Otherwise the line of the conditional exit to which the program must run, or
+        ``CANNOT_JUMP`` if there is no such line.
     """
     is_conditional = statement is not None and isinstance(statement.node, (ast.If, ast.Try))
     target_lines = []
@@ -321,7 +356,7 @@ def jump_to_exit(frame: FrameType, loop: SourceLoop, statement: Statement | None
 
     for line in target_lines:
         with contextlib.suppress(ValueError), warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # of variables that are not assigned yet
+            warnings.simplefilter("ignore")  # Python warns about unbound local variables
             frame.f_lineno = line  # type: ignore[misc]
             return JUMPED
 

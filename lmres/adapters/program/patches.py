@@ -1,7 +1,7 @@
-"""Patch torch, so that the engine sees forwards, backwards, steps, gradient scalers and schedulers.
+"""Patch torch to report forwards, backward passes, optimizer steps, gradient scalers and schedulers to the engine.
 
-A patch asks ``is_compiling`` first, so a compiler that traces the program never sees it. Only the worker process is
-patched, and a forked child switches the patches off. If an optimizer contains others, only its own step counts.
+The patches check ``is_compiling`` first, so they are transparent to ``torch.compile``. They are active only in the
+worker process, and a forked child deactivates them. If an optimizer wraps other optimizers, only the outer step counts.
 """
 
 from __future__ import annotations
@@ -33,21 +33,21 @@ from lmres.adapters.variables.scopes import is_user_file, module_of
 
 _R = TypeVar("_R")
 _CREATE_GRAPH_INDEX = 3
-"""The place of ``create_graph`` among the arguments of a backward."""
+"""The position of ``create_graph`` in the arguments of ``_engine_run_backward``."""
 
 
 @dataclass(slots=True)
 class _OuterCall:
-    """A call of a module that may call a model which is not one of its submodules, as ``criterion(model, batch)``."""
+    """A running module call that may invoke a model other than a submodule, as in ``criterion(model, batch)``."""
 
     module: torch.nn.Module
     submodule_ids: frozenset[int] | None
-    """The ids of its submodules. None until it first calls a module."""
+    """The ids of the submodules of ``module``, or None until it first calls another module."""
     has_called_model: bool = False
 
 
 class ForwardPatch:
-    """Patches the forwards of modules. It reports each model's forward, but not those of its submodules."""
+    """Patches ``Module.__call__`` to report the forwards of models, but not of their submodules, to the engine."""
 
     def __init__(self, engine: ProgramEngine) -> None:
         original = torch.nn.Module.__call__
@@ -61,7 +61,7 @@ class ForwardPatch:
         """Models that called no other model in their first forward. Calls inside them are not inspected."""
         patch = self
 
-        # With stacks, torch.profiler takes the variable ``self`` of this function for the module, without a check.
+        # When it records stacks, torch.profiler assumes without checking that this function's ``self`` is the module.
         @patches.replacing(table.FORWARDS, torch.nn.Module, "__call__")
         def __call__(self: torch.nn.Module, *args: object, **kwargs: object) -> object:
             if is_compiling() or (engine.inside and patch._outer_call is None):
@@ -82,7 +82,10 @@ class ForwardPatch:
             return result
 
     def _is_outermost(self, module: torch.nn.Module) -> bool:
-        """Return whether the program calls this module in the training thread, or an outer module calls a model."""
+        """Return whether a module call is a top-level forward in the training thread.
+
+        This covers direct calls by the program, and calls of a model from an ``_OuterCall``.
+        """
         engine = self._engine
         outer = self._outer_call
         if not training_thread.is_current():
@@ -107,7 +110,7 @@ class ForwardPatch:
         return True
 
     def _is_optimized(self, module: torch.nn.Module) -> bool:
-        """Return whether a module has trainable parameters that an optimizer holds, itself or as master copies."""
+        """Return whether an optimizer holds trainable parameters of ``module``, directly or as master copies."""
         trainable_ids = {id(parameter) for parameter in module.parameters() if _is_trainable(parameter)}
         if not trainable_ids:
             return False
@@ -131,7 +134,7 @@ class ForwardPatch:
         self.end(module, result)
 
     def begin(self, module: torch.nn.Module, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
-        """Tell the engine that a forward begins."""
+        """Report the start of a forward to the engine, if it is a training forward."""
         if self._engine.resumer is not None:
             self._engine.resumer.before_module(module)
         if self._is_in_forward or not torch.is_grad_enabled():
@@ -146,7 +149,10 @@ class ForwardPatch:
             self._engine.on_forward(module, (args, kwargs))
 
     def end(self, module: torch.nn.Module, result: object) -> None:
-        """Watch which backward uses this forward. With one optimizer no graph is used after the step."""
+        """Hook the outputs of a forward, to detect a backward pass that crosses a step boundary.
+
+        With a single optimizer, no autograd graph is used after the step, so no hook is needed.
+        """
         if len(self._engine.objects.optimizers) != 1 and torch.is_grad_enabled():
             backward_hook = functools.partial(self._engine.boundaries.on_backward, self._engine.boundaries.latest_index)
             for tensor in _output_tensors(result):
@@ -157,7 +163,7 @@ class ForwardPatch:
         """Do nothing: no forward is skipped."""
 
     def within(self, method: Callable[..., _R], *args: object, **kwargs: object) -> _R:
-        """Run code of the program that belongs to the current forward: forwards inside it are not boundaries."""
+        """Run program code as part of the current forward, so that nested forwards are not step boundaries."""
         was_within = self._is_in_forward
         self._is_in_forward = True
         try:
@@ -167,7 +173,10 @@ class ForwardPatch:
 
 
 def _is_trainable(parameter: torch.Tensor) -> bool:
-    """Programs also run a model without values, to count its operations or its memory."""
+    """Return whether a parameter requires gradients and has real data.
+
+    Programs also run models on meta or fake tensors, to count operations or estimate memory.
+    """
     return bool(parameter.requires_grad) and not parameter.is_meta and type(parameter).__name__ != "FakeTensor"
 
 
@@ -178,24 +187,32 @@ def _output_tensors(output: object) -> Iterator[torch.Tensor]:
     for leaf in pytree.tree_leaves(output):
         if torch.is_tensor(leaf):
             yield leaf
-        else:  # an object of the program, such as a dataclass
+        else:  # a user-defined object, such as a dataclass
             yield from (value for value in getattr(leaf, "__dict__", {}).values() if torch.is_tensor(value))
 
 
 @dataclass(slots=True)
 class _NestedStepState:
-    """Holds the last optimizer that has stepped inside a call of torch, such as a backward with hooks.
-    ``is_in_outer_step``: the step of another optimizer runs, and is not left out."""
+    """Tracks optimizer steps that run inside another torch call or inside a compiled graph.
+
+    Attributes:
+        optimizer: The last optimizer that stepped inside a torch call, such as a backward pass with hooks.
+        is_in_outer_step: Whether an enclosing optimizer step is running and is not skipped.
+    """
 
     optimizer: Any = None
     is_in_outer_step: bool = False
     is_compiled: bool = False
-    """A step has run inside a compiled graph. No code of ours runs before such a step, so each backward prepares it."""
+    """Whether a step has run inside a compiled graph.
+
+    No lmres code runs directly before such a step, so each backward pass calls ``before_step`` instead.
+    """
     skips_compiled: bool = False
-    """The next such step is left out. Dynamo guards on this, and compiles again when it changes."""
+    """Whether to skip the next compiled step. Dynamo guards on this flag, and recompiles when it changes."""
 
 
 def patch_steps(engine: ProgramEngine) -> None:
+    """Patch optimizers, schedulers, gradient scalers and the backward pass to report to the engine."""
     objects = engine.objects
     step_state = _NestedStepState()
 
@@ -249,11 +266,12 @@ def patch_steps(engine: ProgramEngine) -> None:
     _patch_backward(engine, step_state)
 
     _after_init(table.OPTIMIZERS, torch.optim.Optimizer, on_optimizer_created)
-    # Later ones are captured like any object of the program.
+    # Schedulers that are created after setup are captured like any other object.
     for scheduler_class in (LRScheduler, ReduceLROnPlateau):
         _after_init(table.SCHEDULERS, scheduler_class, functools.partial(register, objects.schedulers))
     _after_init(table.SCALERS, torch.amp.GradScaler, on_scaler_created)
-    when_imported(  # it makes a step that changes nothing, while the program loads a checkpoint
+    # ``_init_optim_state`` runs a no-op optimizer step while the program loads a checkpoint.
+    when_imported(
         "torch.distributed.checkpoint.state_dict",
         lambda module: shield(engine, module, "_init_optim_state"),
         "loading a checkpoint may be miscounted as a training step",
@@ -261,6 +279,7 @@ def patch_steps(engine: ProgramEngine) -> None:
 
 
 def _after_init(patch: table.Patch, cls: type[object], callback: Callable[[Any], None]) -> None:
+    """Patch the constructor of ``cls`` to call ``callback`` with each new instance."""
     original = cls.__init__
 
     @patches.replacing(patch, cls, "__init__")
@@ -270,8 +289,11 @@ def _after_init(patch: table.Patch, cls: type[object], callback: Callable[[Any],
 
 
 def _patch_backward(engine: ProgramEngine, step_state: _NestedStepState) -> None:
-    """Optimizers may step during a backward, in hooks. Then that backward counts as the step. A program without
-    optimizers changes its parameters itself, so each backward counts as a step, except one that creates a graph."""
+    """Patch autograd to report backward passes to the engine.
+
+    If an optimizer steps in a backward hook, the backward pass counts as the step. A program without optimizers updates
+    its parameters manually, so each of its backward passes counts as a step, unless ``create_graph`` is set.
+    """
     original = torch.autograd._engine_run_backward
     sites_with_step: set[tuple[int, int]] = set()
 
@@ -315,7 +337,7 @@ def _is_user_function(function: object) -> bool:
 
 
 def _breaks_graph(step: Callable[..., object]) -> bool:
-    """Return whether this ``step`` has the decorator with which the optimizers of torch break a compiled graph."""
+    """Return whether a ``step`` method has the decorator with which the built-in optimizers force a graph break."""
 
     def is_decorator(function: object) -> bool:
         return "graph_break" in getattr(getattr(function, "__code__", None), "co_names", ())
@@ -326,13 +348,14 @@ def _breaks_graph(step: Callable[..., object]) -> bool:
 def _wrap_step(
     engine: ProgramEngine, step_state: _NestedStepState, original: Callable[..., Any]
 ) -> Callable[..., object]:
+    """Wrap an optimizer's ``step`` to notify the engine before and after the update, and to omit skipped updates."""
     user_step = inspect.unwrap(original, stop=_is_user_function)
     delegates_step = False
     is_user_wrapper = False
     if _is_user_function(user_step):
         step_code = user_step.__code__
         delegates_step = any("step" in code.co_names for code in (step_code, *nested_code(step_code)))
-        # The forwards in such a step are the program's, and so are those in its wrapper around a step of torch.
+        # Forwards count as the program's inside a custom step that delegates, and inside a user's wrapper of ``step``.
         is_user_wrapper = delegates_step or step_code.co_name != "step"
     is_traced_whole = not _breaks_graph(original)
 
@@ -394,7 +417,10 @@ def _wrap_step(
 def _call_closure(
     engine: ProgramEngine, optimizer: Optimizer | None, closure: Callable[..., object], *args: object, **kwargs: object
 ) -> object:
-    """Run the program's closure, which makes the forward. The parameters change only after it."""
+    """Run the closure of an optimizer step as program code, and then announce the update to the engine.
+
+    The closure runs the forward, and parameters change only after it returns.
+    """
     try:
         return engine.as_program(closure, *args, **kwargs)
     finally:
@@ -402,7 +428,7 @@ def _call_closure(
 
 
 def _wrap_scaler_step(engine: ProgramEngine, original: Callable[..., object]) -> Callable[..., object]:
-    """Count the steps that a gradient scaler skips after an infinity."""
+    """Wrap ``GradScaler.step`` to count the steps that it skips because of non-finite gradients."""
 
     def step(self: torch.amp.GradScaler, optimizer: Optimizer, *args: object, **kwargs: object) -> object:
         attempts_before = engine.step_state.attempts
@@ -414,7 +440,7 @@ def _wrap_scaler_step(engine: ProgramEngine, original: Callable[..., object]) ->
     return step
 
 
-# These call no code of the program, so the compiler need not look at the functions of torch that they call.
+# These methods call no program code, so Dynamo can also skip the torch functions that they call.
 for _method in (
     ForwardPatch._is_outermost,
     ForwardPatch._before_call,

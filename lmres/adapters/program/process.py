@@ -1,4 +1,4 @@
-"""Carry over what a loop has changed in its process outside of any variable, and what depends on its clock."""
+"""Carry process-wide state across a restart: environment variables, torch flags and monotonic timestamps."""
 
 import contextlib
 import os
@@ -15,7 +15,7 @@ from lmres.adapters.variables.nodes import Graph, Kind, is_node
 _EXCLUDED_VARIABLES = re.compile(
     r"^(LD_|PYTHON|TORCH|TRITON|CUDA|NCCL|LMRES|KMP|_)|PATH|DIR|HOME|TOKEN|SECRET|KEY|PASSWORD|CREDENTIAL"
 )
-"""Environment variables that belong to one host, or must not be stored."""
+"""Matches environment variables that are host-specific or must not be stored."""
 _TORCH_FLAGS = {
     "matmul precision": (torch.get_float32_matmul_precision, torch.set_float32_matmul_precision),
     "deterministic": (torch.are_deterministic_algorithms_enabled, torch.use_deterministic_algorithms),
@@ -30,34 +30,36 @@ _TORCH_FLAGS = {
 TIME_NAME_PATTERN = re.compile(
     r"(?i)(time|elapsed|duration|deadline|second|_m?s$|\b(t\d?|tic|toc|start(ed)?|end|now|since|shown|beg[ai]n)$)"
 )
-"""Names that may hold a time."""
+"""Matches the names of variables that may hold a timestamp or a duration."""
 TIMESTAMP_NAME_PATTERN = re.compile(
     r"(?i)(^|_)(t\d?|tic|toc|start(ed)?|end|now|since|last|next|shown|beg[ai]n|deadline)(_|$)"
 )
-"""Those that may hold a moment, and no sum of seconds."""
+"""Matches the names of variables that may hold a timestamp rather than a duration."""
 MAX_FUTURE_S = 400 * 86_400
 _NS_PER_S = 10**9
 _PROCESS_START_S = time.monotonic()
 _shifted_timestamps: set[float] = set()
-"""The moments of earlier processes, as ``shift_timestamps`` has written them."""
+"""The timestamps inherited from previous processes, in seconds, after conversion by ``shift_timestamps``."""
 
 
 def read_settings() -> dict[str, object]:
-    """Return the environment variables, and torch's settings that change the bits of results."""
+    """Return the environment variables, prefixed with "$", and the torch flags that affect numerical results."""
     values: dict[str, object] = {f"${name}": value for name, value in os.environ.items()}
     for name, (get_flag, _) in _TORCH_FLAGS.items():
-        with contextlib.suppress(RuntimeError):  # the program sets the precision through torch's newer interface
+        with contextlib.suppress(RuntimeError):  # raised if the program uses torch's newer precision API
             values[name] = get_flag()
     return values
 
 
 def changed_since(baseline: Mapping[str, object]) -> dict[str, object]:
+    """Return the settings that differ from an earlier ``read_settings`` result. Deleted variables map to None."""
     current = read_settings()
     differing = (name for name in baseline.keys() | current.keys() if baseline.get(name) != current.get(name))
     return {name: current.get(name) for name in sorted(differing) if not _EXCLUDED_VARIABLES.search(name[1:])}
 
 
 def apply_settings(changed: Mapping[str, Any]) -> None:
+    """Apply a result of ``changed_since`` to this process."""
     for name, value in changed.items():
         if name in _TORCH_FLAGS:
             _, set_flag = _TORCH_FLAGS[name]
@@ -74,7 +76,7 @@ def apply_settings(changed: Mapping[str, Any]) -> None:
 
 
 def lifetime() -> tuple[float, ...]:
-    """Return the first and the present time of this process by the monotonic clock, and the moments before it."""
+    """Return this process's start time and the current time on the monotonic clock, then the inherited timestamps."""
     return _PROCESS_START_S, time.monotonic(), *sorted(_shifted_timestamps)
 
 
@@ -86,9 +88,19 @@ def shift_timestamps(
     *,
     is_new_job: bool,
 ) -> None:
-    """Move the monotonic times in a graph, so that each is as far away as it was at the snapshot. Each host has a clock
-    of its own. A new job has its own time limit: there past times are its start, and those of the set-up (``first``)
-    are its own. ``then``: the ``lifetime`` of the graph's process. ``unit_of``: see ``ClockAnalyzer.ticks_per_second``."""
+    """Convert the monotonic timestamps in a captured object graph to this host's clock.
+
+    Each host has a different monotonic clock. A converted timestamp is as far from the present as the original was from
+    the snapshot.
+
+    Args:
+        graph: The captured object graph, which is modified in place.
+        baseline: The object graph at the end of setup.
+        old_lifetime: The result of ``lifetime`` in the captured process.
+        ticks_per_second: Returns the unit of a name's timestamps; see ``ClockAnalyzer.ticks_per_second``.
+        is_new_job: Whether this is a new job, which has a fresh time limit. Past timestamps then become the process's
+            start time. Timestamps from the setup are not converted, so that the new setup's values apply.
+    """
     old_start_s, snapshot_s, *older_timestamps = old_lifetime
     now_s = time.monotonic()
     setup_numbers = {value for node in baseline for value in (*node.values, *node.items) if type(value) in (int, float)}
@@ -107,7 +119,7 @@ def shift_timestamps(
             return value
 
         is_past = seconds <= snapshot_s
-        # for what the source does not show
+        # The name is a fallback for timestamps that the source analysis misses.
         has_timestamp_name = is_past and unit == 1 and TIMESTAMP_NAME_PATTERN.search(name.lstrip("."))
         if not has_timestamp_name and ticks_per_second(name) != unit:
             return value
@@ -124,6 +136,7 @@ def shift_timestamps(
 
 
 def _map_named_values(graph: Graph, convert: Callable[[str, Any], Any]) -> None:
+    """Replace each named value, and each item of a named container, with ``convert(name, value)``."""
     container_names: dict[int, str] = {}
     for node in graph:
         if node.is_record:
@@ -141,7 +154,7 @@ def _map_named_values(graph: Graph, convert: Callable[[str, Any], Any]) -> None:
                 else:
                     node.items[list(node.item_keys()).index(key)] = value  # type: ignore[index]
 
-    for node_index, name in container_names.items():  # such as a list of times
+    for node_index, name in container_names.items():  # such as a list of timestamps
         node = graph[node_index]
         if node.kind is Kind.OBJECT and all(map(is_node, node.keys or ())):
             node.items = [convert(name, item) for item in node.items]

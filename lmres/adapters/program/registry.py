@@ -1,6 +1,7 @@
-"""Weak references to the program's models, optimizers, schedulers and scalers.
+"""Registries of the program's models, optimizers, schedulers and gradient scalers.
 
-A program may create new ones for each fold or trial, and the old ones must be freed.
+The references are weak, because a program may create new objects for each fold or trial and must be able to free the
+old objects.
 """
 
 import weakref
@@ -16,15 +17,15 @@ REGISTRY_NAMES = ("roots", "optimizers", "schedulers", "scalers")
 
 
 class WeakRegistry:
-    """Numbers objects in the order in which they appeared."""
+    """A weak collection that numbers objects in order of registration, and records when each was last used."""
 
     def __init__(self) -> None:
         self.count = 0
-        """How many there have been."""
+        """The number of objects ever registered, including those that were freed."""
         self.initial_settings: dict[int, dict[str, object]] = {}
-        """The settings with which the program's set-up has built each one, by its number."""
+        """The hyperparameters with which the setup created each object, by object number."""
         self.first_seed: int | None = None
-        """The seed of torch's default generator when the program built the first one."""
+        """The seed of torch's default generator when the first object was created."""
         self._number_by_id: dict[int, int] = {}
         self._references: dict[int, weakref.ref[Any]] = {}
         self._last_used_steps: dict[int, int] = {}
@@ -35,7 +36,7 @@ class WeakRegistry:
         self._on_drop = on_drop
 
     def record_use(self, instance: object, step: int) -> int:
-        """Return the object's number, a new one for a new object, and note the step of its use."""
+        """Record that an object was used at ``step``, registering it if necessary, and return its number."""
         key = id(instance)
         number = self._number_by_id.get(key)
         if number is None:
@@ -47,7 +48,7 @@ class WeakRegistry:
         return number
 
     def reset(self, instances: Sequence[object], last_used_steps: Sequence[int]) -> None:
-        """Know exactly these objects from now on, in this order. ``used``: the step of each one's last use."""
+        """Replace the contents with ``instances``, in order, each with the step of its last use."""
         self._number_by_id = {}
         self._references = {}
         self._last_used_steps = {}
@@ -71,7 +72,7 @@ class WeakRegistry:
         return iter([instance for _, _, instance in self.entries()])
 
     def entries(self) -> list[tuple[int, int, Any]]:
-        """Return for each living object its number, the step of its last use, and the object."""
+        """Return (number, step of last use, object) for each live object, in order of registration."""
         objects = [(number, reference()) for number, reference in sorted(self._references.items())]
         return [
             (number, self._last_used_steps[number], instance) for number, instance in objects if instance is not None
@@ -79,15 +80,15 @@ class WeakRegistry:
 
 
 class RootModuleRegistry(WeakRegistry):
-    """The modules that the program calls for training, outermost only."""
+    """The registry of root modules: the outermost modules that the program calls in training forwards."""
 
     def __init__(self) -> None:
         super().__init__()
         self._root_by_submodule = weakref.WeakKeyDictionary[torch.nn.Module, weakref.ref[torch.nn.Module]]()
-        """Modules that the program calls separately, each with the root that contains it."""
+        """Maps each submodule that the program calls directly to the root that contains it."""
 
     def active_root(self) -> torch.nn.Module | None:
-        """Return the first root of the latest step, or None. Earlier ones may belong to a finished fold or phase."""
+        """Return the first root used in the latest step, or None. Older roots may be from a finished fold or phase."""
         entries = self.entries()
         if not entries:
             return None
@@ -95,8 +96,10 @@ class RootModuleRegistry(WeakRegistry):
         return next(root for _, step, root in entries if step == latest_step)
 
     def has_submodule(self, module: torch.nn.Module) -> bool:
-        """Return whether this module is inside a root, so that its state is known already. Some programs call a part of
-        their model separately, such as the last layer for one piece of a long text after the other."""
+        """Return whether a module is part of a registered root, so that its state is already tracked.
+
+        Some programs call a submodule directly, for example to apply the last layer to a long sequence in chunks.
+        """
         root_ref = self._root_by_submodule.get(module)
         if root_ref is not None and root_ref() is not None:
             return True
@@ -109,7 +112,7 @@ class RootModuleRegistry(WeakRegistry):
 
 @dataclass(frozen=True, slots=True)
 class ProgramObjects:
-    """One registry for each of the ``REGISTRY_NAMES``."""
+    """The registries of the program's root modules, optimizers, schedulers and gradient scalers."""
 
     roots: RootModuleRegistry = field(default_factory=RootModuleRegistry)
     optimizers: WeakRegistry = field(default_factory=WeakRegistry)
@@ -117,15 +120,16 @@ class ProgramObjects:
     scalers: WeakRegistry = field(default_factory=WeakRegistry)
 
     def set_drop_callback(self, on_drop: Callable[[], None] | None) -> None:
-        """Call this function when the program has dropped a model or an optimizer. None ends that."""
+        """Call ``on_drop`` when a model or an optimizer is garbage collected. None removes the callback."""
         self.roots.set_drop_callback(on_drop)
         self.optimizers.set_drop_callback(on_drop)
 
     def modules(self) -> list[torch.nn.Module]:
+        """Return all root modules and their submodules."""
         return [module for root in self.roots for _, module in walk_modules(root)]
 
     def parameters(self, modules: Sequence[torch.nn.Module]) -> list[torch.Tensor]:
-        """Return the parameters of these modules and of the optimizers. Some are in the list twice."""
+        """Return the direct parameters of ``modules`` and the parameters of all optimizers, with duplicates."""
         parameters = [tensor for module in modules for tensor in module._parameters.values() if tensor is not None]
         for optimizer in self.optimizers:
             for group in optimizer.param_groups:

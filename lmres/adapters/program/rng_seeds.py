@@ -1,9 +1,9 @@
-"""Which random generators a new replica or a new rank keeps when it gets the snapshot of another one.
+"""Decide which RNG states a new replica or rank keeps when it restores a peer's snapshot.
 
-Many programs seed their generators differently on each rank, so that the ranks draw different data and noise. A replica
-that took over the generators of another one would repeat its numbers from then on. Other programs seed all ranks alike,
-because they must make the same choices. The states at the beginning of the program's loop show which is the case, for
-each generator.
+Many programs seed each rank differently, so that the ranks draw different data and noise. A replica that copied a
+peer's RNG states would draw the same numbers as that peer from then on. Other programs seed all ranks identically,
+because the ranks must make the same random choices. For each generator, the states at the start of the training loop
+show which case applies.
 """
 
 import functools
@@ -22,11 +22,11 @@ from lmres.adapters.capture.tensors import as_bytes
 _CUDA_PREFIX = "cuda "
 
 RngStates: TypeAlias = dict[str, tuple[object, Callable[[], object]]]
-"""For each generator its state, and what sets it to this state again."""
+"""Maps a generator's name to its state and to a function that restores that state."""
 
 
 def collect_states(named_generators: Mapping[str, Any]) -> RngStates:
-    """Return the states of the process's generators, and of those in the program's variables (``named``, by path)."""
+    """Return the states of the global RNGs and of ``named_generators``, which are keyed by variable path."""
     rng_states: RngStates = {}
 
     def add(name: str, state: object, set_state: Callable[[Any], object]) -> None:
@@ -42,7 +42,7 @@ def collect_states(named_generators: Mapping[str, Any]) -> RngStates:
         add("numpy", numpy.random.get_state(), numpy.random.set_state)
 
     for path, generator in named_generators.items():
-        if hasattr(generator, "get_state"):  # of torch, or a ``RandomState`` of NumPy
+        if hasattr(generator, "get_state"):  # ``torch.Generator`` or NumPy's ``RandomState``
             add(path, generator.get_state(), generator.set_state)
         elif isinstance(generator, random.Random):
             add(path, generator.getstate(), generator.setstate)
@@ -52,21 +52,24 @@ def collect_states(named_generators: Mapping[str, Any]) -> RngStates:
 
 
 def state_digests(rng_states: RngStates) -> dict[str, str]:
-    """Return a text for each generator that is equal for equal states."""
+    """Return a digest of each generator's state."""
     return {name: _digest(state) for name, (state, _) in rng_states.items()}
 
 
 def seed_digests(rng_states: RngStates) -> dict[str, str]:
-    """Return a text for each generator that is equal for equal seeds, also after some numbers were drawn."""
+    """Return a digest that identifies each generator's seed, even after a few numbers were drawn."""
     return {name: _digest(_seed_fingerprint(state)) for name, (state, _) in rng_states.items()}
 
 
 def _seed_fingerprint(state: Any) -> object:
-    """torch keeps the seed, and PCG an increment that follows from it. A Mersenne Twister keeps 624 words, which it
-    renews at its first number and after each 624."""
+    """Extract the part of an RNG state that identifies its seed.
+
+    A torch generator stores the seed itself, and PCG stores an increment derived from the seed. A Mersenne Twister
+    stores 624 words, which it regenerates on the first draw and then after every 624 draws.
+    """
     if torch.is_tensor(state):
         return state[:8].clone()
-    if type(state) is tuple and len(state) in (3, 5):  # of ``random``, of NumPy
+    if type(state) is tuple and len(state) in (3, 5):  # the states of ``random`` and NumPy, respectively
         if len(state) == 3:
             _, words, _ = state
         else:
@@ -84,8 +87,15 @@ def _seed_fingerprint(state: Any) -> object:
 
 
 def has_same_seed(name: str, local_digests: Mapping[str, str], peer_digests: Mapping[str, str]) -> bool:
-    """Return whether a generator had the same state in two processes, given their ``origins`` or ``digests`` at the
-    loop's beginning. They may use different devices, so those count together."""
+    """Return whether two processes seeded a generator identically.
+
+    The processes may use different devices, so their CUDA generators are compared as a set.
+
+    Args:
+        name: The generator's name in ``RngStates``.
+        local_digests: This process's ``seed_digests`` or ``state_digests`` at the start of the training loop.
+        peer_digests: The corresponding digests of the other process.
+    """
     if not name.startswith(_CUDA_PREFIX):
         return local_digests.get(name) == peer_digests.get(name)
     return _cuda_digests(local_digests) == _cuda_digests(peer_digests)
@@ -98,8 +108,10 @@ def _cuda_digests(digest_by_name: Mapping[str, str]) -> set[str]:
 def rank_local_restorers(
     local_digests: Mapping[str, str], donor_digests: Mapping[str, str]
 ) -> list[Callable[[], object]]:
-    """Return what sets those generators of the process to their present state that the two ranks have seeded
-    differently. The arguments are as for ``has_same_seed``."""
+    """Return functions that restore the current state of each global RNG that the donor seeded differently.
+
+    See ``has_same_seed`` for the digests.
+    """
     return [
         restore
         for name, (_, restore) in collect_states({}).items()

@@ -1,13 +1,17 @@
-"""Tell the loops that only lead to a training from the loops that belong to it.
+"""Distinguish training loops from outer loops that only launch the training.
 
-A command-line library or a retry loop calls ``main`` from a loop, and usually calls it once. Everything that ``main``
-does before its own loop is setup, and must run as in a first start. So a loop is a *setup loop* if the call that it is
-making has built the optimizers, if only an exception could make it repeat, or if a library that does not use torch runs
-it around the program's loop. A resume does not seek in a setup loop. It becomes a training loop when it is seen to
-repeat, as the loop over the folds of a cross-validation does.
+A command-line library or a retry loop calls ``main`` from a loop, usually once. Everything that ``main`` does before
+its training loop is setup, and must run as on a first start. A loop is a *setup loop* if any of these holds:
 
-A sweep that takes its trials from a database is a training loop from the start. If its first iteration were rerun as
-setup, it would begin another trial.
+* The call that the loop is currently making has created the optimizers.
+* Only an exception can make the loop repeat.
+* The loop belongs to a library that does not use torch, and encloses the program's loop.
+
+A resume does not seek in a setup loop. A setup loop becomes a training loop once it repeats, as a loop over
+cross-validation folds does.
+
+A sweep that takes its trials from a database is a training loop from the start, because rerunning its first iteration
+as setup would start another trial.
 """
 
 from __future__ import annotations
@@ -33,24 +37,29 @@ _DATABASE_PACKAGES = frozenset({"sqlite3", "sqlalchemy"})
 
 @dataclass(slots=True)
 class _SetupFrame:
-    """A frame that runs setup loops. ``depth``: its index in the stack. ``variables``: what its loops have assigned."""
+    """A frame that is running setup loops.
+
+    Attributes:
+        depth: The frame's index in the program's stack.
+        variables: A fingerprint of each variable that the loops assign.
+    """
 
     depth: int
     variables: dict[str, object] = field(default_factory=dict)
 
 
 class SetupLoopDetector:
-    """Finds the setup loops of this process, and notices when one repeats.
+    """Finds the setup loops of this process, and reclassifies those that repeat.
 
     Args:
-        on_change: Called when the set of setup loops has changed.
+        on_change: Called when the set of setup loops changes.
     """
 
     def __init__(self, on_change: Callable[[], None]) -> None:
         self.calls: Calls = ()
-        """The outermost frames of the program, down to the last one that runs a setup loop."""
+        """The program's outermost calls, down to the innermost frame that runs a setup loop."""
         self.max_depth = sys.maxsize
-        """A resume sets this to the length that ``calls`` had at its snapshot."""
+        """Loops at this depth or deeper are never setup loops. A resume sets it to the snapshot's ``len(calls)``."""
         self._on_change = on_change
         self._frames: list[_SetupFrame] = []
         self._is_classified = False
@@ -64,12 +73,17 @@ class SetupLoopDetector:
         return [self._calls_down_to(self._frames[:count]) for count in range(len(self._frames))]
 
     def record_parameter(self) -> None:
-        """Note that the program creates a parameter. That locates the setup if there is no optimizer yet."""
+        """Record where the first parameter is created. This locates the setup if no optimizer exists yet."""
         if self._first_parameter_calls is None:
             self._first_parameter_calls = calls_of(program_stack(sys._getframe()))
 
     def record_optimizer(self, optimizer: object, *, has_trained: bool) -> None:
-        """Note that the program has built an optimizer. ``has_trained``: a training loop has begun before."""
+        """Record where the program creates an optimizer.
+
+        Args:
+            optimizer: The new optimizer.
+            has_trained: Whether a training loop has already started.
+        """
         if self._is_classified and not self._frames:
             return
         call_stack = program_stack(sys._getframe())
@@ -110,13 +124,13 @@ class SetupLoopDetector:
         self._classify(call_stack, setup_depths)
 
     def on_first_loop(self, frame: FrameType) -> None:
-        """Take all loops above this frame for setup loops. A resume is at the first loop of its call path."""
+        """Classify the loops of all callers as setup loops, when a resume reaches the first loop of its call path."""
         call_stack = program_stack(frame)
         self._may_follow_sweep = False
         self._classify(call_stack, [depth for depth, caller in enumerate(call_stack[:-1]) if _runs_loop(caller)])
 
     def record_variables(self, frame: FrameType) -> None:
-        """Note the variables of the setup loops. A later change of one shows that its loop has repeated."""
+        """Record the variables of the setup loops. A later change shows that a loop has repeated."""
         if not self._frames:
             return
         call_stack = program_stack(frame)
@@ -129,7 +143,7 @@ class SetupLoopDetector:
 
         Args:
             frame: The innermost frame of the program.
-            is_repeated: The caller knows that one of the loops has repeated.
+            is_repeated: Whether the caller already knows that one of the loops has repeated.
         """
         if not self._frames:
             return
@@ -151,7 +165,10 @@ class SetupLoopDetector:
             self._set_frames(self._frames[:-1])
 
     def follow_sweep(self) -> None:
-        """After a step, treat the innermost setup loop as a sweep if another rank runs one, which this rank follows."""
+        """Reclassify the innermost setup loop as a training loop if another rank has announced a sweep.
+
+        Call this after a step. The loop is assumed to follow the other rank's trials.
+        """
         if self._may_follow_sweep and self._frames and ranks.has_sweep():
             self._set_frames(self._frames[:-1])
         self._may_follow_sweep = False
@@ -181,7 +198,7 @@ class SetupLoopDetector:
 
 
 def would_handle_errors(frame: FrameType) -> bool:
-    """Return whether a retry loop or a sweep stands above the innermost loop. Both act on a failed training."""
+    """Return whether a retry loop or a sweep encloses the innermost loop. Both react to a failed training."""
     loop_frames = [caller for caller in program_stack(frame) if _runs_loop(caller)]
     return any(_is_retry_loop(caller) or _uses_database(caller) for caller in loop_frames[:-1])
 
@@ -200,13 +217,13 @@ def read_loop_variables(frame: FrameType) -> Mapping[str, Any]:
 
 
 def _fingerprint_loop_variables(frame: FrameType) -> dict[str, object]:
-    """Return something comparable for each variable that the frame's loops assign, without keeping objects alive."""
+    """Return the value or id of each variable that the frame's loops assign, without keeping objects alive."""
     values = read_loop_variables(frame)
     return {name: value if type(value) in ATOMS else id(value) for name, value in values.items()}
 
 
 def _uses_database(frame: FrameType) -> bool:
-    """Return whether the frame's loop names a database connection, or an object of a library that is built on one."""
+    """Return whether the frame's loop references a database connection, or an object of a database-backed library."""
     loop = function_for_frame(frame).active_loops(frame)[0]
     names = {node.id for node in ast.walk(loop.statement.node) if isinstance(node, ast.Name)}
     variables = frame.f_globals | scope_of(frame).variables()
@@ -220,13 +237,14 @@ def _is_retry_loop(frame: FrameType) -> bool:
 
 
 def _is_non_torch_library(frame: FrameType) -> bool:
-    """Return whether the frame belongs to an installed library that has nothing to do with torch."""
+    """Return whether the frame belongs to an installed library that does not import torch."""
     package = scopes.module_of(frame).partition(".")[0]
     return not scopes.is_user_file(frame.f_code.co_filename) and not _imports_any(package, frozenset({"torch"}))
 
 
 @functools.cache
 def _imports_any(package: str, imported: frozenset[str]) -> bool:
+    """Return whether a loaded module of ``package`` imports any of ``imported``. Ignore torch and the stdlib."""
     if package in sys.stdlib_module_names or package == "torch":
         return False
     for name, module in list(sys.modules.items()):

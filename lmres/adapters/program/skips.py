@@ -1,5 +1,8 @@
-"""Leave out the updates of some steps. The loop runs as it is, but the optimizers do nothing (``patches``), and the
-buffers that the forwards have changed get their values back."""
+"""Skip the updates of selected steps.
+
+The training loop runs unchanged, but optimizer steps do nothing (see ``patches``), and module buffers that the forwards
+have modified are restored.
+"""
 
 from collections.abc import Iterable, Sequence
 
@@ -10,7 +13,12 @@ from lmres.adapters.program.registry import ProgramObjects
 
 
 class SkippedSteps:
-    """The steps whose updates are left out, given as the first and the last of each stretch."""
+    """The set of steps whose updates are skipped. It also reverts buffer changes made in those steps.
+
+    Args:
+        ranges: The first and last step of each skipped range.
+        objects: The program's models and optimizers.
+    """
 
     def __init__(self, ranges: Iterable[Sequence[int]], objects: ProgramObjects) -> None:
         self._ranges = [range(first, last + 1) for first, last in ranges]
@@ -24,7 +32,11 @@ class SkippedSteps:
         return any(step in step_range for step_range in self._ranges)
 
     def on_forward(self, steps: int) -> None:
-        """Keep the buffers, before a forward that may belong to a skipped step. ``steps``: those that have begun."""
+        """Back up the module buffers before a forward that may belong to a skipped step.
+
+        Args:
+            steps: The current step count. The forward belongs to that step or to the next.
+        """
         if steps not in self and steps + 1 not in self:
             return
         with plain_tensor_ops():
@@ -34,8 +46,11 @@ class SkippedSteps:
                         self._buffer_backups[module, name] = buffer.clone()
 
     def on_step(self, step: int) -> None:
-        """Put the buffers back if this step is skipped. One that has grown is a cache, and stays. A program without an
-        optimizer is about to apply its gradients, so they become zero."""
+        """Restore the module buffers if ``step`` is skipped.
+
+        A buffer whose shape has changed is assumed to be a cache, and is left alone. A program without an optimizer is
+        about to apply its gradients manually, so they are zeroed.
+        """
         backups = self._buffer_backups
         self._buffer_backups = {}
         if step not in self:
@@ -49,4 +64,4 @@ class SkippedSteps:
             for (module, name), backup in backups.items():
                 buffer = module._buffers.get(name)
                 if buffer is not None and buffer.shape == backup.shape:
-                    buffer.data.copy_(backup)  # a graph that still needs it must not see a change
+                    buffer.data.copy_(backup)  # ``.data`` hides the write from autograd graphs that use the buffer

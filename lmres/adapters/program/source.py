@@ -1,6 +1,6 @@
-"""Find the loops and statements of a running function in its source, and their places in its bytecode.
+"""Parse the statements and loops of a running function, and map them to bytecode offsets.
 
-A loop and a call are known by their function and their text, so that an edited script is still found.
+Loops and calls are identified by their function and source text, so they can still be found after a script is edited.
 """
 
 from __future__ import annotations
@@ -25,13 +25,19 @@ RANGE_ITERATOR = type(iter(range(0)))
 _UNKNOWN_HEAD = -1
 _DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
 _JUMP_CONDITION_VALUES = {"TRUE": (True, False), "FALSE": (False, True), "NOT_NONE": (True, None), "NONE": (None, True)}
-"""The values with which a conditional jump is taken, and is not."""
+"""For each jump condition, a value that takes the jump and a value that does not."""
 _function_cache: dict[int, SourceFunction] = {}
 
 
 class StatementId(NamedTuple):
-    """Names a statement in any version of its function. ``nth``: among those with this text. ``number``: among the
-    ``count`` loops of the function, if it is one."""
+    """Identifies a statement across edits of its function.
+
+    Attributes:
+        text: The normalized source text. For a compound statement, only the header.
+        nth: The statement's index among the function's statements with the same text.
+        number: For a loop, its index among the function's loops.
+        count: For a loop, the number of loops in the function. 0 for other statements.
+    """
 
     module: str
     function: str
@@ -43,9 +49,14 @@ class StatementId(NamedTuple):
 
 @dataclass(eq=False, slots=True)
 class Statement:
-    """A statement of a function. ``first`` to ``last``: its own lines, without those of its blocks. ``branches``: the
-    ``if`` statements around it, each with the branch. ``after``: the line of the next statement in its block, 0 if
-    there is none."""
+    """A statement in the source of a function.
+
+    Attributes:
+        node: The AST node.
+        last_line: The statement's last line, excluding its nested blocks.
+        branches: Maps the node id of each enclosing ``if`` to True for its body, or False for its ``else`` branch.
+        next_line: The line of the next statement in the same block, or 0 if there is none.
+    """
 
     node: Any
     first_line: int
@@ -55,13 +66,19 @@ class Statement:
     id: StatementId = field(init=False)
 
     def is_exclusive_with(self, other: Statement) -> bool:
+        """Return whether the two statements are in opposite branches of the same ``if``."""
         return any(other.branches.get(key, branch) != branch for key, branch in self.branches.items())
 
 
 @dataclass(eq=False, slots=True)
 class SourceLoop:
-    """A ``for`` or ``while`` statement. ``head``: the offset at which its body begins, -1 if that is not known.
-    ``gates``: for some offsets, the value on top of the stack with which the loop ends before its first round."""
+    """A ``for`` or ``while`` statement, with its positions in the bytecode.
+
+    Attributes:
+        end_line: The last line of the body.
+        head_offset: The bytecode offset at which the body starts, or -1 if it is unknown.
+        exit_values: Maps offsets in the header to the top-of-stack value that ends the loop before its first iteration.
+    """
 
     statement: Statement
     end_line: int
@@ -70,6 +87,7 @@ class SourceLoop:
 
     @property
     def target(self) -> ast.expr | None:
+        """The target of a ``for`` loop, or None for a ``while`` loop."""
         return getattr(self.statement.node, "target", None)
 
     @property
@@ -80,8 +98,16 @@ class SourceLoop:
         return [node.id for node in ast.walk(self.target) if isinstance(node, ast.Name)]
 
     def advance_until(self, items: Iterator[object], variables: dict[str, object], is_done: Callable[[], bool]) -> bool:
-        """Assign items to the target of a ``for`` loop in ``variables``, without running its body, until ``is_there``.
-        Return False if the items end first."""
+        """Advance a ``for`` loop without running its body.
+
+        Args:
+            items: The loop's iterator.
+            variables: The namespace in which each item is assigned to the loop's target.
+            is_done: Returns whether the desired position is reached.
+
+        Returns:
+            False if the iterator is exhausted first.
+        """
         unpack = compile(f"({ast.unparse(self.statement.node.target)}) = __item__", "<lmres>", "exec")
         while not is_done():
             try:
@@ -92,7 +118,7 @@ class SourceLoop:
         return True
 
     def jump_out(self, frame: FrameType) -> None:
-        """Leave the loop in this frame, if Python allows a jump to any exit. Call it from a trace function."""
+        """Make a frame leave this loop, if Python allows a jump to any exit. Call this from a trace function."""
         for line in self.exit_lines():
             with contextlib.suppress(ValueError):  # Python allows no jump into a block
                 frame.f_lineno = line  # type: ignore[misc]
@@ -102,7 +128,7 @@ class SourceLoop:
         return self.statement.first_line <= line <= self.end_line
 
     def exit_lines(self) -> list[int]:
-        """Return lines to which a jump leaves the loop, the best first."""
+        """Return the lines to which a frame can jump to leave the loop, in order of preference."""
         body_nodes = [node for statement in self.statement.node.body for node in ast.walk(statement)]
         returns = [node.lineno for node in body_nodes if isinstance(node, ast.Return)]
         breaks = [node.lineno for node in body_nodes if isinstance(node, ast.Break)]
@@ -110,7 +136,7 @@ class SourceLoop:
 
 
 class SourceFunction:
-    """A function, or the code of a module. Without a source it has no statements."""
+    """The parsed statements and loops of a function or module body. Both are empty if the source is unavailable."""
 
     def __init__(self, module: str, code: CodeType) -> None:
         self.code = code
@@ -144,7 +170,7 @@ class SourceFunction:
         return None
 
     def active_loops(self, frame: FrameType) -> list[SourceLoop]:
-        """Return the loops whose bodies the frame is in, outermost first."""
+        """Return the loops whose bodies the frame is executing, outermost first."""
         line = frame.f_lineno or 0
         active_loops = []
         for loop in self.loops:
@@ -160,7 +186,10 @@ class SourceFunction:
 
     @functools.lru_cache(maxsize=256)  # noqa: B019 (functions are kept anyway)
     def find(self, statement_id: StatementId) -> Statement | None:
-        """Return the statement that had this text."""
+        """Find the statement that best matches an id from a possibly older version of this function.
+
+        An exact text match is preferred, then the loop with the same index, then the most similar text.
+        """
         if statement_id.count:
             candidates = [loop.statement for loop in self.loops]
         else:
@@ -203,6 +232,7 @@ def _parse_file(path: str) -> ast.Module | None:
 
 
 def _find_definition(code: CodeType) -> Any:
+    """Return the AST node that defines a code object, or None if it cannot be found."""
     tree = _parse_file(code.co_filename)
     if tree is None or code.co_name == "<module>":
         return tree
@@ -221,7 +251,7 @@ def _find_definition(code: CodeType) -> Any:
 
 
 def same_frame_blocks(node: ast.stmt) -> list[list[ast.stmt]]:
-    """Return the blocks of a statement that run in its frame."""
+    """Return the nested blocks of a statement, except for function and class bodies, which run in other frames."""
     if isinstance(node, _DEFINITIONS):
         return []
     return _all_blocks(node)
@@ -308,7 +338,7 @@ def _analyze_while_loop(statement: Statement, flow: ControlFlow, header: Sequenc
 
 
 def _traced_offset(instructions: Sequence[dis.Instruction], index: int) -> int:
-    """Return the offset at which an instruction is traced: that of its first prefix."""
+    """Return the offset that trace events report for an instruction, which includes its ``EXTENDED_ARG`` prefixes."""
     while instructions[index - 1].opname == "EXTENDED_ARG":
         index -= 1
     return instructions[index].offset

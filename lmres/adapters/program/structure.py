@@ -1,10 +1,10 @@
-"""Know what a loop has changed in the structure of its training, and in which rounds.
+"""Track structural changes that the training loop makes to models and optimizers, and when they happen.
 
-The *structure* is what decides which code runs: the classes of the modules and their children, replaced forwards, the
-hooks of modules, parameters and optimizers, and the parameter groups. A new process can lack a change although all
-variables are restored, since a library may keep it where no walk looks. So each snapshot lists the changes. If they are
-others than in the snapshot before, that one's variables are kept too: a new process can run the rounds in between.
-The same holds for the ``late_objects``.
+The *structure* determines which code runs. It consists of the classes of modules and their children, replaced
+``forward`` methods, parameter groups, and the hooks of modules, parameters and optimizers. A restarted program can lack
+a change even after all variables are restored, because a library may store it outside the object graph. Each snapshot
+therefore lists the changes. If the list differs from the previous snapshot's, that snapshot's variables are kept too,
+so that a resume can rerun the iterations between the two. Late objects (see ``late_objects``) are handled the same way.
 """
 
 import base64
@@ -26,14 +26,20 @@ from lmres.adapters.variables.views import NAMED
 from lmres.adapters.variables.walk import WalkResult
 
 WARMUP_RANGES_KEY = "rounds that have changed the structure"
-"""A key of ``learned``."""
+"""Key in ``learned`` for the packed list of ``WarmupRange`` records."""
 MAX_WARMUP_RANGES = 8
 LATE_OBJECT = "an object of the loop"
-"""The name of each change that stands for one kind of ``late_objects``."""
+"""The ``name`` of a ``StructureChange`` that represents a type of late object."""
 
 
 class StructureChange(NamedTuple):
-    """A module or an optimizer, described as it was first seen and as it is."""
+    """The initial and current structure of a module or an optimizer.
+
+    Attributes:
+        name: The component's display name, such as "the model".
+        first: Its description when it was first seen, or an empty string if the training loop added it.
+        now: Its current description.
+    """
 
     name: str
     first: str
@@ -41,14 +47,22 @@ class StructureChange(NamedTuple):
 
     @property
     def result(self) -> tuple[str, str]:
-        """The part as it is, whatever it was before."""
+        """The component's name and current description, regardless of its initial structure."""
         return self.name, self.now
 
 
 class WarmupRange(NamedTuple):
-    """The rounds from the snapshot of ``step`` to that of ``end_step``, in which the structure has changed.
+    """The iterations between two snapshots during which the structure changed. A resume can rerun them.
 
-    ``route``, ``graph``, ``first``, ``changes``: of the earlier snapshot. ``end``: the route of the later one."""
+    Attributes:
+        step: The step of the earlier snapshot.
+        route: The call path of the earlier snapshot.
+        graph: The encoded object graph of the earlier snapshot.
+        first: The encoded baseline of the earlier snapshot.
+        changes: The structural changes as of the earlier snapshot.
+        end_step: The step of the later snapshot.
+        end: The call path of the later snapshot.
+    """
 
     step: int
     route: CallPath
@@ -60,23 +74,25 @@ class WarmupRange(NamedTuple):
 
 
 def pack(ranges: Sequence[WarmupRange]) -> str:
+    """Encode warm-up ranges as a compressed string, for storage in ``learned``."""
     if not ranges:
         return ""
     return base64.b64encode(zlib.compress(nodes.encode(ranges), 1)).decode()
 
 
 def unpack(text: str) -> list[WarmupRange]:
+    """Decode a result of ``pack``."""
     if not text:
         return []
     return nodes.decode(zlib.decompress(base64.b64decode(text)), list[WarmupRange])
 
 
 class StructureTracker:
-    """Follows the structure of one process."""
+    """Detects structural changes in this process, and records the warm-up ranges that reproduce them."""
 
     def __init__(self, engine: ProgramEngine) -> None:
         self._last_snapshot: WarmupRange | None = None
-        """The beginning of the next stretch: the last snapshot that was taken or restored."""
+        """The last snapshot that was taken or restored, at which the next warm-up range would start."""
         self._engine = engine
         self._late_objects = LateObjectFinder()
         self._initial_descriptions: weakref.WeakKeyDictionary[object, str] = weakref.WeakKeyDictionary()
@@ -86,12 +102,18 @@ class StructureTracker:
         late_hooks.end_setup()
 
     def continue_from(self, restored: WarmupRange) -> None:
-        """Let the next stretch begin at a restored snapshot."""
+        """Start the next warm-up range at a restored snapshot."""
         self._last_snapshot = restored
 
     def describe_all(self, walk_result: WalkResult | None = None) -> list[StructureChange]:
-        """Describe all parts. What a loop has added counts as changed if it is a whole model, or has hooks.
-        ``walked`` shows the wrappers that the loop has put around a model, and has not called yet."""
+        """Describe the initial and current structure of every module and optimizer.
+
+        A component that the training loop added counts as changed if it is a root module or has hooks.
+
+        Args:
+            walk_result: The program's objects, used to find model wrappers that the loop has created but not yet
+                called.
+        """
         changes = []
         for name, component, is_recent in self._components(walk_result):
             description = _describe(component)
@@ -105,7 +127,7 @@ class StructureTracker:
         return changes
 
     def _components(self, walk_result: WalkResult | None) -> Iterator[tuple[str, object, bool]]:
-        """Yield each part with its name, and whether it is in use. The others may be garbage."""
+        """Yield (name, component, recently used) for each module and optimizer. Unused components may be garbage."""
         engine = self._engine
         models = [
             (root, last_used_step >= engine.steps - 1) for _, last_used_step, root in engine.objects.roots.entries()
@@ -131,16 +153,23 @@ class StructureTracker:
     def record_changes(
         self, walk_result: WalkResult, route: CallPath, graph: bytes, baseline: bytes
     ) -> list[StructureChange]:
-        """Return the changes for a snapshot with this route and these graphs. Keep the stretch that has led to them."""
+        """Return the structural changes for a new snapshot, and record a warm-up range if they are new.
+
+        Args:
+            walk_result: The program's objects.
+            route: The snapshot's call path.
+            graph: The snapshot's encoded object graph.
+            baseline: The snapshot's encoded baseline.
+        """
         engine = self._engine
         previous = self._last_snapshot
         previous_changes = previous.changes if previous is not None else ()
         known = {change.result: change for change in previous_changes}
-        # a restore may have made them
+        # Prefer the previous snapshot's records, because a restore may have already applied those changes.
         current = sorted({known.get(change.result, change) for change in self.describe_all(walk_result)})
         changes = [change for change in current if change.first != change.now]
 
-        # A kind of object stays in the list after it has gone, so one that comes and goes costs a single stretch.
+        # A type stays listed after its objects are freed, so a type that comes and goes costs only one warm-up range.
         labels = self._late_objects.find_labels(walk_result).union(late_labels(previous_changes))
         changes += [StructureChange(LATE_OBJECT, "", label) for label in sorted(labels)]
 
@@ -152,6 +181,7 @@ class StructureTracker:
         return changes
 
     def _record_range(self, new_range: WarmupRange, changes: list[StructureChange]) -> None:
+        """Append a warm-up range, or drop the obsolete ranges if the structure has reverted to an earlier state."""
         ranges = unpack(self._engine.learned.get(WARMUP_RANGES_KEY, ""))
         reverted = [index for index, old_range in enumerate(ranges) if list(old_range.changes) == changes]
         if reverted:
@@ -163,8 +193,14 @@ class StructureTracker:
     def differences(
         self, changes: Sequence[StructureChange], walk_result: WalkResult | None, *, has_new_settings: bool
     ) -> list[str]:
-        """Return how this process differs from one with these changes. With new settings a part may be another one
-        from the start, so it differs only if it is as it was before the change."""
+        """Return a message for each difference between this process's structure and a snapshot's.
+
+        Args:
+            changes: The structural changes that the snapshot lists.
+            walk_result: The program's objects; see ``describe_all``.
+            has_new_settings: Whether the program's settings have changed. A component may then differ from the start,
+                so it is reported only if it still has its structure from before the change.
+        """
         current = self.describe_all(walk_result)
         present = {change.result for change in current}
         expected = {change.result for change in changes}
@@ -186,11 +222,12 @@ class StructureTracker:
 
 
 def late_labels(changes: Sequence[StructureChange]) -> set[str]:
+    """Return the qualified names of the late object types in ``changes``."""
     return {change.now for change in changes if change.name == LATE_OBJECT}
 
 
 def lacks_objects(changes: Sequence[StructureChange], captured: nodes.Graph, current: nodes.Graph) -> bool:
-    """Return whether a captured graph has a kind of ``late_objects`` that this process neither has nor can build."""
+    """Return whether the captured graph has a type of late object that this process neither has nor can build."""
     missing_labels = late_labels(changes).difference(node.label for node in current)
     clear_class_cache()
     libraries = libraries_of(node.label for node in current if node.first is not None and node.data != NAMED)
@@ -198,6 +235,7 @@ def lacks_objects(changes: Sequence[StructureChange], captured: nodes.Graph, cur
 
 
 def _describe(component: torch.nn.Module | torch.optim.Optimizer) -> str:
+    """Summarize the structure of a module or an optimizer in a string, for comparisons and messages."""
     attributes = vars(component)
     features = []
     for name, hook_kind in late_hooks.HOOK_TABLES.items():
@@ -230,7 +268,7 @@ def _module_features(module: torch.nn.Module) -> list[str]:
         forward = attributes["forward"]
         if getattr(forward, "__func__", None) is not getattr(type(module), "forward", None):
             features.append(f"forward {_hook_name(forward)}")
-    if hasattr(attributes.get("reducer"), "get_backward_stats"):  # DDP has chosen its parameters when it was made
+    if hasattr(attributes.get("reducer"), "get_backward_stats"):  # DDP fixes its parameter list at construction
         features.append(f"{len(attributes['reducer'].get_backward_stats())} averaged parameters")
     return features
 
@@ -241,7 +279,7 @@ def _hook_names(hooks: Mapping[int, object]) -> Iterator[str]:
 
 
 def _hook_name(function: object) -> str:
-    """Return the name of a hook; an empty one if it is ours, or only reports."""
+    """Return the name of a hook, or an empty string if it belongs to lmres or to a logging package."""
     definition = late_hooks.definition_of(function)
     is_ignored = str(definition.__module__).partition(".")[0] in ("lmres", *LOGGING_PACKAGES)
     if is_ignored:
