@@ -1,1 +1,4 @@
-"""Note where the iterators of data loaders are, and move those of a new process there."""
+"""Track the positions of data loaders and other data sources, and restore them in a restarted program.
+
+In this package, a *stream* is an ``IterableDataset`` or its iterator, and a *worker* is a DataLoader worker process.
+"""

@@ -1,17 +1,15 @@
-"""Move the iterator of a data loader to the place of a captured one.
+"""Restore DataLoader iterators to the positions that a snapshot has captured.
 
-=================================================== ==================================================================
-loader                                              how it is moved
-=================================================== ==================================================================
-a map-style data set                                its pass begins again as it did, and the sampler skips the indices
-with workers                                        the same; each worker loads its last note and fetches what follows
-a stream in this process                            its generators are written like all others
-a stream that cannot be seen into, with a state     it loads its own state
-a loader or a dataset of a registered kind          the kind sets its position; see ``kinds.base``
-a stream that cannot be seen into, without a state  it is read up to its place
-=================================================== ==================================================================
+The method depends on the loader:
 
-A stream is also read up to its place if its state lacks its shuffle buffer, or if another way has proved wrong.
+* Map-style dataset: the pass restarts from its original state, and the sampler skips the consumed indices.
+* Loader with workers: in addition, each worker loads its last saved state and refetches the batches after it.
+* In-process iterable dataset: its generators are restored from the object graph, like any other generator.
+* Opaque iterable dataset with a ``state_dict``: the dataset loads its saved state.
+* Loader or dataset of a registered kind: the kind sets the position; see ``kinds.base``.
+* Opaque iterable dataset without a state: the dataset is reread up to its position.
+
+An iterable dataset is also reread if its state omits its shuffle buffer, or if another method has turned out wrong.
 """
 
 import time
@@ -48,15 +46,24 @@ from lmres.system.log_output import write_log_line
 
 LOG_INTERVAL_S = 5.0
 PROBATION_BATCHES = 64
+"""The number of batches after loading a state during which a fetch error is attributed to that state."""
 _ORDER_DIFFERS = "the data order differs"
 READ_BY_OTHER_THREAD = f"{_ORDER_DIFFERS}: another thread reads the data loader, so its position cannot be restored"
 
 
 @dataclass(eq=False)
 class LoaderRestorer:
-    """Moves the iterators of one graph. ``from_other_rank``: it is another rank's, so only its counts are used.
-    ``force_reread``: no state of a stream or a loader is trusted. ``has_user_checkpoint``: the program has loaded a checkpoint of
-    its own, so its streams may not begin where they did."""
+    """Restores the DataLoader iterators of one captured object graph.
+
+    Attributes:
+        from_other_rank: Whether another rank captured the graph. Only its batch counts are used then.
+        force_reread: Whether to ignore the saved states of datasets and loaders, and reread the data instead.
+        has_user_checkpoint: Whether the program has loaded a user checkpoint, so that its iterable datasets may not
+            start where they originally did.
+        differences: The reasons why the data order differs from the captured order.
+        faults: Messages about saved states that failed to load.
+        warnings: The reasons why reread data may differ.
+    """
 
     _passes: LoaderTracker
     _graph: Graph
@@ -67,18 +74,27 @@ class LoaderRestorer:
 
     def __post_init__(self) -> None:
         self.has_reread = False
-        """A stream was reread up to its position."""
+        """Whether an iterable dataset was reread up to its position."""
         self.has_loaded_state = False
-        """A pass was restored from a state instead."""
+        """Whether a pass was restored from a saved state."""
         self.differences: list[str] = []
         self.faults: list[str] = []
         self.warnings: list[str] = []
         self.length_ratio = 1.0
-        """How many batches a pass has now for each that it had."""
+        """The current number of batches per pass, divided by the captured number."""
         self._moved: dict[int, tuple[LoaderIterator, int]] = {}
 
     def __call__(self, node: GraphNode, live: object, restore_part: write.PartRestorer) -> tuple[object, bool]:
-        """See ``Rules.move_pass``."""
+        """Restore one iterator. This implements ``WriteRules.move_pass``.
+
+        Args:
+            node: The captured iterator.
+            live: The object that the restarted program holds in its place.
+            restore_part: Restores a child of ``node``, given its name and its live value.
+
+        Returns:
+            The iterator that the program should hold, and whether this call has moved it.
+        """
         moved_iterator, moved_to = self._moved.get(id(node), (None, 0))
         live_pass = get_loader_pass(live)
         live_loader = live_pass.loader() if live_pass is not None else MISSING
@@ -127,6 +143,7 @@ class LoaderRestorer:
         return not (self.from_other_rank or self.force_reread)
 
     def _find_or_create_iterator(self, node: GraphNode, live: object, loader: DataLoader) -> LoaderIterator:
+        """Return a matching live iterator that is not restored yet, or else a new iterator over ``loader``."""
         used_ids = {id(iterator) for iterator, _ in self._moved.values()}
         for candidate in (live, *self._passes):
             loader_pass = get_loader_pass(candidate)
@@ -156,7 +173,17 @@ class LoaderRestorer:
     def _restore_seekable(
         self, iterator: LoaderIterator, loader: DataLoader, position: LoaderPosition, start_state: dict[str, Any]
     ) -> bool:
-        """Restore a pass over a dataset of a ``SeekableStreamKind``. Return whether that relies on a saved state."""
+        """Restore a pass over a dataset of a ``SeekableStreamKind``.
+
+        Args:
+            iterator: The iterator to restore in place.
+            loader: The iterator's DataLoader.
+            position: The captured position.
+            start_state: The dataset's state at the start of the captured pass.
+
+        Returns:
+            Whether the restore relied on a saved state.
+        """
         dataset = loader.dataset
         kind = registry.find_seekable_kind(dataset)
         if kind is None:
@@ -185,7 +212,17 @@ class LoaderRestorer:
     def _restore_from_state(
         self, iterator: LoaderIterator, loader: DataLoader, node: GraphNode, restore_part: write.PartRestorer
     ) -> bool:
-        """Restore a pass from its saved states, or else by skipping or rereading. Return whether a state was used."""
+        """Restore a pass from its saved states if they are trusted, or else by skipping or rereading batches.
+
+        Args:
+            iterator: The iterator to restore in place.
+            loader: The iterator's DataLoader.
+            node: The captured iterator.
+            restore_part: Restores a child of ``node``, given its name and its live value.
+
+        Returns:
+            Whether the restore relied on a saved state.
+        """
         place = LoaderPosition(*node.data)
         lacks_buffer = is_stream(iterator) and streams.omits_shuffle_buffer(loader.dataset)
         is_trusted = self._trusts_states and (self.has_user_checkpoint or not lacks_buffer)
@@ -206,7 +243,14 @@ class LoaderRestorer:
         return state is not None or _has_worker_positions(iterator, place)
 
     def move(self, iterator: LoaderIterator, loader: DataLoader, position: LoaderPosition, state: Any = None) -> None:
-        """Begin the pass again in the same object, which the program holds. This draws from the generators."""
+        """Restart a pass and advance it to a position. This changes the global RNG states.
+
+        Args:
+            iterator: The iterator to move. It is modified in place, because the program holds a reference to it.
+            loader: The iterator's DataLoader.
+            position: The target position.
+            state: The saved state of the loader or its dataset, or None to skip or reread batches.
+        """
         stale_batches = list(_require_pass(iterator).batches)
         if state is not None and not loader.num_workers and is_stream(iterator):
             self._defer_load(iterator, loader, position, state)
@@ -220,18 +264,18 @@ class LoaderRestorer:
         is_same_position = count == position.delivered and not self.from_other_rank
         notes = {}
         if is_same_position:
-            stale_batches = []  # the snapshot has the right ones
+            stale_batches = []  # the snapshot contains the correct batches
             for worker, note in position.notes.items():
                 if worker < loader.num_workers:
                     notes[int(worker)] = WorkerNote(*note)
 
-        # Workers that persist go to the end of a pass that is over, since they carry their state into the next one.
+        # Persistent workers must run a finished pass to its end, because they carry their state into the next pass.
         has_all_notes = len(notes) == loader.num_workers
         must_exhaust = position.is_over and loader.persistent_workers and state is None and has_all_notes
         if must_exhaust:
             position = position._replace(is_over=False, indices=0)
 
-        if state is not None or position.is_over:  # no worker has anything to catch up on
+        if state is not None or position.is_over:  # the workers have no batches to refetch
             notes = {worker: WorkerNote(0, note.data) for worker, note in notes.items()}
             skipped = count
         elif is_same_position and loader.num_workers:
@@ -244,7 +288,8 @@ class LoaderRestorer:
         sampler_attributes = dict(getattr(loader.sampler, "__dict__", {}))
         self._restart_pass(iterator, loader, position, state, notes, skipped)
         if state is not None and not loader.num_workers:
-            # The sampler may look at what it has loaded only at its first index, and until then it is written.
+            # The sampler may not use its loaded state until the first index, and the restore may overwrite its
+            # attributes before then. Reapply them at the next fetch.
             sampler = loader.sampler
             attributes = getattr(sampler, "__dict__", {})
             loaded = {name: value for name, value in attributes.items() if sampler_attributes.get(name) is not value}
@@ -253,7 +298,7 @@ class LoaderRestorer:
 
         remaining = count - skipped
         if must_exhaust:
-            remaining += 1  # only one more fetch shows the end
+            remaining += 1  # the end is only detected by one more fetch
         self._fetch(iterator, remaining, stale_batches)
 
         loader_pass = _require_pass(iterator)
@@ -269,11 +314,11 @@ class LoaderRestorer:
             )
 
     def record_length_change(self, old_length: int, new_length: int) -> None:
-        """Note that a pass has another number of batches now."""
+        """Record that the number of batches per pass has changed since the snapshot."""
         self.length_ratio = new_length / old_length
 
     def _scaled_batch_count(self, position: LoaderPosition, loader: DataLoader) -> int:
-        """Return how many batches must count as delivered, if the pass has another length now."""
+        """Return the number of batches to treat as delivered, adjusted for any change in the loader's length."""
         length = loader_length(loader)
         if not (length and position.length) or length == position.length:
             return position.delivered
@@ -284,9 +329,8 @@ class LoaderRestorer:
             scaled = (position.delivered - 1) * length // position.length + 1
             return min(length, max(1, scaled))
 
-        remaining = (
-            position.length - position.delivered
-        )  # the program may leave out the batches before its own checkpoint
+        # A shorter loader may mean that the program omits the batches that precede its user checkpoint.
+        remaining = position.length - position.delivered
         if remaining < length < position.length:
             return length - remaining
         return position.delivered
@@ -301,6 +345,17 @@ class LoaderRestorer:
         skipped: int,
         start_state: dict[str, Any] | None = None,
     ) -> None:
+        """Reinitialize an iterator as at the start of the captured pass, and skip its first batches.
+
+        Args:
+            iterator: The iterator to reinitialize in place.
+            loader: The iterator's DataLoader.
+            pass_position: The captured position, which provides the RNG states.
+            state: The saved state of a loader that tracks its own position, or None.
+            worker_states: The state that each worker must load, by worker id.
+            skipped: The number of batches that count as delivered without being fetched.
+            start_state: For a seekable dataset, its state at the start of the pass.
+        """
         kind = registry.find_loader_kind(loader)
 
         def skip() -> None:
@@ -334,6 +389,15 @@ class LoaderRestorer:
             _set_batch_count(iterator, skipped)
 
     def _defer_load(self, iterator: LoaderIterator, loader: DataLoader, position: LoaderPosition, state: Any) -> None:
+        """Make an in-process iterable dataset load its saved state just before the next fetch.
+
+        Args:
+            iterator: The iterator to restore.
+            loader: The iterator's DataLoader.
+            position: The captured position, which the pass adopts immediately.
+            state: The saved state of the dataset or the loader.
+        """
+
         def load() -> None:
             kind = registry.find_loader_kind(loader)
             if kind is None:
@@ -348,7 +412,7 @@ class LoaderRestorer:
         _require_pass(iterator).defer_load(state, load)
 
     def _fetch(self, iterator: LoaderIterator, count: int, stale_batches: list[object]) -> None:
-        """Fetch so many batches. The last ones replace the contents of those that the program holds."""
+        """Fetch ``count`` batches, and overwrite the program's ``stale_batches`` with the last batches fetched."""
         loader_pass = _require_pass(iterator)
         rng_before = rng.pack(rng.get_rng())
         last_log_s = time.monotonic()
@@ -359,7 +423,7 @@ class LoaderRestorer:
                 self.faults.append(f"{_describe_source(iterator)} failed to load its saved state")
                 self._passes.report_load_error()
                 return
-            except Exception as error:  # the program has met this error before, and has gone on
+            except Exception as error:  # the program survived this error when it first read the batch
                 reraise_if_from_signal(error)
             if loader_pass.is_over:
                 break
@@ -405,7 +469,7 @@ def _describe_source(iterator: LoaderIterator) -> str:
 
 
 def overwrite_batch(target_batch: Any, source_batch: Any) -> None:
-    """Give the tensors of a batch the values of another one."""
+    """Replace the data of each tensor in ``target_batch`` with that of its counterpart in ``source_batch``."""
     for target, source in zip(_tensors_in(target_batch), _tensors_in(source_batch), strict=False):
         if type(target) is type(source) is torch.Tensor and target.dtype == source.dtype:
             target.data = source.to(target.device)

@@ -1,7 +1,7 @@
-"""Follow each pass over a data loader: how it began, how many batches it has delivered, and what its workers noted.
+"""Track each pass over a DataLoader: its initial state, its delivered batches and the states of its workers.
 
-The order of a pass depends on the random generators and on the sampler at its beginning. So these are noted once for
-each pass, and a batch costs only a count.
+The data order of a pass depends on the states of the RNGs and the sampler at its start. These states are recorded once
+per pass, so each batch only needs to be counted.
 """
 
 import functools
@@ -35,13 +35,24 @@ from lmres.adapters.verification.step_hashes import hash_batch
 
 _PASS_ATTRIBUTE = "_lmres_pass"
 HELD_BATCHES = 2
-"""The program may hold so many batches: its present one, and one that it has fetched ahead."""
+"""The number of batches that the program may hold: the current batch and one prefetched batch."""
 
 
 class LoaderPosition(NamedTuple):
-    """The ``data`` of a pass's node. ``made``, ``first``: the packed generators when the iterator was made, and at its
-    first index. ``sampler``: frozen at the beginning. ``length``: of the loader, 0 if it has none. ``indices``: a hash
-    of the last ones, or of a stream's first batch. ``notes``: of each worker."""
+    """The captured position of a loader pass, stored as the ``data`` of the iterator's graph node.
+
+    Attributes:
+        delivered: The number of batches returned to the program, including fetches that raised an error.
+        is_over: Whether the iterator is exhausted.
+        rng_at_creation: The packed global RNG states when the iterator was created.
+        rng_at_first_index: The packed global RNG states when the first index was drawn.
+        sampler: The serialized ``sampling_objects`` at the start of the pass.
+        length: The number of batches per pass, or 0 if it is unknown.
+        batch_size: The loader's batch size, or 0 if it has none.
+        indices: A hash of the most recent indices or, for an iterable dataset, of the first batch.
+        notes: The fields of each worker's latest ``WorkerNote``, by worker id.
+        is_in_thread: Whether a thread other than the training thread fetched the last batch.
+    """
 
     delivered: int
     is_over: bool
@@ -54,40 +65,43 @@ class LoaderPosition(NamedTuple):
     notes: dict[int, Any]
     is_in_thread: bool
     start_time_s: float = 0.0
-    """When the pass began, in Unix seconds. 0 before format 12."""
+    """The Unix time at which the pass started. 0 before snapshot format 12."""
     draws: dict[int, bytes] | None = None
-    """See ``SamplerDraws.states``. None before format 12."""
+    """The RNG states for the sampler's recent draws; see ``SamplerDraws``. None before snapshot format 12."""
 
 
 @dataclass(slots=True)
 class PendingLoaderRestore:
-    """What is still to be done for a pass that a resume has moved. All other passes have the defaults."""
+    """The deferred work of restoring a loader pass. A pass that was not restored has the default values."""
 
     worker_states: Mapping[int, WorkerNote] = field(default_factory=dict)
-    """The note that each worker loads."""
+    """The state that each worker must load, by worker id."""
     skipped_per_worker: int = 0
-    """The batches that each worker has left out."""
+    """The number of batches that were skipped for each worker."""
     before_first_index: Callable[[], None] | None = None
-    """Called before the first index is taken."""
+    """Called before the first index is drawn from the sampler."""
     state: object = None
     load: Callable[[], None] | None = None
-    """Loads that state of a stream, at the next fetch: before it, the stream's attributes may be written."""
+    """Loads ``state`` at the next fetch. Until then, the restore may still overwrite the dataset's attributes."""
     start_time_s: float = 0.0
-    """A stream in a loader worker must not find checkpoints that were written after this time."""
+    """Checkpoints written after this Unix time are hidden from iterable datasets in workers."""
     probation_end: int = 0
-    """If the pass has loaded a state, an error up to this batch may come from that."""
+    """Fetch errors up to this batch count are attributed to the loaded state. 0 if no state was loaded."""
     draws: dict[int, bytes] = field(default_factory=dict)
-    """The generator states with which the sampler repeats its draws, until the pass is at its place."""
+    """The RNG states with which the sampler repeats its draws until the pass reaches its position."""
 
 
 class LoaderPass:
-    """One pass over a data loader, as an attribute of its iterator. ``LoaderPosition`` describes most of the fields."""
+    """The live state of one pass over a DataLoader, stored as an attribute of the iterator.
+
+    ``LoaderPosition`` documents most attributes.
+    """
 
     def __init__(self, loader: DataLoader, rng_at_creation: bytes) -> None:
         self.kind = registry.find_loader_kind(loader)
         """None unless the loader tracks its own position."""
         self.loader: Callable[[], DataLoader]
-        # A loader may hold its iterator. If that held the loader too, neither would be freed.
+        # Avoid a reference cycle with a loader that holds its iterator, which would keep both alive.
         if loader.persistent_workers or (self.kind is not None and self.kind.holds_iterator):
             self.loader = weakref.ref(loader)
         else:
@@ -105,16 +119,17 @@ class LoaderPass:
         self.indices: object = None
         self.draws = SamplerDraws()
         self.first_batch_hash = 0
-        """Of a stream, as a hash. One that is read again must begin with the same."""
+        """The hash of an iterable dataset's first batch. A reread pass must start with the same batch."""
         self.worker_states: dict[int, WorkerNote] = {}
         self.load_error = ""
         self.start_state: dict[str, Any] | None = None
-        """See ``streams.get_start_state``."""
+        """The state of a seekable dataset at the start of the pass; see ``streams.get_start_state``."""
         self.pending = PendingLoaderRestore()
         self.batches: deque[object] = deque(maxlen=HELD_BATCHES)
-        """The last ones that were delivered during a resume."""
+        """The most recent batches that were delivered during a resume."""
 
     def position(self, iterator: LoaderIterator) -> LoaderPosition:
+        """Return the current position, for a snapshot."""
         indices = self.first_batch_hash
         if self.indices is not None and not is_stream(iterator):
             indices = _hash_indices(self.indices)
@@ -138,7 +153,7 @@ class LoaderPass:
         )
 
     def adopt_position(self, position: LoaderPosition) -> None:
-        """Count as the captured pass from now on."""
+        """Copy the bookkeeping of a captured position into this pass, without moving the iterator."""
         self.rng_at_creation = position.rng_at_creation
         self.rng_at_first_index = position.rng_at_first_index
         self.sampler = position.sampler
@@ -147,15 +162,15 @@ class LoaderPass:
         self.first_batch_hash = position.indices
 
     def start_at(self, delivered: int, start_state: dict[str, Any] | None, *, is_over: bool) -> None:
-        """Count a moved pass as if it had delivered so many batches."""
-        if self.pending.before_first_index is not None:  # no worker has asked for an index
+        """Mark a restarted pass as having already returned ``delivered`` batches."""
+        if self.pending.before_first_index is not None:  # no index was prefetched for a worker
             self.before_index()
         self.delivered = delivered
         self.start_state = start_state
         self.is_over = is_over
 
     def skip(self, indices: Iterator[object], count: int) -> None:
-        """Note the generators, and leave out so many indices."""
+        """Record the RNG states, and then discard the first ``count`` items of the sampler's iterator."""
         self.rng_at_first_index = rng.pack(rng.get_rng())
         if not count:
             return
@@ -165,7 +180,7 @@ class LoaderPass:
         self.indices = self.draws.draw(lambda: next(indices, self.indices), self.pending.draws)
 
     def restore_sampler(self, position: LoaderPosition, loader: DataLoader) -> None:
-        """Do so unless a new setting has changed the size of the batches or the kind of the sampler."""
+        """Reset the sampler to the start of the captured pass, unless its class or the batch size has changed."""
         if not position.sampler or (loader.batch_size or 0) != position.batch_size:
             return
         # The first two classes are those of the batch sampler and the sampler.
@@ -176,11 +191,12 @@ class LoaderPass:
         self.pending.probation_end = batch
 
     def defer_load(self, state: object, load: Callable[[], None]) -> None:
+        """Schedule ``load`` for the next fetch. Until then, snapshots store ``state`` as the state of the pass."""
         self.pending.state = state
         self.pending.load = load
 
     def before_index(self) -> None:
-        """Call it before an index is taken. At the first one it notes the generators, or skips to the place."""
+        """Prepare to draw an index. The first call records the RNG states, or skips to the restored position."""
         before_first = self.pending.before_first_index
         self.pending.before_first_index = None
         if before_first is not None:
@@ -189,13 +205,14 @@ class LoaderPass:
             self.rng_at_first_index = rng.pack(rng.get_rng())
 
     def make_task(self, iterator: LoaderIterator, indices: object) -> Task:
+        """Wrap a batch's indices in a ``Task``. Each worker's first task also carries the state to restore."""
         is_stateful = self.kind is not None and self.loader() is not None
         task = Task(indices, is_stateful, is_stateful and is_stream(iterator))
         if self.requested > self.num_workers:
             return task
 
         task.count = self.pending.skipped_per_worker
-        if is_stateful:  # such a loader may begin with any worker
+        if is_stateful:  # a stateful loader may start with any worker
             task.notes = self.pending.worker_states
         else:
             task.notes = {
@@ -206,6 +223,7 @@ class LoaderPass:
         return task
 
     def unwrap_answer(self, answer: WorkerAnswer) -> object:
+        """Record the state and any load error in a worker's answer, and return its batch."""
         self.load_error = self.load_error or answer.problem
         if answer.note is not None:
             self.worker_states[answer.worker] = answer.note
@@ -223,24 +241,28 @@ def _hash_indices(indices: Any) -> int:
 
 
 def get_loader_pass(iterator: object) -> LoaderPass | None:
+    """Return the pass of a tracked DataLoader iterator, or None for any other object."""
     if not issubclass(type(iterator), LoaderIterator):
         return None
     return vars(iterator).get(_PASS_ATTRIBUTE)
 
 
 def is_stream(iterator: LoaderIterator) -> bool:
+    """Return whether the iterator reads an ``IterableDataset``."""
     return bool(iterator._dataset_kind == _DatasetKind.Iterable)
 
 
 def loader_length(loader: DataLoader) -> int:
+    """Return the number of batches per pass, or 0 if the sampler has no length."""
     try:
-        return len(loader._index_sampler)  # that of the loader would make a stream warn when it gives more
+        # After ``len(loader)``, torch warns if an iterable dataset yields more items than it reported.
+        return len(loader._index_sampler)
     except (TypeError, NotImplementedError):
         return 0
 
 
 def sampling_objects(loader: DataLoader) -> dict[str, object]:
-    """Return what decides the order of a pass, beside the random generators of the process."""
+    """Return the objects that determine the data order of a pass, apart from the global RNGs."""
     roots = {name: getattr(loader, name) for name in ("batch_sampler", "sampler", "generator")}
     if isinstance(loader.dataset, torch.utils.data.IterableDataset) and not loader.num_workers:
         roots["dataset"] = loader.dataset
@@ -248,6 +270,7 @@ def sampling_objects(loader: DataLoader) -> dict[str, object]:
 
 
 def _iterator_node(iterator: LoaderIterator) -> GraphNode:
+    """Build the node that represents a DataLoader iterator in the object graph."""
     loader_pass = get_loader_pass(iterator)
     label = label_of(type(iterator))
     if loader_pass is None:
@@ -286,7 +309,7 @@ def _stream_parts(iterator: LoaderIterator) -> dict[str, object]:
 
 
 class LoaderTracker:
-    """Patches torch's iterators, and knows those that are in use."""
+    """Patches torch's DataLoader iterators to track their passes. Iterating over it yields the live iterators."""
 
     def __init__(self, engine: Memory) -> None:
         self._next_restore: tuple[PendingLoaderRestore, int] | None = None
@@ -306,7 +329,7 @@ class LoaderTracker:
         return iter(list(self._iterators.values()))
 
     def retain_batches(self, count: int) -> None:
-        """Keep so many of the last batches of each later pass, during a resume."""
+        """Set how many recent batches each new pass retains during a resume."""
         self._retained_batches = count
 
     def drop_batches(self) -> None:
@@ -315,18 +338,19 @@ class LoaderTracker:
             loader_pass.batches.clear()
 
     def report_load_error(self) -> None:
-        """Note that a stream could not load its state."""
+        """Report to the error callback that a dataset has failed to load its saved state."""
         self._on_error()
 
     def set_error_callback(self, on_error: Callable[[], None]) -> None:
-        """Call this function when a pass raises soon after it was set to its place."""
+        """Call ``on_error`` when a pass raises an exception soon after it was restored from a saved state."""
         self._on_error = on_error
 
     def restore_next_pass(self, move: PendingLoaderRestore, first_batch_hash: int) -> None:
-        """Let the next pass that begins be a moved one. ``first_batch_hash``: as in ``LoaderPass``."""
+        """Attach a pending restore, and the captured hash of the first batch, to the next pass that starts."""
         self._next_restore = move, first_batch_hash
 
     def _start_pass(self, iterator: LoaderIterator, loader: DataLoader, rng_at_creation: bytes) -> LoaderPass:
+        """Attach a new ``LoaderPass`` to an iterator, and save the initial state of the sampler."""
         if get_loader_pass(iterator) is None:
             self._iterators[next(self._numbers)] = iterator
         loader_pass = LoaderPass(loader, rng_at_creation)
@@ -337,7 +361,7 @@ class LoaderTracker:
         excluded = () if "dataset" in roots else [loader.dataset]
         try:
             loader_pass.sampler, _ = serialize_objects(roots, excluded=excluded)
-        except Exception as error:  # the hash of the indices shows whether that matters
+        except Exception as error:  # on a resume, the hash of the indices shows whether the state was needed
             reraise_if_from_signal(error)
 
         if self._engine.phase == "seek" and self._engine.lost_times:  # a checkpoint of a lost step may be incomplete
@@ -351,7 +375,8 @@ class LoaderTracker:
 
     def _wrap_init(self, original: Callable[..., object]) -> Callable[..., object]:
         def call(iterator: LoaderIterator, loader: DataLoader, *args: object, **kwargs: object) -> None:
-            # fastai makes these iterators for an object of its own. Without workers, their streams are walked.
+            # fastai creates these iterators for its own loader class, which is not tracked. Without workers, its
+            # dataset iterators are captured through the object graph.
             if self._engine.is_protected and isinstance(loader, DataLoader) and "sampler" in vars(loader):
                 self._start_pass(iterator, loader, rng.pack(rng.get_rng()))
                 if loader.persistent_workers and not patches.is_installed(table.PERSISTENT_WORKERS):
@@ -359,7 +384,8 @@ class LoaderTracker:
             previous_dataset = vars(iterator).get("_dataset")
             original(iterator, loader, *args, **kwargs)
             if previous_dataset is not None and previous_dataset is vars(loader).get("dataset"):
-                iterator._dataset = previous_dataset  # outside of its ``__iter__``, a subclass may show another one
+                # A DataLoader subclass may expose a different dataset outside its ``__iter__``.
+                iterator._dataset = previous_dataset
 
         return call
 
@@ -368,10 +394,12 @@ class LoaderTracker:
             iterator: LoaderIterator, loader: DataLoader, first_iter: bool = False, *args: object, **kwargs: object
         ) -> None:
             old_pass = get_loader_pass(iterator)
-            if old_pass is not None and not first_iter:  # workers that persist carry their state into the next pass
+            if old_pass is not None and not first_iter:  # persistent workers carry their state into the next pass
                 new_pass = self._start_pass(iterator, loader, old_pass.rng_at_creation)
                 new_pass.rng_at_first_index = rng.pack(rng.get_rng())
-                if new_pass.kind is not None:  # each batch has a note. Such a loader saves its seed, so it must stay
+                # A stateful loader saves its seed, so ``Restart`` must not replace the seed. Its workers send their
+                # state with every batch anyway.
+                if new_pass.kind is not None:
                     new_pass.worker_states = {
                         worker: WorkerNote(0, note.data) for worker, note in old_pass.worker_states.items()
                     }
@@ -425,13 +453,13 @@ class LoaderTracker:
                     finished_pass.start_state = streams.get_start_state(iterator._dataset)
                 finished_pass.is_over = True
                 raise
-            except Exception:  # the program may go on with the next batch
+            except Exception:  # the program may continue with the next batch
                 vars(iterator)[_PASS_ATTRIBUTE].delivered += 1
                 if loader_pass.delivered <= loader_pass.pending.probation_end:
                     self._on_error()
                 raise
 
-            current_pass: LoaderPass = vars(iterator)[_PASS_ATTRIBUTE]  # a load may have begun it anew
+            current_pass: LoaderPass = vars(iterator)[_PASS_ATTRIBUTE]  # loading a state may have started a new pass
             current_pass.delivered += 1
             if type(batch) is WorkerAnswer:
                 batch = current_pass.unwrap_answer(batch)

@@ -1,8 +1,8 @@
-"""Repeat the last draws of a sampler that uses the process's random generators for each batch.
+"""Reproduce the recent draws of a sampler that uses the global RNGs for every batch.
 
-Poisson sampling for differential privacy works like this. The training draws from the same generators in between, so
-starting the pass again does not give the same indices. Later batches are right once the generators are restored. But
-those that loader workers had prefetched must be drawn again, each with the generator state that it had.
+Poisson sampling for differential privacy is an example. Training draws from the same RNGs between batches, so
+restarting the pass does not reproduce the indices. Future batches are correct once the RNGs are restored. Batches that
+DataLoader workers had already prefetched must be drawn again, each with its original RNG state.
 """
 
 from collections.abc import Callable, Mapping
@@ -11,7 +11,7 @@ from lmres.adapters.capture import rng
 
 MAX_STATES = 256
 _PROBED_POSITION = 1
-"""Most samplers draw only for their first batch, so the second one shows whether states must be recorded."""
+"""The draw that is checked for RNG use. It is the second, because most samplers use the RNGs only for the first."""
 
 
 class SamplerDraws:
@@ -27,7 +27,12 @@ class SamplerDraws:
         self.states: dict[int, bytes] = {}
 
     def draw(self, next_indices: Callable[[], object], recorded: Mapping[int, bytes]) -> object:
-        """Return the next indices from ``take``. ``recorded`` has the ``states`` of the pass that a resume repeats."""
+        """Return the sampler's next indices, and record the RNG state if the sampler uses the global RNGs.
+
+        Args:
+            next_indices: Draws the next indices from the sampler.
+            recorded: The ``states`` of the captured pass. If it covers this draw, the RNGs are set to that state first.
+        """
         position = self.position
         self.position += 1
         if position in recorded:
@@ -43,4 +48,5 @@ class SamplerDraws:
         return indices
 
     def states_from(self, position: int) -> dict[int, bytes]:
+        """Return the recorded RNG states for the draws at or after ``position``."""
         return {index: state for index, state in self.states.copy().items() if index >= position}

@@ -1,8 +1,8 @@
-"""Count what the loop takes from sources that cannot be set to a place, and take as many items in a new process.
+"""Restore non-seekable data sources by counting the consumed items and skipping as many after a restart.
 
-A *source* is a queue, or an iterator that takes its items from something that cannot be seen into: a reader, a thread,
-another process. Only the outermost ones count, which the program's variables and loops hold. Each gets a ``CountedSource`` in
-its place at the first forward after it was made, and the count begins there.
+A *source* is a queue, or an iterator that is fed by something opaque, such as a reader, a thread or another process.
+Only the outermost sources, which the program's variables and loops hold, are counted. Counting starts at the first
+forward after a source is created, when a ``CountedSource`` proxy replaces it.
 """
 
 import contextlib
@@ -28,15 +28,24 @@ from lmres.system.log_output import write_log_line
 
 LOG_INTERVAL_S = 5.0
 QUEUE_TIMEOUT_S = 30
-"""How long a queue that is read again may take for one item."""
+"""How long to wait for each item when rereading a queue."""
 MAX_REQUEUED_ITEMS = 16
 _HOLDER_KINDS = (Kind.SCOPE, Kind.OBJECT, Kind.TUPLE)
 _PLAIN_ITERATOR_MODULES = ("builtins", "itertools", "_csv", "multiprocessing.pool")
-"""The program cannot tell a stand-in from an iterator of these modules. Others get one only in a ``for`` loop."""
+"""Modules whose iterators are indistinguishable from a proxy. Other iterators are proxied only in ``for`` loops."""
 
 
 class SourceCount(NamedTuple):
-    """What a snapshot has of one source. ``node``: in its graph. The others are as in ``CountedSource``."""
+    """The captured counters of a ``CountedSource``.
+
+    Attributes:
+        node: The source's index in the snapshot's object graph.
+        since: The number of completed steps when counting started.
+        taken: The number of items consumed since then.
+        at_forward: The value of ``taken`` at the last recorded forward.
+        first_batch: The hash of the batch at which counting started, or 0 if it is unknown.
+        first_sketch: A fingerprint of that batch that tolerates rounding errors.
+    """
 
     node: int
     since: int
@@ -46,33 +55,39 @@ class SourceCount(NamedTuple):
     first_sketch: int = 0
 
     def has_same_first_batch(self, counted: CountedSource) -> bool:
-        """Return whether a source of this process is known to have given the same first batch."""
+        """Return whether a live source is known to have produced the same first batch as the captured source."""
         is_equal = counted.first_batch == self.first_batch != 0
         return is_equal or sketches_match(counted.first_sketch, self.first_sketch)
 
 
 class SourceTracker:
-    """The counted sources of this process."""
+    """Counts the items that the program consumes from non-seekable sources, and skips them on a resume."""
 
     def __init__(self, engine: Position) -> None:
         self.needs_scan = True
-        """A source may have been made since the last ``watch``."""
+        """Whether a source may have been created since the last call of ``watch``."""
         self._engine = engine
         self._counted: weakref.WeakValueDictionary[int, CountedSource] = weakref.WeakValueDictionary()
 
     def on_new_epoch(self) -> None:
-        """Look for sources again, if there are any. The last epoch's may still be alive beside their successors."""
+        """Request a new scan if any source is counted. The last epoch's sources may be replaced but still alive."""
         if self._counted:
             self.needs_scan = True
 
     def on_forward(self) -> None:
+        """Record how many items each source has delivered before this forward."""
         if not self._counted:
             return
         for counted in self._counted.values():
             counted.at_forward = counted.taken
 
     def watch(self, walk: WalkResult, batch_hash: Callable[[], HashValue]) -> None:
-        """Count the sources of this walk from now on. ``batch``: returns the hash of the batch of this forward."""
+        """Find the sources in an object graph, and start counting their items.
+
+        Args:
+            walk: The program's objects.
+            batch_hash: Returns the hash of the current forward's batch.
+        """
         self.needs_scan = False
         added = {}
         for index, holder, place in _find_sources(walk.graph):
@@ -92,11 +107,11 @@ class SourceTracker:
             counted.feeds = [added[other] for other in upstream if not opaque.is_queue(walk.graph[other])]
 
     def _on_source_freed(self, since: int) -> None:
-        if self._engine.steps > since + 1:  # else each round makes its own
+        if self._engine.steps > since + 1:  # otherwise each iteration creates a new source
             self.needs_scan = True
 
     def counts(self, walk: WalkResult) -> list[SourceCount]:
-        """Return the counts for the snapshot of this walk. A queue counts only if each step has taken from it."""
+        """Return the counts to store in a snapshot. A queue is included only if it averages an item per step."""
         if not self._counted:
             return []
 
@@ -118,15 +133,25 @@ class SourceTracker:
         def upstream_nodes(count: SourceCount) -> int:
             return len(list(opaque.iter_upstream(walk.graph, [count.node])))
 
-        return sorted(counts, key=upstream_nodes, reverse=True)  # one may take from another
+        return sorted(counts, key=upstream_nodes, reverse=True)  # downstream first, as sources may be chained
 
     def items_to_skip(
         self, source: object, saved: SourceCount, step: int, user_checkpoint_step: int
     ) -> tuple[int, bool]:
-        """Return how many items lie between this source and its place at ``step``, and whether that is a guess.
+        """Compute how many items to skip to bring a source to its captured position.
 
-        The set-up may have moved it to the program's own checkpoint of ``own_step``. Then it has begun with another
-        batch, and the items until that step are estimated from those of a step."""
+        The setup may have already advanced the source to a user checkpoint, which shows as a different first batch. The
+        items up to that checkpoint are then estimated from the average number of items per step.
+
+        Args:
+            source: The live source.
+            saved: The source's captured counters.
+            step: The step of the snapshot.
+            user_checkpoint_step: The step of the user checkpoint that the setup has loaded, or 0.
+
+        Returns:
+            The number of items, and whether that number is an estimate.
+        """
         counted = self._counted.get(id(source))
         items_per_step = saved.at_forward / max(1, step - 1 - saved.since)
         has_same_start = counted is not None and saved.has_same_first_batch(counted)
@@ -146,14 +171,24 @@ class SourceTracker:
         return id(source) in self._counted
 
     def first_batch_differs(self, source: object, saved: SourceCount) -> bool:
-        """Return whether this source has given another first batch than the captured one, as if a clock shuffled it."""
+        """Return whether a source started with a different batch than the captured one, as with a time-based seed."""
         counted = self._counted.get(id(source))
         if counted is None or counted.since != saved.since or not (counted.first_batch and saved.first_batch):
             return False
         return not saved.has_same_first_batch(counted)
 
     def skip_items(self, source: Any, count: int, name: str, report_progress: Callable[[], None]) -> tuple[str, str]:
-        """Take so many items. Return why the source is not at its place, and a doubt; each may be empty."""
+        """Consume and discard items from a source.
+
+        Args:
+            source: An iterator or a queue.
+            count: The number of items to discard.
+            name: The source's name in messages.
+            report_progress: Called after each item, and while waiting for a queue.
+
+        Returns:
+            An error if the source ended too early, and a warning if its data may differ. Either may be empty.
+        """
         if hasattr(source, "__next__"):
             next_item: Callable[[], object] = functools.partial(next, self._counted.get(id(source)) or source)
             max_kept = 0
@@ -167,7 +202,7 @@ class SourceTracker:
         for number in range(count):
             try:
                 recent_items.append(next_item())
-            except queue.Empty:  # it has only answers to the program's own items
+            except queue.Empty:  # the queue only holds responses to the program's requests, so put them back
                 for item in recent_items:
                     source.put(item)
                 return "", f"{name} was empty after {number} of the {count} items needed to restore its position"
@@ -195,7 +230,14 @@ class SourceTracker:
         counts: Collection[SourceCount],
         restored_nodes: Collection[int],
     ) -> None:
-        """Continue the counts of a restored snapshot. ``placed``: its nodes that are at their places."""
+        """Continue counting from the values in a restored snapshot.
+
+        Args:
+            walk: The program's objects after the restore.
+            matches: Maps node indices in the captured graph to indices in ``walk``.
+            counts: The captured counters.
+            restored_nodes: The captured nodes whose positions were restored. All other positions become unknown.
+        """
         self.watch(walk, lambda: 0)
         if not self._counted:
             return
@@ -210,7 +252,7 @@ class SourceTracker:
         unknown = SourceCount(node=0, since=UNKNOWN_START, taken=0, at_forward=0, first_batch=0)
         for source_id, counted in self._counted.items():
             index = index_by_id.get(source_id)
-            if index is not None and walk.graph[index].kind is Kind.ITERATOR:  # the restore has made it anew
+            if index is not None and walk.graph[index].kind is Kind.ITERATOR:  # the restore has recreated this iterator
                 upstream = (
                     walk.objects[inner] for inner, _ in opaque.iter_upstream(walk.graph, [index]) if inner != index
                 )
@@ -234,10 +276,10 @@ def _get_from_queue(source: queue.Queue[object], report_progress: Callable[[], N
 
 
 def _find_sources(graph: Graph) -> Iterator[tuple[int, int, Any]]:
-    """Yield each source with each of its holders, and its place there."""
+    """Yield (source index, holder index, key within the holder) for every reference to a source."""
     pending = [part[0] for name, part in graph[0].parts().items() if name[0] != SYNTHETIC_PREFIX and is_node(part)]
     seen = set(pending)
-    for holder in pending:  # the list grows
+    for holder in pending:  # breadth-first: the list grows during the loop
         if graph[holder].is_plain:
             continue
         for key, part in graph[holder].parts().items():
@@ -253,12 +295,23 @@ def _find_sources(graph: Graph) -> Iterator[tuple[int, int, Any]]:
 
 
 def _install_counter(walk: WalkResult, index: int, holder: int, part_key: Any, counted: CountedSource) -> bool:
-    """Put the stand-in in one place of its source, and return whether that was possible."""
+    """Replace one reference to a source with its counting proxy. For a queue, replace ``get`` and ``put`` instead.
+
+    Args:
+        walk: The program's objects.
+        index: The source's index in ``walk``.
+        holder: The index of the scope or object that references the source.
+        part_key: The key of the reference within the holder.
+        counted: The proxy to install.
+
+    Returns:
+        Whether the proxy could be installed.
+    """
     owner = walk.objects[holder]
     source = counted.source
     kind = walk.graph[holder].kind
     if opaque.is_queue(walk.graph[index]):
-        with contextlib.suppress(TypeError):  # it is written in C
+        with contextlib.suppress(TypeError):  # a queue written in C has no ``__dict__``
             vars(source)["get"] = counted
             vars(source)["put"] = counted.put_in_queue
             return True
@@ -270,7 +323,7 @@ def _install_counter(walk: WalkResult, index: int, holder: int, part_key: Any, c
         flow = control_flow(frame.f_code)
         slots = flow.iterator_slots(frame.f_lasti)
         if part_key == len(slots) - 1 and flow.instructions[flow.index(frame.f_lasti)].opname in ("FOR_ITER", "SEND"):
-            return False  # the running instruction has taken it
+            return False  # the current instruction is already using the iterator
         frames.write_stack(frame, slots[part_key], counted)
     elif type(source) is not types.GeneratorType and type(source).__module__ not in _PLAIN_ITERATOR_MODULES:
         return False

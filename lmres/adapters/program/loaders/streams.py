@@ -17,6 +17,7 @@ _MAX_WRAPPED_DATASETS = 64
 
 
 def has_state_dict(value: object) -> bool:
+    """Return whether an object has ``state_dict`` and ``load_state_dict``, and is not an ``nn.Module``."""
     cls = type(value)
     return hasattr(cls, "state_dict") and hasattr(cls, "load_state_dict") and not isinstance(value, torch.nn.Module)
 
@@ -27,7 +28,7 @@ def is_stateful(loader: DataLoader) -> bool:
 
 
 def get_state(fetcher: Fetcher) -> object:
-    """Return the state of a fetcher's dataset for ``load``, or None if no state gives its position."""
+    """Return the state of a fetcher's dataset for ``set_state``, or None if no state describes its position."""
     dataset = fetcher.dataset
     kind = registry.find_stream_kind(dataset)
     if kind is not None:
@@ -42,7 +43,7 @@ def get_state(fetcher: Fetcher) -> object:
         return None
     try:
         return [part.state_dict() if has_state_dict(part) else None for part in (dataset, iterator)]
-    except TypeError:  # it needs arguments
+    except TypeError:  # this ``state_dict`` requires arguments
         return None
 
 
@@ -61,6 +62,7 @@ def get_start_state(dataset: IterableDataset) -> dict[str, Any] | None:
 
 
 def set_state(fetcher: Fetcher, state: Any) -> None:
+    """Load a result of ``get_state`` into a fetcher's dataset and iterator."""
     kind = registry.find_stream_kind(fetcher.dataset)
     if kind is not None:
         kind.set_state(fetcher.dataset, state)
@@ -76,8 +78,14 @@ def set_state(fetcher: Fetcher, state: Any) -> None:
 
 
 def load_and_fetch(dataset: IterableDataset, load_state: Callable[[], None], fetch: Callable[[], object]) -> object:
-    """Load a state and return the next batch. What the load has set, and the fetch has left as it is, is taken back:
-    many streams would begin each later pass there too."""
+    """Load a dataset's state, and return its next batch.
+
+    Attributes that the load has set and the fetch has not changed are reverted afterwards. Otherwise, many datasets
+    would start every later pass at the loaded position too.
+
+    Raises:
+        ResumeError: If ``load_state`` fails.
+    """
     old_attributes = [(owner, dict(getattr(owner, "__dict__", {}))) for owner in _nested_datasets(dataset)]
     try:
         load_state()
@@ -89,7 +97,8 @@ def load_and_fetch(dataset: IterableDataset, load_state: Callable[[], None], fet
     changes = []
     for owner, attributes in old_attributes:
         for name, old_value in attributes.items():
-            # Only values that the earlier process had too. It had if the owner's attributes were written back.
+            # Revert only to values that the captured process had too. For numbers, this is the case if the owner's
+            # attributes were restored from the snapshot.
             is_empty = old_value is None or (type(old_value) is dict and not old_value)
             can_revert = is_empty or (type(old_value) in (bool, int, float) and is_walked(type(owner).__module__))
             if can_revert and vars(owner).get(name, old_value) is not old_value:
@@ -104,7 +113,7 @@ def load_and_fetch(dataset: IterableDataset, load_state: Callable[[], None], fet
 
 
 def _nested_datasets(dataset: IterableDataset, depth: int = _MAX_WRAPPER_DEPTH) -> Iterator[object]:
-    """Yield the stream, and the streams with a state that it wraps."""
+    """Yield a dataset and, recursively, the stateful iterable datasets that it wraps."""
     yield dataset
     if not depth:
         return

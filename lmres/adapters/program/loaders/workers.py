@@ -1,12 +1,13 @@
-"""Note and load the state of a loader worker: its random generators, its data set, and the place of its stream.
+"""Save and restore the state of DataLoader workers: their RNGs, datasets and positions in iterable datasets.
 
-A task takes the place of a batch's indices, and the note travels back with the batch. So a note belongs to a known
-batch however far the workers have fetched ahead, and the program never waits for it. Workers that persist also note the
-state with which they begin a later pass.
+A worker receives a ``Task`` instead of a batch's indices, and sends its state back together with the batch. Each state
+therefore belongs to a known batch, however far the workers have prefetched, and the program never waits for it.
+Persistent workers also report the state in which they start each later pass.
 
-A worker stays alive when all processes of a job get a signal, since its death would end the program in mid-step.
-It still ends at once when its parent asks, as torch does. Only ``sigwaitinfo`` tells who has sent a signal, and that
-needs the signal blocked. Another program would inherit the block, so a thread that starts one gives it up.
+A worker survives a signal that is sent to all processes of a job, because its death would end the program in the middle
+of a step. It still exits immediately when its parent terminates it, as torch does. Only ``sigwaitinfo`` identifies the
+sender of a signal, and it requires the signal to be blocked. A subprocess would inherit the signal mask, so a thread
+that starts a subprocess unblocks the signals first.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ from lmres.system.linux import TERMINATION_SIGNALS, USER_SIGNALS
 from lmres.system.torch_support import explain_error
 
 STATE_TIME_BUDGET = 0.01
-"""Of a worker's time."""
+"""The fraction of its time that a worker may spend on saving its state."""
 MAX_STATE_BYTES = 16 << 20
 SIGNAL_GRACE_S = MAX_DEFER_S + 30
 _DEFAULT_HANDLERS = (signal.SIG_DFL, signal.default_int_handler)
@@ -56,7 +57,12 @@ _SPAWN_EVENTS = frozenset({"subprocess.Popen", "os.system", "os.posix_spawn", "o
 
 
 class WorkerNote(NamedTuple):
-    """The state of a worker after ``count`` of its batches in a pass."""
+    """The saved state of a DataLoader worker.
+
+    Attributes:
+        count: The number of batches that the worker had fetched in the current pass.
+        data: The encoded RNG states, dataset and iterator position.
+    """
 
     count: int  # type: ignore[assignment]
     data: bytes
@@ -71,12 +77,18 @@ def skippable_batches(worker_states: Mapping[int, WorkerNote], num_workers: int)
 
 @dataclass(slots=True)
 class Task:
-    """What a loader worker gets in place of the indices of a batch.
+    """The request that a DataLoader worker receives instead of a batch's indices.
 
-    ``must_note``: whatever it costs. ``is_bare``: without the stream, whose state the loader keeps itself.
+    ``count``, ``notes`` and ``began_s`` are set only in a worker's first task.
 
-    Only in a worker's first task: ``count``, the batches that it has left out, and ``notes``, by worker. It answers
-    without a batch until it is at its note. ``began_s``: when a stream that is read again first began."""
+    Attributes:
+        indices: The indices of the batch.
+        must_note: Whether to save the worker's state regardless of ``STATE_TIME_BUDGET``.
+        is_bare: Whether to save only the RNG states, because the loader saves the dataset's state itself.
+        count: The number of this worker's batches that were skipped.
+        notes: The states to load, by worker id. A worker answers without a batch until it reaches its state's count.
+        began_s: For a reread iterable dataset, the Unix time at which the pass originally started.
+    """
 
     indices: object
     must_note: bool = False
@@ -91,7 +103,13 @@ class Task:
 
 @dataclass(slots=True)
 class WorkerAnswer:
-    """What a loader worker sends in place of a batch. ``problem``: why a note could not be loaded."""
+    """The response that a DataLoader worker sends instead of a bare batch.
+
+    Attributes:
+        worker: The worker's id.
+        note: The worker's state after this batch, if it was saved.
+        problem: Why the worker could not load a saved state, or an empty string.
+    """
 
     worker: int
     batch: object = None
@@ -104,11 +122,16 @@ class WorkerAnswer:
 
 
 class Restart:
-    """Fills ``notes`` with the state in which workers that persist begin the next pass. ``goals``: the notes that they
-    were to load in the last one.
+    """Collects the states in which persistent workers start their next pass.
 
-    It takes the place of the seed in the message with which torch begins a pass. Each worker receives that after its
-    last task, and sends it back before the pass begins. Only a data pipe has such a seed."""
+    This object replaces the shared seed in the message with which torch starts a pass. Only an ``IterDataPipe`` uses
+    that seed. Each worker receives the message after its last task, and sends it back before the new pass starts. The
+    states are saved and collected as side effects of unpickling.
+
+    Args:
+        notes: The dict to fill with the states, by worker id.
+        goals: The states that the workers were asked to load in the previous pass.
+    """
 
     def __init__(self, notes: dict[int, WorkerNote], goals: Mapping[int, WorkerNote]) -> None:
         self.notes = notes
@@ -124,6 +147,8 @@ _restarts: weakref.WeakValueDictionary[int, Restart] = weakref.WeakValueDictiona
 
 @dataclass(slots=True)
 class _Restarted:
+    """A worker's reply to a ``Restart``. Unpickling it delivers the worker's state."""
+
     key: int
     worker: int
     note: WorkerNote | None
@@ -133,20 +158,20 @@ class _Restarted:
 
 
 def _restarted(key: int, goals: Mapping[int, WorkerNote]) -> _Restarted:
-    """Runs in a worker."""
+    """Save the worker's state for the next pass. This runs in a worker when it unpickles a ``Restart``."""
     worker = torch.utils.data.get_worker_info().id
     return _Restarted(key, worker, _patch_worker().restart(goals.get(worker)))
 
 
 def _take_note(key: int, worker: int, note: WorkerNote | None) -> None:
-    """Runs in the program's process."""
+    """Store a worker's state in its ``Restart``. This runs in the training process when it unpickles the reply."""
     restart = _restarts.get(key)
     if note is not None and restart is not None:
         restart.notes[worker] = note
 
 
 class _TaskRunner:
-    """The one data set of this worker, which may read it in several passes."""
+    """Runs the tasks in a DataLoader worker, which has a single dataset but may serve several passes."""
 
     def __init__(self) -> None:
         self._baseline: Baseline | None = None
@@ -156,11 +181,15 @@ class _TaskRunner:
         self._next_save_s = 0.0
 
     def run(self, task: Task, fetcher: Fetcher, fetch: Callable[[], object]) -> WorkerAnswer:
-        """Raises only what ``fetch`` raises."""
+        """Fetch a task's batch, loading a pending state before the fetch and saving the state afterwards if due.
+
+        Errors from restoring the worker's objects are reported in the answer. Errors from ``fetch``, and from loading
+        the dataset's own state, propagate.
+        """
         answer = WorkerAnswer(torch.utils.data.get_worker_info().id)
         if self._baseline is None:
             self._baseline = Baseline()
-            with contextlib.suppress(Exception):  # then each note fails too, and the batches are read again
+            with contextlib.suppress(Exception):  # on failure, saving fails too, and a resume rereads the batches
                 walk(_dataset_roots(fetcher), self._baseline)
         if fetcher is not self._fetcher:
             self._fetcher = fetcher
@@ -194,7 +223,12 @@ class _TaskRunner:
         return answer
 
     def restart(self, saved_state: WorkerNote | None) -> WorkerNote | None:
-        """Return the note for the beginning of a pass. That is the goal of the last one if no fetch has loaded it."""
+        """Return the worker's state at the start of a new pass.
+
+        Args:
+            saved_state: The state that the worker was asked to load in the previous pass. It carries over if no fetch
+                has loaded it.
+        """
         pending = self._pending_state
         if pending is None and self._fetcher is None:
             pending = saved_state
@@ -208,7 +242,7 @@ class _TaskRunner:
         return self._save_state(self._fetcher)
 
     def _save_state(self, fetcher: Fetcher, *, rng_only: bool = False) -> WorkerNote | None:
-        """Return None if the worker's state is not known. Its batches are read again then."""
+        """Return the worker's current state, or None if it cannot be saved. A resume then rereads the batches."""
         start_s = time.thread_time()
         data = None
         with contextlib.suppress(Exception):
@@ -244,8 +278,10 @@ class _TaskRunner:
 
 
 def _fetch_hiding_newer_files(cutoff_s: float, fetch: Callable[[], object]) -> object:
-    """Fetch the first batch without the checkpoints that were written after a time. A stream may load the newest one by
-    itself, and would then not begin where it did."""
+    """Fetch the first batch while hiding the checkpoints that were written after ``cutoff_s``.
+
+    An iterable dataset may load the newest checkpoint by itself, and would then not start where it originally did.
+    """
 
     def is_newer(path: Path) -> bool:
         return os.path.lexists(path) and path.lstat().st_mtime > cutoff_s
@@ -268,9 +304,9 @@ def _stream_roots(fetcher: Fetcher) -> dict[str, object]:
 
 
 def _load_worker_state(fetcher: Fetcher, state: WorkerNote) -> Any:
-    """Load a note. Return the stream's own state, if that is still to be loaded."""
+    """Restore a worker's RNGs and dataset. Return the state to pass to ``streams.set_state``, or None."""
     rng_state, frozen, ended = nodes.decode(state.data, tuple[bytes, bytes, bool])
-    stream = _stream_roots(fetcher) if state.count else {}  # else the note is from the end of the pass before
+    stream = _stream_roots(fetcher) if state.count else {}  # a count of 0 marks the end of the previous pass
     restored = restore_objects(frozen, _dataset_roots(fetcher) | stream)
     if restored.get("stream") is MISSING:
         raise ValueError("the position of its iterable dataset could not be restored")
@@ -281,19 +317,20 @@ def _load_worker_state(fetcher: Fetcher, state: WorkerNote) -> Any:
 
     if state.count:
         return restored.get("<state")
-    if "dataset" in restored and _stream_roots(fetcher):  # it was made from the data set as that was set up
+    if "dataset" in restored and _stream_roots(fetcher):  # the existing iterator predates the restore
         fetcher.dataset_iter = iter(fetcher.dataset)
     return None
 
 
 def _received(*fields: Any) -> Task:
-    """Return the task in a loader worker. A spawned one has none of the patches, so they are made here."""
+    """Unpickle a ``Task`` in a worker, and install the patches, which a spawned worker does not inherit."""
     _patch_worker()
     return Task(*fields)
 
 
 @functools.cache
 def _patch_worker() -> _TaskRunner:
+    """Patch this worker's fetchers to accept tasks, once per process, and return the task runner."""
     reader = _TaskRunner()
     _defer_termination_signals()
 
@@ -311,7 +348,10 @@ def _patch_worker() -> _TaskRunner:
 
 
 def _defer_termination_signals() -> None:
-    """Call it in a loader worker, before that has other threads. What it has set for itself stays in force."""
+    """Make a DataLoader worker survive termination signals for a grace period, unless its parent sends them.
+
+    Call this before the worker starts other threads. Signal handlers that the worker has set itself stay in effect.
+    """
     parent = multiprocessing.parent_process()
     if parent is None:
         return
@@ -326,7 +366,11 @@ def _defer_termination_signals() -> None:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, blocked)
 
     def wait(first_parent: int) -> None:
-        """That is another process than the program if a fork server has made this one."""
+        """Receive the blocked signals, and exit the worker when necessary.
+
+        Args:
+            first_parent: The pid of the original parent process, which may be a fork server instead of the program.
+        """
         received: signal.struct_siginfo | None = signal.sigwaitinfo(blocked)
         deadline_s = math.inf
         while os.getppid() == first_parent:

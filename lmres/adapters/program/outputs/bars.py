@@ -1,6 +1,6 @@
-"""Let the progress bars of ``rich`` accept the numbers that their tasks had in the earlier process.
+"""Make ``rich`` progress bars accept task ids from before a restart.
 
-The bars are not restored, but the program's variables with these numbers are. Such a number stands for the newest task.
+Progress bars are not restored, but the variables that hold their task ids are. An unknown id maps to the newest task.
 """
 
 import sys
@@ -9,6 +9,8 @@ from typing import Any
 
 
 class _Tasks(dict[object, object]):
+    """A replacement for ``Progress._tasks`` that resolves unknown ids to the newest task."""
+
     def __init__(self, progress: Any) -> None:
         super().__init__(progress._tasks)
         self._placeholder = progress._tasks.pop(progress.add_task("", visible=False))
@@ -23,7 +25,7 @@ class _Tasks(dict[object, object]):
 
 
 def accept_old_tasks(objects: Iterable[Any]) -> None:
-    """``found``: the objects that the program holds."""
+    """Make every ``rich`` progress bar among ``objects`` tolerate unknown task ids."""
     progress_class: Any = getattr(sys.modules.get("rich.progress"), "Progress", None)
     if progress_class is None:
         return

@@ -1,12 +1,16 @@
-"""Stand between a repeated set-up and the files that the loop has written.
+"""Isolate the rerun setup of a restarted program from the files that the training loop has written.
 
-``spare`` keeps them if the set-up clears its folder, as it does in order to begin anew. The set-up may still remove
-tiny files, which are flags and locks; databases, whose tables it creates again; and a numbered checkpoint of a lost
-step, which may be incomplete and is written again. It also has its way if it insists: by a second removal, or by moving
-another folder there.
+``protect_outputs`` preserves these files if the setup clears its output directory for a fresh start. The setup may
+still delete:
 
-``hide`` lets a set-up run as it first did, without the loop's checkpoints. Some programs cannot load their own, and
-others refuse to start beside them. Only looking for such a file fails; a program that knows its name can still open it.
+* tiny files, which are flags and locks;
+* databases, whose tables the setup recreates;
+* numbered checkpoints of lost steps, which may be incomplete and will be rewritten;
+* anything that it deletes a second time, or replaces by moving another directory there.
+
+``hide_checkpoints`` lets the setup run as on the first start, without seeing the loop's checkpoints. Some programs
+cannot load their own checkpoints, and others refuse to start if checkpoints exist. Only directory listings and
+existence checks are affected, so a program that knows a file's name can still open it.
 """
 
 import contextlib
@@ -33,7 +37,7 @@ _CHECKPOINT_SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".distcp")
 
 
 def patch_os(patch: table.Patch, name: str, wrapper: Callable[..., object]) -> None:
-    """Let ``call`` get a function of ``os`` and its arguments. In Python 3.10 ``pathlib`` has them too."""
+    """Redirect ``os.<name>`` to ``wrapper(original, *args, **kwargs)``, also in Python 3.10's ``pathlib`` accessor."""
     original = getattr(os, name)
     patched = functools.wraps(original)(functools.partial(wrapper, original))
     for owner in (os, getattr(pathlib, "_normal_accessor", None)):
@@ -42,7 +46,7 @@ def patch_os(patch: table.Patch, name: str, wrapper: Callable[..., object]) -> N
 
 
 def protect_outputs(engine: Memory, is_in_setup: Callable[[], bool]) -> None:
-    """Patch the functions until the sandbox ends."""
+    """Prevent the setup from deleting earlier training output, until ``table.SANDBOX`` is removed."""
     kept_files: set[Path] = set()
     kept_dirs: set[Path] = set()
     cleared_dirs: set[Path] = set()
@@ -74,7 +78,7 @@ def protect_outputs(engine: Memory, is_in_setup: Callable[[], bool]) -> None:
         return True
 
     def intercept_mkdir(path: Path) -> bool:
-        """What the set-up has made again is no longer its to replace."""
+        """Pretend to recreate a cleared directory. Afterwards, a rename may no longer replace it."""
         was_cleared = path in cleared_dirs
         cleared_dirs.discard(path)
         return was_cleared
@@ -109,13 +113,14 @@ def protect_outputs(engine: Memory, is_in_setup: Callable[[], bool]) -> None:
 
 
 def _resolve_path(path: str, dir_fd: int | None) -> Path:
+    """Return the absolute path, with symbolic links resolved in all but the last component."""
     base = "" if dir_fd is None else f"/proc/self/fd/{dir_fd}"
     full_path = Path(base, os.fsdecode(path))
     return full_path.parent.resolve() / full_path.name
 
 
 class _Entries(contextlib.nullcontext[Any]):
-    """Stands for the result of ``os.scandir``."""
+    """A replacement for the result of ``os.scandir`` that iterates over a given list of entries."""
 
     def __init__(self, entries: list[object]) -> None:
         super().__init__(self)
@@ -130,7 +135,12 @@ class _Entries(contextlib.nullcontext[Any]):
 
 
 def hide_checkpoints(is_loop_output: Callable[[Path], bool], is_in_setup: Callable[[], bool]) -> None:
-    """Hide the loop's checkpoints and their folders, until the patch ``table.HIDDEN_CHECKPOINTS`` is removed."""
+    """Hide the training loop's checkpoints and their directories, until ``table.HIDDEN_CHECKPOINTS`` is removed.
+
+    Args:
+        is_loop_output: Returns whether the training loop wrote a path.
+        is_in_setup: Returns whether hiding currently applies.
+    """
     visible_dirs = {Path.cwd(), *Path.cwd().parents}
 
     def is_hidden(path: Path) -> bool:
@@ -162,7 +172,7 @@ def hide_checkpoints(is_loop_output: Callable[[Path], bool], is_in_setup: Callab
             if is_hidden(path) or (is_hidden(path.parent) and path.is_dir()):
                 visible_dirs.update((path, *path.parents))
                 return None
-        elif is_hidden(path) or (path not in visible_dirs and is_hidden(path.parent)):  # as ``latest`` is
+        elif is_hidden(path) or (path not in visible_dirs and is_hidden(path.parent)):  # e.g. a ``latest`` file
             raise FileNotFoundError(
                 errno.ENOENT, "lmres hides the checkpoints from the setup code while resuming", str(path)
             )

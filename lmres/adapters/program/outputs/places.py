@@ -1,16 +1,15 @@
-"""Complete the output of a program that writes to another place after a restart.
+"""Copy a program's earlier output to its new output path, if that path changes after a restart.
 
-Many programs name their folder by the time or by the next free number, and a new job may get another ``--out``. The new
-places show in the texts that the two set-ups have made, in the files that they have left open, in their working
-directories, and in the environment variables that the program names. What the loop has written to the old place is
-copied to the new one before the loop goes on, and logs get their earlier lines.
-The old files are only read.
+Many programs name their output directory after the time or the next free number, and a new job may get a different
+``--out``. New paths are found by comparing the old and the new setup: their strings, open files and working
+directories, and the environment variables that the program references. Before training continues, the loop's earlier
+output is copied to the new path, and earlier lines are prepended to logs. The old files are never modified.
 
-1. Only what was written while a loop ran is copied, and not into a folder that had files before the run, such as
-   other data.
-2. A file of a lost step is left out if its name has a number. Others, such as ``best.pt``, were overwritten in that
-   step, and are the only version there is.
-3. A place that a loop has written is no new one: ``step-80`` must not get the files of ``step-10``.
+1. Only files written during training are copied. Nothing is copied into a directory that had files before the run, such
+   as a different dataset.
+2. A file from a lost step is skipped if its name contains a number. Other files, such as ``best.pt``, were overwritten
+   in that step, so no other version exists.
+3. A path that the training loop has written is never a target: ``step-80`` must not receive the files of ``step-10``.
 """
 
 import contextlib
@@ -42,24 +41,24 @@ SETUP_INTERVALS_KEY = "times of the later set-ups"
 ENVIRONMENT_PATHS_KEY = "paths in the environment"
 WORKING_DIRS_KEY = "working directories at the start and in the loop"
 CREATED_DIRS_KEY = "folders that the loop has made"
-"""Keys of ``learned``."""
+"""The keys under which this module stores its state in ``learned``."""
 _LOG_SUFFIXES = (".log", ".txt", ".csv", ".jsonl")
 MAX_SETUP_INTERVALS = 16
 MAX_FILES = 32
 MIN_NAME_LENGTH = 4
-"""A shorter text that differs is not looked for inside of names."""
+"""The minimum length for a changed string to be treated as a path or as part of a file name."""
 CHUNK_BYTES = 1 << 24
 POLL_S = 0.05
 TEMPORARY_PREFIX = ".lmres-"
-"""Begins the names of locks, and of copies that are not complete yet."""
+"""The file name prefix of locks and incomplete copies."""
 
 
 def record_loop_start(engine: Memory) -> None:
-    """Note that the program's loop begins, or goes on."""
+    """Record the time, the working directories and the paths in the environment when training starts or resumes."""
     now_s = mtime_barrier()
     engine.learned.setdefault(LOOP_START_KEY, now_s)
 
-    # Variables that the running files of the program do not name are none of its outputs. Other values may be secrets.
+    # Only variables that the running source files mention can be output paths. Other values may be secrets.
     files = {frame.f_code.co_filename for frame in program_stack(sys._getframe())}
     source = "".join(line for file in filter(is_user_file, files) for line in linecache.getlines(file))
     quoted_names = set(re.findall(r"""["'](?!LMRES_|LM_RESILIENCY_|TORCHELASTIC_)(\w+)["']""", source))
@@ -80,12 +79,13 @@ def _looks_like_path(value: str) -> bool:
 
 
 def _working_folders() -> list[str]:
+    """Return the worker's initial and current working directories."""
     cwd = os.path.realpath("/proc/self/cwd")
     return [getattr(agent_link.current(), "start_folder", cwd), cwd]
 
 
 def find_pending_dirs(graph: Graph) -> list[str]:
-    """Return the folders that the set-up has named and not made. A logger may make its own at its first use."""
+    """Return the directories that the setup has named but not created. A logger may create its directory lazily."""
     paths = set()
     for node in graph:
         for name, value in zip(node.names, node.values, strict=True):
@@ -95,7 +95,7 @@ def find_pending_dirs(graph: Graph) -> list[str]:
 
 
 def record_created_dirs(engine: Memory, pending: list[str]) -> None:
-    """Note those that exist by now, and take them off the list."""
+    """Move the directories that now exist from ``pending`` to the engine's list of created directories."""
     created = [path for path in pending if os.path.isdir(path)]  # noqa: PTH112
     for path in created:
         pending.remove(path)
@@ -103,7 +103,7 @@ def record_created_dirs(engine: Memory, pending: list[str]) -> None:
 
 
 def is_loop_output(engine: Memory, path: str | Path) -> bool:
-    """Return whether a file was last written while the loop of an earlier process ran."""
+    """Return whether a file was last modified while a previous process was training."""
     try:
         modified_s = os.lstat(path).st_mtime
     except (OSError, ValueError):
@@ -119,10 +119,10 @@ def is_loop_output(engine: Memory, path: str | Path) -> bool:
 
 
 def written_files() -> list[str]:
-    """Return the files that this process has open for writing, beside its standard output and those of lmres."""
+    """Return the files that this process has open for writing, except stdout, stderr and the files of lmres."""
     paths = []
     state_dir = os.environ.get("LMRES_STATE_DIR")
-    stdio_paths = {os.path.realpath(f"/proc/self/fd/{fd}") for fd in (1, 2)}  # libraries duplicate them
+    stdio_paths = {os.path.realpath(f"/proc/self/fd/{fd}") for fd in (1, 2)}  # libraries duplicate these descriptors
     for fd in sorted(map(int, os.listdir("/proc/self/fd"))):  # noqa: PTH208
         with contextlib.suppress(OSError):
             status = os.fstat(fd)
@@ -140,12 +140,20 @@ def written_files() -> list[str]:
 def find_moved_paths(
     engine: Memory, changed_strings: Mapping[str, str], known_targets: Collection[str] = ()
 ) -> dict[str, str]:
-    """Return those pairs of an old and a new text that name a new place, the longest first. ``known``: new places that
-    another rank may be filling already."""
+    """Find the output paths, or parts of paths, that have changed since the snapshot.
+
+    Args:
+        engine: Provides the paths and times that the previous process recorded.
+        changed_strings: Maps strings from the old setup to their values in the new setup.
+        known_targets: New paths to accept even if they contain output, because another rank may be filling them.
+
+    Returns:
+        A mapping from old to new strings, with the longest old string first.
+    """
     paths = {old: os.environ.get(name, old) for name, old in engine.learned.get(ENVIRONMENT_PATHS_KEY, {}).items()}
     start_dir, cwd = _working_folders()
     old_start_dir, old_cwd = engine.learned.get(WORKING_DIRS_KEY, (start_dir, cwd))
-    if start_dir == old_start_dir:  # the program itself has changed into another folder, as Hydra does
+    if start_dir == old_start_dir:  # any difference then comes from a ``chdir`` by the program, as with Hydra
         paths[old_cwd] = cwd
 
     candidates = {old: new for old, new in paths.items() if old != new}
@@ -168,9 +176,16 @@ def _has_loop_output(engine: Memory, path: str) -> bool:
 def copy_previous_outputs(
     engine: Memory, moves: Mapping[str, str], old_open_files: Sequence[str], new_open_files: Sequence[str]
 ) -> None:
-    """Copy the earlier outputs. ``names``: from ``renames``. ``then``, ``now``: ``written_files`` of both set-ups."""
+    """Copy earlier training output to the new paths, and recreate the directories that the loop had created.
+
+    Args:
+        engine: Provides the times of earlier training and of lost steps.
+        moves: The result of ``find_moved_paths``.
+        old_open_files: The result of ``written_files`` after the old setup.
+        new_open_files: The result of ``written_files`` after the new setup.
+    """
     pairs = {}
-    if engine.lost_times:  # the times tell what to copy
+    if engine.lost_times:  # these times are needed to select the files
         pairs = dict(_path_pairs(moves, old_open_files, new_open_files))
 
     num_copied = 0
@@ -184,9 +199,9 @@ def copy_previous_outputs(
     engine.learned[CREATED_DIRS_KEY] = [
         moves.get(folder, folder) for folder in engine.learned.get(CREATED_DIRS_KEY, ())
     ]
-    # this disk may lack them, and the restored program knows that it has made them
+    # The restored program assumes that these directories exist, but this host may lack them.
     for folder in engine.learned[CREATED_DIRS_KEY]:
-        with contextlib.suppress(OSError):  # the program meets that error itself
+        with contextlib.suppress(OSError):  # the program will get the error when it uses the directory
             Path(folder).mkdir(parents=True, exist_ok=True)
 
     tensorboard.update_log_dirs(engine, pairs)
@@ -200,6 +215,7 @@ def copy_previous_outputs(
 def _path_pairs(
     moved_paths: Mapping[str, str], old_open_files: Sequence[str], new_open_files: Sequence[str]
 ) -> Iterator[tuple[Path, Path]]:
+    """Yield the absolute (old, new) paths to copy between, based on changed strings and similarly named open files."""
     unmatched = [path for path in old_open_files if path not in new_open_files]
     moves = list(moved_paths.items())
     for new in new_open_files:
@@ -213,7 +229,7 @@ def _path_pairs(
                 moves.append((old, new))
 
     folders = {Path(), *(Path(old).parent for old, _ in moves)}
-    for old, new in list(moves):  # a time or a number may be only a part of several names
+    for old, new in list(moves):  # a timestamp or a number may be a substring of several file names
         if "/" not in old and "/" not in new:
             moves += _substitute_in_names(folders, old, new)
 
@@ -238,7 +254,7 @@ def _substitute_in_names(folders: Collection[Path], old: str, new: str) -> Itera
 
 
 def _copy_missing(engine: Memory, old: Path, new: Path) -> int:
-    """Copy what is missing, unless another rank does. Return the number of files."""
+    """Copy the output that ``new`` lacks, unless another rank does so. Return the number of files copied."""
     if not any(_plan_copies(engine, old, new)):
         return 0
 
@@ -256,7 +272,7 @@ def _copy_missing(engine: Memory, old: Path, new: Path) -> int:
 
 
 def _plan_copies(engine: Memory, old: Path, new: Path) -> Iterator[tuple[Callable[[Path, Path], None], Path, Path]]:
-    """Yield what must be done, each with its source and its target."""
+    """Yield the operations that bring the output in ``old`` to ``new``, as (function, source, target)."""
     loop_start_s = engine.learned.get(LOOP_START_KEY, 0)
     is_input = new.is_dir() and any(
         entry.is_file() and entry.lstat().st_ctime < loop_start_s for entry in new.iterdir()
@@ -283,12 +299,13 @@ def _plan_copies(engine: Memory, old: Path, new: Path) -> Iterator[tuple[Callabl
 
 
 def is_text(path: Path) -> bool:
+    """Return whether a file looks like text, judging by the absence of null bytes at its start."""
     with path.open("rb") as file:
         return b"\0" not in file.read(1024)
 
 
 def _walk(old: Path) -> Iterator[Path]:
-    """Yield the files, and each folder after its files."""
+    """Yield all paths in a directory tree, with each directory after its contents."""
     mark_progress()
     is_folder = old.is_dir() and not old.is_symlink()
     if is_folder:
@@ -301,9 +318,11 @@ def _walk(old: Path) -> Iterator[Path]:
 
 @contextlib.contextmanager
 def _copy_lock(old: Path, folder: Path) -> Iterator[bool]:
-    """Yield True if this process must copy ``old`` into ``folder``, False once another rank has done so.
+    """Elect one rank to copy ``old`` into ``folder``, using a file lock.
 
-    The wait ends when that rank ends. If it hangs, it shows no progress, and its agent ends it."""
+    Yields True on the elected rank, and False on the other ranks once the lock is released. The wait also ends if the
+    elected rank dies. If that rank hangs, it stops reporting progress and its agent kills it.
+    """
     folder.mkdir(parents=True, exist_ok=True)
     path = folder / f"{TEMPORARY_PREFIX}{zlib.crc32(bytes(old)):08x}"
     with path.open("a+b") as lock:
@@ -326,15 +345,15 @@ def _copy_lock(old: Path, folder: Path) -> Iterator[bool]:
 
 
 def _copy_folder(old: Path, new: Path) -> None:
-    """Create a folder, or finish it. It gets the time of the old one, because programs sort checkpoints by it."""
+    """Create ``new`` if needed, and give it the modification time of ``old``, by which programs sort checkpoints."""
     new.mkdir(parents=True, exist_ok=True)
-    with contextlib.suppress(PermissionError):  # it belongs to another user
+    with contextlib.suppress(PermissionError):  # the directory belongs to another user
         modified_s = old.stat().st_mtime
         os.utime(new, (modified_s, modified_s))
 
 
 def copy_file(old: Path, new: Path) -> None:
-    """Copy a file or a link with its times. It appears under its name when it is complete."""
+    """Atomically copy a file or a symbolic link, preserving its timestamps."""
     new.parent.mkdir(parents=True, exist_ok=True)
     temporary_path = new.with_name(TEMPORARY_PREFIX + uuid.uuid4().hex)
     try:
@@ -352,7 +371,7 @@ def copy_file(old: Path, new: Path) -> None:
 
 
 def _common_prefix_bytes(old: Path, new: Path) -> int:
-    """Return the length of the lines with which both files begin."""
+    """Return the size in bytes of the leading lines that both files share."""
     prefix_bytes = 0
     with old.open("rb") as old_file, new.open("rb") as new_file:
         while line := old_file.readline(CHUNK_BYTES):
@@ -364,13 +383,14 @@ def _common_prefix_bytes(old: Path, new: Path) -> int:
 
 
 def _prepend_lines(old: Path, new: Path) -> None:
-    """Put the lines of ``old`` before those of ``new``. Lines with which both begin, such as a header, stay once.
+    """Prepend the lines of ``old`` to ``new``, without duplicating shared leading lines such as a header.
 
-    The file is changed in place, because the program may have it open."""
+    The file is modified in place, because the program may have it open.
+    """
     with new.open("r+b") as new_file:
         new_file.seek(_common_prefix_bytes(old, new))
         new_lines = new_file.read()
-        # The file grows first: a full disk then destroys nothing, and other ranks append behind the moved lines.
+        # Grow the file first, so that a full disk destroys nothing and other ranks append after the moved lines.
         new_file.seek(old.stat().st_size)
         os.posix_fallocate(new_file.fileno(), 0, new_file.tell() + len(new_lines))
         new_file.write(new_lines)
@@ -386,6 +406,7 @@ def _read_chunks(path: Path) -> Iterator[bytes]:
 
 
 def mark_progress() -> None:
+    """Report progress to the agent, so that a long copy is not mistaken for a hang."""
     worker = agent_link.current()
     if worker is not None:
         worker.mark_progress()

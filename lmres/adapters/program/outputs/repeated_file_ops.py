@@ -1,7 +1,7 @@
-"""Let the program repeat what it has done to files in lost steps.
+"""Tolerate file operations that fail because a lost step has already performed them.
 
-Most writes replace what is there. But a file cannot be removed twice, and a folder or a link cannot be created twice.
-Such an error would come again after each restore. Each path is excused once.
+Most writes can simply be repeated. However, a file cannot be deleted twice, and a directory or link cannot be created
+twice. Such an error would recur after every restore, so one error per path is suppressed.
 """
 
 import errno
@@ -17,11 +17,11 @@ from lmres.adapters.interpose import patches, table
 from lmres.adapters.spi.engine import Memory
 
 MAX_LOST_S = 600.0
-"""A missing file is excused for twice the time of the lost steps, of which at most so much counts."""
+"""The cap on the duration of the lost steps. Missing files are tolerated for twice the capped duration."""
 
 
 def install(engine: Memory) -> None:
-    """Patch the functions for the rest of this process."""
+    """Patch the functions that create, rename and delete paths, for the rest of this process."""
     tolerated_paths: set[str] = set()
     snapshot_s = 0.0
     restart_s = 0.0
@@ -56,7 +56,7 @@ def install(engine: Memory) -> None:
                     raise
 
                 tolerated_paths.add(path)
-                if path_index > 0:  # the new file or folder replaces the lost one
+                if path_index > 0:  # for a rename or link, replace the target that the lost step created
                     if Path(path).is_dir() and not Path(path).is_symlink():
                         shutil.rmtree(path)
                     else:

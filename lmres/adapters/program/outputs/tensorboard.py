@@ -1,13 +1,13 @@
-"""Let TensorBoard show the lost steps once, although they are written again after a restart.
+"""Prevent duplicate TensorBoard data points for steps that are repeated after a restart.
 
-The highest step that was written to each folder is part of the snapshot. Before it continues there, the next
-process writes a ``SessionLog.START``, as ``purge_step`` does. Readers then drop the older events from that step on.
-The highest step may be incomplete, so its events are captured too if they are small, and written again after the purge.
-The set-up of the next process does not write its values for step 0 again.
+Snapshots store the highest step logged to each directory. Before a restarted process continues logging there, it writes
+a ``SessionLog.START`` event, as ``purge_step`` does. Readers then drop the previously logged events from that step on.
+The highest step may be incomplete, so its events are also captured if they are small, and are rewritten after the
+purge. Values that the rerun setup logs for step 0 are suppressed.
 
-Readers drop events for all tags. So values with lower numbers, such as epochs beside steps, stay twice. Only rank 0
-purges. It does not purge if that would hide an event of its set-up, or of another writer in the folder, such as another
-rank or run. In doubt an event stays.
+A purge applies to all tags. Tags with a lower counter, such as epochs instead of steps, therefore keep their
+duplicates. Only rank 0 purges. It does not purge if that would hide an event from its setup or from another writer in
+the directory, such as another rank or run. When in doubt, events are kept.
 """
 
 import functools
@@ -27,22 +27,23 @@ from lmres.adapters.spi.engine import NO_REPEATED_STEPS_KEY, Memory
 MAX_EVENTS = 64
 MAX_EVENT_BYTES = 256
 MAX_SCAN_BYTES = 1 << 20
-"""Larger files of other writers are not searched, and prevent the purge."""
+"""The maximum total size of other writers' files to scan. Exceeding it prevents the purge."""
 _MAX_STEP_KEY_PREFIX = "highest step in "
 _WRITERS_KEY = "processes that wrote to TensorBoard"
 _HEADER_BYTES = 12
 _FOOTER_BYTES = 4
-"""Around each event in a file: its length in 8 bytes and a checksum, and another checksum."""
+"""Each event in a file has a header with an 8-byte length and a checksum, and a footer with another checksum."""
 
 
 def install(engine: Memory) -> None:
+    """Patch torch's TensorBoard writer on rank 0 as soon as it is imported."""
     if os.environ.get("RANK", "0") == "0":
         patch = functools.partial(_purge_lost_steps, engine)
         when_imported("torch.utils.tensorboard.writer", patch, "TensorBoard may show duplicate steps after a restart")
 
 
 def update_log_dirs(engine: Memory, moves: Mapping[Path, Path]) -> None:
-    """Purge in the folders to which the earlier events were copied. ``places``: each old one with the new one."""
+    """Transfer the recorded steps from old to new log directories, so that the copied events are purged."""
     keys = [key for key in engine.learned if key.startswith(_MAX_STEP_KEY_PREFIX)]
     for key in keys:
         log_dir = Path(os.path.abspath(key.removeprefix(_MAX_STEP_KEY_PREFIX)))  # noqa: PTH100
@@ -60,6 +61,7 @@ def update_log_dirs(engine: Memory, moves: Mapping[Path, Path]) -> None:
 
 
 def _purge_lost_steps(engine: Memory, module: ModuleType) -> None:
+    """Patch ``FileWriter.add_event`` to track the highest step, and to purge lost steps after a restart."""
     original = module.FileWriter.add_event
     session_start = module.SessionLog(status=module.SessionLog.START)
     resumed_keys: set[str] = set()
@@ -70,7 +72,7 @@ def _purge_lost_steps(engine: Memory, module: ModuleType) -> None:
     def add_event(self: Any, event: Any, step: int | None = None, walltime: float | None = None) -> object:
         if step is None or engine.is_followed:
             return original(self, event, step, walltime)
-        if engine.phase == "seek":  # it was written before the snapshot
+        if engine.phase == "seek":  # the event was already logged before the snapshot
             return None
 
         key = _MAX_STEP_KEY_PREFIX + os.path.normpath(self.get_logdir())
@@ -98,7 +100,7 @@ def _purge_lost_steps(engine: Memory, module: ModuleType) -> None:
             and is_past_setup
             and _is_safe_to_purge(module, self.get_logdir(), step, engine.learned[_WRITERS_KEY])
         ):
-            for _ in range(2):  # one of TensorBoard's readers ignores the first start in a folder
+            for _ in range(2):  # one of TensorBoard's readers ignores the first START event in a directory
                 original(self, module.Event(session_log=session_start), step)
             for event_hex in events:
                 self.event_writer.add_event(module.Event.FromString(bytes.fromhex(event_hex)))
@@ -113,7 +115,14 @@ def _purge_lost_steps(engine: Memory, module: ModuleType) -> None:
 
 
 def _is_safe_to_purge(module: ModuleType, folder: str, step: int, writers: dict[str, int]) -> bool:
-    """Return whether only these processes have written values from this step on."""
+    """Return whether a purge would hide only values that this run's rank 0 has logged.
+
+    Args:
+        module: The module ``torch.utils.tensorboard.writer``.
+        folder: The log directory.
+        step: The first step to purge.
+        writers: Maps the "hostname.pid" of each rank 0 process to the Unix time at which it imported the writer.
+    """
     try:
         scanned_bytes = 0
         for file in Path(folder).iterdir():
@@ -131,7 +140,7 @@ def _is_safe_to_purge(module: ModuleType, folder: str, step: int, writers: dict[
                 if event.step >= step and event.HasField("summary"):
                     return False
         return True
-    except Exception as error:  # the folder is not on a disk, or a file is damaged
+    except Exception as error:  # the directory is remote, or a file is corrupt
         reraise_if_from_signal(error)
         return False
 

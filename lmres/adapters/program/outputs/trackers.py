@@ -1,7 +1,7 @@
-"""Continue the run of Weights & Biases or MLflow that the program had begun, unless it names a run itself.
+"""Resume the program's Weights & Biases or MLflow run after a restart, unless the program specifies a run.
 
-The id is kept in the snapshot, by the statement that began the run. Only the first call there continues it, so a
-loop that begins a run for each fold keeps doing that.
+Snapshots store the run id, keyed by the statement that started the run. Only the first call from that statement resumes
+the run, so a loop that starts a run for each fold still gets new runs.
 """
 
 import contextlib
@@ -20,22 +20,22 @@ from lmres.adapters.spi.engine import Memory
 from lmres.system.log_output import write_log_line
 
 WANDB_FLUSH_INTERVAL_S = "0.02"
-"""W&B's helper process drops what it has not written when the worker dies. By default that is 15 s of steps."""
+"""W&B's service process loses unflushed data when the worker dies. The default interval would lose 15 s of steps."""
 
 
 class ExperimentTrackers:
-    """Patches the functions that begin a run."""
+    """Patches ``wandb.init`` and ``mlflow.start_run`` to resume the run from before a restart."""
 
     def __init__(self, engine: Memory) -> None:
         self._engine = engine
         self._seen_call_sites: set[str] = set()
         self._logged_params: dict[str, set[str]] = {}
-        """For each continued run of MLflow, the parameters that it had."""
+        """The names of the parameters that each resumed MLflow run already had, by run id."""
         when_imported("wandb", self._patch_wandb, "Weights & Biases will start a new run after each restart")
         when_imported("mlflow", self._patch_mlflow, "MLflow will start a new run after each restart")
 
     def _find_previous_run(self, caller: FrameType) -> tuple[str, str]:
-        """Return the key of this call in ``learned``, and the id of the run to continue, if any."""
+        """Return the call site's key in ``learned``, and the id of the run to resume or an empty string."""
         statement = function_for_frame(caller).statement_at(caller.f_lineno)
         source_text = statement.id.text if statement else ""
         key = f"tracker in {caller.f_code.co_name}: {source_text}"
@@ -73,7 +73,7 @@ class ExperimentTrackers:
                 try:
                     with _default_environment(MLFLOW_RUN_ID=previous_id):
                         run = original(*args, **kwargs)
-                except Exception as error:  # the run is gone, damaged, or of another experiment
+                except Exception as error:  # the run is deleted, corrupt, or belongs to another experiment
                     reraise_if_from_signal(error)
                     write_log_line(f"lmres: failed to resume MLflow run {previous_id}; starting a new run: {error}")
 
@@ -88,23 +88,26 @@ class ExperimentTrackers:
 
 
 def _resume_wandb(wandb: ModuleType, run_id: str, init: Callable[..., object]) -> object:
-    """Return the continued run, or None if W&B refuses it, as it does after the run was deleted."""
+    """Resume a W&B run and return it. Return None if that fails, for example because the run was deleted."""
     try:
-        with _default_environment(WANDB_RUN_ID=run_id, WANDB_RESUME="allow"):  # ignored after a login
+        with _default_environment(WANDB_RUN_ID=run_id, WANDB_RESUME="allow"):  # W&B ignores these after a login
             return init(id=run_id, resume="allow")
-    except Exception as error:  # if the id is not the cause, the program's own call raises it again
+    except Exception as error:  # if the id is not the cause, the program's original call raises the error again
         reraise_if_from_signal(error)
         write_log_line(f"lmres: failed to resume Weights & Biases run {run_id}; starting a new run: {error}")
         return None
     finally:
-        with contextlib.suppress(AttributeError):  # else W&B would keep the variables for all later runs
+        with contextlib.suppress(AttributeError):  # otherwise W&B would apply the variables to all later runs
             settings = wandb.setup().settings
             settings.run_id = os.environ.get("WANDB_RUN_ID")
             settings.resume = os.environ.get("WANDB_RESUME")
 
 
 def _skip_logged_params(client: Any, logged_params: dict[str, set[str]]) -> None:
-    """MLflow raises if a parameter gets another value, such as a port or the time. So each keeps its first one."""
+    """Patch the MLflow client to ignore parameters that a resumed run already has.
+
+    MLflow raises an error if a parameter is logged again with a different value, such as a port or a timestamp.
+    """
     original_log_param = client.log_param
     original_log_batch = client.log_batch
 
@@ -124,7 +127,7 @@ def _skip_logged_params(client: Any, logged_params: dict[str, set[str]]) -> None
 
 @contextlib.contextmanager
 def _default_environment(**values: str) -> Iterator[None]:
-    """Set those that the program has not set."""
+    """Temporarily set environment variables, except those that are already set."""
     added = {name: value for name, value in values.items() if name not in os.environ}
     os.environ.update(added)
     try:
