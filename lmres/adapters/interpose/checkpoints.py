@@ -34,8 +34,12 @@ def wrap_checkpoint_functions(
             if hasattr(owner, name):
                 is_save = "save" in name
                 patches.wrap(
-                    table.LIBRARY_CHECKPOINTS, owner, name, lambda original: make_wrapper(original, is_save), package
-                )  # noqa: B023
+                    table.LIBRARY_CHECKPOINTS,
+                    owner,
+                    name,
+                    lambda original: make_wrapper(original, is_save),  # noqa: B023
+                    package,
+                )
 
     def wrap_transformers(module: ModuleType) -> None:
         wrap(("save_pretrained",), module.PreTrainedModel)

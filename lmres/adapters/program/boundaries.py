@@ -16,8 +16,8 @@ HISTORY_LENGTH = 64
 MAX_BACKWARDS_WITHOUT_STEP = 10_000
 """An upper bound on the number of backward passes over which a program accumulates gradients."""
 NO_STEP_REASON = (
-    f"{MAX_BACKWARDS_WITHOUT_STEP} backward passes ran without a step of a torch.optim optimizer, so the steps of this program"
-    " cannot be counted. Use a torch.optim optimizer, or let the program save checkpoints"
+    f"{MAX_BACKWARDS_WITHOUT_STEP} backward passes ran without a step of a torch.optim optimizer, so the steps of"
+    " this program cannot be counted. Use a torch.optim optimizer, or let the program save checkpoints"
 )
 CROSSED_BOUNDARY_REASON = (
     "every backward uses a forward from before the last optimizer step, and an autograd graph cannot be saved in a"

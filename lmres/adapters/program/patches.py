@@ -348,7 +348,7 @@ def _breaks_graph(step: Callable[..., object]) -> bool:
 def _wrap_step(
     engine: ProgramEngine, step_state: _NestedStepState, original: Callable[..., Any]
 ) -> Callable[..., object]:
-    """Wrap an optimizer's ``step`` to notify the engine before and after the update, and to omit skipped updates."""
+    # Wrap an optimizer's ``step`` to notify the engine before and after the update, and to omit skipped updates.
     user_step = inspect.unwrap(original, stop=_is_user_function)
     delegates_step = False
     is_user_wrapper = False

@@ -430,16 +430,16 @@ class LoaderRestorer:
             if time.monotonic() - last_log_s >= LOG_INTERVAL_S:
                 last_log_s = time.monotonic()
                 write_log_line(
-                    f"lmres: {_describe_source(iterator)} has no usable saved state; rereading it to restore its position:"
-                    f" batch {number} of {count}"
+                    f"lmres: {_describe_source(iterator)} has no usable saved state;"
+                    f" rereading it to restore its position: batch {number} of {count}"
                 )
 
         for stale_batch, fetched_batch in zip(reversed(stale_batches), reversed(loader_pass.batches), strict=False):
             overwrite_batch(stale_batch, fetched_batch)
         if count and not stale_batches and not loader_pass.num_workers and rng_before != rng.pack(rng.get_rng()):
             self.warnings.append(
-                f"{_describe_source(iterator)} was read again and uses the global random generators, so its data may differ;"
-                " give it its own generator"
+                f"{_describe_source(iterator)} was read again and uses the global random generators,"
+                " so its data may differ; give it its own generator"
             )
 
 
