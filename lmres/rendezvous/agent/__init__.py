@@ -1,1 +1,1 @@
-"""The running agent: it gathers the facts of its host, runs the protocol, and carries out its orders."""
+"""The agent's runtime: collects this node's reports, runs the control cycles, and executes their commands."""

@@ -1,10 +1,11 @@
-"""Carry the bundles of ``adapters.runtime.compile_cache`` through the store, from the hosts that train to the standbys.
+"""Share compiler caches from the active nodes to the standbys, so that a standby need not recompile.
 
-A bundle is named by its contents, and most hosts make the same ones. The agent that adds a name to the *index* writes
-that bundle, in pieces; all other agents only read the index. A bundle is code that a worker will run. So a run shares
-them only if it has a secret, or if its store is on the loopback address.
+Workers export their caches as *bundles* (``adapters.runtime.compile_cache``), which this module transfers through the
+store. Bundles are content-addressed, and most hosts produce identical bundles. Only the agent that adds a name to the
+*index* uploads that bundle, in chunks. Workers execute the code in a bundle, so bundles are shared only if the run has
+a secret or its store is on the loopback address.
 
-All of it runs in a thread and a connection of its own. A failure costs only the time to compile.
+Transfers use a dedicated thread and store connection. A failed transfer costs only compilation time.
 """
 
 import base64
@@ -26,7 +27,7 @@ log = logging.getLogger("lmres")
 
 CHUNK_CHARS = 512 << 10
 MAX_CHARS = 96 << 20
-"""Of all bundles of a run, in base64. The store process holds 256 MiB."""
+"""Maximum total size of a run's bundles, in base64 characters. The store process has a capacity of 256 MiB."""
 MAX_BUNDLES = 512
 REQUEST_TIMEOUT_MS = 10_000
 SYNC_INTERVAL_S = 1.0
@@ -36,15 +37,23 @@ SHARING_FAILED_WARNING = (
 
 
 class _IndexEntry(msgspec.Struct, frozen=True, array_like=True):
+    """A bundle in the index: the id of the node that uploads it, and its length in base64 characters."""
+
     writer: str
     chars: int
 
 
 class CompilerCaches:
-    """Publishes and fetches the bundles of one agent. Any thread may call it. Its own begins when needed."""
+    """Uploads and downloads the compiler cache bundles of one agent.
+
+    Thread-safe. The background thread starts lazily.
+
+    Args:
+        context: The agent's shared state.
+        store: A dedicated store connection, which ``close`` closes.
+    """
 
     def __init__(self, context: AgentContext, store: StoreClient) -> None:
-        """``store``: a connection of its own."""
         self._context = context
         self._store = store
         self._outgoing_dir = context.state_dir / LOCAL_BUNDLES_DIR
@@ -53,7 +62,7 @@ class CompilerCaches:
         self._wake = threading.Event()
         self._closing = threading.Event()
         self._start_once = threading.Lock()
-        self._fetch_generation = 0  # the generation of an open request
+        self._fetch_generation = 0  # Generation of the pending fetch request, or 0.
         self._synced_bundles: set[str] = set()
         shutil.rmtree(self._outgoing_dir.parent, ignore_errors=True)
         try:
@@ -63,12 +72,12 @@ class CompilerCaches:
             log.warning(SHARING_FAILED_WARNING, error)
 
     def fetch(self, generation: int) -> None:
-        """Get the bundles that this host lacks, soon."""
+        """Schedule a download of the bundles that this host lacks. The generation only labels the events."""
         self._fetch_generation = generation
         self.publish()
 
     def publish(self) -> None:
-        """Offer the bundles that the workers have made, soon."""
+        """Schedule an upload of the bundles that the local workers have exported."""
         self._wake.set()
         if self._start_once.acquire(blocking=False):
             threading.Thread(target=self._run, name="lmres-compiled", daemon=True).start()
@@ -101,14 +110,14 @@ class CompilerCaches:
         return entries[0] if entries else None
 
     def _read_index(self) -> tuple[dict[str, _IndexEntry], int]:
-        """Return the bundles by name, and the revision of that list."""
+        """Return the index entries by bundle name, and the revision of the index."""
         entry = self._get(f"{self._prefix}index")
         if entry is None:
             return {}, 0
         return msgspec.json.decode(entry.value, type=dict[str, _IndexEntry]), entry.mod_revision
 
     def _put(self, name: str, value: str, *compares: Compare) -> bool:
-        """Write a key, unless the run has ended and its keys are gone."""
+        """Write a key if the comparisons hold and the run's records still exist. Return whether it was written."""
         config = self._get(self._context.agent.keys.key(RunConfig))
         if config is None:
             return False
@@ -117,10 +126,12 @@ class CompilerCaches:
         return self._store.transact(txn, timeout_ms=REQUEST_TIMEOUT_MS).succeeded
 
     def _publish(self, path: Path) -> None:
+        """Upload a bundle unless it is a duplicate or exceeds the limits, then delete its local file."""
         name = path.stem
         node_id = self._context.me.node_id
         index, revision = self._read_index()
-        may_write = name not in index or index[name].writer == node_id  # an answer may have been lost
+        # If this node is already the writer, an earlier upload may have been cut short by a lost response.
+        may_write = name not in index or index[name].writer == node_id
         if name not in self._synced_bundles and may_write:
             encoded = base64.b64encode(zlib.compress(path.read_bytes(), level=1)).decode()
             index[name] = _IndexEntry(node_id, len(encoded))
@@ -138,7 +149,17 @@ class CompilerCaches:
         path.unlink()
 
     def _upload(self, name: str, encoded: str, index: dict[str, _IndexEntry], revision: int) -> bool:
-        """Write the index if it is still at ``revision``, then the bundle's chunks. Return whether all succeeded."""
+        """Write the index with a compare-and-set, then the chunks of a bundle.
+
+        Args:
+            name: The bundle's name.
+            encoded: The compressed bundle in base64.
+            index: The new index, including this bundle.
+            revision: The revision that the stored index must still have.
+
+        Returns:
+            Whether all writes succeeded.
+        """
         unchanged = Compare(key=f"{self._prefix}index", mod_revision=revision)
         if not self._put("index", msgspec.json.encode(index).decode(), unchanged):
             return False
@@ -153,7 +174,7 @@ class CompilerCaches:
             if name in self._synced_bundles or not name.isalnum():
                 continue
             keys = [f"{self._prefix}{name}/{offset}" for offset in range(0, entry.chars, CHUNK_CHARS)]
-            if not keys or self._get(keys[-1]) is None:  # not yet written
+            if not keys or self._get(keys[-1]) is None:  # The upload is incomplete.
                 continue
 
             encoded = "".join(chunk.value for chunk in map(self._get, keys) if chunk is not None)

@@ -1,12 +1,12 @@
 """Connect this agent to the run's store, and start the store if this host is an endpoint.
 
-With ``tcp``, exactly one agent can bind the endpoint's port, and it starts the store process. All others connect, and
-wait until the store answers. With ``etcd``, the hosts of the endpoints start its members if there are none
-(``lmres.store.etcd.embedded``). If another program answers at the endpoint, that is a configuration error.
+With ``tcp``, exactly one agent can bind the endpoint's port, and that agent starts the store process. The other agents
+wait until the store responds. With ``etcd``, the endpoint hosts start the etcd members unless a cluster is already
+running (``lmres.store.etcd.embedded``). An unrelated service at the endpoint is a configuration error.
 
-The endpoint's name is resolved for each attempt: a pod that was started again has a new address, and for a while its
-name gives the old one, also on that pod. Once the ``tcp`` store has answered, its address is kept. It can not move
-without losing its records, and the run then does not depend on the name service.
+The endpoint's name is resolved again for each attempt: a restarted pod has a new address, but its name resolves to the
+old address for a while, even on the pod itself. Once a ``tcp`` store has responded, its address is pinned. That store
+cannot move without losing its records, and pinning makes the run independent of DNS.
 """
 
 import logging
@@ -45,9 +45,9 @@ PROBE_TIMEOUT_MS = 5_000
 FIRST_RETRY_S = 0.05
 MAX_RETRY_S = 0.5
 LOG_AFTER_S = 10.0
-"""So long a wait for the store is not logged, because its host may start a moment later."""
+"""Delay before a wait for the store is logged. A short wait is normal, since the store's host may start later."""
 PORT_IN_USE_TIMEOUT_S = 20.0
-"""Under ``lmres run``, a local port on which no store answers for this long belongs to another program."""
+"""Time after which ``lmres run`` assumes that another program owns a busy local port on which no store responds."""
 ETCD_QUORUM_HINT = (
     ". A majority of these etcd members must be running: start an agent on each of their hosts (the agent starts the "
     "member), or point --rdzv-endpoint at a running etcd cluster"
@@ -58,15 +58,19 @@ ETCD_QUORUM_HINT = (
 class StoreConnection:
     """An agent's connection to the store.
 
-    ``server``: the store process, if this agent started it. ``supervisor``: replaces lost members of etcd.
-    ``address``: this host's address for its peers. ``secret``: that of the run. ``store_exits_with_agent``: that store process is
-    killed when this agent ends.
+    Attributes:
+        store: The connected client.
+        address: The address that this host advertises to its peers.
+        client_id: The id of the store client, which is also the agent's first incarnation.
+        secret: The run's shared secret, if any.
+        server: The store process, if this agent started it.
+        supervisor: Replaces lost members of an embedded etcd cluster.
+        store_exits_with_agent: Whether ``server`` is killed when this agent exits.
     """
 
     store: StoreClient
     address: str
     client_id: str
-    """The agent's first incarnation."""
     secret: Secret | None = None
     server: subprocess.Popen[bytes] | None = None
     supervisor: MemberSupervisor | None = None
@@ -74,22 +78,34 @@ class StoreConnection:
 
 
 def new_incarnation() -> str:
+    """Return a random id for one registration of an agent."""
     return uuid.uuid4().hex[:16]
 
 
 def connect(
     options: AgentOptions, *, client_id: str, state_dir: Path, heartbeat_timeout_s: float | None
 ) -> StoreConnection:
-    """Connect to the store. ``heartbeat_timeout_s``: None if this process writes no heartbeats there. Raises
-    ConfigError, or StoreLost if the store does not answer in time."""
-    secret = read_secret(options.store.secret_file)  # a problem with it must be known before anything starts
+    """Connect to the run's store, starting it first if this host must host it.
+
+    Args:
+        options: The agent's launch options.
+        client_id: The id by which the store identifies this client.
+        state_dir: The directory for the files of a store that is started here.
+        heartbeat_timeout_s: The lease timeout, or None if this process sends no heartbeats to the store.
+
+    Raises:
+        ConfigError: If the secret is unusable or rejected, or another program occupies the endpoint.
+        StoreLost: If the store does not respond in time.
+    """
+    secret = read_secret(options.store.secret_file)  # Validate the secret before starting any process.
     if options.store.type == "tcp":
         return _connect_tcp(options, client_id, state_dir, secret)
 
     store = EtcdStore(options.store, client_id=client_id, secret=secret)
     supervisor = None
     prepare = None
-    if options.store.etcd.user is None and not options.store.etcd.has_tls:  # these belong to a cluster that exists
+    # Credentials or TLS settings imply an existing cluster, which lmres does not manage.
+    if options.store.etcd.user is None and not options.store.etcd.has_tls:
         supervisor = MemberSupervisor(
             store=store,
             max_nodes=options.max_nodes,
@@ -113,6 +129,14 @@ def connect(
 
 
 def _connect_tcp(options: AgentOptions, client_id: str, state_dir: Path, secret: Secret | None) -> StoreConnection:
+    """Connect to a ``tcp`` store, and start its process if this agent can bind the endpoint.
+
+    Args:
+        options: The agent's launch options.
+        client_id: The id by which the store identifies this client.
+        state_dir: The directory for the store's log file.
+        secret: The run's shared secret, if any.
+    """
     start_s = time.monotonic()
     try:
         addresses = resolve(options.host, timeout_s=min(options.timeout_s, options.join_timeout_s))
@@ -127,7 +151,7 @@ def _connect_tcp(options: AgentOptions, client_id: str, state_dir: Path, secret:
         store.addresses = current_addresses(options.host) or store.addresses
         if server is None and is_local_endpoint(store.addresses, override=options.is_host):
             listener = bind_endpoint(store.addresses, options.port, is_public=not is_loopback_host(options.host))
-            if listener is not None:  # else another process has the port
+            if listener is not None:  # None if another process has bound the port.
                 server = start_server(listener, log_path=state_dir / "store.log", secret_file=options.store.secret_file)
             elif options.launch_group is not None and time.monotonic() - resolved_s > PORT_IN_USE_TIMEOUT_S:
                 raise ConfigError(
@@ -162,12 +186,12 @@ def _address_for_peers(options: AgentOptions, connected_address: str) -> str:
 
 
 def _check_unsigned(store: StoreClient, run: str) -> None:
-    """Raise ConfigError if the other agents of the run have a secret. They would ignore this one, and it them."""
+    """Raise ConfigError if the run's records are signed. Agents with and without a secret would ignore each other."""
     txn = Txn(success=(Get(key=RunKeys(run=run).key(RunConfig)),))
     try:
         (entries,) = store.transact(txn, timeout_ms=PROBE_TIMEOUT_MS).reads
     except StoreUnavailable:
-        return  # the next request deals with that
+        return  # The next request handles the outage.
     if entries and is_signed(entries[0].value):
         raise ConfigError("secret_file: missing; the other agents of this run have one. Give every agent the same file")
 
@@ -180,8 +204,19 @@ def _wait_for_store(
     prepare: Callable[[], None] | None,
     hint: Callable[[], str],
 ) -> None:
-    """Wait until the store answers, at most ``timeout_s``. ``prepare`` is called before each attempt. ``hint``: what
-    may be wrong if it does not answer."""
+    """Probe the store with exponential backoff until it responds.
+
+    Args:
+        store: The client to connect. It is closed on a timeout.
+        options: The agent's launch options, for the endpoint in messages.
+        timeout_s: The maximum time to wait.
+        prepare: Called before each attempt, for example to start the store.
+        hint: Returns troubleshooting advice to append to the timeout message.
+
+    Raises:
+        ConfigError: If the endpoint speaks another protocol or denies access.
+        StoreLost: If the timeout expires.
+    """
     deadline_s = time.monotonic() + timeout_s
     log_at_s = time.monotonic() + min(LOG_AFTER_S, timeout_s / 3)
     backoff_s = FIRST_RETRY_S

@@ -1,4 +1,4 @@
-"""What all parts of one agent share."""
+"""The state, extension interfaces and helper functions that the components of an agent share."""
 
 import threading
 import time
@@ -19,7 +19,7 @@ from lmres.system.listen import ANY_PORT, PortRange
 
 
 class MetricsSink(Protocol):
-    """Computes and offers the metrics of one agent. Any thread may call it."""
+    """Computes and exports an agent's metrics from its events and control cycles. Must be thread-safe."""
 
     def add_event(self, event: Mapping[str, object]) -> None: ...
 
@@ -29,34 +29,46 @@ class MetricsSink(Protocol):
 
 
 class Notifier(Protocol):
-    """Posts what a person must know to ``observe.webhook``, once for the whole run. Any thread may call it. No method
-    raises, and only the last two wait. ``token``: that of the run's ``RunConfig``."""
+    """Posts notifications to ``observe.webhook``, deduplicated across the agents of the run.
+
+    All methods are thread-safe and never raise. Only ``wait_for_claims`` and ``close`` block. The ``token`` arguments
+    are the run's ``RunConfig.token``.
+    """
 
     def add_event(self, event: Mapping[str, object], token: str) -> None: ...
 
     def add_wait(self, reason: str, generation: int, token: str) -> None:
-        """After each round: why training has stopped until a node joins, or ""."""
+        """Record after each control cycle why training is blocked until a node joins. Empty if it is not blocked."""
 
     def add_agents(self, usable: Collection[str], num_slots: int, token: str) -> None:
-        """The incarnations of the agents that may train, and how many are needed. Empty while the run may be ending."""
+        """Record the incarnations of the agents that are eligible to train, and the number of slots to fill.
+
+        The collection is empty while the run may be shutting down.
+        """
 
     def set_peers(self, agents: Mapping[str, tuple[str, int]]) -> None:
-        """Name the living agents, each with an address at which it accepts connections."""
+        """Set the address and port at which each live agent accepts connections, by node id."""
 
     def wait_for_claims(self) -> None:
-        """Wait until it is known which agent posts the messages so far, for a limited time. Call it before leaving
-        the run, whose last agent deletes the records."""
+        """Wait, with a timeout, until it is decided which agent posts each pending notification.
+
+        Call this before leaving the run, because the last agent to leave deletes the run's records.
+        """
 
     def close(self) -> None:
-        """Wait for this agent's last messages, for a limited time, and end."""
+        """Flush this agent's pending notifications, with a timeout, and shut down."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Extensions:
-    """What an agent needs from the packages that are built on this one. ``lmres.assembly`` provides it.
+    """Hooks into higher-level packages, which the agent cannot import. ``lmres.assembly`` provides them.
 
-    ``start_metrics(node_id, address)``: returns None if neither the policy nor the environment asks for metrics.
-    ``replica_env(address, group)``: in ``mode: quorum``, the variables that make the workers of this host a replica.
+    Attributes:
+        start_metrics: Starts the metrics sink, given the node id and address. Returns None if neither the policy nor
+            the environment enables metrics.
+        replica_env: In quorum mode, returns the environment variables that make the local workers part of a replica
+            group, given the host's address and the group's index.
+        notifier: The webhook notifier, if any.
     """
 
     start_metrics: Callable[[str, str], MetricsSink | None] = lambda node_id, address: None
@@ -66,10 +78,17 @@ class Extensions:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AgentContext:
-    """What all parts of one agent share.
+    """The configuration and services that all components of one agent share.
 
-    ``attach``: the workers run with the bootstrap, because the user gave a policy. ``poke`` wakes the control thread.
-    ``agent`` is for that thread, except for ``me``.
+    Attributes:
+        policy: The effective policy, which exists even if the user gave none.
+        attaches_to_workers: Whether the workers run with the lmres bootstrap, which requires a policy from the user.
+        agent: The protocol state. Reserved for the control thread, except for ``me``.
+        wake: Wakes the control thread, so that the next control cycle starts early.
+        ports: The range from which listening ports are chosen.
+        is_from_lmres_run: Whether ``lmres run`` launched this agent.
+        check_identity: Whether workers refuse this run id's checkpoints if the program sets up a different training.
+        start_time_s: When this agent started, in Unix seconds.
     """
 
     run_id: str
@@ -84,41 +103,39 @@ class AgentContext:
     secret_file: str | None = None
     ports: PortRange = ANY_PORT
     is_from_lmres_run: bool = False
-    """As in ``RunConfig``."""
     check_identity: bool = False
     start_time_s: float = field(default_factory=time.time)
-    """When this agent began, in Unix seconds."""
 
     @property
     def is_quorum_mode(self) -> bool:
         return self.policy.mode == "quorum"
 
     def first_rank(self, plan: Plan) -> int:
-        """Return the ``RANK`` of the first worker of this plan. A program may see only its own replica."""
+        """Return the ``RANK`` of the plan's first worker. It is 0 if the program sees only its own replica group."""
         if self.policy.quorum.world == "fixed":
             return plan.first_slot * self.local_world_size
         return 0
 
     def world_nodes(self, plan: Plan) -> int:
-        """Return the number of nodes that the program of this plan sees."""
+        """Return the number of nodes in the world that the plan's workers see."""
         sees_all_replicas = self.is_quorum_mode and self.policy.quorum.world == "fixed"
         if sees_all_replicas:
             return self.agent.settings.config.min_nodes
         return len(plan.active)
 
     def vault_name(self, group: int | None) -> str:
-        """Return the name under which states are kept. Each replica has files of its own."""
+        """Return the name under which snapshots and checkpoints are stored. Each replica group has a separate name."""
         if group is None:
             return self.run_id
         return f"{self.run_id}.{group}"
 
     @property
     def me(self) -> Member:
-        """This agent's registration. Its incarnation changes when it registers again."""
+        """This agent's registration record. The incarnation changes when the agent registers again."""
         return self.agent.me
 
     def make_cause(self, failure_class: RecordedFailureClass, detail: str) -> Cause:
-        """Return the cause of a fault of this node."""
+        """Build a ``Cause`` that attributes a fault to this node."""
         me = self.me
         return Cause(
             failure_class=failure_class, node_id=me.node_id, incarnation=me.incarnation, host=me.host, detail=detail
@@ -126,17 +143,17 @@ class AgentContext:
 
 
 def now_ms() -> int:
-    """Return the milliseconds of CLOCK_MONOTONIC."""
+    """Return the CLOCK_MONOTONIC time in milliseconds."""
     return time.monotonic_ns() // 1_000_000
 
 
 def rank_log_extra(generation: int, rank: int) -> dict[str, tuple[int, int]]:
-    """Return the ``extra`` of a log line that each rank may cause, for ``log_output.RankDedupFilter``."""
+    """Return the logging ``extra`` that lets ``log_output.RankDedupFilter`` deduplicate a line across ranks."""
     return {"worker": (generation, rank)}
 
 
 def start_thread(name: str, body: Callable[[], object], on_error: Callable[[BaseException], None]) -> threading.Thread:
-    """Run ``body`` in a daemon thread. ``on_error`` gets the error that ends it, or that keeps it from starting."""
+    """Run ``body`` in a daemon thread. Its exception, or a failure to start the thread, is passed to ``on_error``."""
 
     def run() -> None:
         try:
@@ -147,6 +164,6 @@ def start_thread(name: str, body: Callable[[], object], on_error: Callable[[Base
     thread = threading.Thread(target=run, name=name, daemon=True)
     try:
         thread.start()
-    except RuntimeError as error:  # the system allows no more threads
+    except RuntimeError as error:  # The system's thread limit is reached.
         on_error(error)
     return thread

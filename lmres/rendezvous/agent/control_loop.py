@@ -1,13 +1,14 @@
-"""The threads of an agent, around the rounds of the protocol.
+"""Wire the components of an agent together, and run its background threads.
 
-- The *control* thread runs one round after the other against the store and carries out the orders that result.
-- The *watch* thread waits for changes in the store and wakes the control thread. It only saves time: without it, the
-  control thread sees the changes with its next heartbeat.
-- The *pulse* thread shows the guardian that this process is not frozen.
-- The *peer monitor* keeps connections to other agents. A connection that breaks is evidence.
-- The monitor of the workers sees their exits and reports.
+- The *control* thread runs control cycles against the store and executes the resulting commands.
+- The *watch* thread wakes the control thread when the store changes. This only reduces latency: the control thread
+  would also see the change at its next heartbeat.
+- The *pulse* thread sends heartbeats to the guardian, to show that this process is not frozen.
+- The *peer monitor* keeps connections to other agents, and reports broken connections.
+- The *worker monitor* receives the workers' messages and exit statuses.
 
-If one of these threads fails, the workers are stopped and torch's main thread ends the agent (``node.py``).
+If any of these threads except the peer monitor fails, the workers are stopped and torch's main thread shuts the agent
+down (``node.py``).
 """
 
 import contextlib
@@ -63,13 +64,26 @@ log = logging.getLogger("lmres")
 ETCD_REQUEST_TIMEOUT_MS = 500
 CLOSE_TIMEOUT_S = 8.0
 POLL_TIMEOUT_S = 2.0
-"""How long torch's poll waits while it has nothing to act on."""
+"""Maximum time for which a poll by torch blocks while there is nothing to act on."""
 AT_EXIT = "exit"
-"""In place of torch's state, if the interpreter exits before torch has ended the agent."""
+"""The ``torch_state`` that is used if the interpreter exits before torch has shut the agent down."""
 
 
 class ControlLoop:
-    """The parts of one agent and the threads that drive them. ``AgentNode`` owns it, and calls its public methods."""
+    """Owns the components of one agent, and the threads that drive them.
+
+    ``AgentNode`` creates this object and calls its public methods. The components do not run until ``start``.
+
+    Args:
+        options: The agent's launch options.
+        policy: The user's policy. If None, lmres does not attach to the workers.
+        lifecycle: The agent's state and shutdown requests, shared with ``AgentNode``.
+        connection: The open connection to the store.
+        node_id: This node's id.
+        state_dir: The agent's private directory.
+        events: The agent's event log.
+        worker_spec: Describes the workers that torch will start.
+    """
 
     def __init__(
         self,
@@ -83,8 +97,6 @@ class ControlLoop:
         events: EventLog,
         worker_spec: WorkerSpec,
     ) -> None:
-        """Create the parts; ``start`` starts them. ``policy``: None if the user gave none, so that nothing is attached
-        inside the workers. ``torchs``: what torch will start."""
         self._options = options
         self._lifecycle = lifecycle
         self._connection = connection
@@ -100,7 +112,7 @@ class ControlLoop:
         )
         agent = Agent(settings=settings, new_incarnation=new_incarnation, process_is_dead=process_is_dead)
 
-        # No other agent replaces the only node of a run, so its workers may train on while its agent is starved.
+        # The only node of a run cannot be replaced, so its workers may keep training while the agent is starved.
         is_only_node = options.max_nodes == 1 and connection.server is not None
         guardian_timeout_s = math.inf if is_only_node else effective_policy.heartbeat.timeout_s
         context = AgentContext(
@@ -149,11 +161,11 @@ class ControlLoop:
 
         self._restarts_left: int | None = None
         self._progress_history: tuple[ProgressPoint, ...] = ()
-        self._losses: LossCurve | None = None  # the thread of the monitor replaces it
+        self._losses: LossCurve | None = None  # Written by the worker monitor's thread.
         self._outcome_changed = threading.Condition()
         self.outcome: CycleOutcome | None = None
-        """That of the last round. The control thread writes it."""
-        self._vault_plan: VaultPlan | None = None  # of the outcome's plan
+        """The outcome of the latest control cycle. Written by the control thread."""
+        self._vault_plan: VaultPlan | None = None  # Derived from the plan in ``outcome``.
         self._control_thread = threading.Thread()
         self._guardian_closed = threading.Event()
         self._action_needed = threading.Event()
@@ -167,13 +179,14 @@ class ControlLoop:
         }
 
     def start(self, on_cycle: Callable[[CycleOutcome, CycleInputs], None]) -> None:
-        """Start the parts and the threads. ``on_round`` is called in the control thread, after each round."""
+        """Start the components and threads. The control thread calls ``on_cycle`` after each control cycle."""
         for component in (self._vault, self.context.guardian, self._readiness, self.workers, self._peers):
             if component is not None:
                 component.start()
         self._lifecycle.enter(AgentState.RUNNING)
         start_thread("lmres-pulse", self._send_guardian_heartbeats, self.fail)
-        self._detectors.start()  # after the pulse: it takes time, in which the guardian must not see a frozen process
+        # This call blocks, so the pulse thread must already run, or the guardian would consider the agent frozen.
+        self._detectors.start()
         self._control_thread = start_thread("lmres-control", lambda: self._run(on_cycle), self.fail)
         start_thread("lmres-watch", self._store_watch.run, self.fail)
 
@@ -188,7 +201,7 @@ class ControlLoop:
             self._losses = with_losses(self._losses, worker.identity.generation, message)
 
     def _on_vault_event(self, event: vault_events.VaultEvent) -> None:
-        """Handle an event of the vault, in the vault's thread."""
+        """Dispatch a vault event to the other components. Runs in the vault client's thread."""
         self._reporter.on_vault_event(event)
         match event:
             case vault_events.CorruptionFound():
@@ -200,8 +213,12 @@ class ControlLoop:
 
     @contextlib.contextmanager
     def waiting_for_group(self, restarts_left: int | None) -> Iterator[Callable[[float], object]]:
-        """Report that this node is ready for a new group. Yields a function that waits for the next round, at most for
-        the given seconds. Inside the block, ``outcome`` changes only during that wait."""
+        """Announce that this node is ready to join a new worker group.
+
+        Yields:
+            A function that waits for the next control cycle, with a timeout in seconds. Inside the ``with`` block,
+            ``outcome`` changes only during that wait.
+        """
         with self._outcome_changed:
             self._restarts_left = restarts_left
             self._master_port.reserve(self.context.agent.me.address)
@@ -210,7 +227,7 @@ class ControlLoop:
             yield self._outcome_changed.wait
 
     def begin_generation(self, plan: Plan, slot: int, env: dict[str, str]) -> None:
-        """Prepare all parts for the workers of this plan. They get ``env``, and the parts' variables."""
+        """Prepare all components for the plan's workers, and add their variables to the workers' ``env``."""
         hands_off = plan.fallback.hands_off
         if self._vault is not None:
             assert self._vault_plan is not None
@@ -219,7 +236,8 @@ class ControlLoop:
                 env[CHECKPOINT_VARIABLE] = worker_settings(self.context, plan).encode()
         if self._detectors.is_enabled and not hands_off:
             env[WATCH_VARIABLE] = "1"
-        if hands_off and not plan.recovery_step:  # otherwise the workers report it when they have restored their state
+        # Workers that restore a state report the loss of protection themselves, after the restore.
+        if hands_off and not plan.recovery_step:
             reason = plan.fallback.reason or "protection may have caused the recent failures"
             self.context.events.emit(
                 "protection_off", plan.generation, adapter="all", parts=["checkpoint"], reason=reason
@@ -237,7 +255,7 @@ class ControlLoop:
         self._lifecycle.enter(AgentState.RUNNING)
 
     def _unresolved_error(self, plan: Plan) -> ExceptionInfo | None:
-        """Return the program's exception if this plan restarts after one, although the command allows no restart."""
+        """Return the user exception behind this plan's restart, if the launch command itself allows no restarts."""
         config = self.context.agent.view.config
         if config is None or config.restarts_without_state != 0 or self.context.is_quorum_mode:
             return None
@@ -247,12 +265,15 @@ class ControlLoop:
         return cause.exception
 
     def wait_for_action(self) -> None:
-        """Wait until the workers or this agent end. Until then torch sees no exit code, so its polls are of no use."""
-        if self.workers.current:  # else torch runs functions, and watches them itself
+        """Block until the workers have stopped or the agent must exit, for at most ``POLL_TIMEOUT_S``.
+
+        Exit codes are hidden from torch until then, so more frequent polls would be useless.
+        """
+        if self.workers.current:  # Empty with a function entry point, whose workers torch monitors itself.
             self._action_needed.wait(POLL_TIMEOUT_S)
 
     def pending_exit(self) -> AgentExit | None:
-        """Return how this agent must end, because of an error or by the plan; None while it continues."""
+        """Return the exit that a thread's error or the latest control cycle requires, or None to keep running."""
         error_exit = self._lifecycle.exit_for_error()
         if error_exit is not None:
             return error_exit
@@ -261,7 +282,7 @@ class ControlLoop:
         return self.outcome.end
 
     def close(self, torch_state: str) -> None:
-        """Leave the run and end all parts. Takes a limited time, never raises."""
+        """Leave the run and shut down all components. Finishes in bounded time and never raises."""
         run_cleanup_steps(
             self._stop_etcd_supervisor,
             lambda: self._finish_unmanaged_workers(torch_state),
@@ -276,9 +297,11 @@ class ControlLoop:
             self._peers.close,
             self._close_vault,
             self.context.guardian.close,
-            self._guardian_closed.set,  # not earlier, or the guardian would kill workers that still have time to save
+            # Keep the heartbeats going until here, or the guardian would kill workers that still have time to save.
+            self._guardian_closed.set,
             self._store_watch.stop,
-            lambda: self._connection.store.bye(timeout_ms=1_000),  # its process ends when the last agent has done so
+            # The store process exits once the last agent has said goodbye.
+            lambda: self._connection.store.bye(timeout_ms=1_000),
             self._connection.store.close,
             self._master_port.release,
             self._reap_server,
@@ -308,7 +331,7 @@ class ControlLoop:
         reason = leave.reason if leave is not None else ""
         self.context.events.emit("agent_left", agent.view.generation, address=agent.me.address, reason=reason)
         if torch_state == AT_EXIT:
-            torch_agent.ignore_signals()  # a second signal would interrupt the interpreter while it exits
+            torch_agent.ignore_signals()  # A second signal would interrupt the interpreter's shutdown.
 
     def _finish_unmanaged_workers(self, torch_state: str) -> None:
         """Report the success of workers that lmres did not start, and wait for the success of the other nodes."""
@@ -318,9 +341,10 @@ class ControlLoop:
                 self._outcome_changed.wait_for(self.pending_exit, self._options.join_timeout_s)
 
     def _reap_server(self) -> None:
-        """Wait a moment for the store process, which ends by itself when the last agent has left.
+        """Wait briefly for the local store process, which exits once the last agent has left.
 
-        If it ends with this agent, wait longer: an agent that has not read how the run ended would ask for a new job.
+        If the store would be killed together with this agent, wait longer. Otherwise an agent that has not yet read the
+        run's result would request a new job.
         """
         wait_ms = 1_000
         notice = self._lifecycle.preemption_notice
@@ -354,7 +378,8 @@ class ControlLoop:
             heartbeat_timeout_s=heartbeat.timeout_s,
             on_preempted_outage=self._rescue_snapshots,
             first_request_ms=ETCD_REQUEST_TIMEOUT_MS if self._options.store.type == "etcd" else None,
-            fence=None if self.context.is_quorum_mode else fence,  # a replica that is cut off can not change the epoch
+            # Quorum mode needs no fence, because a partitioned replica cannot change the membership epoch.
+            fence=None if self.context.is_quorum_mode else fence,
         )
 
         while self._lifecycle.error is None:
@@ -366,6 +391,7 @@ class ControlLoop:
             self._lifecycle.sleep(outcome.next_cycle_ms / 1000)
 
     def _collect_inputs(self) -> CycleInputs:
+        """Collect this node's current state and reports for the next control cycle."""
         workers = self.workers
         vault = self._vault
         detectors = self._detectors
@@ -414,7 +440,7 @@ class ControlLoop:
         )
 
     def _apply_outcome(self, outcome: CycleOutcome) -> None:
-        """Pass the outcome of a round to all parts, then carry out its orders."""
+        """Pass the outcome of a control cycle to all components, then execute its commands."""
         agent = self.context.agent
         workers = self.workers
         notice = self._lifecycle.preemption_notice
@@ -439,7 +465,7 @@ class ControlLoop:
         delivery = agent.view.get(SignalDelivery)
         held_signal = workers.held_signal
         if delivery is not None and (held_signal is None or signals.is_delivered(agent.view, held_signal)):
-            # before they leave their pause, so that all get them at one step
+            # Deliver before a command ends the pause, so that all workers receive the signals at the same step.
             workers.deliver_signals(delivery.revision)
         for command in outcome.commands:
             self._execute(command)
@@ -473,11 +499,13 @@ class ControlLoop:
                 self._vault.save(command)
 
     def _update_vault(self, vault: VaultController, outcome: CycleOutcome) -> None:
+        """Bind the vault to this run and replica group, and pass it the current plan."""
         agent = self.context.agent
         config = agent.view.config
         group = outcome.group
         freeze = outcome.find_command(FreezeVault)
-        if group is None or freeze is None:  # else it reports at once for the group that takes this node
+        # If a replica group is about to take this node, keep its freeze command so that the vault reports immediately.
+        if group is None or freeze is None:
             freeze = FreezeVault(generation=0, list_all_ranks=not agent.settings.config.is_large)
         group_matches_mode = (group is not None) == self.context.is_quorum_mode
         if config is not None and agent.cache.registered and group_matches_mode:
@@ -490,21 +518,26 @@ class ControlLoop:
             vault.update_plan(self._vault_plan)
 
     def _fence_workers(self, silent_s: float) -> None:
-        """Stop the workers at once, because others may be about to start in their place."""
+        """Stop the workers immediately after a network partition, because other nodes may be about to replace them."""
         workers = self.workers
         self._rescue_snapshots()
         if workers.stopping:
-            workers.stop(skip_grace=True)  # a worker may still be writing a checkpoint
+            workers.stop(skip_grace=True)  # Stop waiting for a worker that is still writing a checkpoint.
         if workers.stopping or not workers.alive:
             return
 
         detail = f"this host could not reach the store for {silent_s:.1f} s, so it stopped its workers"
         log.warning("%s: other nodes may replace it now", detail)
-        workers.faults.add(self.context.make_cause("store_lost", detail))  # if none has, the group starts again
+        # This evidence restarts the group if no other node has replaced this node in the meantime.
+        workers.faults.add(self.context.make_cause("store_lost", detail))
         workers.stop(skip_grace=True)
 
     def _rescue_snapshots(self, *, is_exiting: bool = False) -> None:
-        """Have the vault write its newest steps, since the store may be gone. ``is_last``: that ends this agent."""
+        """Persist the vault's newest snapshots as a precaution, because the store may be lost.
+
+        Args:
+            is_exiting: Whether the store outage makes this agent exit.
+        """
         if self._vault is None or self.outcome is None:
             return
         plan = self.outcome.plan
@@ -525,7 +558,7 @@ class ControlLoop:
         )
 
     def fail(self, error: BaseException) -> None:
-        """Stop the workers and hand the error that ended a thread to the main thread, which ends the agent."""
+        """Stop the workers, and pass a thread's fatal error to the main thread, which shuts the agent down."""
         if isinstance(error, StoreError) and not isinstance(error, StoreLost):
             error = StoreLost(f"the store at {self._options.endpoint} is no longer usable: {error}")
         if isinstance(error, StoreLost):
@@ -558,7 +591,7 @@ class ControlLoop:
 
 
 def run_cleanup_steps(*steps: Callable[[], object]) -> None:
-    """Run the steps that end an agent. A step that fails does not keep the others from running."""
+    """Run shutdown steps in order. If a step raises, log the exception and continue with the next step."""
     for step in steps:
         try:
             step()

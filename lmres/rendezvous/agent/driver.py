@@ -1,11 +1,11 @@
-"""Run the protocol's rounds against a store that may not answer, and wake the agent when the store changes.
+"""Run control cycles against an unreliable store, and wake the agent when the store changes.
 
-If a request gets no answer, the whole round is repeated after a random pause. A write of the failed round may have
-arrived; the next round then reads it. The store counts as lost when it is unreachable for ``read_timeout``, or when its
-port refuses connections for ``REFUSED_TIMEOUT_S``.
+If a request gets no response, the whole cycle is retried after a randomized backoff. A write of the failed cycle may
+still have been applied, in which case the next cycle reads it back. The store is considered lost when it is unreachable
+for ``read_timeout``, or when its port refuses connections for ``REFUSED_TIMEOUT_S``.
 
-An agent that joins a large run has much to read, at the same time as all others, and has no lease to lose. So its
-requests get more time with each failure, and its pauses grow further.
+An agent that joins a large run reads many records at the same time as all other agents, and has no lease to lose yet.
+Its request timeout therefore grows with each failure, and its backoff has a higher limit.
 """
 
 import logging
@@ -25,11 +25,11 @@ log = logging.getLogger("lmres")
 
 FIRST_RETRY_S = 0.05
 REFUSED_TIMEOUT_S = 10.0
-"""How long to retry while the port refuses connections: the store process is gone, and its records with it."""
+"""How long to retry refused connections, which indicate that the store process and its records are gone."""
 SHORT_TIMEOUT_ATTEMPTS = 4
-"""How many tries have only ``first_request_ms``."""
+"""Number of attempts that use the shorter timeout ``CycleDriver.first_request_ms``."""
 LEAVE_TIMEOUT_S = 3.0
-"""How long an agent that leaves tries to report it."""
+"""How long a departing agent tries to announce its departure to the store."""
 MAX_JOIN_REQUEST_MS = 16_000
 """Maximum request timeout of an agent that joins a large run."""
 MAX_JOIN_RETRY_S = 4.0
@@ -42,40 +42,40 @@ WATCH_TIMEOUT_MS = 10_000
 
 @dataclass(slots=True, kw_only=True)
 class LeaseFence:
-    """Stops the workers of a host that is cut off from the store, before other nodes can replace it.
+    """Stops the workers of a host that is partitioned from the store, before other nodes can replace that host.
 
-    This agent's lease begins when it sends a heartbeat. If the store gets no later one, the other agents declare this
-    one lost when the lease ends, and start workers elsewhere. A host that is cut off can not read that. So it must stop
-    its own workers first, or two groups would train. If the store is frozen or has died, no other agent can use it
-    either, and nothing is replaced. So the workers continue as long as the store's hosts can be reached::
+    Each heartbeat renews this agent's lease. When the lease expires, the other agents declare this agent lost and start
+    workers elsewhere. A partitioned host cannot learn of that decision, so it must stop its workers first, or two
+    groups would train at once. If the store itself is frozen or dead, no agent can use it and no node is replaced. The
+    workers therefore keep running as long as the store's hosts are reachable::
 
-        heartbeat sent                                     the lease ends: others may replace this node
+        heartbeat sent                                     lease expires: this node may be replaced
         │◀────────── requests ──────────▶│◀─ is_cut_off ─▶│◀── stop ──▶│
         0                              70 %              80 %         100 %
     """
 
     timeout_s: float
     is_cut_off: Callable[[int], bool]
-    """Finds out in so many milliseconds whether a working store may run where this host can not reach it."""
+    """Probes whether the store may be working but unreachable from this host. Takes a timeout in milliseconds."""
     on_fence: Callable[[float], None]
-    """Gets the seconds since the last heartbeat, and stops the workers."""
+    """Stops the workers. Receives the seconds since the last acknowledged heartbeat."""
     _heartbeat_sent_s: float | None = None
     _has_probed: bool = False
-    """Whether this host was found to be cut off or not, since the last heartbeat."""
+    """Whether ``is_cut_off`` has been called since the last acknowledged heartbeat."""
 
     def record_heartbeat(self, sent_s: float) -> None:
-        """Note that the store has answered a heartbeat that was sent at this time."""
+        """Record that the store acknowledged the heartbeat that was sent at the monotonic time ``sent_s``."""
         self._heartbeat_sent_s = sent_s
         self._has_probed = False
 
     def cap_wait_ms(self, wait_ms: int) -> int:
-        """Return the time for a request or a pause, so that ``check`` is called before the lease ends."""
+        """Shorten a request timeout or a backoff delay, so that ``check`` runs before the lease expires."""
         if self._heartbeat_sent_s is None or self._has_probed:
             return wait_ms
         return min(wait_ms, max(MIN_REQUEST_TIMEOUT_MS, self._remaining_ms(self._heartbeat_sent_s)))
 
     def check(self) -> None:
-        """Stop the workers if the lease is about to end and this host is cut off. Call it after a failed request."""
+        """Stop the workers if the lease is about to expire and this host is partitioned. Call after failed requests."""
         if self._heartbeat_sent_s is None or self._remaining_ms(self._heartbeat_sent_s) >= MIN_REQUEST_TIMEOUT_MS:
             return
         self._has_probed = True
@@ -84,32 +84,39 @@ class LeaseFence:
             self.on_fence(time.monotonic() - self._heartbeat_sent_s)
 
     def _remaining_ms(self, sent_s: float) -> int:
-        """Return the time left for requests."""
+        """Return the time that remains for requests until the partition probe is due."""
         return round((sent_s + self.timeout_s * REQUEST_LEASE_FRACTION - time.monotonic()) * 1000)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CycleDriver:
-    """Runs the rounds of one agent, and retries them."""
+    """Executes the store requests of an agent's control cycles, with timeouts and retries."""
 
     agent: Agent
     store: Store
     get_inputs: Callable[[], CycleInputs]
-    """Returns the current facts, for each try."""
+    """Returns the node's current state and reports. Called before each attempt."""
     sleep: Callable[[float], None]
-    """May return early."""
+    """Sleeps for the given seconds between attempts. May return early."""
     endpoint: str
     read_timeout_s: float
     heartbeat_interval_s: float
     heartbeat_timeout_s: float
     first_request_ms: int | None = None
-    """The time of a request in the first tries, if the store may lose one. etcd does so while it elects a leader."""
+    """A shorter request timeout for the first attempts, for stores that drop requests, as etcd does in elections."""
     fence: LeaseFence | None = None
     on_preempted_outage: Callable[[], None] = lambda: None
-    """Is called after each try while the store stays silent, if this agent was told to end."""
+    """Called after each failed attempt of a preempted agent, once the outage has lasted ``LEAVE_TIMEOUT_S``."""
 
     def run_cycle(self) -> tuple[CycleOutcome, CycleInputs]:
-        """Run one complete round, and return its outcome and its inputs. Raises StoreLost."""
+        """Run one control cycle, retrying until it completes.
+
+        Returns:
+            The outcome and the inputs of the successful attempt.
+
+        Raises:
+            StoreLost: If the store stays unreachable.
+        """
         failing_since = math.inf
         refused_since = math.inf
         leaving_since = math.inf
@@ -123,7 +130,8 @@ class CycleDriver:
                     self.fence.check()
 
                 now_s = time.monotonic()
-                # Not since the round began: this agent may have been suspended in a request.
+                # Measure the outage from the first failure, not from the start of the cycle: this process may have been
+                # suspended during a request.
                 failing_since = min(failing_since, now_s)
                 if isinstance(error, StoreRefused):
                     refused_since = min(refused_since, now_s)
@@ -172,7 +180,10 @@ class CycleDriver:
         return is_idle and self.agent.settings.config.is_large and not self.agent.cache.registered
 
     def _request_timeout_ms(self, inputs: CycleInputs, failures: int) -> int:
-        """Return the time for the next request. Two must fit into a lease, or one slow answer would let it expire."""
+        """Return the timeout for the next store request.
+
+        Two requests must fit into one lease period, or a single slow response would let the lease expire.
+        """
         limit_ms = max(500, min(2_000, round(self.heartbeat_timeout_s * 400)))
         if self._joins_large_run(inputs):
             limit_ms = min(MAX_JOIN_REQUEST_MS, limit_ms << min(failures, 10))
@@ -191,7 +202,7 @@ class CycleDriver:
             while True:
                 result = self.store.transact(txn, timeout_ms=self._request_timeout_ms(inputs, failures))
                 if lease is not None:
-                    lease.record_heartbeat(sent_s)  # the first request of a round is the heartbeat
+                    lease.record_heartbeat(sent_s)  # The first request of a cycle is the heartbeat.
                 txn = requests.send(result)
         except StopIteration as stop:
             outcome: CycleOutcome = stop.value
@@ -201,13 +212,17 @@ class CycleDriver:
 
 
 class StoreWatch:
-    """Waits for changes of the store on a connection of its own, and then calls ``wake``.
+    """Watches the store, and wakes the control thread when records change.
 
-    Two rules keep its requests few when hundreds of agents join at once. After a change there is a pause, which grows
-    with the run, and merges a burst of records into one wake-up. And the store is asked again only after the agent has
-    read the last change, or a slow store would get more requests than a fast one.
+    Two rules limit the load when hundreds of agents join at once. First, each change is followed by a delay that grows
+    with the run's size, which coalesces a burst of records into one wake-up. Second, the next request is sent only
+    after the agent has read the change. Otherwise a slow store would receive more requests than a fast store.
 
-    ``retry_s``: the pause after an error, and how long the agent may take to read a change.
+    Args:
+        store: A dedicated store connection, which ``stop`` closes.
+        agent: The protocol state, for the run's keys and size.
+        wake: Called after each change.
+        retry_s: The delay after an error, and the maximum wait for the agent to read a change.
     """
 
     def __init__(self, store: Store, agent: Agent, *, wake: Callable[[], None], retry_s: float) -> None:
@@ -224,7 +239,7 @@ class StoreWatch:
         self._is_stopped = False
 
     def on_cycle(self, agent: Agent) -> None:
-        """Note what the agent has read. Call it after each round."""
+        """Record the agent's role and the revision that it has read. Call after each control cycle."""
         with self._condition:
             is_decider = agent.cache.decider_index() is not None
             self._is_decider = (is_decider and agent.cache.registered) or not agent.settings.config.is_large
@@ -234,19 +249,20 @@ class StoreWatch:
             self._condition.notify_all()
 
     def stop(self) -> None:
-        """End ``run``, and close the store, which ends the current request."""
+        """Make ``run`` return. Closing the connection aborts the request in flight."""
         with self._condition:
             self._is_stopped = True
             self._condition.notify_all()
         self._store.close()
 
     def run(self) -> None:
+        """Watch the store until ``stop`` is called."""
         with self._condition:
             self._condition.wait_for(lambda: self._is_stopped or self._knows_role)
 
         while not self._is_stopped:
-            # Registrations and evidence wake only the agents that decide. The others read them with their next
-            # heartbeat. So does an agent that joins a large run, or etcd would send each registration to each of them.
+            # Registrations and reports wake only deciders; other agents wait for their next heartbeat. So do agents
+            # that are joining a large run, or etcd would send every registration to every agent.
             prefixes: tuple[str, ...] = (self._keys.ctl,)
             if self._is_decider:
                 prefixes += (self._keys.reg, self._keys.reports)

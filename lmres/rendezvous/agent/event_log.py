@@ -1,8 +1,8 @@
-"""The agent's events: one JSON line each in ``events.jsonl``, also sent as torch's elastic events.
+"""Write the agent's events to ``events.jsonl``, one JSON object per line, and forward them as torchelastic events.
 
-A separate thread writes them, so a slow disk or a slow event handler delays nothing. If the disk or the queue is full,
-events are lost. This is logged once, and training continues. A file that has reached ``MAX_BYTES`` is renamed to
-``events.jsonl.1``, in place of the one before.
+A background thread does the writing, so a slow disk or event handler never blocks the agent. If the disk or the queue
+is full, events are dropped with a single warning and training continues. At ``MAX_BYTES`` the file is rotated to
+``events.jsonl.1``, which replaces the previous rotation.
 """
 
 import contextlib
@@ -25,12 +25,18 @@ CLOSE_TIMEOUT_S = 2.0
 
 
 class EventLog:
-    """Writes the events of one agent. ``emit`` may be called from any thread, takes microseconds and never raises."""
+    """The asynchronous event log of one agent. ``emit`` is thread-safe, takes microseconds and never raises.
+
+    Args:
+        path: The file to append to.
+        run_id: The run id, which is added to every event.
+        node_id: The node id, which is added to every event.
+        ensure_directory: Called before each write to recreate the file's directory if needed. Must not raise.
+    """
 
     def __init__(
         self, path: Path, *, run_id: str, node_id: str, ensure_directory: Callable[[], None] = lambda: None
     ) -> None:
-        """``renew_folder`` is called before each write. It must not raise."""
         self._ensure_directory = ensure_directory
         self._path = path
         self._identity_fields = {"run_id": run_id, "node_id": node_id}
@@ -44,19 +50,19 @@ class EventLog:
         self._thread.start()
 
     def add_listener(self, listener: Callable[[Mapping[str, object]], None]) -> None:
-        """Also pass each later event to ``listener``, which must not block or raise."""
+        """Register a callback for all subsequent events. The callback must not block or raise."""
         self._listeners.append(listener)
 
     def set_torch_handler(self, destination: str) -> None:
-        """Name torch's event handler, from ``--event-log-handler``."""
+        """Select the torchelastic event handler, by the name given in ``--event-log-handler``."""
         self._destination = destination
 
     def set_common_fields(self, **fields: object) -> None:
-        """Set the further fields that each event has from now on."""
+        """Replace the extra fields that are added to all subsequent events."""
         self._common_fields = fields
 
     def emit(self, event: str, generation: int, **fields: object) -> None:
-        """Queue one event. ``fields`` are JSON values."""
+        """Pass an event to the listeners and queue it for writing. The fields must be JSON-serializable."""
         record = {
             "time": time.time(),
             "event": event,
@@ -75,7 +81,7 @@ class EventLog:
                 log.warning("dropping events because the event log cannot be written fast enough; training continues")
 
     def close(self) -> None:
-        """Write the queued events, within a limited time."""
+        """Flush the queued events, with a timeout, and stop the writer thread."""
         with contextlib.suppress(queue.Full):
             self._queue.put(None, timeout=CLOSE_TIMEOUT_S)
             self._thread.join(CLOSE_TIMEOUT_S)
@@ -112,7 +118,7 @@ class EventLog:
             metadata = {key: _to_metadata_value(value) for key, value in record.items()}
             event = torch_events.Event(name=name, source=torch_events.EventSource.AGENT, metadata=metadata)
             torch_events.record(event, self._destination)
-        except Exception:  # the handler may belong to the site; its errors must not end the run
+        except Exception:  # The handler may be third-party code, whose errors must not end the run.
             log.warning("torch's event handler %r failed for %s", self._destination, name, exc_info=True)
 
 

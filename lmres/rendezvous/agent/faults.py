@@ -1,6 +1,6 @@
-"""Turn what goes wrong with this node's workers into records: evidence, banned states, and the last output of rank 0.
+"""Convert the faults of this node's workers into reports: evidence, banned snapshots, and rank 0's last output.
 
-``lmres.scout.evidence`` gives an exception or an exit its class. The detectors add their own evidence here too.
+``lmres.scout.evidence`` classifies exceptions and exit statuses. The detectors also submit their evidence here.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ from lmres.system.process_memory import anonymous_bytes, segment_bytes
 log = logging.getLogger("lmres")
 
 MAX_SIMILAR_EVIDENCE = 16
-"""Limit of evidence of one kind about one worker in a generation; more is dropped."""
+"""Maximum number of evidence records per kind of fault, worker and generation. Further records are dropped."""
 UNKNOWN_SIGNAL_DETAIL = "killed by a signal (the wrapper process does not report which one)"
 FINAL_SNAPSHOT_TIMEOUT_MS = 10_000
 SUSPECT_STEPS = 10
@@ -54,7 +54,17 @@ _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
 class NodeFaults:
-    """The faults that this node has seen. ``WorkerGroup`` owns it; any thread may call it."""
+    """Collects the faults that this node has observed, for publication by the control cycle.
+
+    Thread-safe. Owned by ``WorkerGroup``.
+
+    Args:
+        context: The agent's shared state.
+        memory: Provides the workers' memory history, to explain failures by a leak.
+        should_run: Returns False for a worker that was asked to stop, whose exit is therefore not a fault.
+        on_out_of_memory: Called when the kernel's OOM killer has killed one of this agent's processes.
+        lmres_pids: Returns the pids of the lmres processes on this host, by display name.
+    """
 
     def __init__(
         self,
@@ -65,10 +75,6 @@ class NodeFaults:
         on_out_of_memory: Callable[[], None],
         lmres_pids: Callable[[], Mapping[str, int | None]],
     ) -> None:
-        """``should_run``: False for a worker that was asked to end, so that its end is no fault.
-
-        ``own_processes`` returns the pids of the lmres processes on this host, by their names in messages.
-        """
         self.evidence: tuple[Evidence, ...] = ()
         self.banned: tuple[Banned, ...] = ()
         self._context = context
@@ -91,7 +97,7 @@ class NodeFaults:
         self._unresolved_error: ExceptionInfo | None = None
 
     def begin_generation(self, generation: int, restored: SnapshotKey | None, origin: int) -> None:
-        """Note that new workers start, as in ``WorkerGroup.begin_generation``."""
+        """Reset the per-generation state. See ``WorkerGroup.begin_generation`` for the arguments."""
         if not self._first_start_ms:
             self._first_start_ms = now_ms()
         self._oom.reset()
@@ -107,21 +113,23 @@ class NodeFaults:
 
     @property
     def reports(self) -> tuple[object, ...]:
-        """Records for the other agents. Banned states come first, so that no plan restores a state that caused a
-        failure."""
+        """The records to publish. Bans precede evidence, so that no plan restores the snapshot that caused a fault."""
         records: list[object] = [*self.banned, *filter(self._is_ready_to_publish, self.evidence)]
         if self._output is not None:
             records.append(self._output)
         return tuple(records)
 
     def record_safe_step(self, step: int) -> None:
-        """Note that all ranks have captured this step, at which their loop has ended."""
+        """Record that all ranks have captured the final step of the training loop."""
         self._safe_step = step
         self._context.wake()
 
     def _is_ready_to_publish(self, evidence: Evidence) -> bool:
-        """A failure after the loop waits until the last step is safe. Its report would freeze the vaults of ranks that
-        are still capturing that step."""
+        """Return whether the evidence may be published now.
+
+        A failure after the training loop is withheld until the final step is safe, or until a timeout. Publishing it
+        earlier would freeze the vaults of ranks that are still capturing that step.
+        """
         cause = evidence.cause
         if not cause.after_loop:
             return True
@@ -132,16 +140,20 @@ class NodeFaults:
         return is_step_safe or now_ms() - evidence.at_ms > FINAL_SNAPSHOT_TIMEOUT_MS
 
     def check_oom_kill(self, pid: int) -> str:
-        """Return the evidence that the kernel killed a process of this agent to free memory, or an empty string."""
+        """Check whether the kernel's OOM killer killed a process, and call ``on_out_of_memory`` if so.
+
+        Returns:
+            An explanation that includes the memory usage of lmres, or an empty string if there was no OOM kill.
+        """
         reason = self._oom.explain_kill(pid)
         if not reason:
             return ""
-        memory_usage = self.describe_lmres_memory()  # before the vault is told to give some back
+        memory_usage = self.describe_lmres_memory()  # Measure before the vault's memory limit is reduced.
         self._on_out_of_memory()
         return f"{reason}{LMRES_MEMORY_MARKER}{memory_usage})"
 
     def describe_lmres_memory(self) -> str:
-        """Return how much memory the processes of lmres hold on this host, in words."""
+        """Format the memory usage of the lmres processes on this host, in total and per process."""
         pids = self._lmres_pids()
         sizes = dict.fromkeys(pids, 0)
         for name, pid in pids.items():
@@ -153,7 +165,10 @@ class NodeFaults:
         return f"{sum(sizes.values()) / 1e6:.0f} MB: {breakdown}"
 
     def record_cold_start(self) -> int:
-        """Return how long the first workers have taken until their first step or fault, which is now at the latest."""
+        """Return the milliseconds from the first worker start to the first step or fault.
+
+        Call this when a step or fault occurs. The first call fixes the value.
+        """
         if not self._cold_start_ms:
             self._cold_start_ms = now_ms() - self._first_start_ms
         return self._cold_start_ms
@@ -168,15 +183,15 @@ class NodeFaults:
         is_healthy: bool = True,
         charge: CorruptionEvidence | None = None,
     ) -> None:
-        """Store evidence that needs a new plan. The next round sends it.
+        """Queue evidence of a fault, which the next control cycle publishes.
 
         Args:
-            cause: what has failed, and where.
-            at_ms: when it happened; by default now.
-            generation: by default that of the workers.
-            weight: whether it may be the first cause, or only follows from another fault.
-            fit: False if this node can not continue at all.
-            charge: says what follows from the cause, if its class does not.
+            cause: What failed, and where.
+            at_ms: The monotonic time of the fault. Defaults to now.
+            generation: The affected generation. Defaults to the generation of the current workers.
+            weight: Whether the fault may be the root cause, or is only a consequence of another fault.
+            is_healthy: False if this node cannot continue at all.
+            charge: Overrides the default reaction, eviction, attribution and trusted snapshot of the evidence.
         """
         if generation is None:
             generation = self._generation
@@ -217,10 +232,10 @@ class NodeFaults:
         self._context.wake()
 
     def on_crash(self, worker: WorkerProcess, crash: Crashed) -> None:
-        """Report the exception that ends a worker."""
+        """Classify and report a worker's fatal exception. A ``StateError`` also bans the restored snapshot."""
         if self._restored is not None and self._should_run(worker) and crash.type == "lmres.errors.StateError":
             reason = f"it could not be restored completely: {crash.message[:500]}"
-            self._ban([self._restored], reason, logging.DEBUG)  # the fault and the next plan say so
+            self._ban([self._restored], reason, logging.DEBUG)  # The fault and the next plan are logged anyway.
 
         type_name = crash.type.removeprefix("builtins.")[:300]
         message = crash.message[:4000]
@@ -234,14 +249,14 @@ class NodeFaults:
         self._add_fault(worker, finding, status=1, at_ms=crash.monotonic_ms, exception=exception)
 
     def expect_step_after(self, error: ExceptionInfo | None) -> None:
-        """Name an error of the program that the next workers overcome only if they train, or None.
+        """Require the next workers to train before ``error`` counts as resolved. None clears the requirement.
 
-        A program that fails after its last save would otherwise load it, skip the failing code and succeed.
+        Otherwise a program that fails after its last checkpoint would load it, skip the failing code and succeed.
         """
         self._unresolved_error = error
 
     def has_skipped_training(self, worker: WorkerProcess) -> bool:
-        """Return whether a restarted worker that exits with 0 has not done what it was restarted for."""
+        """Return whether a restarted worker skipped the training, in which case exit code 0 is not a success."""
         return self._has_skipped_loop(worker) or self._has_skipped_error(worker)
 
     def _has_skipped_loop(self, worker: WorkerProcess) -> bool:
@@ -269,7 +284,7 @@ class NodeFaults:
         self._add_fault(worker, finding, status=1, at_ms=at_ms, exception=error, is_after_loop=is_after_loop)
 
     def on_exit(self, worker: WorkerProcess, status: int, at_ms: int) -> None:
-        """Report the exit of a worker, unless it is a success or its fault is known already."""
+        """Classify and report a worker's exit, unless the worker succeeded or its fault was already reported."""
         if worker.reported.failed:
             return
         if status == 0 and not worker.reported.signal:
@@ -281,7 +296,8 @@ class NodeFaults:
         message = ""
         failed_process = worker.failed_process()
         is_signal_hidden = failed_process is not None and failed_process.is_signal_unknown
-        if status in (-signal.SIGABRT, 128 + signal.SIGABRT) or is_signal_hidden:  # a GPU or NCCL may have aborted it
+        # A GPU or NCCL error may have aborted the process.
+        if status in (-signal.SIGABRT, 128 + signal.SIGABRT) or is_signal_hidden:
             message = _read_abort_message(worker)[:4000]
 
         if status == 0:
@@ -296,9 +312,8 @@ class NodeFaults:
                 oom_reason = self.check_oom_kill(worker.training_pid)
             finding = classify_exit(status, out_of_memory=oom_reason)
             if not oom_reason and is_signal_hidden:
-                finding = replace(
-                    finding, weight="ambiguous", detail=UNKNOWN_SIGNAL_DETAIL
-                )  # it may be the abort of a victim
+                # The unknown signal may be an abort that another rank's failure caused.
+                finding = replace(finding, weight="ambiguous", detail=UNKNOWN_SIGNAL_DETAIL)
         self._add_fault(worker, finding, status, at_ms, exception)
 
     def _add_fault(
@@ -311,6 +326,16 @@ class NodeFaults:
         *,
         is_after_loop: bool = False,
     ) -> None:
+        """Add evidence of a worker's failure, unless the worker was asked to stop.
+
+        Args:
+            worker: The failed worker.
+            finding: The classification of the failure.
+            status: The exit status to report, negative for a signal.
+            at_ms: The monotonic time of the failure.
+            exception: The worker's exception. If None, the last lines of its output are attached instead.
+            is_after_loop: Treat the failure as occurring after the training loop, regardless of the worker's progress.
+        """
         if not self._should_run(worker):
             return
 
@@ -333,19 +358,26 @@ class NodeFaults:
         self.add(self._memory.with_leak_detail(worker, cause), at_ms, weight=finding.weight)
 
     def _failed_in_setup(self, worker: WorkerProcess, exception: ExceptionInfo | None) -> bool:
-        # Only a watched worker marks its first forward.
+        # A worker records its first forward pass only if detection is enabled.
         if not self._context.policy.detection.enabled:
             return False
         page = worker.progress.read(worker.training_pid)
         if page is None or worker.reported.is_seeking or worker.reported.stepped:
             return False
-        lacks_state = exception is not None and exception.type_name in STATE_TYPES  # also after a forward of the set-up
+        # These exceptions count as setup failures even if the setup has already run a forward pass.
+        lacks_state = exception is not None and exception.type_name in STATE_TYPES
         return lacks_state or not page.in_loop
 
     def on_replica_mismatch(
         self, worker: WorkerProcess, mismatch: ReplicasDiverged, local_workers: tuple[WorkerProcess, ...]
     ) -> None:
-        """Report that a worker has found a difference between replicas. ``group``: all workers of this node."""
+        """Report a divergence between replicas that a worker has detected.
+
+        Args:
+            worker: The reporting worker.
+            mismatch: The worker's message.
+            local_workers: All workers of this node. They are marked as removed if their replica leaves the quorum.
+        """
         identity = worker.identity
         me = self._context.me
         try:
@@ -364,7 +396,10 @@ class NodeFaults:
         self.add(charge.cause, generation=identity.generation, charge=charge)
 
     def on_numerical_fault(self, worker: WorkerProcess, message: NumericalFaultDetected) -> None:
-        """Report a trouble, once for all workers here. It names a node if it began only on that node's ranks."""
+        """Report non-finite values or a loss spike, requesting at most one recovery for all local workers.
+
+        The fault is attributed to a node only if all ranks on which it began belong to that node.
+        """
         fault = message.trouble
         generation = worker.identity.generation
         local_world_size = self._context.local_world_size
@@ -395,7 +430,7 @@ class NodeFaults:
         self.add(cause, generation=generation, charge=charge)
 
     def on_nonfinite(self, worker: WorkerProcess, step: int) -> None:
-        """Ban the restored state, which is the likely cause, and the snapshots since, which derive from it."""
+        """Ban the restored snapshot and its descendants if parameters became non-finite soon after the restore."""
         restored = self._restored
         if restored is not None and 0 < step - restored.step <= SUSPECT_STEPS:
             derived_keys = [SnapshotKey(later_step, self._origin) for later_step in range(restored.step + 1, step + 1)]
@@ -403,6 +438,7 @@ class NodeFaults:
             self._ban([restored, *derived_keys], reason, logging.WARNING)
 
     def _ban(self, keys: list[SnapshotKey], reason: str, level: int) -> None:
+        """Exclude snapshots from future restores, and log the reason at the given level."""
         banned_keys = {(ban.step, ban.origin) for ban in self.banned}
         new_bans = [
             Banned(step=step, origin=origin, reason=reason)
@@ -420,9 +456,9 @@ class NodeFaults:
             self._context.wake()
 
     def record_last_output(self, worker: WorkerProcess) -> None:
-        """Keep what rank 0 printed last, once in a generation that fails.
+        """Record the last output lines of rank 0, once per failed generation. Other ranks are ignored.
 
-        This is done when rank 0 ends, because the next plan may come much later, or when it is stopped.
+        Called as soon as rank 0 exits or is stopped, because the next plan may come much later.
         """
         generation = worker.identity.generation
         me = self._context.me
@@ -448,16 +484,16 @@ def _read_abort_message(worker: WorkerProcess) -> str:
 
 
 def _similarity_key(evidence: Evidence) -> object:
-    """Return the key under which evidence is counted for ``MAX_SIMILAR_EVIDENCE``, separate for each worker and failure."""
+    """Return the key that groups evidence by worker and kind of fault, for ``MAX_SIMILAR_EVIDENCE``."""
     cause = evidence.cause
     return evidence.generation, evidence.reaction, cause.failure_class, cause.node_id, cause.rank, cause.pid
 
 
 class WorkerMemoryMonitor:
-    """Samples the memory of the ``workers`` and of their child processes, so that a kill can be explained by a leak.
+    """Samples the memory of the workers and their descendants, to tell whether a leak explains an OOM failure.
 
-    Only private resident memory counts: the buffers of the vault are mapped into a worker, but are not its own. Samples
-    begin with the first step, and become rarer as the worker gets older. A thread must ``run`` it.
+    Only private resident memory counts, which excludes the vault's buffers that are mapped into a worker. Sampling
+    begins at the first step, and the interval grows with the worker's age. The owner must call ``run`` in a thread.
     """
 
     def __init__(self, workers: Callable[[], Sequence[WorkerProcess]]) -> None:
@@ -476,7 +512,7 @@ class WorkerMemoryMonitor:
         self._wake.set()
 
     def with_leak_detail(self, worker: WorkerProcess, cause: Cause) -> Cause:
-        """Return the cause with the growth of the worker's memory, if there was one and it can explain the failure."""
+        """Return the cause, annotated with the worker's memory growth if a leak could explain the failure."""
         with self._lock:
             history = self._histories.get(worker)
             if history is None or not _may_be_memory_failure(cause):
@@ -509,14 +545,14 @@ class WorkerMemoryMonitor:
 
 
 def _may_be_memory_failure(cause: Cause) -> bool:
-    """Return whether the worker or one of its loader's was killed, or the host has refused it memory."""
+    """Return whether the worker raised ``MemoryError``, or the worker or a DataLoader subprocess was killed."""
     if cause.exception is not None:
         return cause.exception.type_name == "MemoryError" or killed_loader_pid(cause.exception.message) is not None
     return may_be_out_of_memory(cause.exit_status or 0)
 
 
 def _process_tree_sizes(table: dict[int, ProcessInfo], root_pid: int) -> dict[Hashable, int]:
-    """Return the bytes of this process and of each one below it. A process that is ending has none, and is left out."""
+    """Return the private bytes of a process and each descendant, by pid and start time. Omits exiting processes."""
     sizes: dict[Hashable, int] = {}
     for pid in with_descendants({root_pid}, table):
         if size := _private_bytes(pid):
@@ -527,6 +563,6 @@ def _process_tree_sizes(table: dict[int, ProcessInfo], root_pid: int) -> dict[Ha
 def _private_bytes(pid: int) -> int:
     try:
         _, resident, shared, *_ = Path(f"/proc/{pid}/statm").read_bytes().split()
-    except (OSError, ValueError):  # the process has ended
+    except (OSError, ValueError):  # The process has exited.
         return 0
     return (int(resident) - int(shared)) * _PAGE_BYTES

@@ -1,11 +1,11 @@
 """Detect hosts of one launch that have chosen different runs, and would otherwise wait for each other.
 
-Under ``lmres run`` each host derives the run id by itself. The records of different ids are separate, so the hosts also
-publish their choice in a folder of the store that belongs to the launch (``launch_group`` of ``--rdzv-conf``). Equal
-choices share one key, so the folder does not grow with the number of hosts.
+Under ``lmres run`` each host derives the run id independently. Runs with different ids do not see each other's records,
+so the hosts also publish their choice under a key prefix that belongs to the launch (``launch_group`` in
+``--rdzv-conf``). Equal choices share one key, so the number of keys does not grow with the number of hosts.
 
-A store can outlive a run. Another choice is therefore a conflict only if it is current: it was written after this
-agent's, or its run still sends heartbeats and has not ended.
+A store can outlive a run. A different choice is therefore a conflict only if it is current: it was written after this
+agent's choice, or its run still sends heartbeats and has not ended.
 """
 
 import hashlib
@@ -25,14 +25,19 @@ log = logging.getLogger("lmres")
 REQUEST_TIMEOUT_MS = 5_000
 POLL_INTERVAL_S = 1.0
 LINGER_POLLS = 5
-"""A refused agent keeps its choice current for this many polls, so that slower hosts learn of the conflict too."""
+"""Number of times that an agent republishes its choice after a conflict, so that slower hosts detect it too."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LaunchChoice:
-    """What all hosts of a launch must agree on, and one node that has chosen it.
+    """The settings that all hosts of a launch must agree on.
 
-    ``arguments`` has a short digest of each word of the worker's command; the words themselves may hold secrets.
+    Attributes:
+        run_id: The run id that the host derived.
+        nodes: The value of ``--nnodes``, as ``MIN:MAX``.
+        workers: The number of workers per node.
+        node_id: One of the nodes that made this choice.
+        arguments: A short digest of each argument of the worker's command. The plain arguments may contain secrets.
     """
 
     run_id: str
@@ -99,7 +104,7 @@ class LaunchCheck:
         try:
             result = self._transact(Range(prefix=self._prefix, min_mod_revision=self._revision))
         except StoreError:
-            return  # the control loop reports a store that stays unreachable
+            return  # The control loop reports a lasting outage.
         for choice in self._other_choices(result):
             self._raise_conflict(choice)
 
@@ -134,10 +139,11 @@ class LaunchCheck:
         try:
             is_stopped = any(decode(Plan, entry.value).action == "stop" for entry in plans)
         except RecordError:
-            return False  # an unreadable record is no evidence of a conflict
+            return False  # An unreadable record does not prove a conflict.
         return bool(heartbeats) and not finished and not is_stopped
 
     def _raise_conflict(self, remote: LaunchChoice) -> None:
+        """Keep republishing this agent's choice for the slower hosts, then raise ConfigError."""
         for _ in range(LINGER_POLLS):
             try:
                 self._publish()

@@ -1,4 +1,4 @@
-"""Where an agent is in its life, and why it must end: a signal, its own wish to leave, or an error."""
+"""Track an agent's state within its process, and the reason to exit: a signal, a request to leave, or an error."""
 
 import contextlib
 import queue
@@ -14,32 +14,37 @@ MIN_CYCLE_INTERVAL_S = 0.005
 
 
 class AgentState(Enum):
-    """What torch's main thread does with the agent. The README has the transitions."""
+    """The agent's lifecycle state, which only torch's main thread changes. ``../README.md`` lists the transitions."""
 
     CONNECTING = auto()
-    """It waits for the store. Nothing would act on a signal later, so a signal ends the agent at once."""
+    """Waiting for the store. No thread could act on a deferred signal yet, so a signal ends the agent immediately."""
     STARTING = auto()
-    """It builds the ``ControlLoop``."""
+    """The ``ControlLoop`` is being constructed."""
     RUNNING = auto()
-    """The rounds run, and torch polls its workers."""
+    """Control cycles are running, and torch polls the workers."""
     WAITING = auto()
-    """The rounds run, and torch waits for a new group."""
+    """Control cycles are running, and torch waits for a new worker group."""
     CLOSING = auto()
-    """The agent leaves the run, and ends its parts."""
+    """The agent is leaving the run and shutting down its components."""
 
 
 class Lifecycle:
-    """The state of one agent, and the alarm clock of its control thread. No method takes a lock, because a signal
-    handler calls some. ``leave_within_s``: the time that the agent has after a signal."""
+    """Holds an agent's state and shutdown requests, and provides the control thread's interruptible sleep.
+
+    No method takes a lock, because some are called from a signal handler.
+
+    Args:
+        leave_within_s: The grace period between a termination signal and the agent's exit.
+    """
 
     def __init__(self, leave_within_s: float) -> None:
         self.state = AgentState.CONNECTING
         self.preemption_notice: Notice | None = None
-        """The signal that has told this agent to end."""
+        """The termination signal that this agent has received, if any."""
         self.leave_request: LeaveRun | None = None
-        """With it, the next round is the last."""
+        """If set, the next control cycle leaves the run and is the last cycle."""
         self.error: BaseException | None = None
-        """The first one that has ended a thread."""
+        """The first exception that terminated a background thread."""
         self._leave_within_ms = round(leave_within_s * 1000)
         self._wakeups: queue.SimpleQueue[None] = queue.SimpleQueue()
 
@@ -56,7 +61,7 @@ class Lifecycle:
         self._wakeups.put(None)
 
     def sleep(self, seconds: float) -> None:
-        """Sleep for this time, or until woken. Several wake-ups in a short time count as one."""
+        """Sleep until the timeout or a call to ``wake``. Wake-ups in quick succession are coalesced."""
         with contextlib.suppress(queue.Empty):
             self._wakeups.get(timeout=max(MIN_CYCLE_INTERVAL_S, seconds))
             time.sleep(MIN_CYCLE_INTERVAL_S)
@@ -64,7 +69,11 @@ class Lifecycle:
                 self._wakeups.get_nowait()
 
     def on_signal(self, name: str) -> bool:
-        """Return True if this agent saves its state first and then ends by itself, False if it must end now."""
+        """Record a termination signal.
+
+        Returns:
+            True if the agent will save the training state and then exit by itself, False if it must exit now.
+        """
         if self.state is AgentState.CONNECTING:
             return False
         notice = notice_after_signal(self.preemption_notice, name, now_ms(), self._leave_within_ms)
@@ -76,7 +85,7 @@ class Lifecycle:
         return notice is not None
 
     def close(self, torch_state: str, *, is_run_over: bool) -> None:
-        """Let the next round leave the run."""
+        """Enter ``CLOSING``, and make the next control cycle leave the run."""
         if self.leave_request is None:
             if self.preemption_notice is not None and self.preemption_notice.reason:
                 self.leave_request = LeaveRun(reason=self.preemption_notice.reason, planned=True)
@@ -88,11 +97,12 @@ class Lifecycle:
         self.wake()
 
     def fail(self, error: BaseException) -> None:
+        """Record a thread's fatal error. Only the first error is kept."""
         if self.error is None:
             self.error = error
 
     def exit_for_error(self) -> AgentExit | None:
-        """Return how an error ends this agent; None if there is none."""
+        """Return the exit code and reason for the recorded error, or None if no thread has failed."""
         if self.error is None:
             return None
         if self.preemption_notice is not None:

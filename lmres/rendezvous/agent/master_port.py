@@ -1,7 +1,7 @@
-"""Reserve a free port for the store that the workers of rank 0 create.
+"""Reserve a free ``MASTER_PORT`` for the c10d store that rank 0 creates.
 
-The port stays bound until the next group forms, so that no other program gets it. The socket does not listen and gets
-SO_REUSEADDR after it was bound, so the store of rank 0 can still bind the port.
+The port stays bound until the next group forms, so that no other program takes it. The socket does not listen, and
+SO_REUSEADDR is set after binding, so rank 0 can still bind the same port.
 """
 
 import errno
@@ -12,7 +12,7 @@ from lmres.system.listen import ANY_PORT, PortRange, bind_free_port
 
 
 class MasterPort:
-    """The reserved port. Any thread may read ``number``, which is 0 before the first ``reserve``."""
+    """A reservation of one TCP port. Any thread may read ``number``, which is 0 before the first ``reserve``."""
 
     def __init__(self, ports: PortRange = ANY_PORT) -> None:
         self._ports = ports
@@ -20,8 +20,11 @@ class MasterPort:
         self._socket: socket.socket | None = None
 
     def reserve(self, address: str) -> None:
-        """Bind a new port of the address's family and release the old one. Raises ConfigError if the user's range has
-        no free port."""
+        """Release the previous port, and bind a new port in the address family of ``address``.
+
+        Raises:
+            ConfigError: If the configured port range has no free port.
+        """
         self.release()
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
         sock = socket.socket(family, socket.SOCK_STREAM)

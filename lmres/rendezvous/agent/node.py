@@ -1,6 +1,6 @@
-"""An agent as torch's main thread uses it: wait for a group, ask whether to continue, end.
+"""The agent's interface to torch's main thread: join a worker group, poll for the next action, and shut down.
 
-The other threads belong to its ``ControlLoop``, from which the main thread reads their results.
+``ControlLoop`` owns the background threads, and the main thread reads their results from it.
 """
 
 import atexit
@@ -42,10 +42,16 @@ SINGLE_HOST_WARNING = ", so the run ends if this host is lost (with store_type=e
 
 
 class AgentNode:
-    """One agent. Its public methods are called by torch's main thread."""
+    """The agent of one node, as the rendezvous handler uses it. Torch's main thread calls the public methods.
+
+    Args:
+        options: The agent's launch options.
+        policy: The user's policy, or None if none was given.
+        extensions: Hooks for metrics, notifications and quorum mode.
+    """
 
     _loop: ControlLoop
-    """Made by ``start``: see ``Lifecycle.has_loop``."""
+    """Created by ``start``. ``Lifecycle.has_loop`` tells whether it exists yet."""
 
     def __init__(self, options: AgentOptions, policy: Policy | None, extensions: Extensions) -> None:
         self.options = options
@@ -78,14 +84,14 @@ class AgentNode:
 
     @property
     def generation(self) -> int:
-        """The generation of the newest workers, 0 before the first."""
+        """The generation of the most recently started workers, or 0 before the first start."""
         if not self._lifecycle.has_loop:
             return 0
         return self._loop.workers.generation
 
     @property
     def has_stopped_early(self) -> bool:
-        """Whether the program has ended well before its last step, so that the next job must continue it."""
+        """Whether the program stopped itself well before its last step, so that the next job must resume it."""
         if not self._lifecycle.has_loop:
             return False
         finished = self._loop.context.agent.view.finished
@@ -95,7 +101,7 @@ class AgentNode:
 
     @property
     def _run_token(self) -> str:
-        """The token of the run's records, "" until they are read."""
+        """The run's ``RunConfig.token``, or an empty string until that record has been read."""
         if not self._lifecycle.has_loop:
             return ""
         config = self._loop.context.agent.view.config
@@ -107,7 +113,8 @@ class AgentNode:
         state_dir = self.state_dir
         timeout_s = self.policy.heartbeat.timeout_s
         self.events.set_torch_handler(worker_spec.event_handler)
-        os.environ["LMRES_RUN_ID"] = options.run_id  # also marks the store process and the guardian
+        # Set first, so that the store process and the guardian inherit the variable too.
+        os.environ["LMRES_RUN_ID"] = options.run_id
         connection = connect(options, client_id=new_incarnation(), state_dir=state_dir, heartbeat_timeout_s=timeout_s)
         if options.launch_group is not None and options.max_nodes > 1:
             self._launch_check = LaunchCheck(
@@ -150,6 +157,7 @@ class AgentNode:
         log.info("this agent is %s; its events are in %s%s", self.node_id, self.state_dir / "events.jsonl", store_role)
 
     def _on_cycle(self, outcome: CycleOutcome, inputs: CycleInputs) -> None:
+        """Forward the result of a control cycle to the metrics sink and the notifier."""
         if self._metrics is not None:
             if outcome.slot is None or outcome.group is None:
                 slot = outcome.slot
@@ -175,7 +183,7 @@ class AgentNode:
             notifier.add_agents(usable, self.options.min_nodes, self._run_token)
 
     def next_group(self, restarts_left: int | None) -> RendezvousInfo | AgentExit:
-        """Block until this node is in a formed group that has no workers here yet, or must end."""
+        """Block until a new worker group that includes this node has formed, or until the agent must exit."""
         self._report_torch_restart()
         with self._loop.waiting_for_group(restarts_left) as wait:
             while (agent_exit := self._loop.pending_exit()) is None:
@@ -188,7 +196,7 @@ class AgentNode:
             return agent_exit
 
     def _compare_launches(self) -> None:
-        """Raise ConfigError if the run has not started, and another host of this launch has chosen another run."""
+        """Raise ConfigError if another host of this launch chose a different run. Checked until the first plan."""
         if self._launch_check is None:
             return
         if self._loop.context.agent.view.generation:
@@ -198,9 +206,11 @@ class AgentNode:
             self._launch_check.poll()
 
     def next_action(self) -> bool | AgentExit:
-        """Return what torch must do now. torch asks at each of its polls, which waits here for a while.
+        """Decide what torch must do next. Called on each of torch's polls, and may block briefly.
 
-        False: continue. True: call ``next_group`` again, since the old workers are gone. ``AgentExit``: end the agent.
+        Returns:
+            False to keep polling, True if the old workers are gone and torch must call ``next_group`` again, or an
+            ``AgentExit`` if the agent must exit.
         """
         self._loop.wait_for_action()
         workers = self._loop.workers
@@ -211,7 +221,7 @@ class AgentNode:
             reason = f"worker processes on this node cannot be killed (pid {pids}), so the node is unhealthy"
             generation = None
             if outcome is not None and outcome.plan is not None:
-                generation = outcome.plan.generation  # may be newer than the workers
+                generation = outcome.plan.generation  # May be newer than the workers' generation.
             cause = self._loop.context.make_cause("node_unhealthy", reason)
             workers.faults.add(cause, generation=generation, is_healthy=False)
             return AgentExit(exit_code=int(ExitCode.QUARANTINED), reason=reason)
@@ -222,25 +232,30 @@ class AgentNode:
             workers.stop()
             if workers.alive:
                 return False
-            workers.expose_exit_codes()  # the workers are gone, so torch has nothing to stop
+            workers.expose_exit_codes()  # The workers are gone, so torch has nothing to stop.
             return agent_exit
 
         if outcome is None or not must_stop or workers.alive:
             return False
-        if outcome.status == "ended":  # the run is over, but this agent still writes its state
+        if outcome.status == "ended":  # The run is over, but this agent is still saving the training state.
             return False
         workers.expose_exit_codes()
-        # The charged node returns False: torch then sees the failure itself and uses up a restart.
+        # The node that the plan charges with the failure returns False, so that torch sees the failed worker and
+        # consumes one of its restarts.
         return not (outcome.uses_restart and workers.has_failure)
 
     def leave_on_signal(self, name: str) -> bool:
-        """Return True if this agent saves its state first and then ends by itself. Safe in a signal handler."""
+        """Handle a termination signal. Safe to call from a signal handler.
+
+        Returns:
+            True if the agent will save the training state and then exit by itself, False if it must exit now.
+        """
         if self._lifecycle.state is not AgentState.CONNECTING:
             self._loop.workers.set_stop_signal(name)
         return self._lifecycle.on_signal(name)
 
     def close(self, torch_state: str) -> None:
-        """Leave the run and end everything that this agent started. Idempotent, takes a limited time, never raises."""
+        """Leave the run and stop everything that this agent started. Idempotent, bounded in time, never raises."""
         if self._lifecycle.state not in (AgentState.RUNNING, AgentState.WAITING):
             return
         if self._extensions.notifier is not None:
@@ -253,7 +268,13 @@ class AgentNode:
             self._metrics.close()
 
     def _join_group(self, plan: Plan, formed: Formed, slot: int) -> RendezvousInfo:
-        """Prepare everything for the workers of this plan, which torch starts next. ``slot``: within its group."""
+        """Prepare the environment and the components for the workers that torch starts next.
+
+        Args:
+            plan: The plan of the new generation.
+            formed: The record with the group's master address and port.
+            slot: This node's slot, relative to its group.
+        """
         context = self._loop.context
         is_first_node_at_start = plan.action == "start" and plan.first_slot + slot == 0
         has_other_hosts = self.options.max_nodes > 1 and not is_loopback(formed.master_address)
@@ -311,7 +332,7 @@ class AgentNode:
         }
 
     def _role_env(self, plan: Plan) -> dict[str, str]:
-        """Return this node's place among the nodes with its ``--role``, if the group has several roles."""
+        """Return the variable with this node's index among the nodes of its ``--role``, if there are several roles."""
         members = (self._loop.context.agent.view.member(node.node_id) for node in plan.active)
         # In a large run, most members are known only from the roster, which has neither pids nor roles.
         roles = {member.node_id: member.worker_role for member in members if member is not None and member.pid}
@@ -321,8 +342,9 @@ class AgentNode:
         return {ROLE_VARIABLE: f"{peers.index(self.node_id)}/{len(peers)}"}
 
     def _write_restart_context(self, plan: Plan, slot: int) -> None:
+        """Write the plan to the JSON file that ``LMRES_RESTART_CONTEXT`` names. A failure is only logged."""
         body = {"run_id": self.options.run_id, "node_id": self.node_id, "slot": slot, **to_plain(plan)}
-        for entry in (body, *body["active"]):  # a replica's plan counts its slots from 0
+        for entry in (body, *body["active"]):  # A replica group's plan numbers its slots from 0.
             entry["slot"] += plan.first_slot
         body["recovery_source"] = {
             str(plan.first_slot + int(group_slot)): source for group_slot, source in plan.recovery_source.items()
@@ -334,12 +356,12 @@ class AgentNode:
         except (OSError, ConfigError) as error:
             log.warning("failed to write the restart context: %s; starting the workers without it", error)
             with contextlib.suppress(OSError):
-                self.context_path.unlink()  # workers would take an old file for the current one
+                self.context_path.unlink()  # Workers would mistake a stale file for the current context.
 
     def _report_torch_restart(self) -> None:
-        """Report a restart by torch itself as a failure.
+        """Report a restart that torch initiated as a worker failure.
 
-        torch does so when the workers are functions instead of a command, because lmres does not start those.
+        This happens if the entry point is a function instead of a command, because lmres does not manage such workers.
         """
         outcome = self._loop.outcome
         if outcome is None or outcome.plan is None or outcome.plan.generation != self.generation:
@@ -369,10 +391,11 @@ def _set_gloo_interface(spec: WorkerSpec, address: str) -> WorkerSpec:
 
 
 def usable_agents(view: StoreView) -> tuple[str, ...]:
-    """Return the incarnations of the active nodes and the standbys, from which the webhook tells that none is left.
+    """Return the incarnations of the active nodes and the standbys, so the webhook can warn when no standby is left.
 
-    Before the start and while the run may be ending there are none, since standbys come and go then. An active node
-    counts until a plan replaces it: it may just have completed the training."""
+    The result is empty before the first plan and while the run may be ending, because standbys come and go then. An
+    active node counts until a plan replaces it, since its agent may have left only because the training is complete.
+    """
     plan = view.newest_plan()
     is_over = view.finished is not None or view.stop_request() is not None
     if plan is None or plan.action == "stop" or is_over or preempted_nodes(view, plan):

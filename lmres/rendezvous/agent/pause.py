@@ -1,7 +1,7 @@
-"""Asks this node's workers to stop at one step boundary, and collects their answers.
+"""Pause this node's workers at a common step boundary, so that all ranks take a snapshot of the same step.
 
-The agents use it to save the state of all ranks at the same step. A worker reads the requested step from its progress
-page. It saves its state at that boundary and reports it, or it reports why it can not.
+A worker reads the requested step from its progress page. At that boundary the worker captures its state and replies, or
+it replies with the reason why it cannot.
 """
 
 import threading
@@ -16,7 +16,15 @@ from lmres.rendezvous.workers.process import WorkerProcess
 
 
 class PauseCoordinator:
-    """Passes a pause on to the workers of one generation, and sums up their answers. Any thread may call it."""
+    """Forwards pause requests to the workers of one generation, and aggregates their replies. Thread-safe.
+
+    Args:
+        context: The agent's shared state.
+        monitor: Provides the worker processes.
+        generation: The generation to control. Requests and replies of other generations are ignored.
+        num_workers: The number of workers on this node.
+        restored_step: The step that the workers restore, or 0.
+    """
 
     def __init__(
         self, context: AgentContext, monitor: WorkerMonitor, generation: int, *, num_workers: int, restored_step: int
@@ -28,20 +36,20 @@ class PauseCoordinator:
         self._restored_step = restored_step
         self._lock = threading.Lock()
         self.paused: Paused | None = None
-        """The record for the other agents; None while the workers are not asked to stop."""
+        """The report to publish, or None while no pause is in progress."""
         self._requested_step: int | None = None
         self._extra_steps = 0
         self._scheduled_step: int | None = None
-        """The requested step, if it was requested ahead."""
+        """The requested step, if the pause was scheduled in advance."""
         self._paused_steps: dict[WorkerProcess, int] = {}
         """The step at whose boundary each worker waits, with its snapshot taken."""
 
     def request(self, command: PauseWorkers) -> None:
-        """Ask the workers to stop at a step boundary, or to continue.
+        """Ask the workers to pause at a step boundary, or release them if the command has no step.
 
         Workers of an older generation are not released: they wait until they are stopped. ``Paused.reach`` is computed
-        from the progress that the workers show *after* the request is on their pages. With ``ahead`` there is no
-        record until a worker has come to that step, so a pause for another reason does not wait for it.
+        from the workers' progress *after* the request was written to their pages. A scheduled pause produces no report
+        until a worker reaches its step, so that an unrelated pause does not wait for that step.
         """
         step = command.step
         is_scheduled = command.is_scheduled
@@ -72,7 +80,7 @@ class PauseCoordinator:
         self.update()
 
     def on_worker_start(self, worker: WorkerProcess) -> None:
-        """Give the present request to a worker that has just started."""
+        """Forward the pending pause request, if any, to a newly started worker."""
         if self._requested_step is not None:
             worker.progress.pause(self._requested_step, self._extra_steps)
 
@@ -81,14 +89,14 @@ class PauseCoordinator:
         return Paused(generation=self._generation, node_id=me.node_id, incarnation=me.incarnation, reach=reachable_step)
 
     def on_worker_reply(self, worker: WorkerProcess, message: PauseAnswer | PauseTimedOut) -> None:
-        """Handle a worker's report that it has stopped and saved its state, that it can not, or that it continues."""
+        """Handle a worker's reply that it has paused, cannot pause, or has continued after a timeout."""
         step = message.step
         with self._lock:
             if worker.identity.generation != self._generation:
                 return
             if self.paused is None:
                 if self._scheduled_step is None or step < self._scheduled_step:
-                    return  # the request was withdrawn in the meantime
+                    return  # The request was withdrawn in the meantime.
                 self.paused = self._make_record(self._scheduled_step)
 
             if isinstance(message, PauseTimedOut):
@@ -102,7 +110,7 @@ class PauseCoordinator:
         self.update()
 
     def update(self) -> None:
-        """Sum up the answers. A worker that has ended, or takes no snapshots, can not save its state."""
+        """Recompute ``paused`` from the replies. An exited or unprotected worker is reported as unable to save."""
         with self._lock:
             if self.paused is None:
                 return

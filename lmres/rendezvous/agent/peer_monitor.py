@@ -1,14 +1,14 @@
-"""Keep connections to the neighbours in the ring, to learn at once that an agent has died (``peer_loss``).
+"""Detect dead agents before their leases expire, through connections to the ring neighbours (see ``peer_loss``).
 
-After the handshake each side greets the other with its run, node and incarnation. The caller adds the incarnation that
-it expects. Then the connection is silent until one side sends ``bye``, which says that its end is no failure.
+After the handshake, each side sends a ``PeerHello``. The connection then stays idle until one side sends ``BYE`` to
+announce a graceful close.
 
-If a connection breaks without a goodbye, the peer is called again. If it answers, it is alive and the new connection
-replaces the old one. If it does not, the next round publishes ``PeerLoss``, and withdraws it when the peer is heard
-again. So only a peer that was connected before can be reported: an address that was never reached proves nothing.
+If a connection breaks without ``BYE``, the monitor reconnects. If the peer responds, the new connection replaces the
+broken connection. Otherwise the next control cycle publishes ``PeerLoss``, which is withdrawn if the peer reappears.
+Only previously connected peers are reported, because an address that was never reachable proves nothing.
 
-Each connection has its own task, in one thread. Without a listener, or if this thread fails, the agent continues, and
-dead agents are noticed when their leases expire.
+Each connection has an asyncio task, and all tasks share one thread. If the listener cannot be opened or the thread
+fails, the agent keeps running, and dead agents are detected when their leases expire.
 """
 
 import asyncio
@@ -36,12 +36,15 @@ log = logging.getLogger("lmres")
 MAX_FRAME_BYTES = 4096
 BYE = b"bye"
 CONNECT_TIMEOUT_S = 0.5
-"""How long the peer's kernel may take to answer a call."""
+"""Timeout for the TCP handshake, which only involves the peer's kernel."""
 HELLO_TIMEOUT_S = 5.0
 FIRST_RETRY_S = 0.25
 MAX_RETRY_S = 15.0
 MAX_EARLY_CLOSES = 3
-"""Number of calls that may be accepted and closed without a word. The listener may be closing, or about to return."""
+"""Maximum number of connection attempts while the peer accepts and then closes without a reply.
+
+The peer's listener may be shutting down, or about to become available again.
+"""
 MAX_ACCEPTED = 64
 CLOSE_TIMEOUT_S = 2.0
 KEEPALIVE = (
@@ -50,7 +53,7 @@ KEEPALIVE = (
     (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 3),
     (socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 5),
 )
-"""A host that has rebooted answers a keepalive with a reset, which shows the death early. Nothing depends on it."""
+"""TCP keepalive options. Only an optimization: a rebooted host replies with a reset, which reveals the loss early."""
 _CLOSED_ERRNOS = frozenset({errno.ECONNRESET, errno.EPIPE, errno.ECONNABORTED, errno.ENOTCONN})
 
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
@@ -58,7 +61,11 @@ Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PeerHello:
-    """A greeting. ``to``: the incarnation that the caller expects, empty in the answer."""
+    """The first message in each direction, which identifies the sender.
+
+    Attributes:
+        to: The incarnation that the connecting agent expects to reach. Empty in the reply.
+    """
 
     run: str
     node_id: str
@@ -70,7 +77,7 @@ class PeerHello:
 
 
 def read_hello(body: bytes) -> PeerHello | None:
-    """Return the greeting, or None if the frame is not a valid one."""
+    """Decode a frame as a ``PeerHello``, or return None if it is invalid."""
     try:
         return decode(PeerHello, body.decode("utf-8", "replace"))
     except RecordError:
@@ -79,11 +86,14 @@ def read_hello(body: bytes) -> PeerHello | None:
 
 @dataclass(slots=True, eq=False)
 class _Peer:
-    """One peer.
+    """The connection state for one incarnation of another agent.
 
-    - ``wanted``: this agent keeps a connection to it.
-    - ``how``: how a connection broke, while this is being checked. ``parted``: the last report of a break.
-    - ``caller``: the task that calls it.
+    Attributes:
+        is_neighbour: Whether this agent maintains an outbound connection to the peer.
+        disconnect: How the last connection broke, until the reconnect attempt has finished.
+        loss_report: The latest report that the peer was lost, which may have been withdrawn.
+        connect_task: The task that connects to the peer.
+        retry_now: Interrupts the backoff of that task.
     """
 
     node_id: str
@@ -100,11 +110,21 @@ class _Peer:
 
 
 class PeerMonitor:
-    """The thread that keeps the connections to the neighbours.
+    """Maintains connections to this agent's ring neighbours in a background thread, and reports dead peers.
 
-    Other threads may call ``follow`` and ``close`` and read ``port``, ``parted`` and ``connected``.
+    Other threads may call the public methods and read the public attributes.
 
-    ``parted``: records for the other agents. ``connected``: the incarnations to which a connection is open.
+    Args:
+        run: The run's key. Peers of other runs are rejected.
+        address: The local address to listen on.
+        wake: Called when ``loss_reports`` changes.
+        secret: The run's shared secret. Peers that do not know it are rejected.
+        ports: The range from which the listening port is chosen.
+
+    Attributes:
+        port: The listening port, or 0 if none could be opened.
+        loss_reports: The ``PeerLoss`` records to publish.
+        connected: The incarnations to which a connection is open.
     """
 
     def __init__(
@@ -116,7 +136,6 @@ class PeerMonitor:
         secret: Secret | None = None,
         ports: PortRange = ANY_PORT,
     ) -> None:
-        """``secret``: that of the run. Peers that do not know it are not heard."""
         self._run_key = run
         self._wake = wake
         self._secret = secret
@@ -142,29 +161,29 @@ class PeerMonitor:
         self._members: dict[str, Member] = {}
         self._peers: dict[str, _Peer] = {}
         self._connection_counts: Counter[str] = Counter()
-        self._accepted: dict[asyncio.Task[None], _Peer | None] = {}  # the connections that others have opened
+        self._accepted: dict[asyncio.Task[None], _Peer | None] = {}  # Inbound connections.
         self._loss_count = 0
         self._loop = asyncio.new_event_loop()
         self._closing = asyncio.Event()
         self._thread = threading.Thread(target=self._run_guarded, name="lmres-peers", daemon=True)
 
-    # -- for other threads --------------------------------------------------------------------------------------------
+    # -- called from other threads -------------------------------------------------------------------------------------
 
     def start(self) -> None:
         self._thread.start()
 
     def set_members(self, me: Member, members: tuple[Member, ...]) -> None:
-        """Pass on the live members. ``me`` is not among them while this agent is not registered."""
+        """Update the live members that form the ring. They exclude ``me`` while this agent is not registered."""
         if self._last_membership is not None:
             previous_me, previous_members = self._last_membership
             if previous_me is me and previous_members is members:
                 return
         self._last_membership = (me, members)
-        with contextlib.suppress(RuntimeError):  # the thread has ended
+        with contextlib.suppress(RuntimeError):  # The event loop is already closed.
             self._loop.call_soon_threadsafe(self._apply_members, me, members)
 
     def close(self) -> None:
-        """Say goodbye and close all connections, within a limited time."""
+        """Close all connections gracefully and stop the thread, with a timeout."""
         if self._thread.ident is None:
             self._release()
             return
@@ -176,7 +195,7 @@ class PeerMonitor:
                 "the connections to other agents did not close within %.0f s; continuing the shutdown", CLOSE_TIMEOUT_S
             )
 
-    # -- the thread ---------------------------------------------------------------------------------------------------
+    # -- event loop thread ---------------------------------------------------------------------------------------------
 
     def _run_guarded(self) -> None:
         try:
@@ -206,11 +225,12 @@ class PeerMonitor:
         while tasks := asyncio.all_tasks() - {asyncio.current_task()}:
             for task in tasks:
                 task.cancel()
-            # Repeated, because ``wait_for`` loses a cancellation that comes with its result (until Python 3.12).
+            # Cancel repeatedly: before Python 3.12, ``wait_for`` swallows a cancellation that races with its result.
             await asyncio.wait(tasks, timeout=0.1)
-        await asyncio.sleep(0)  # the loop closes the sockets in its next turn
+        await asyncio.sleep(0)  # The event loop closes the sockets in its next tick.
 
     def _publish(self) -> None:
+        """Refresh the public attributes, and wake the control thread if the loss reports have changed."""
         self.connected = frozenset(self._connection_counts)
         reports = [peer.loss_report for peer in self._peers.values() if peer.loss_report is not None]
         loss_reports = tuple(sorted(reports, key=lambda report: report.number))
@@ -221,7 +241,7 @@ class PeerMonitor:
     # -- members ------------------------------------------------------------------------------------------------------
 
     def _apply_members(self, me: Member, members: tuple[Member, ...]) -> None:
-        """Close the connections to members that have left, and call new neighbours."""
+        """Disconnect from members that have left, and connect to new neighbours."""
         is_new_incarnation = self._me is None or self._me.incarnation != me.incarnation
         self._me = me
         self._members = {member.incarnation: member for member in members}
@@ -261,7 +281,7 @@ class PeerMonitor:
             peer.loss_report = replace(peer.loss_report, back=True)
         self._publish()
 
-    # -- connections that this agent opens ----------------------------------------------------------------------------
+    # -- outbound connections ------------------------------------------------------------------------------------------
 
     def _connect_now(self, peer: _Peer) -> None:
         peer.retry_now.set()
@@ -269,7 +289,7 @@ class PeerMonitor:
             peer.connect_task = self._loop.create_task(self._maintain_connection(peer))
 
     async def _maintain_connection(self, peer: _Peer) -> None:
-        """Keep a connection to a neighbour. If the peer is not wanted, only find out whether it is alive."""
+        """Keep a neighbour connected, retrying with backoff. Any other peer is only probed once for liveness."""
         backoff_s = FIRST_RETRY_S
         while True:
             peer.retry_now.clear()
@@ -294,7 +314,7 @@ class PeerMonitor:
             backoff_s = min(2 * backoff_s, MAX_RETRY_S)
 
     async def _connect(self, peer: _Peer) -> Streams | ReconnectResult:
-        """Call a peer and greet it. Return the open connection, or the answer that says why there is none."""
+        """Connect to a peer and verify its identity. Return the open streams, or the reason for the failure."""
         member = self._members.get(peer.incarnation)
         me = self._me
         if member is None or me is None or not member.pulse_port:
@@ -320,14 +340,14 @@ class PeerMonitor:
 
             _, writer = streams
             writer.close()
-            if body is None:  # it accepts calls but stays silent: a stopped process, which is not dead
+            if body is None:  # Accepted without a reply: the process is stopped, not dead.
                 return ReconnectResult.LISTENING
-            if body:  # another process has the port now
+            if body:  # Another process owns the port now.
                 return ReconnectResult.REFUSED
         return ReconnectResult.REFUSED
 
     def _report_if_dead(self, peer: _Peer, result: ReconnectResult) -> None:
-        """Judge the result of a call, together with the break that caused the call."""
+        """Create a ``PeerLoss`` report if the disconnect and the failed reconnect show that the peer is dead."""
         disconnect = peer.disconnect
         peer.disconnect = None
         is_reported = peer.loss_report is not None and not peer.loss_report.back
@@ -343,10 +363,10 @@ class PeerMonitor:
             )
             self._publish()
 
-    # -- connections that others open ---------------------------------------------------------------------------------
+    # -- inbound connections -------------------------------------------------------------------------------------------
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Serve a peer's connection until it ends. If it breaks, find out whether the peer is alive."""
+        """Serve an inbound connection until it closes. If it breaks, probe whether the peer is alive."""
         task = asyncio.current_task()
         assert task is not None
         self._accepted[task] = None
@@ -360,19 +380,18 @@ class PeerMonitor:
             self._accepted[task] = peer
             self._mark_alive(peer)
             disconnect = await self._wait_for_disconnect(peer, (reader, writer))
-            if (
-                disconnect is not None and not self._connection_counts[peer.incarnation]
-            ):  # a dead peer breaks the other connection too
+            # Probe only after the last connection has broken, since a dead peer breaks all its connections.
+            if disconnect is not None and not self._connection_counts[peer.incarnation]:
                 peer.record_disconnect(disconnect)
                 self._connect_now(peer)
-        except asyncio.CancelledError:  # by this class; asyncio would report the end of such a task as an error
+        except asyncio.CancelledError:  # Cancelled by this class. If re-raised, asyncio would log an error.
             return
         finally:
             del self._accepted[task]
             writer.close()
 
     async def _answer_hello(self, streams: Streams) -> _Peer | None:
-        """Answer a greeting. Return the caller, or None if it does not look for this agent."""
+        """Reply to an inbound hello. Return the peer, or None if the hello is invalid or meant for another agent."""
         body = await _exchange_hello(streams, Handshake(PEERS, self._secret, is_server=True))
         hello = read_hello(body or b"")
         me = self._me
@@ -384,10 +403,10 @@ class PeerMonitor:
             return self._get_or_add_peer(hello.node_id, hello.incarnation)
         return None
 
-    # -- any connection -----------------------------------------------------------------------------------------------
+    # -- both directions -----------------------------------------------------------------------------------------------
 
     async def _wait_for_disconnect(self, peer: _Peer, streams: Streams) -> DisconnectKind | None:
-        """Wait until an open connection ends. Return how it broke, or None after a goodbye."""
+        """Wait until an open connection ends. Return how it broke, or None if the peer closed it gracefully."""
         reader, writer = streams
         with contextlib.suppress(OSError):
             for option in KEEPALIVE:
@@ -400,7 +419,7 @@ class PeerMonitor:
                 if not body:
                     return DisconnectKind.CLOSED
             return None
-        except RecordError:  # a frame that is too long
+        except RecordError:  # Oversized frame.
             return DisconnectKind.CLOSED
         except OSError as error:
             if error.errno in _CLOSED_ERRNOS:
@@ -435,8 +454,12 @@ async def _read_frame(reader: asyncio.StreamReader) -> bytes:
 
 
 async def _exchange_hello(streams: Streams, handshake: Handshake, hello: bytes = b"") -> bytes | None:
-    """Do the handshake, send ``hello``, and return the other side's first frame. Empty: the connection was closed.
-    None: the other side stays silent. No valid greeting: it is not trusted."""
+    """Perform the handshake, send ``hello``, and read the peer's first frame.
+
+    Returns:
+        The frame's body, empty bytes if the connection was closed, or None on a timeout. For an untrusted peer, a
+        placeholder that is not a valid ``PeerHello``.
+    """
     reader, writer = streams
 
     async def exchange() -> bytes:
@@ -454,19 +477,19 @@ async def _exchange_hello(streams: Streams, handshake: Handshake, hello: bytes =
     except asyncio.TimeoutError:
         return None
     except NotTrusted as error:
-        if not isinstance(error, ForeignService):  # its text differs each time
+        if not isinstance(error, ForeignService):  # Its message varies, which would defeat the deduplication.
             _warn_once(str(error))
         return b"not trusted"
-    except (OSError, RecordError):  # it broke, or the frame is too long
+    except (OSError, RecordError):  # Broken connection or oversized frame.
         return b""
     except asyncio.CancelledError:
-        _close_gracefully(streams)  # the other side may have the connection open already
+        _close_gracefully(streams)  # The peer may already consider the connection established.
         raise
 
 
 @functools.cache
 def _warn_once(reason: str) -> None:
-    """Strangers may connect at any rate, and must not fill the log."""
+    """Log a rejected handshake once per reason, so that untrusted clients cannot flood the log."""
     log.warning("a connection between agents was refused during the handshake (logged only once): %s", reason)
 
 

@@ -1,6 +1,7 @@
-"""Keep this host ready to start the program quickly and like the others: imports, compiled code, packages.
+"""Keep this host ready to start workers quickly, and report its fingerprint for comparison with the other hosts.
 
-The workers report what they import. This node's fork server learns it, and slot 0 publishes it for the standbys.
+Workers report the modules that they import. The local fork server preloads these modules, and the agent in slot 0
+publishes the list so that the standbys can preload them too. Standbys also download the compiler caches.
 """
 
 import base64
@@ -26,16 +27,22 @@ from lmres.store.api import StoreClient
 
 log = logging.getLogger("lmres")
 FINGERPRINT_REFRESH_MS = 30_000
-"""How often a host without a slot looks again, so that a repair is noticed."""
+"""Interval at which a host without a slot rereads its fingerprint, so that a repair is noticed."""
 
 
 class Readiness:
-    """Owns the fork server, the compilers' caches and the reader of the host's equipment."""
+    """Manages this node's fork server, shared compiler caches and host fingerprint.
+
+    Args:
+        context: The agent's shared state.
+        token: The token that marks the environment of this agent's workers.
+        launch: How torch will start the first worker, if known.
+        store: The store connection, or None if the store is not trusted to carry code.
+    """
 
     def __init__(
         self, context: AgentContext, *, token: str, launch: WorkerLaunch | None, store: StoreClient | None
     ) -> None:
-        """``launch``: how torch will start the first worker. ``store``: None if it is not trusted with code."""
         self._context = context
         self.fork_server: ForkServer | None = None
         self._caches: CompilerCaches | None = None
@@ -44,7 +51,7 @@ class Readiness:
         self._is_first_slot = False
         self._is_parked = False
         self._is_store_trusted = store is not None
-        self._imports_revision = 0  # the newest revision
+        self._imports_revision = 0  # Revision of the newest ``ProgramImports`` record that was applied.
         if context.attaches_to_workers and context.policy.workers.warm:
             self.fork_server = ForkServer(
                 context.guardian, token=token, launch=launch, preload=context.policy.workers.preload
@@ -64,7 +71,7 @@ class Readiness:
 
     @property
     def warm_workers(self) -> int | None:
-        """How many workers can be forked now; None without a fork server."""
+        """The number of workers that can be forked now, or None without a fork server."""
         if self.fork_server is None:
             return None
         if not self.fork_server.ready:
@@ -73,7 +80,7 @@ class Readiness:
 
     @property
     def reports(self) -> tuple[object, ...]:
-        """Records for the other agents."""
+        """The records to publish: the host fingerprint and, in slot 0, the program's imports."""
         if not self._is_first_slot:
             return self._fingerprint.reports
 
@@ -87,22 +94,25 @@ class Readiness:
         return self._fingerprint.reports
 
     def on_worker_message(self, message: LinkMessage, *, is_wrapped: bool) -> None:
-        """Take in a message of a worker. A wrapper must not start with torch, and may use another Python."""
+        """Update the fork server or the shared compiler caches from a worker's message.
+
+        Imports are ignored if the program runs below a wrapper process. The wrapper must not start with torch
+        preloaded, and may launch a different Python.
+        """
         match message:
             case ImportedModules() if not is_wrapped:
                 names = unpack(message.packed)
                 self._modules = self._modules.union(name.removeprefix(LATE_IMPORT_PREFIX) for name in names)
                 if self.fork_server is not None and self.fork_server.add_imports(names):
                     self.fork_server.refresh()
-            case FirstStep() if (
-                self.fork_server is not None and not is_wrapped
-            ):  # the processor is free for imports now
+            case FirstStep() if self.fork_server is not None and not is_wrapped:
+                # The worker's startup is over, so the CPU is free for the fork server's imports.
                 self.fork_server.refresh()
             case CompileCacheUpdated() if self._caches is not None:
                 self._caches.publish()
 
     def on_cycle(self, outcome: CycleOutcome, *, has_had_workers: bool) -> None:
-        """Take in the outcome of a round."""
+        """Refresh the fork server, the fingerprint and the compiler caches as this node's current role requires."""
         plan = outcome.plan
         view = self._context.agent.view
         is_standby = outcome.status == "standby"
@@ -122,7 +132,7 @@ class Readiness:
             self._caches.fetch(plan.generation)
 
     def _warm_standby(self, fork_server: ForkServer, *, is_parked: bool) -> None:
-        """Keep the fork server of a standby up to date. There is no training that its imports could slow down."""
+        """Preload the published imports in a standby's fork server, where they cannot slow down any training."""
         needs_refresh = is_parked and not self._is_parked
         self._is_parked = is_parked
         if not is_parked:
@@ -142,10 +152,11 @@ class Readiness:
 
 
 class FingerprintReader:
-    """Reads what this host offers the program, for the comparison of hosts (``planner.vacancies.fingerprint_differences``).
+    """Reads the host fingerprint, which ``planner.vacancies.fingerprint_differences`` compares between hosts.
 
-    Slot 0 names the ``packages`` that its workers have imported. Each agent looks up their versions without importing
-    them, so a standby needs no worker for it. A thread does the reading, because a file system or a firmware may block.
+    The agent in slot 0 publishes the ``packages`` that its workers have imported. Each agent looks up their versions
+    without importing them, so a standby needs no worker for this. Reads run in a background thread, because a file
+    system or firmware query may block.
     """
 
     def __init__(self) -> None:
@@ -156,7 +167,13 @@ class FingerprintReader:
         self._thread = threading.Thread()
 
     def refresh(self, modules: frozenset[str], packages: frozenset[str], idle_at_ms: int) -> None:
-        """``modules``: of the workers here. ``wanted``: packages. ``idle_at_ms``: the time; 0 on a host with a slot."""
+        """Start a background read if the inputs have changed or a periodic refresh is due.
+
+        Args:
+            modules: The modules that the local workers have imported, from which ``self.packages`` is derived.
+            packages: The packages whose versions belong in the fingerprint.
+            idle_at_ms: The current time, or 0 on a host with a slot, which disables the periodic refresh.
+        """
         _, _, last_period = self._last_request
         period = max(last_period, idle_at_ms // FINGERPRINT_REFRESH_MS)
         request = modules, packages, period
@@ -169,7 +186,7 @@ class FingerprintReader:
         self.reports = (HostFingerprint(node_id="", incarnation="", parts=read_fingerprint(packages)),)
 
     def _on_error(self, error: BaseException) -> None:
-        """Damaged metadata can raise any exception."""
+        """Log a failed read, unless the error repeats. Damaged package metadata can raise any exception."""
         if repr(error) != self._last_error:
             self._last_error = repr(error)
             log.warning(
@@ -184,7 +201,10 @@ def _published_packages(view: StoreView) -> frozenset[str]:
 
 
 def packages_providing(modules: Collection[str]) -> tuple[str, ...]:
-    """Return the packages that have one of these modules. The files decide, because packages share namespaces."""
+    """Return the names of the installed distributions that provide any of the modules.
+
+    Modules are matched against each distribution's file list, because distributions can share a namespace package.
+    """
     package_names = set()
     for package in metadata.distributions():
         if any(name in modules for name in _module_names(package)):
@@ -206,13 +226,17 @@ def _installed_version(name: str) -> str:
 
 
 def read_fingerprint(packages: Collection[str]) -> dict[str, str]:
+    """Return the versions of the packages, of Python and of the GPU driver, and the active RDMA ports, by name."""
     versions = {name: _installed_version(name) for name in packages}
     ports = rdma.describe_active_ports(readers.read_ports())
     return {**versions, "Python": platform.python_version(), "GPU driver": readers.read_driver(), "RDMA ports": ports}
 
 
 def _shareable_imports(names: tuple[str, ...], is_trusted: bool) -> list[str]:
-    """A variable can name code. So a store that is not trusted carries only settings of libraries that have no path."""
+    """Strip unsafe environment variable values from an import list that passes through an untrusted store.
+
+    A variable can point to code, so only library settings that contain no path keep their values.
+    """
 
     def is_safe_setting(name: str) -> bool:
         if not env_name_of(name).startswith(LOAD_TIME_ENV_PREFIXES):
@@ -225,7 +249,7 @@ def _shareable_imports(names: tuple[str, ...], is_trusted: bool) -> list[str]:
     return [name if is_safe_setting(name) else without_value(name) for name in names]
 
 
-@functools.lru_cache(maxsize=1)  # the list hardly ever changes
+@functools.lru_cache(maxsize=1)  # The import list rarely changes.
 def _encode_imports(names: tuple[str, ...], is_trusted: bool) -> str:
     if not names:
         return ""

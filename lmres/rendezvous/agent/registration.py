@@ -22,13 +22,21 @@ from lmres.system.addresses import pid_namespace_id
 
 FORM_TIMEOUT_S = 60.0
 DEFAULT_ROLES = ("default", "default_role")
-"""Those of torchrun and of ``LaunchConfig``."""
+"""The default role names of torchrun and of ``LaunchConfig``."""
 
 
 def make_settings(
     options: AgentOptions, policy: Policy | None, worker_spec: WorkerSpec, *, me: Member, store_exits_with_agent: bool
 ) -> AgentSettings:
-    """Return the agent's settings. All agents must have the same ``config``."""
+    """Build the agent's protocol settings, including the ``RunConfig`` on which all agents must agree.
+
+    Args:
+        options: The agent's launch options.
+        policy: The user's policy, or None if none was given.
+        worker_spec: Describes the workers that torch will start.
+        me: This agent's registration record.
+        store_exits_with_agent: Whether the store process is killed when this agent exits.
+    """
     effective_policy = options.effective_policy(policy)
     elastic = None
     order_wait_ms = ORDER_WAIT_MS
@@ -77,7 +85,15 @@ def make_settings(
 def make_member(
     options: AgentOptions, connection: StoreConnection, *, node_id: str, state_dir: Path, peer_port: int
 ) -> Member:
-    """Return the registration of this process."""
+    """Build the registration record of this agent process.
+
+    Args:
+        options: The agent's launch options.
+        connection: The store connection, which provides the first incarnation and this host's address.
+        node_id: This node's id.
+        state_dir: The agent's private directory.
+        peer_port: The port on which the ``PeerMonitor`` listens.
+    """
     process = read_process(os.getpid())
     return Member(
         node_id=node_id,
@@ -98,7 +114,7 @@ def make_member(
 
 
 def process_is_dead(member: Member) -> bool:
-    """Return True only if it is certain: same boot, same process namespace, and no such process."""
+    """Return whether a member's process is certainly dead. Only knowable within the same boot and pid namespace."""
     if member.boot_id != pid_namespace_id() or not member.boot_id:
         return False
     process = read_process(member.pid)

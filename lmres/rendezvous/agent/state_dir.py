@@ -1,19 +1,19 @@
-"""The private folder of one agent, and small private files in it.
+"""Create and lock an agent's private state directory, and write private files.
 
-The folder holds the agent's events, sockets and logs, and the restart context, which tells workers where to resume. A
-user who can write there can control the run, and the default place may be the shared temporary folder. Hence these
-rules:
+The directory holds the agent's events, sockets and logs, and the restart context, which tells workers where to resume.
+A user with write access can control the run, and the default location may be in the shared temporary directory.
+Therefore:
 
-* The folder is created with mode 0700.
-* An existing folder is accepted if it is a real folder and belongs to this user. It is then closed to other users. A
-  symbolic link is refused, because its owner could redirect it.
-* A folder that the system shares (sticky, or a mount point, such as ``/`` and ``/tmp``) is refused. If root runs the
-  agent, it owns these folders too, and closing them would break the host.
-* The checks use the opened folder, not its name, so it can not be exchanged between check and use.
+* The directory is created with mode 0700.
+* An existing directory is accepted if this user owns it, and is then made private. A symbolic link is rejected, because
+  its owner could redirect it.
+* A shared system directory (sticky, or a mount point, such as ``/`` and ``/tmp``) is rejected. An agent that runs as
+  root owns these directories too, and making them private would break the host.
+* The checks use an open descriptor instead of the path, so the directory cannot be swapped between check and use.
 * The default name is short, because the path of a Unix socket is limited to about 100 characters.
-* A file is replaced atomically: a reader sees the old or the new content, never a part.
+* Files are replaced atomically, so a reader never sees partial content.
 
-Cleaners of temporary folders may remove the folder during a run. No recovery needs a file in it, and it is made again.
+A temporary-file cleaner may delete the directory during a run. It is then recreated; no recovery depends on its files.
 """
 
 import contextlib
@@ -39,17 +39,17 @@ _LOCK_NAME: Final = "agent.lock"
 
 
 class StateDir:
-    """The folder of a running agent, locked for it. Any thread may call any method."""
+    """The state directory of a running agent, locked against use by other agents. Thread-safe."""
 
     def __init__(self, path: Path) -> None:
-        """Raises ConfigError if the folder is refused or in use."""
+        """Create and lock the directory. Raises ConfigError if it is unsuitable or in use."""
         self.path = prepare_state_dir(path)
         self._mutex = threading.Lock()
         self._last_error = ""
         self._lock_fds = self._acquire_locks()
 
     def ensure_exists(self) -> None:
-        """Make the folder again if it was removed. Never raises."""
+        """Recreate and relock the directory if it was deleted. Never raises."""
         with self._mutex:
             lock_file_fd, *_ = self._lock_fds
             with contextlib.suppress(OSError):
@@ -72,7 +72,11 @@ class StateDir:
             log.warning("files in %s were removed, and earlier events may be lost; training continues", self.path)
 
     def _acquire_locks(self) -> list[int]:
-        """Return the descriptors that lock the folder until the agent ends, however it ends. Raises ConfigError."""
+        """Lock the directory, and return the descriptors that hold the locks until this process exits or is killed.
+
+        Raises:
+            ConfigError: If another agent holds the lock.
+        """
         fd = os.open(self.path / _LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -86,10 +90,10 @@ class StateDir:
                 "same node_id, give each its own with --rdzv-conf=node_id=NAME"
             ) from error
         except OSError:
-            pass  # the file system is full or has no locks; the store also refuses a second agent
+            pass  # The file system is full or lacks locks. The store also rejects a duplicate agent.
 
         locks = [fd]
-        with contextlib.suppress(OSError):  # systemd-tmpfiles does not clean a folder that is locked itself
+        with contextlib.suppress(OSError):  # systemd-tmpfiles skips a directory that is itself locked.
             dir_fd = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
             locks.append(dir_fd)
             fcntl.flock(dir_fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -97,7 +101,7 @@ class StateDir:
 
 
 def default_state_dir(*, run_id: str, node_id: str, environ: Mapping[str, str] = os.environ) -> Path:
-    """Return the folder for this user, run and node, used when no ``state_dir`` is given."""
+    """Return the default ``state_dir``, which is unique to this user, run and node."""
     uid = os.geteuid()
     runtime = Path(environ.get("XDG_RUNTIME_DIR", ""))
     digest = hashlib.sha256(f"{run_id}\0{node_id}".encode(errors="replace")).hexdigest()[:12]
@@ -113,7 +117,7 @@ def _short_name(text: str) -> str:
 
 
 def prepare_state_dir(path: Path) -> Path:
-    """Create the folder or accept an existing one, and return its absolute path. Raises ConfigError."""
+    """Create or validate a private directory, and return its absolute path. Raises ConfigError if it is unsuitable."""
     path = path.expanduser().absolute()
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -141,7 +145,7 @@ def prepare_state_dir(path: Path) -> Path:
         if stat.S_IMODE(dir_stat.st_mode) & 0o077:
             if dir_stat.st_mode & stat.S_ISVTX or path.is_mount():
                 raise _state_dir_error(path, "it is a shared system directory", "use a subdirectory of it")
-            # The user created this folder before. From now on it belongs to the agent, so close it to others.
+            # The agent takes over a directory that the user created, so revoke the access of other users.
             os.fchmod(dir_fd, 0o700)
         elif not os.access(path, os.W_OK | os.X_OK):
             raise _state_dir_error(path, "it is not writable", f"run: chmod 700 {path}")
@@ -151,15 +155,16 @@ def prepare_state_dir(path: Path) -> Path:
 
 
 def write_private_json(path: Path, obj: Mapping[str, object]) -> None:
-    """Replace the file by one JSON object, atomically, with mode 0600.
+    """Atomically write a JSON object to a file with mode 0600.
 
-    Raises ConfigError if the folder does not exist or can not be written. Raises OSError with the path in its message
-    if writing fails, for example on a full disk; the old file is then unchanged.
+    Raises:
+        ConfigError: If the directory does not exist or is not writable.
+        OSError: If the write fails, for example on a full disk. The message names the path. The old file is unchanged.
     """
     data = json.dumps(obj, allow_nan=False, separators=(",", ":")).encode() + b"\n"
     temp_path: str | None = None
     try:
-        # mkstemp creates with mode 0600, in the same folder, so that the rename stays within one file system.
+        # mkstemp uses mode 0600. Using the same directory keeps the rename within one file system.
         descriptor, temp_path = tempfile.mkstemp(prefix=f".{path.name[:64]}.", suffix=".tmp", dir=path.parent)
         with open(descriptor, "wb") as file:
             file.write(data)
@@ -173,7 +178,7 @@ def write_private_json(path: Path, obj: Mapping[str, object]) -> None:
         raise OSError(error.errno, f"cannot write {path}: {error.strerror}; {remedy}") from error
     finally:
         if temp_path is not None:
-            with contextlib.suppress(OSError):  # it is gone if all went well
+            with contextlib.suppress(OSError):  # After a successful rename, the file no longer exists.
                 Path(temp_path).unlink()
 
 

@@ -1,13 +1,14 @@
-"""What this node's workers report of the program's own checkpoints, and the torn ones that must go before a start.
+"""Track the program's use of user checkpoints, and move torn checkpoints aside before a restart.
 
-Each later start would fail in loading a checkpoint that a kill has torn. Only what is certainly incomplete is moved,
-and nothing is deleted:
+A checkpoint is *torn* if its writer was killed midway. Every later start would fail to load it. Nothing is deleted, and
+a checkpoint is moved only if it is certainly incomplete:
 
-- a folder of ``torch.distributed.checkpoint`` without its metadata;
-- a file of ``torch.save`` or safetensors that ends too early;
-- a folder that is named after a step, if it has such a file, or is the newest and lacks one that the others have.
+- a ``torch.distributed.checkpoint`` directory without its metadata;
+- a truncated ``torch.save`` or safetensors file;
+- a directory named after a step that contains such a file, or that is the newest and lacks a file of other steps.
 
-It goes to ``lmres-torn`` beside the folder that it was in, since a program may take any entry there for a checkpoint.
+The destination is ``lmres-torn``, a sibling of the checkpoint's parent directory, because a program may treat any entry
+of the parent directory as a checkpoint.
 """
 
 import json
@@ -32,19 +33,19 @@ _MAX_HEADER_BYTES = 100_000_000
 
 
 class UserCheckpointMonitor:
-    """Follows the checkpoints that the program itself saves and loads. ``WorkerGroup`` owns it."""
+    """Tracks the checkpoints that the program saves and loads itself. Owned by ``WorkerGroup``."""
 
     def __init__(self, context: AgentContext) -> None:
         self.reports: frozenset[UserCheckpointUse] = frozenset()
         self._context = context
         self._workers_started_s = 0.0
         self._first_step_s = 0.0
-        """What was written before it is no checkpoint, but a cache of the set-up."""
+        """Unix time of the first step, or 0. Files written earlier are caches of the setup, not checkpoints."""
         self._has_moved_failed_load = False
-        """A set-up is tried only once without a checkpoint, or a wrong program would lose them all in turn."""
+        """Limits a failing setup to one move, so that a faulty program does not lose all its checkpoints in turn."""
 
     def begin_generation(self) -> None:
-        """Note that workers start."""
+        """Record the start time of the new workers."""
         self._workers_started_s = time.time()
 
     def on_worker_message(self, message: LinkMessage) -> None:
@@ -61,7 +62,11 @@ class UserCheckpointMonitor:
                     self._first_step_s = time.time()
 
     def move_torn(self, stopped_workers: Sequence[WorkerProcess]) -> None:
-        """A folder is complete when rank 0 is done with it. Other replicas may still write, though."""
+        """Move aside the torn checkpoints that the stopped workers were saving or failed to load.
+
+        Saved directories are checked only for rank 0, because a directory is complete once rank 0 has finished with it.
+        In quorum mode they are left in place, because other replicas may still be writing.
+        """
         moved = []
         for worker in stopped_workers:
             saved_paths = filter(os.path.exists, worker.reported.saved_paths)
@@ -85,9 +90,15 @@ class UserCheckpointMonitor:
 def move_torn(
     paths: Iterable[str], *, move_directories: bool = True, unchanged_since: float = float("inf")
 ) -> list[str]:
-    """Move those of these checkpoints that are torn, and return their new places.
+    """Move aside the checkpoints that are certainly incomplete.
 
-    ``unchanged_since``: Unix seconds; one that has changed later may still be written, and stays.
+    Args:
+        paths: The checkpoint files and directories to examine.
+        move_directories: If False, only single files are moved.
+        unchanged_since: A Unix time. Checkpoints modified since then may still be in progress, and are not moved.
+
+    Returns:
+        The new paths of the moved checkpoints.
     """
     moved = []
     for path in dict.fromkeys(paths):
@@ -100,7 +111,7 @@ def move_torn(
                 destination = str(_move_aside(torn))
                 moved.append(destination)
                 log.warning("the program's checkpoint %s is incomplete, and was moved to %s", torn, destination)
-        except FileNotFoundError:  # another agent has moved it
+        except FileNotFoundError:  # Another agent has already moved the checkpoint.
             continue
         except OSError as error:
             log.warning(
@@ -113,7 +124,7 @@ def move_torn(
 
 
 def _find_torn(path: Path) -> Path | None:
-    """Return what must be moved."""
+    """Return the path or its enclosing step directory if the checkpoint is torn, and otherwise None."""
     if path.is_dir():
         is_torn = _lacks_dcp_metadata(path)
     elif path.is_file():
@@ -148,10 +159,11 @@ def _is_missing_from_newest_step(path: Path) -> bool:
 
 
 def _is_truncated(path: Path) -> bool:
+    """Return whether a ``torch.save`` (zip) or safetensors file is truncated. False for other formats."""
     size = path.stat().st_size
     with path.open("rb") as file:
         prefix = file.read(9)
-        if b"PK\x03\x04".startswith(prefix[:4]):  # also if it is empty
+        if b"PK\x03\x04".startswith(prefix[:4]):  # Also matches an empty file.
             return not zipfile.is_zipfile(file)
 
         header_bytes = int.from_bytes(prefix[:8], "little")
@@ -163,7 +175,7 @@ def _is_truncated(path: Path) -> bool:
             header = json.loads(b"{" + file.read(header_bytes - 1))
             end_offsets = [tensor["data_offsets"][1] for name, tensor in header.items() if name != "__metadata__"]
             return bool(size < 8 + header_bytes + max(end_offsets, default=0))
-        except (ValueError, LookupError, TypeError):  # it is of another format
+        except (ValueError, LookupError, TypeError):  # Not a safetensors file.
             return False
 
 
@@ -177,5 +189,5 @@ def _move_aside(path: Path) -> Path:
     try:
         torn_dir.mkdir(exist_ok=True)
         return path.rename(torn_dir / name)
-    except OSError:  # that folder is of another user or file system
+    except OSError:  # The destination belongs to another user or is on another file system.
         return path.rename(parent / f".{TORN_DIR_NAME}.{name}")

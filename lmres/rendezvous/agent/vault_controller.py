@@ -1,10 +1,10 @@
-"""Control this node's vault: start it, give it the orders of each plan, and collect what it holds.
+"""Control this node's vault: start it, send it the commands of each plan, and collect its inventory.
 
-The control thread only queues orders. One thread carries them out in order, since each may have to wait for the vault.
-The vault identifies a generation by the plan's ``origin``, which also marks the snapshots captured in it.
+The control thread only queues commands. A dedicated thread executes them in order, because each may block on the vault.
+The vault identifies a generation by the plan's ``origin``, which also labels that generation's snapshots.
 
-A vault that has died is replaced during training (``vault_supervisor.py``). The new vault gets the same orders, the
-workers reconnect to it, and the other nodes read its port from the store (``follow``).
+A dead vault is replaced while training continues (``vault_supervisor.py``). The new vault receives the same commands,
+the workers reconnect to it, and the other nodes read its port from the store (``VaultController.update_plan``).
 """
 
 import contextlib
@@ -61,20 +61,24 @@ RESCUE_POLL_S = 0.05
 
 @dataclass(slots=True)
 class _FreezeState:
-    """The vault must not change its snapshots, because a plan may follow this generation."""
+    """An active freeze: the vault must not change its snapshots, because a new plan may follow ``generation``."""
 
     generation: int
     list_all_ranks: bool
     unfreeze_requested_s: float | None = None
-    """Since when no round has asked for that."""
+    """When the control cycles began to request an unfreeze, or None while the freeze is still needed."""
 
 
 class VaultController:
-    """The agent's side of its vault. It either keeps the snapshots of a plan, or is frozen.
+    """The agent's asynchronous interface to its vault, which either accepts the snapshots of a plan or is frozen.
 
-    All public methods return at once, except ``close``. ``why_killed``: see ``VaultSupervisor``.
+    No public method blocks, except ``close``.
 
-    ``step``: returns the newest step that a local worker has completed.
+    Args:
+        context: The agent's shared state.
+        on_event: Receives the vault's events, in a background thread.
+        check_oom_kill: Given a pid, describes the OOM kill of that process, or returns an empty string.
+        get_step: Returns the newest step that a local worker has completed, or None if unknown.
     """
 
     def __init__(
@@ -91,26 +95,26 @@ class VaultController:
         self._supervisor = VaultSupervisor(context, self._on_vault_event, check_oom_kill)
         self._inventory: SnapshotInventory | None = None
         self._inventory_vault: Vault | None = None
-        self._had_state = False  # whether any vault of this agent has held a state
+        self._had_state = False  # Whether any vault of this agent has ever held a snapshot.
         self._last_problem = ""
         self.summary: VaultSummary | None = None
-        """Status for ``lmres status``, a few seconds old at most."""
+        """The vault's status for ``lmres status``, at most a few seconds old."""
         self._token = ""
         self._group: int | None = None
         self._frozen: _FreezeState | None = None
         self._newest_generation = 0
         """The generation of the newest plan."""
         self._vault_plan: VaultPlan | None = None
-        """The newest view of the plan for which the vault keeps states."""
+        """The latest view of the plan whose snapshots the vault accepts."""
         self._plan_commands = _PlanCommands(context, self._supervisor)
         self._save_command: SaveStep | None = None
-        self._is_rescued = False  # since the last round
+        self._is_rescued = False  # Whether a rescue was requested since the last completed control cycle.
         self.save_result: SaveResult | None = None
-        """Result of the last order to save; None while it is not finished."""
+        """The result of the latest ``save``, or None until it has finished."""
         self._commands: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="lmres-vault-orders", daemon=True)
 
-    # -- for the node -------------------------------------------------------------------------------------------------
+    # -- called by the control loop ------------------------------------------------------------------------------------
 
     def start(self) -> None:
         self._thread.start()
@@ -119,11 +123,16 @@ class VaultController:
     def bind_to_run(
         self, token: str, group: int | None = None, generation: int = 0, *, list_all_ranks: bool = True
     ) -> None:
-        """Report the token of the run's records, and the group whose states are kept. The vault then reports as after
-        ``freeze``.
+        """Associate the vault with a run and replica group, then freeze it so that it reports its inventory.
 
-        The vault of another group is replaced. So is one that was found on this host and may hold snapshots of other
-        records, in which the same origins mean other snapshots.
+        Does nothing if the association is unchanged. A vault that served another group is replaced. So is an adopted
+        vault with a different run token, because its origins would refer to unrelated snapshots.
+
+        Args:
+            token: The run's ``RunConfig.token``.
+            group: The replica group whose snapshots the vault holds, or None outside quorum mode.
+            generation: The generation for which the inventory is reported.
+            list_all_ranks: Whether to list the checkpoint files of all ranks, instead of only the local ranks.
         """
         if (self._token, self._group) == (token, group):
             return
@@ -139,15 +148,17 @@ class VaultController:
 
     @property
     def inventory(self) -> SnapshotInventory | None:
-        """What the vault held when it was last asked; None if that is not known yet."""
+        """The inventory that the vault last reported, or None if no report is available."""
         inventory = self._inventory
         if inventory is None:
             return None
         return replace(inventory, incarnation=self._context.me.incarnation)
 
     def freeze(self, generation: int, *, list_all_ranks: bool = True) -> None:
-        """Stop the vault from changing its snapshots, and report them. Does nothing if this generation is frozen
-        already, unless the files of all ranks (``list_all_ranks``) are wanted only now."""
+        """Stop the vault from changing its snapshots, and request its inventory.
+
+        Repeated calls for a generation send no new command, unless ``list_all_ranks`` changes to True.
+        """
         frozen = self._frozen
         if frozen is None or generation != frozen.generation or (list_all_ranks and not frozen.list_all_ranks):
             frozen = _FreezeState(generation, list_all_ranks)
@@ -156,12 +167,11 @@ class VaultController:
         frozen.unfreeze_requested_s = None
 
     def update_plan(self, vault_plan: VaultPlan) -> None:
-        """Prepare the vault for a new plan, or update it after a change of nodes. Called after each round.
+        """Prepare the vault for a new plan, or update its peers. Called after each control cycle.
 
-        For a new plan the vault fetches the state while the old workers are being stopped, and a standby starts to keep
-        copies. While workers run, standbys join and leave and vaults are replaced. The vault is then informed which
-        nodes hold copies now. A frozen vault is not updated, because the snapshots that it has reported must not
-        change.
+        For a new plan, the vault prefetches the snapshot to restore while the old workers stop, and a standby starts
+        accepting peer copies. During training, the vault is given its new peers when standbys join or leave or other
+        vaults are replaced. A frozen vault is not updated, because its reported inventory must remain valid.
         """
         generation = vault_plan.plan.generation
         self._is_rescued = False
@@ -177,7 +187,7 @@ class VaultController:
 
         previous_plan = self._vault_plan
         if previous_plan is None or previous_plan.plan.generation != generation:
-            return  # the plan's workers are not started yet
+            return  # The plan's workers have not started yet.
         self._vault_plan = vault_plan
         if (
             not self._is_frozen(generation)
@@ -187,7 +197,7 @@ class VaultController:
             self._commands.put(lambda: self._assign_if_running(vault_plan))
 
     def begin_generation(self, vault_plan: VaultPlan) -> None:
-        """Keep what the workers of this plan capture. Called just before they start."""
+        """Make the vault accept snapshots from the plan's workers. Called just before the workers start."""
         self.update_plan(vault_plan)
         self._frozen = None
         self._inventory = None
@@ -198,9 +208,9 @@ class VaultController:
         self._commands.put(lambda: self._assign(vault_plan))
 
     def unfreeze(self) -> None:
-        """Let a frozen vault keep new states again, because no plan followed.
+        """Let a frozen vault accept snapshots again, because no new plan was needed.
 
-        Called after each round. It acts only after ``UNFREEZE_DELAY_S`` seconds without a new request to freeze.
+        Called after each control cycle. Takes effect only after ``UNFREEZE_DELAY_S`` without another ``freeze``.
         """
         vault_plan = self._vault_plan
         frozen = self._frozen
@@ -222,16 +232,16 @@ class VaultController:
 
     @property
     def pid(self) -> int | None:
-        """The pid of the vault, or None while there is none."""
+        """The pid of the vault, or None if no vault is running."""
         vault = self._supervisor.vault
         return vault.pid if vault is not None else None
 
     def reduce_memory_limit(self) -> None:
-        """Lower the memory limit of the vault, because the kernel killed a process of this node to free memory."""
+        """Lower the vault's memory limit after an OOM kill on this node."""
         self._commands.put(self._supervisor.reduce_memory_limit)
 
     def save(self, command: SaveStep) -> None:
-        """Save these snapshots outside this host, in files or in other vaults. ``saved`` holds the result."""
+        """Start saving a step's snapshots off this host, to files or peer vaults. Sets ``save_result`` when done."""
         if command != self._save_command:
             self._save_command = command
             self.save_result = None
@@ -240,7 +250,14 @@ class VaultController:
     def rescue(
         self, generation: int, suspect_ranges: tuple[SuspectStepRange, ...], *, list_all_ranks: bool, is_exiting: bool
     ) -> None:
-        """Write the newest steps, once for each outage of the store. Without a directory only if the agent ends."""
+        """Freeze the vault and persist its newest snapshots, once per store outage.
+
+        Args:
+            generation: The generation to freeze.
+            suspect_ranges: The steps whose state may be corrupted.
+            list_all_ranks: Whether the inventory lists the checkpoint files of all ranks.
+            is_exiting: Whether the agent is about to exit. If False, the rescue requires a durable directory.
+        """
         policy = self._context.policy
         vault = self._supervisor.vault
         if self._is_rescued or vault is None or not (is_exiting or durable_directory(policy)):
@@ -253,7 +270,11 @@ class VaultController:
         self._commands.put(lambda: vault.set_aside(Rescue(directory, suspect_ranges)))
 
     def close(self, *, urgent: bool = False) -> None:
-        """End the vault, once it has written a state that is set aside. ``hurry``: this agent is killed in a moment."""
+        """Shut the vault down, after it has written any snapshot that is being set aside.
+
+        Args:
+            urgent: Skip that wait and use short timeouts, because this agent is about to be killed.
+        """
         self._commands.put(None)
         if self._thread.is_alive():
             self._thread.join(URGENT_CLOSE_TIMEOUT_S if urgent else CLOSE_TIMEOUT_S)
@@ -262,7 +283,7 @@ class VaultController:
         else:
             self._wait_for_rescue()
             self._supervisor.stop(SHUTDOWN_TIMEOUT_S)
-        with contextlib.suppress(OSError):  # a vault that was killed has not removed it
+        with contextlib.suppress(OSError):  # A killed vault leaves its socket file behind.
             (self._context.state_dir / SOCKET_NAME).unlink()
 
     def _wait_for_rescue(self) -> None:
@@ -277,7 +298,7 @@ class VaultController:
                 return
             time.sleep(RESCUE_POLL_S)
 
-    # -- the thread ---------------------------------------------------------------------------------------------------
+    # -- command thread ------------------------------------------------------------------------------------------------
 
     def _run(self) -> None:
         while True:
@@ -302,16 +323,17 @@ class VaultController:
                 self._report_problem(repr(error))
 
     def _on_vault_event(self, event: vault_events.VaultEvent) -> None:
-        """Pass on an event of the vault, in the vault's thread."""
+        """Handle a vault event, then forward it to ``on_event``. Runs in the vault client's thread."""
         match event:
             case vault_events.FirstSnapshotSafe():
                 self._had_state = True
-                self._commands.put(self._poll_vault)  # the log waits for a status with a safe step
+                # The protection summary is logged only once the status shows a safe step.
+                self._commands.put(self._poll_vault)
             case vault_events.SnapshotRestored():
                 self._had_state = True
             case vault_events.SaveFinished():
                 command = self._save_command
-                # An earlier order may finish late.
+                # Ignore the late result of an earlier command.
                 if command is not None and (command.step, command.origin) == (event.step, event.origin):
                     self._report_saved(event.problem)
             case vault_events.VaultDied():
@@ -324,13 +346,13 @@ class VaultController:
         self._on_event(event)
 
     def _start_vault(self) -> None:
-        """Start a vault if it is time to, and give it the orders of the last one."""
+        """Start a vault if the restart backoff has elapsed, and reapply the current freeze or plan."""
         if self._supervisor.restart_delay_s > 0 or (self._context.is_quorum_mode and self._supervisor.group is None):
             return
         vault_plan = self._vault_plan
         frozen = self._frozen
         if frozen is not None and (vault_plan is None or frozen.generation == vault_plan.plan.generation):
-            self._freeze(frozen)  # a plan is coming: report that the snapshots are lost
+            self._freeze(frozen)  # A new plan is pending, so report that the snapshots are lost.
             return
 
         try:
@@ -387,7 +409,7 @@ class VaultController:
         self._context.wake()
 
     def _complete_inventory(self) -> None:
-        """Complete a report that was made before the files were listed, unless a plan was made without them."""
+        """Add a late listing of checkpoint files to the inventory, unless a plan was already made without it."""
         previous = self._inventory
         vault = self._supervisor.vault
         if previous is None or vault is None or not previous.unlisted:
@@ -402,6 +424,7 @@ class VaultController:
     def _with_copies(
         self, inventory: SnapshotInventory, vault: Vault, copies: tuple[SnapshotInfo, ...]
     ) -> SnapshotInventory:
+        """Return the inventory, filled in with the vault's snapshots, address and listing status."""
         self._had_state = self._had_state or vault.last_inventory.ever
         return replace(
             inventory,
@@ -416,6 +439,7 @@ class VaultController:
         )
 
     def _set_aside(self, vault_plan: VaultPlan) -> None:
+        """Tell the vault to persist this node's share of the state that the plan sets aside instead of restoring."""
         context = self._context
         run_prefix = self._token[:8] or "run"
         directories = set_aside_directories(context.policy, f"{run_prefix}-g{vault_plan.plan.generation}")
@@ -488,11 +512,11 @@ class VaultController:
             self._assign(vault_plan)
 
     def _assign(self, vault_plan: VaultPlan, *, may_retry: bool = True) -> None:
-        """Order the vault to keep the states of this plan, with copies on the nodes that the plan allows."""
+        """Tell the vault to accept the plan's snapshots, and to replicate them to the peers that the plan allows."""
         try:
             vault = self._supervisor.ensure_running()
             if self._inventory_vault is not vault and (self._inventory is None or self._inventory.generation == 0):
-                # A report without snapshots only informs other nodes where this vault accepts copies.
+                # This empty inventory only advertises the address at which the vault accepts peer copies.
                 self._inventory = replace(self._empty_inventory(0), address=vault.address, port=vault.port)
                 self._inventory_vault = vault
                 self._context.wake()
@@ -500,7 +524,7 @@ class VaultController:
         except VaultError:
             if self._supervisor.vault is not None or not may_retry:
                 raise
-            self._assign(vault_plan, may_retry=False)  # it was killed a moment ago
+            self._assign(vault_plan, may_retry=False)  # The vault has just died, so retry with a new vault.
 
     def _empty_inventory(self, generation: int) -> SnapshotInventory:
         me = self._context.me
@@ -513,7 +537,7 @@ class VaultController:
         )
 
     def _poll_vault(self) -> None:
-        """Start a vault if there is none, otherwise update ``keeping``."""
+        """Refresh ``summary``, or start a vault if none is running."""
         if self._supervisor.vault is None:
             self.summary = None
             self._start_vault()
@@ -521,7 +545,7 @@ class VaultController:
         step = self._get_step()
         status = self._supervisor.query_status()
         if status is None:
-            return  # ``ask`` has killed it, which leads to the event ``VaultDied``
+            return  # ``query_status`` has killed the vault, so a ``VaultDied`` event follows.
         self.summary = self._summarize(status, step)
 
     def _summarize(self, status: dict[str, Any], worker_step: int | None) -> VaultSummary:
@@ -580,7 +604,7 @@ def _step_of_key(key: Sequence[int] | None) -> int | None:
 
 
 class _PlanCommands:
-    """Gives the vault the orders of each plan, and gives them again to a vault that replaces it."""
+    """Sends each plan's commands to the vault, and resends them to a replacement vault."""
 
     def __init__(self, context: AgentContext, supervisor: VaultSupervisor) -> None:
         self._context = context
@@ -588,17 +612,17 @@ class _PlanCommands:
         self._prepare_command: RestoreRequest | None = None
         self._prepared: tuple[int, Vault | None] = (0, None)
         self._assigned_generation = 0
-        self._first_vault: Vault | None = None  # of that generation
+        self._first_vault: Vault | None = None  # The first vault that served ``_assigned_generation``.
 
     def prepare(self, vault_plan: VaultPlan, *, on_demand: bool = False) -> None:
-        """Order the vault to prepare the state that the plan restores."""
+        """Tell the vault to prepare the snapshot that the plan restores, if any."""
         local_world_size = self._context.local_world_size
         replicas = self._context.policy.checkpoint.replicas
         command = build_prepare(vault_plan, local_world_size=local_world_size, replicas=replicas)
         if command is None:
             return
         if self._prepare_command is not None and self._prepare_command.generation == command.generation:
-            # Use what the first order knew of the snapshots: agents withdraw their reports when workers start.
+            # Reuse the first command's snapshot metadata, because agents withdraw their inventories when workers start.
             command = replace(
                 command,
                 manifests=self._prepare_command.manifests,
@@ -611,15 +635,16 @@ class _PlanCommands:
         self._prepared = (vault_plan.plan.generation, vault)
 
     def assign(self, vault: Vault, vault_plan: VaultPlan) -> None:
-        """Order the vault to keep the snapshots of this plan."""
+        """Tell the vault to accept the plan's snapshots, resending ``prepare`` first if necessary."""
         generation = vault_plan.plan.generation
-        if self._prepared != (generation, vault):  # the vault was replaced, or the order did not reach it
+        if self._prepared != (generation, vault):  # The vault was replaced, or never received the command.
             self.prepare(vault_plan, on_demand=True)
         if self._assigned_generation != generation:
             self._assigned_generation = generation
             self._first_vault = vault
 
-        other_groups = self._context.world_nodes(vault_plan.plan) // len(vault_plan.plan.active) - 1  # each has a copy
+        # Every other replica group already holds a copy of the state, so fewer peer copies are needed.
+        other_groups = self._context.world_nodes(vault_plan.plan) // len(vault_plan.plan.active) - 1
         command = build_assignment(
             vault_plan,
             self._context.me.node_id,
@@ -638,7 +663,7 @@ def _worker_resume_mode(setting: str) -> Literal["auto", "env", "none"]:
 
 
 def worker_settings(context: AgentContext, plan: Plan) -> ResumeSettings:
-    """Return the settings for the workers of this plan."""
+    """Build the snapshot and resume settings that the plan's workers receive through their environment."""
     checkpoint = context.policy.checkpoint
     durable = context.policy.checkpoint.durable
     interval = checkpoint.interval_steps

@@ -1,8 +1,8 @@
-"""Keep a vault process running on this node: start or adopt one, check it, and replace one that has died.
+"""Keep a vault process running on this node: start or adopt a vault, check its health, and replace it if it dies.
 
-A vault that has died, is stopped or sends nonsense interrupts the protection, never the training. The loss of
-protection is reported once when it begins (``VaultUnavailable``), and once more if the vaults keep dying. Its return is
-reported when a new vault holds a safe state (``ProtectionResumed``).
+A dead, stopped or misbehaving vault interrupts protection, but never training. The outage is reported when it begins
+(``VaultUnavailable``), and again if the vault is crash-looping. ``ProtectionResumed`` follows once a new vault holds a
+safe snapshot.
 """
 
 import contextlib
@@ -28,7 +28,7 @@ LINGER_S = 30.0
 MIN_MEMORY_SCALE = 1 / 8
 SET_ASIDE_DIR_NAME = "lmres-set-aside"
 SET_ASIDE_VARIABLE = "LMRES_SET_ASIDE_IN"
-"""Names the folder in which ``SET_ASIDE_DIR_NAME`` is made, in place of the working directory."""
+"""Environment variable for the parent directory of ``SET_ASIDE_DIR_NAME``. The default is the working directory."""
 COPY_NETWORK_WARNING = (
     "snapshots are replicated over the store's network instead of checkpoint.copy_network: {}. Check that setting and"
     " this host's network links"
@@ -48,39 +48,39 @@ class _Outage(IntEnum):
 
 @dataclass(eq=False)
 class VaultSupervisor:
-    """Keeps one vault process running. Its methods may wait for the vault, so only one thread may call them."""
+    """Keeps one vault process running. The methods may block on the vault, and only one thread may call them."""
 
     context: AgentContext
     on_event: EventHandler
-    """Is called in the vault's thread. It also gets ``VaultDied`` for each vault that dies."""
+    """Receives the vault's events in the vault client's thread, including ``VaultDied`` for each vault that dies."""
     check_oom_kill: Callable[[int], str]
-    """Returns the evidence that the kernel killed a process to free memory, or an empty string."""
+    """Given a pid, describes the OOM kill of that process, or returns an empty string."""
 
     def __post_init__(self) -> None:
         self._policy = self.context.policy
         self._vault: Vault | None = None
         self.group: int | None = None
-        """In ``mode: quorum``, the replica whose states the next vault keeps."""
+        """In quorum mode, the replica group that the next vault will serve."""
         self._backoff = RestartBackoff()
         self._reported_outage = _Outage.NONE
-        self._memory_scale = 1.0  # share of the memory that the policy allows
+        self._memory_scale = 1.0  # Fraction of the policy's memory limit that the vault may use.
         self.copy_network_warning = ""
-        """Why the vault does not use ``checkpoint.copy_network``; empty if it does, or if there is none."""
+        """Why the vault cannot use ``checkpoint.copy_network``. Empty if that network works or is not configured."""
 
     @property
     def vault(self) -> Vault | None:
-        """The living vault, or None."""
+        """The running vault, or None."""
         if self._vault is not None and self._vault.alive:
             return self._vault
         return None
 
     @property
     def restart_delay_s(self) -> float:
-        """Seconds until another vault may be started, 0 if it may be now. A new plan need not wait."""
+        """The remaining restart backoff in seconds, or 0. A new plan may start a vault regardless of the backoff."""
         return max(self._backoff.due_ms - now_ms(), 0) / 1000
 
     def ensure_running(self) -> Vault:
-        """Return a vault that works, starting one if needed. Raises VaultError if that fails."""
+        """Return a responsive vault, starting it if necessary. Raises VaultError if the start fails."""
         vault = self._vault
         if vault is not None:
             if self.query_status() is not None:
@@ -121,14 +121,16 @@ class VaultSupervisor:
 
     def _compare_mode(self) -> Literal["off", "hold", "report"]:
         detection = self._policy.detection
-        if not detection.enabled or self.context.is_quorum_mode:  # replicas compare
+        # In quorum mode, the replicas compare their states themselves.
+        if not detection.enabled or self.context.is_quorum_mode:
             return "off"
-        # A state that differs between replicas is held back if the policy acts on it.
+        # Withhold a snapshot that differs between replicas only if the policy acts on corruption.
         if detection.corruption.action == "replace":
             return "hold"
         return "report"
 
     def _copy_address(self) -> str | None:
+        """Return this host's address in ``checkpoint.copy_network``, if any, and update ``copy_network_warning``."""
         self.copy_network_warning = ""
         network = self._policy.checkpoint.copy_network
         if network is None:
@@ -139,7 +141,7 @@ class VaultSupervisor:
         return address
 
     def query_status(self) -> dict[str, Any] | None:
-        """Return the status of the vault. A vault that gives no valid answer is killed."""
+        """Return the vault's status, or None if unavailable. A vault that gives no valid response is killed."""
         vault = self.vault
         if vault is None:
             return None
@@ -150,13 +152,13 @@ class VaultSupervisor:
             return None
 
     def reduce_memory_limit(self) -> None:
-        """Halve the memory limit of this vault and of later ones."""
+        """Halve the memory limit of the current vault and its replacements, down to ``MIN_MEMORY_SCALE``."""
         self._memory_scale = max(self._memory_scale / 2, MIN_MEMORY_SCALE)
         if (vault := self.vault) is not None:
             vault.set_memory_limit(self._memory_scale * self._policy.checkpoint.memory_limit_fraction)
 
     def switch_group(self, group: int | None) -> None:
-        """End the vault. The next one keeps the states of this replica."""
+        """Stop the current vault, so that the next vault serves the given replica group."""
         self.stop()
         self.group = group
 
@@ -165,7 +167,7 @@ class VaultSupervisor:
         self._report_outage(_Outage.INDEFINITE, f"{error}. {UNPROTECTED_NOTICE}")
 
     def stop(self, timeout_s: float = SHUTDOWN_TIMEOUT_S) -> None:
-        """End the vault process; its snapshots are lost."""
+        """Shut down the vault process, which discards its snapshots."""
         vault, self._vault = self._vault, None
         if vault is not None:
             vault.shutdown(timeout_s)
@@ -196,7 +198,10 @@ class VaultSupervisor:
 
 
 def durable_directory(policy: Policy) -> str | None:
-    """Return the URL or the absolute path, because the vault does not run in the folder of the agent."""
+    """Return the checkpoint directory as a URL or an absolute path, or None if it is not configured.
+
+    A relative path would not work, because the vault has a different working directory than the agent.
+    """
     directory = policy.checkpoint.durable.directory
     if directory is None:
         return None
@@ -204,7 +209,7 @@ def durable_directory(policy: Policy) -> str | None:
 
 
 def keep_every(policy: Policy) -> int:
-    """Return the step whose multiples are written and stay in files; 0 if there is none."""
+    """Return the interval in steps between permanently retained checkpoints, or 0 if there are none."""
     durable = policy.checkpoint.durable
     if durable.directory is None:
         return 0
@@ -212,22 +217,27 @@ def keep_every(policy: Policy) -> int:
 
 
 def set_aside_directories(policy: Policy, name: str) -> tuple[str, ...]:
-    """Return where a state may be set aside, the best place first. All outlive the run, unlike the agent's own folder.
+    """Return the candidate directories for setting a snapshot aside, in order of preference.
 
-    ``name``: the same on all nodes, and different for each state, since unrelated runs may have the same id.
+    All candidates outlive the run, unlike the agent's state directory.
+
+    Args:
+        policy: The policy, whose durable directory is preferred.
+        name: The subdirectory for the fallback locations. Must be equal on all nodes and unique to the snapshot,
+            because unrelated runs may share a run id.
     """
     directory = durable_directory(policy)
     candidates = []
     if directory is not None:
         candidates.append(directory)
-    with contextlib.suppress(OSError):  # the working directory may have been removed
+    with contextlib.suppress(OSError):  # The working directory may have been deleted.
         candidates.append(str(Path(os.environ.get(SET_ASIDE_VARIABLE, ""), SET_ASIDE_DIR_NAME, name).absolute()))
     home = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")  # noqa: PTH111  (never raises)
     return (*candidates, str(Path(home, SET_ASIDE_DIR_NAME, name)))
 
 
 def replay_interval_steps(policy: Policy) -> int:
-    """Return the number of steps between two replays that the vaults compare; 0 without those."""
+    """Return the number of steps between replays, or 0 if the vaults do not compare replay results."""
     if not policy.vaults_compare_replays:
         return 0
     return policy.detection.corruption.interval_steps

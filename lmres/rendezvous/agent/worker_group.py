@@ -1,14 +1,14 @@
-"""The workers of this node: follow them through each generation, hide their exit codes from torch, and stop them.
+"""Manage this node's workers: track each generation, control which exit codes torch sees, and stop the workers.
 
-torch polls the workers' exit codes and acts on them at once. So ``WorkerGroup`` hides each exit code until the plan has
-decided:
+Torch polls the workers' exit codes and acts on them immediately. ``WorkerGroup`` therefore hides each exit code until a
+plan has decided what it means:
 
-- A failure is shown to torch only on the node that the plan charges with it, where it uses up one of
-  ``--max-restarts``. On all other nodes the workers restart as after a change of membership, which uses up nothing.
-- A success is shown when all slots have succeeded. Until then a crash on another node can still restart this one.
-- Exit code 0 after a signal is no success, unless the training has reached its end since.
+- Torch sees a failure only on the node that the plan charges with it, where it counts against ``--max-restarts``. On
+  the other nodes the workers restart as after a membership change, which does not count.
+- Torch sees a success once all slots have succeeded. Until then, a crash elsewhere can still restart this node.
+- Exit code 0 after a signal is not a success, unless the training ran to completion after that signal.
 
-If the thread that decides dies, the workers are stopped and the agent ends.
+If the control thread dies, the workers are stopped and the agent exits.
 """
 
 import functools
@@ -52,38 +52,38 @@ TRACEBACK_TIMEOUT_S = 1.0
 """How long a failed worker may take to print its traceback before it is stopped."""
 UNKILLABLE_AFTER_S = 30.0
 GPU_RELEASE_TIMEOUT_S = 30.0
-"""How long new workers wait for killed processes to end and for their GPU memory."""
+"""Maximum time that a restart waits for killed processes to exit and release their GPU memory."""
 
 
 class GroupState(IntEnum):
-    """Where the workers of one generation are. It only rises; the README has the transitions."""
+    """The state of one generation's workers. The value only increases; ``../README.md`` lists the transitions."""
 
     STARTING = auto()
-    """torch starts the workers, or it is not known yet which process below a wrapper trains."""
+    """Torch is launching the workers, or the training process below a wrapper has not been identified yet."""
     RUNNING = auto()
     STOPPING = auto()
-    """The workers were asked to end, so an exit is no fault."""
+    """The workers were asked to stop, so an exit is not a fault."""
     HANDED_BACK = auto()
     """The workers are gone, and torch sees all their exit codes."""
 
 
 @dataclass(slots=True)
 class _StopState:
-    """The stop of one generation."""
+    """The progress of stopping one generation's workers."""
 
     save_deadline_s: float = math.inf
-    """When the wait for checkpoints of the program ends."""
+    """The monotonic deadline for user checkpoints that are still being written."""
     thread: threading.Thread | None = None
     stopped_pids: set[int] = field(default_factory=set)
-    """The pids of the workers that are done with."""
+    """The pids of the workers for which the stop procedure has finished."""
     killed_s: float | None = None
-    """When workers have first outlasted SIGKILL."""
+    """When a worker was first found to have survived SIGKILL."""
     ended_ms: int | None = None
 
 
 @dataclass(slots=True)
 class _GenerationState:
-    """All that is forgotten when the next workers start. It is replaced as a whole, so no thread sees a mixture."""
+    """The per-generation state of ``WorkerGroup``. Replaced as a whole, so no thread sees a mix of two generations."""
 
     number: int
     num_workers: int
@@ -91,7 +91,7 @@ class _GenerationState:
     state: GroupState = GroupState.STARTING
     num_launched: int = 0
     awaiting_attach: set[WorkerProcess] = field(default_factory=set)
-    """Workers of which it is not known yet which process trains."""
+    """The workers whose training process has not been identified yet."""
     started_ms: int | None = None
     held_signal: Signalled | None = None
     has_run_succeeded: bool = False
@@ -99,7 +99,17 @@ class _GenerationState:
 
 
 class WorkerGroup:
-    """The worker processes of this node, over all generations. Any thread may call any method."""
+    """The worker processes of this node, across all generations. Thread-safe.
+
+    Args:
+        context: The agent's shared state.
+        token: The token that marks the environment of this agent's workers.
+        fork_server: The fork server for warm starts, if any.
+        on_message: Receives each worker message, after this class has handled it.
+        on_error: Receives the exception that terminated a background thread.
+        on_out_of_memory: Called when the kernel's OOM killer has killed one of this agent's processes.
+        lmres_pids: Returns the pids of the lmres processes on this host, by display name.
+    """
 
     def __init__(
         self,
@@ -112,9 +122,6 @@ class WorkerGroup:
         on_out_of_memory: Callable[[], None] = lambda: None,
         lmres_pids: Callable[[], Mapping[str, int | None]] = lambda: {"agent": os.getpid()},
     ) -> None:
-        """``token`` marks the workers' environment. ``on_note`` gets each message of a worker, after this class, and
-        ``on_error`` the error that has ended one of the threads. ``on_out_of_memory`` is called when the kernel has
-        killed a process of this agent to free memory. ``own_processes``: see ``NodeFaults``."""
         self._context = context
         self._on_message = on_message
         self._on_error = on_error
@@ -124,9 +131,9 @@ class WorkerGroup:
         self._grace_s = grace_s
         self._lock = threading.Lock()
         self.is_wrapped = False
-        """Whether a process below a worker has ever made a step."""
+        """Whether the workers are wrappers, which is known once a descendant of a worker has completed a step."""
         self.succeeded_generation = 0
-        """The last generation in which all workers here have ended well."""
+        """The latest generation in which all local workers succeeded, or 0."""
         self.monitor = WorkerMonitor(
             token=token,
             on_exit=self._on_worker_exit,
@@ -152,7 +159,7 @@ class WorkerGroup:
         self._delivered_revision = 0
         self._stop_signal = signal.SIGTERM
         self._final_save_deadline_s = math.inf
-        """When the wait for checkpoints of the program ends in any generation, if this agent must end soon."""
+        """The deadline for user checkpoints in any generation. Finite only if this agent must exit soon."""
 
     def start(self) -> None:
         self.monitor.start()
@@ -175,8 +182,15 @@ class WorkerGroup:
         restored: SnapshotKey | None = None,
         origin: int = 0,
     ) -> None:
-        """Count the next ``expected`` workers that torch starts as those of a new generation. They get the further
-        variables ``env``, restore the state ``restored`` if there is one, and take snapshots of this ``origin``."""
+        """Assign the next workers that torch starts to a new generation.
+
+        Args:
+            generation: The new generation.
+            num_workers: The number of workers that torch will start on this node.
+            env: Additional environment variables for the workers.
+            restored: The snapshot that the workers restore, if any.
+            origin: The origin of the snapshots that the workers will capture.
+        """
         self.faults.begin_generation(generation, restored, origin)
         self._user_checkpoints.begin_generation()
         step = restored.step if restored is not None else 0
@@ -187,21 +201,21 @@ class WorkerGroup:
             self._generation = _GenerationState(generation, num_workers, pause)
         self.monitor.set_generation(generation, env)
 
-    # -- what is known of the newest generation -----------------------------------------------------------------------
+    # -- state of the current generation -------------------------------------------------------------------------------
 
     @property
     def generation(self) -> int:
-        """The generation of the newest workers, 0 before the first."""
+        """The generation of the most recently started workers, or 0 before the first start."""
         return self._generation.number
 
     @property
     def current(self) -> tuple[WorkerProcess, ...]:
-        """The workers of that generation."""
+        """The workers of the current generation."""
         return self.monitor.workers(self.generation)
 
     @property
     def started_ms(self) -> int | None:
-        """When all workers ran and the processes that train were known."""
+        """When all workers were running and their training processes were identified. None until then."""
         return self._generation.started_ms
 
     @property
@@ -210,7 +224,7 @@ class WorkerGroup:
 
     @property
     def stopping(self) -> bool:
-        """Whether the workers have been asked to end."""
+        """Whether the workers have been asked to stop."""
         return self._generation.state >= GroupState.STOPPING
 
     @property
@@ -223,17 +237,17 @@ class WorkerGroup:
 
     @property
     def step(self) -> int | None:
-        """The highest number of optimizer steps that a worker here has completed; None if unknown."""
+        """The highest number of optimizer steps that a local worker has completed, or None if unknown."""
         return max((worker.progress.step for worker in self.current if worker.reported.attached), default=None)
 
     @property
     def has_failure(self) -> bool:
-        """Whether a worker has failed, even if torch can not see it yet."""
+        """Whether a worker has failed, even if the failure is still hidden from torch."""
         return any(worker.failure_status or worker.exit_status() for worker in self.current)
 
     @property
     def has_stopped_early(self) -> bool:
-        """Whether a program has left its loop by a clock, before the end of its training."""
+        """Whether a worker left its training loop because of a time limit, before the training was complete."""
         return any(
             worker.has_left_loop and worker.reported.loop_end and worker.reported.loop_end.is_stopped
             for worker in self.current
@@ -241,7 +255,7 @@ class WorkerGroup:
 
     @property
     def held_signal(self) -> Signalled | None:
-        """The last signal that a worker has held back."""
+        """The report of the latest signal whose delivery to the program a worker has deferred, if any."""
         return self._generation.held_signal
 
     @property
@@ -250,13 +264,13 @@ class WorkerGroup:
 
     @property
     def reports(self) -> tuple[object, ...]:
-        """Records for the other agents."""
+        """The records to publish about user checkpoints, faults, deferred signals and pauses."""
         records = (*self._user_checkpoints.reports, *self.faults.reports, self.held_signal, self.pause.paused)
         return tuple(record for record in records if record is not None)
 
     @property
     def status_facts(self) -> dict[str, str]:
-        """What the workers have sent as ``WorkerStatusEntry``, by name. Values that differ between ranks are joined."""
+        """The workers' ``WorkerStatusEntry`` values, by name. Values that differ between ranks are joined."""
         values_by_name: dict[str, list[str]] = {}
         for worker in self.current:
             for name, value in worker.reported.facts.items():
@@ -267,7 +281,7 @@ class WorkerGroup:
         current = self._generation
         return worker.identity.generation == current.number and current.state < GroupState.STOPPING
 
-    # -- what torch sees ----------------------------------------------------------------------------------------------
+    # -- visibility of exit codes to torch -----------------------------------------------------------------------------
 
     def _is_exit_visible(self, worker: WorkerProcess, status: int) -> bool:
         current = self._generation
@@ -276,7 +290,7 @@ class WorkerGroup:
         return status == 0 and current.has_run_succeeded
 
     def expose_success(self) -> None:
-        """Let torch see that the workers have succeeded, because the whole run has."""
+        """Let torch see the exit code 0 of the workers. Call once the whole run has succeeded."""
         self._generation.has_run_succeeded = True
 
     def expose_exit_codes(self) -> None:
@@ -285,23 +299,25 @@ class WorkerGroup:
             self._generation.state = GroupState.HANDED_BACK
 
     def record_success(self) -> None:
-        """Note that the workers have ended well. Only torch sees that if it runs a function instead of a command."""
+        """Record a success that only torch has observed, because the entry point is a function."""
         self.succeeded_generation = self.generation
         self._context.wake()
 
     # -- stopping -----------------------------------------------------------------------------------------------------
 
     def set_stop_signal(self, name: str) -> None:
-        """Stop the workers with this signal of the agent when their time comes, if torchrun would pass it on."""
+        """Use the signal that the agent received for stopping the workers later, if torchrun would forward it."""
         if name in ("SIGINT", "SIGHUP", "SIGQUIT"):
             self._stop_signal = signal.Signals[name]
 
     def stop(self, *, generation: int | None = None, skip_grace: bool = False) -> None:
-        """Start to stop the workers, in a separate thread. ``alive`` is False when they are gone.
+        """Begin stopping the workers in a background thread. ``alive`` becomes False once they are gone.
 
-        May be called again at any time. Workers that torch starts later are stopped too. With ``generation``, do
-        nothing if a newer generation has begun. ``at_once``: they get no time to end by themselves.
-        Otherwise a worker that is writing a checkpoint may finish it first.
+        Safe to call repeatedly. Workers of this generation that torch starts later are stopped too.
+
+        Args:
+            generation: If given, do nothing unless this is still the current generation.
+            skip_grace: Give the workers no time to exit gracefully or to finish writing a checkpoint.
         """
         with self._lock:
             current = self._generation
@@ -320,7 +336,7 @@ class WorkerGroup:
             try:
                 stop.thread.start()
                 return
-            except RuntimeError:  # the interpreter is shutting down and can not start threads
+            except RuntimeError:  # The interpreter is shutting down and cannot start threads.
                 stop.thread = None
         run_stop()
 
@@ -328,7 +344,7 @@ class WorkerGroup:
         try:
             report = self._terminate_processes(generation.stop, workers, skip_grace=skip_grace)
             for worker in workers:
-                self._record_last_output(worker)  # before torch renames the logs
+                self._record_last_output(worker)  # Must happen before torch renames the log files.
             self._user_checkpoints.move_torn(workers)
             self._wait_for_gpu_release(generation, report)
         except BaseException as error:
@@ -337,14 +353,15 @@ class WorkerGroup:
         generation.stop.stopped_pids |= {worker.pid for worker in workers}
         generation.stop.ended_ms = now_ms()
         generation.stop.thread = None
-        self.stop(
-            generation=generation.number, skip_grace=skip_grace
-        )  # torch may have started another worker meanwhile
+        # Torch may have started another worker in the meantime.
+        self.stop(generation=generation.number, skip_grace=skip_grace)
         self._context.wake()
 
     def _terminate_processes(
         self, stop: _StopState, workers: tuple[WorkerProcess, ...], *, skip_grace: bool
     ) -> StopReport:
+        """Wait for checkpoints and tracebacks in progress, signal the workers, and kill them after the grace period."""
+
         def wait_for_saves() -> None:
             await_saves(workers, lambda: min(stop.save_deadline_s, self._final_save_deadline_s))
 
@@ -352,7 +369,7 @@ class WorkerGroup:
             return worker.reported.failed and not worker.reported.awaits_release and worker.exit_status() is None
 
         if self.succeeded_generation == self.generation and self._context.is_from_lmres_run:
-            # As under the plain command, an upload or an evaluation may go on in the background.
+            # Leave background processes such as an upload or an evaluation running, as the command does without lmres.
             return StopReport(stopped=tuple(worker.pid for worker in workers), killed=(), unkillable=())
 
         wait_for_saves()
@@ -389,7 +406,7 @@ class WorkerGroup:
         return report
 
     def _wait_for_gpu_release(self, generation: _GenerationState, report: StopReport) -> None:
-        """Wait until the next workers can have the GPUs. A killed process below a wrapper may outlast its wrapper."""
+        """Wait until the GPUs are free for the next workers. A killed training process may outlive its wrapper."""
 
         def may_restart() -> bool:
             return self._final_save_deadline_s == math.inf and not generation.has_run_succeeded
@@ -402,45 +419,45 @@ class WorkerGroup:
 
     @property
     def unkillable(self) -> tuple[int, ...]:
-        """Workers that still run long after SIGKILL. A large process may need many seconds to free its memory."""
+        """The pids of workers that still run long after SIGKILL. A large process may need many seconds to exit."""
         killed_s = self._generation.stop.killed_s
         if killed_s is None or time.monotonic() - killed_s < UNKILLABLE_AFTER_S:
             return ()
         return tuple(worker.pid for worker in self.monitor.workers() if worker.exit_status() is None)
 
     def limit_stop_time(self, time_s: float) -> None:
-        """Shorten the wait for checkpoints, now or later, so that a stop can be over within this time from now."""
+        """Cap the wait for user checkpoints, so that a current or later stop can finish within ``time_s`` from now."""
         deadline_s = time.monotonic() + time_s - self._grace_s
         self._final_save_deadline_s = min(self._final_save_deadline_s, deadline_s)
 
     def join_stop(self, timeout_s: float) -> None:
-        """Wait for the stop, because this agent ends. ``timeout_s`` includes the policy's grace period."""
+        """Wait for the workers to stop during the agent's shutdown. The timeout includes the policy's grace period."""
         timeout_s += self._grace_s - self._context.policy.workers.stop_grace_s
         self.limit_stop_time(timeout_s - KILL_TIMEOUT_S)
         if (stop_thread := self._generation.stop.thread) is not None:
             stop_thread.join(timeout_s)
 
     def deliver_signals(self, revision: int) -> None:
-        """Let the programs have the signals that the workers hold back. ``revision``: that of the ``SignalDelivery``."""
+        """Tell the workers to deliver their deferred signals to the program, once per ``SignalDelivery`` revision."""
         if revision > self._delivered_revision:
             self._delivered_revision = revision
             for worker in self.current:
                 worker.progress.deliver_signals(revision)
 
-    # -- reports and exits of workers ----------------------------------------------------------------------------------
+    # -- worker messages and exits -------------------------------------------------------------------------------------
 
     def _on_worker_start(self, worker: WorkerProcess) -> None:
         self._context.guardian.register(worker.pid)
         self.pause.on_worker_start(worker)
         if self.stopping:
-            self.stop()  # a newer plan arrived while torch was starting this generation
+            self.stop()  # A newer plan arrived while torch was starting this generation.
         if worker.pipe.attach_listener is not None and (self.is_wrapped or not is_from_torchrun(worker.args)):
             self._generation.awaiting_attach.add(worker)
         self._generation.num_launched += 1
         self._check_all_started()
 
     def _check_all_started(self, resolved: WorkerProcess | None = None) -> None:
-        """End the start once all workers run and the processes that train are known, because events name them."""
+        """Enter ``RUNNING`` once all workers are launched and their training pids, which events report, are known."""
         current = self._generation
         current.awaiting_attach -= {resolved}
         if current.started_ms is None and not current.awaiting_attach and current.num_launched == current.num_workers:
@@ -450,7 +467,7 @@ class WorkerGroup:
             self._context.wake()
 
     def _on_worker_message(self, worker: WorkerProcess, message: messages.LinkMessage) -> None:
-        """Act on a message of a worker, in the thread of the monitor."""
+        """Dispatch a worker's message. Runs in the worker monitor's thread."""
         generation = worker.identity.generation
         rank = worker.identity.rank
         last_signal = worker.reported.signal

@@ -1,1 +1,1 @@
-"""The parts of an agent that find failures without a crash: hangs, stragglers, an unhealthy host."""
+"""Detectors for failures that do not crash a worker: hangs, stragglers and unhealthy hosts."""

@@ -1,12 +1,12 @@
-"""All parts of a node that find failures without a crash, and pass them on as evidence.
+"""Run this node's detectors for failures that do not crash a worker, and submit their findings as evidence.
 
-- ``HangMonitor``: hangs and paces, from the workers' progress pages.
-- ``RankStragglerMonitor`` and ``ReplicaStragglerMonitor``: stragglers in ``mode: restart`` and in ``mode: quorum``.
-- ``RoundTripMonitor``: measures the links to other hosts, for both.
-- ``HealthMonitor``: the health of the host. ``PairChecks``: what it shows in a check with other hosts.
-- The vaults: states or results that differ between replicas (``lmres.rendezvous.protocol.planner.corruption``).
+- ``HangMonitor`` detects hangs and measures step times, from the workers' progress pages.
+- ``RankStragglerMonitor`` detects stragglers in restart mode, and ``ReplicaStragglerMonitor`` in quorum mode.
+- ``RoundTripMonitor`` measures the network latency to other hosts, for both straggler monitors.
+- ``HealthMonitor`` checks this host locally, and ``PairChecks`` checks it together with other hosts.
+- The vaults detect states or results that differ between replicas (``lmres.rendezvous.protocol.planner.corruption``).
 
-Without a policy, or with ``detection.enabled: false``, all methods do nothing.
+Detection is disabled without a policy, or with ``detection.enabled: false``.
 """
 
 import logging
@@ -32,7 +32,7 @@ CLOSE_TIMEOUT_S = 2.0
 
 
 class Detectors:
-    """The detectors of one agent, which the control thread drives as one."""
+    """The single interface through which the control loop drives all detectors of an agent."""
 
     def __init__(self, context: AgentContext, worker_group: WorkerGroup) -> None:
         self._context = context
@@ -49,7 +49,7 @@ class Detectors:
         self.round_trips = RoundTripMonitor()
 
     def start(self) -> None:
-        """Start the health checks. Returns after the first check of the host, or after a limited time."""
+        """Start the health and latency monitors. Blocks until the first health check finishes or times out."""
         if not self.is_enabled:
             return
         if reason := corruption.comparison_disabled_reason(self._context.policy):
@@ -63,7 +63,7 @@ class Detectors:
         )
 
     def begin_generation(self, plan: Plan, slot: int) -> None:
-        """Watch the next workers, which belong to this plan."""
+        """Replace the hang monitor with a new monitor for the plan's workers."""
         if self._hang_monitor is not None:
             self._hang_monitor.close()
         if self.is_enabled:
@@ -71,7 +71,7 @@ class Detectors:
             self._hang_monitor.start()
 
     def on_cycle(self, outcome: CycleOutcome) -> None:
-        """Pass on the result of a round. Called by the control thread."""
+        """Forward the outcome of a control cycle to the detectors. Runs in the control thread."""
         self.process_corruption_events()
         if not self.is_enabled:
             return
@@ -86,14 +86,15 @@ class Detectors:
             self._hang_monitor.on_cycle(outcome)
 
     def report_corruption(self, event: vault_events.CorruptionFound) -> None:
-        """Accept a report of this node's vault that replicas differ. Called in the vault's thread.
+        """Queue the local vault's report that replicas differ. Runs in the vault client's thread.
 
-        The control thread judges it after the next round, because only that thread may use the records.
+        The control thread processes the report after the next cycle, because only that thread may use the records.
         """
         self._corruption_events.put((now_ms(), event))
         self._context.wake()
 
     def process_corruption_events(self) -> None:
+        """Convert the queued corruption reports of the current generation into evidence."""
         context = self._context
         generation = self._worker_group.generation
         while not self._corruption_events.empty():
@@ -102,7 +103,7 @@ class Detectors:
             try:
                 plan = view.newest_plan()
                 if plan is None or plan.generation != generation or plan.origin != event.origin:
-                    continue  # the report belongs to an older generation
+                    continue  # The report belongs to an older generation.
                 charges = corruption.evidence_from_vault(
                     msgspec.to_builtins(event),
                     view=view,
@@ -113,7 +114,7 @@ class Detectors:
                 )
                 for charge in charges:
                     self._worker_group.faults.add(charge.cause, at_ms, charge=charge)
-            except Exception as error:  # an unexpected report must not end the agent
+            except Exception as error:  # An unexpected report must not terminate the agent.
                 log.warning(
                     "failed to process a corruption report from the vault; ignoring it: %r", event, exc_info=True
                 )
@@ -122,13 +123,13 @@ class Detectors:
                     self._report_off(generation, f"failed to process a corruption report from the vault: {error!r}")
 
     def request_hang_report(self, generation: int) -> None:
-        """Another agent asked for a report on our workers."""
+        """Request a hang report on the local workers, on behalf of another agent."""
         if self._hang_monitor is not None:
             self._hang_monitor.request_report(generation)
 
     @property
     def reports(self) -> tuple[object, ...]:
-        """Records for the other agents."""
+        """The records to publish about host health, hangs and pair checks."""
         hang_report = None
         if self._hang_monitor is not None:
             hang_report = self._hang_monitor.alarm.report
@@ -137,12 +138,14 @@ class Detectors:
 
     @property
     def host_check(self) -> HostCheckStatus | None:
+        """The status of this host's checks with other hosts, or None if these checks are disabled."""
         if not self._checks_pairs:
             return None
         return self._pair_checks.state
 
     @property
     def paces(self) -> tuple[RankTiming, ...]:
+        """The cumulative step timings of the local ranks."""
         if self._hang_monitor is None:
             return ()
         return self._hang_monitor.paces

@@ -1,18 +1,17 @@
-"""Watch this node's workers from outside, to find hangs and stragglers.
+"""Detect hangs and stragglers by observing this node's workers from outside their processes.
 
-A thread reads the workers' progress pages and ``/proc``. It also inspects a worker that has been quiet for a while,
-to look for signs of work (``lmres.scout.hangs.activity``). Rules:
+A monitor thread reads the workers' progress pages and ``/proc``. It also inspects a stalled worker for signs of
+activity (``lmres.scout.hangs.activity``). The rules are:
 
-1. Only this thread changes what is known about the workers. The control thread requests a report (``look``), passes on
-   each round (``follow``) and reads the results (``alarm.report``, ``paces``). It never waits.
-2. A worker raises an alarm when it makes no progress for longer than its timeout (``lmres.scout.hangs.timeout``). The
-   alarm is repeated after each further timeout and ends when the worker moves. Whether a rank hangs, and which one, is
-   decided from the reports of all nodes (``lmres.scout.hangs.localize``).
-3. A worker is not watched after it has ended or raised an exception, or while it is being stopped. Nor is it while
-   its exit handlers run; if they take longer than its timeout, this is reported once.
-4. Watching never harms the run. If it fails for one rank (a broken page, a program without torch), this is reported
-   once and the other ranks stay watched. If the thread itself fails, this is reported once and training continues. The
-   next generation gets a new thread.
+1. Only the monitor thread modifies the per-worker state. The control thread calls ``request_report`` and ``on_cycle``,
+   and reads ``alarm.report`` and ``paces``, without ever blocking.
+2. An alarm is raised when a worker makes no progress for longer than its timeout (``lmres.scout.hangs.timeout``). The
+   alarm repeats after each further timeout, and clears when the worker advances. The reports of all nodes together
+   determine which rank hangs, if any (``lmres.scout.hangs.localize``).
+3. A worker is exempt after it has exited or raised an exception, and while it is being stopped. It is also exempt while
+   its exit handlers run; if they exceed its timeout, this is reported once.
+4. A monitoring failure never affects training, and is reported once. If one rank cannot be monitored (a corrupt page, a
+   program without torch), the other ranks still are. If the thread fails, the next generation starts a new thread.
 """
 
 import logging
@@ -44,24 +43,27 @@ from lmres.system.stacks import truncate_stack
 log = logging.getLogger("lmres")
 
 AUTO_TICK_S = 1.0
-"""Time between two checks with the automatic timeout, which is at least a minute."""
+"""Tick interval with the automatic hang timeout, which is at least a minute."""
 REPLICA_TICK_S = 0.5
-"""The same in quorum mode, where a frozen replica must be found sooner."""
+"""Tick interval with the automatic hang timeout in quorum mode, where a frozen replica must be detected sooner."""
 MAX_TICK_S = 0.25
 MIN_TICK_S = 0.02
 FROZEN_TICK_MS = 300
-"""A little more than half of the longest time between two checks."""
+"""Nominal tick of a frozen worker's ``SilenceTimer``: slightly more than half of the longest tick in quorum mode."""
 MIN_REPORT_INTERVAL_MS = 500
-"""Requests that arrive within this time after a report are answered by that report."""
+"""Minimum time after a hang report before a request triggers another report."""
 STACK_DUMP_TIMEOUT_S = 1.0
 """Time limit for reading the stacks of all workers of this node."""
 TORCH_IMPORT_TIMEOUT_MS = 120_000
-"""A program that has not imported torch by then is taken for one without torch."""
+"""A program that has not imported torch within this time is assumed not to use torch."""
 MAX_REPORT_BYTES = 256 << 10
 MIN_REPORT_BYTES = 32 << 10
 MAX_ALARM_BYTES = 4 << 20
-"""The limit for the reports of all nodes together. Every agent reads all of them, so in a large run each one must be
-shorter. ``MIN_REPORT_BYTES`` is enough for the process groups of eight workers."""
+"""Size budget for the hang reports of all nodes together.
+
+Each decider reads all reports, so they must be shorter in a large run. ``MIN_REPORT_BYTES`` suffices for the process
+groups of eight workers.
+"""
 
 
 class _ReportLimits(NamedTuple):
@@ -73,7 +75,7 @@ class _ReportLimits(NamedTuple):
     keeps_groups: bool
 
 
-_TRUNCATION_LEVELS = (  # ever shorter reports
+_TRUNCATION_LEVELS = (  # From the most to the least detailed.
     _ReportLimits(recent_ops=MAX_RECENT_OPS, stack_lines=MAX_STACK_LINES, keeps_ranks=True, keeps_groups=True),
     _ReportLimits(recent_ops=8, stack_lines=20, keeps_ranks=True, keeps_groups=True),
     _ReportLimits(recent_ops=8, stack_lines=20, keeps_ranks=False, keeps_groups=True),
@@ -85,13 +87,21 @@ _TRUNCATION_LEVELS = (  # ever shorter reports
 
 
 class HangMonitor:
-    """The thread that watches the workers of one generation, and its data. Other threads may call ``look``,
-    ``follow`` and ``close``, and read the public attributes."""
+    """Monitors the local workers of one generation for hangs, in a background thread.
+
+    Other threads may call ``request_report``, ``on_cycle`` and ``close``, and read the public attributes.
+
+    Args:
+        context: The agent's shared state.
+        worker_group: Provides the workers, and receives evidence.
+        plan: The plan of the generation to monitor.
+        slot: This node's slot. In restart mode, slot 0 also runs the straggler detection.
+        history: The program's past stalls, shared across generations.
+    """
 
     def __init__(
         self, context: AgentContext, worker_group: WorkerGroup, plan: Plan, slot: int, history: StallHistory
     ) -> None:
-        """``history``: of the program's pauses, kept for the next generation."""
         self._context = context
         self._worker_group = worker_group
         self._plan = plan
@@ -99,7 +109,7 @@ class HangMonitor:
         self.generation = plan.generation
         self.alarm = HangAlarm(context, plan.generation, history, nodes=len(plan.active))
         self.paces: tuple[RankTiming, ...] = ()
-        """Paces of the ranks on this node, since their start."""
+        """The step timings of the local ranks, accumulated since their start."""
         self._stragglers: RankStragglerMonitor | None = None
         if slot == 0 and not context.is_quorum_mode:
             self._stragglers = RankStragglerMonitor(context, worker_group, plan)
@@ -117,13 +127,13 @@ class HangMonitor:
         self._thread = start_thread("lmres-scout", self._run, self._on_error)
 
     def request_report(self, generation: int) -> None:
-        """Request a report on the workers of this generation, because another agent has asked for it."""
+        """Ask the monitor thread for a hang report. Requests for other generations are ignored."""
         if generation == self.generation:
             self.alarm.report_requested.set()
             self._wake.set()
 
     def on_cycle(self, outcome: CycleOutcome) -> None:
-        """Take from the records what this thread needs. Called by the control thread after each round."""
+        """Copy the quorum membership and the step timings for the monitor thread. Runs in the control thread."""
         epoch = None
         if self._context.is_quorum_mode:
             epoch = self._context.agent.view.get(Epoch)
@@ -199,19 +209,21 @@ class HangMonitor:
             self._stragglers.check(at_ms)
 
     def _record_final_stalls(self) -> None:
-        """Learn from an alarm that lasts until the workers are stopped: they may have been slow, not stuck."""
+        """Add the stalls that are still overdue at the stop to the history: the workers may only have been slow."""
         if not self._has_recorded_final_stalls:
             self._has_recorded_final_stalls = True
             for watched in self._watched.values():
                 watched.record_overdue_stall()
 
     def _kill_if_frozen(self, worker: WorkerProcess, at_ms: int) -> None:
-        """Kill a worker of a replica that is stopped (SIGSTOP, a debugger) for ``heartbeat.timeout_s``.
+        """Kill a replica's worker that has been stopped (by SIGSTOP or a debugger) for ``heartbeat.timeout_s``.
 
-        The other replicas continue without it then, so it can never take part again. It gets no grace period: a
-        checkpoint of its state could replace a newer one. A replica that is still in the epoch is spared, because it
-        may have the only training state. The other ranks of its replica may end a moment before the time is over
-        here. Their exit explains nothing, so the plan asks for a report. Half of the time is enough then.
+        The other replicas have continued by then, so the worker can never participate again. It gets no grace period,
+        because it could overwrite a newer checkpoint with its stale state. A replica that is still in the membership
+        epoch is spared, because it may hold the only copy of the training state.
+
+        The replica's other ranks may exit just before the timeout expires here. Their exits do not reveal the cause, so
+        the planner requests a hang report. In that case half of the timeout suffices.
         """
         process = read_process(worker.training_pid)
         identity = worker.identity
@@ -247,6 +259,7 @@ class HangMonitor:
         send_signal(process, signal.SIGKILL)
 
     def _report_unwatched(self, watched: WatchedWorker, at_ms: int) -> None:
+        """Warn, once per reason, if a worker cannot be monitored for hangs."""
         if watched.has_exited:
             return
         reported = watched.worker.reported
@@ -285,7 +298,18 @@ class HangMonitor:
 
 
 class HangAlarm:
-    """Makes this node's report on its workers. ``report``: the newest one; None without an alarm or a request."""
+    """Builds this node's hang report when a worker exceeds its timeout or another agent requests a report.
+
+    Args:
+        context: The agent's shared state.
+        generation: The generation of the monitored workers.
+        history: The program's past stalls, which determine the automatic timeout.
+        nodes: The number of active nodes, which share ``MAX_ALARM_BYTES``.
+
+    Attributes:
+        report: The latest report, or None before the first alarm or request.
+        report_requested: Set while a request is pending.
+    """
 
     def __init__(self, context: AgentContext, generation: int, history: StallHistory, *, nodes: int) -> None:
         self.report: HangReport | None = None
@@ -300,8 +324,8 @@ class HangAlarm:
         self._has_logged_wait = False
 
     def update(self, workers: Mapping[int, WatchedWorker], at_ms: int) -> None:
-        """Publish a report if the alarm has changed or another agent has asked. ``seen``: the workers, by pid."""
-        # Each silent rank, and how many of its timeouts have passed: a change in either is published.
+        """Publish a report on the workers, given by pid, if the alarm has changed or a report was requested."""
+        # The alarm lists each overdue rank with its number of elapsed timeouts. A change in either is published.
         alarm = tuple(
             (watched.worker.identity.rank, watched.quiet.quiet_ms // max(1, watched.timeout_ms))
             for watched in workers.values()
@@ -317,7 +341,7 @@ class HangAlarm:
         self._publish(workers, at_ms, alarm=bool(alarm))
 
     def _log_change(self, overdue: list[WatchedWorker]) -> None:
-        """Log that an alarm begins or ends. Waiting for other ranks is normal while those evaluate or save."""
+        """Log the start or end of an alarm. Waits for other ranks cause no warning: these may evaluate or save."""
         stuck_ranks = [watched.worker.identity.rank for watched in overdue if not watched.waits_for_ranks]
         if stuck_ranks and not self._has_warned:
             log.warning("no progress on %s; inspecting all ranks for a hang", format_ranks(stuck_ranks))
@@ -359,9 +383,10 @@ class HangAlarm:
 
 
 def _truncate_report(hang_report: HangReport, max_bytes: int = MAX_REPORT_BYTES) -> HangReport:
-    """Shorten a report that is too large for a record.
+    """Remove detail from a hang report until it fits into ``max_bytes``, as far as possible.
 
-    The oldest operations and the outermost frames are removed first, then the ranks of groups, the groups, the stacks.
+    The oldest operations and outermost frames go first, then the process groups' rank lists, the groups, and the
+    stacks.
     """
 
     for limits in _TRUNCATION_LEVELS:

@@ -1,18 +1,20 @@
-"""Watch this node's health: run the checks every ``interval_s``, log changes, and keep the record for the other agents.
+"""Check this host's health, both locally and together with other hosts.
 
-The agent waits for the first round, for a limited time, so that an unhealthy host is known before it gets a slot. If
-the watch itself fails, this is reported once, the last result stays, and the next generation starts the watch again.
+``HealthMonitor`` runs the local checks every ``interval_s``, logs changes, and maintains the ``HostHealth`` report. The
+agent waits for the first result, with a timeout, so that an unhealthy host is known before it gets a slot. If the
+monitor fails, this is reported once, its last result stays in effect, and the next generation restarts it.
 
-``PairChecks`` decides when this host is checked with others (``lmres.scout.health.pairs``), and reports the verdict.
+``PairChecks`` schedules the checks with other hosts (``lmres.scout.health.pairs``) and reports their verdicts:
 
-- A standby asks two hosts to be its partners, at once and then now and then. Their GPUs train, so they use gloo. If it
-  fails, it is unhealthy until it passes.
-- A node that gets a slot and has not passed does the same before it is ready.
-- In a plan with ``checks_hosts`` all nodes form one ring, and use their GPUs. Fewer than three each ask for partners.
-- In ``mode: quorum`` the workers outlive a broken link, and connect again and again. Then each node asks for partners.
+- A standby requests a check with two partners, immediately and then periodically. The check uses Gloo, because the
+  partners' GPUs are training. After a failure, the standby is unhealthy until it passes.
+- A node that gets a slot without having passed runs the same check before it becomes ready.
+- If a plan sets ``checks_hosts``, all its nodes form one ring and use their GPUs. With fewer than three nodes, each
+  node requests partners instead.
+- In quorum mode, workers survive a broken link and keep reconnecting. Each node then requests a check.
 
-A node that fails with a slot reports that as evidence, and does not become ready. But if only its links have failed,
-and the run can not do without it, its workers try again: the link may be back by then.
+An active node that fails a check publishes evidence and does not become ready. However, if only its links failed and
+the run cannot spare the node, its workers start anyway, since the links may have recovered by then.
 """
 
 import contextlib
@@ -39,20 +41,20 @@ log = logging.getLogger("lmres")
 FIRST_CHECK_TIMEOUT_S = 10.0
 CLOSE_TIMEOUT_S = 2.0
 PLAN_REQUESTER = "+plan"
-"""Stands for the node that has asked, in the ring of a plan. No node has such an id."""
+"""The requester id of a check that a plan demands. It cannot collide with a node id."""
 RECHECK_INTERVALS = 120
 """Health intervals until a standby is checked again after it passed."""
 RETRY_INTERVALS = 12
 """Health intervals until a standby is checked again after a failed or inconclusive check."""
 NEW_NODE_CHECK_TIMEOUT_MS = 60_000
-"""A node takes its slot unchecked after this time, which is less than the others wait for it."""
+"""Time after which a new node takes its slot unchecked. Shorter than the time that the other agents wait for it."""
 RECONNECTS_BEFORE_CHECK = 2
 MAX_CONCURRENT_CHECKS = 4
-"""Checks of other nodes in which this one takes part at the same time."""
+"""Number of running checks at which this node stops accepting the requests of other nodes."""
 
 
 class HealthMonitor:
-    """The thread that checks this host, and its last result."""
+    """Runs this host's periodic health checks in a background thread, and holds the latest verdict."""
 
     def __init__(self, context: AgentContext, worker_group: WorkerGroup) -> None:
         self._context = context
@@ -81,7 +83,7 @@ class HealthMonitor:
 
     @property
     def record(self) -> HostHealth | None:
-        """The record for the other agents; None while the host has always been fit."""
+        """The health report to publish, or None if this host has never been unhealthy."""
         if not self._was_unhealthy:
             return None
         me = self._context.me
@@ -90,25 +92,25 @@ class HealthMonitor:
 
     @property
     def port_fault(self) -> str:
-        """Why this host is unfit, if an RDMA port is among the reasons; else ""."""
+        """The reason why this host is unhealthy if the RDMA port check has failed, and otherwise an empty string."""
         if rdma.CHECK in self._health.failed:
             return self._health.reason
         return ""
 
     def set_pair_fault(self, fault: str) -> None:
-        """Add the verdict of a check with other hosts: what is wrong with this one, or ""."""
+        """Record the fault that a check with other hosts has found on this host. An empty string clears it."""
         if fault and not self._pair_fault:
             log.warning("this host is unhealthy: %s", fault)
             self._was_unhealthy = True
         self._pair_fault = fault
 
     def start(self) -> None:
-        """Start the checks. Returns after the first round, or after ``FIRST_CHECK_TIMEOUT_S``; the host then counts as fit."""
+        """Start the checks and wait for the first result. After ``FIRST_CHECK_TIMEOUT_S``, assume a healthy host."""
         self._thread = start_thread("lmres-health", self._run, self._on_error)
         self._first_check_done.wait(FIRST_CHECK_TIMEOUT_S)
 
     def restart_if_failed(self, generation: int) -> None:
-        """Start a failed watch again, once in each new generation."""
+        """Restart the monitor thread if it has died, at most once per generation."""
         if generation > self._generation:
             self._generation = generation
             if not self._thread.is_alive():
@@ -121,7 +123,7 @@ class HealthMonitor:
         if self._thread.is_alive():
             self._thread.join(CLOSE_TIMEOUT_S)
 
-    # -- the thread ---------------------------------------------------------------------------------------------------
+    # -- monitor thread ------------------------------------------------------------------------------------------------
 
     def _run(self) -> None:
         self._checks = HealthCheckRunner(self._settings, self.host)
@@ -151,7 +153,10 @@ class HealthMonitor:
         log.debug("health of this host: checking %s %s", ", ".join(checks), reason)
 
     def _evaluate(self, evaluator: HealthTracker, readings: list[Reading], *, is_first: bool) -> None:
-        """Judge readings. Checks skipped at first were reported already, except for the site's command."""
+        """Update the health verdict from new readings, and report any changes.
+
+        ``_report_enabled_checks`` covers the initially skipped checks. Only a skipped custom command is reported again.
+        """
         fitness, messages = evaluator.update(readings, now_ms())
         for message in messages:
             if not is_first or message.kind != "skipped" or message.check == "command":
@@ -191,7 +196,7 @@ class HealthMonitor:
 
 
 class PairChecks:
-    """The checks with other hosts in which this one takes part. Only the control thread uses it."""
+    """Schedules this host's checks with other hosts, and serves their requests. Used only by the control thread."""
 
     def __init__(self, context: AgentContext, workers: WorkerGroup, health: HealthMonitor) -> None:
         self._context = context
@@ -201,7 +206,7 @@ class PairChecks:
         self._host = health.host
         self._local_check: RingCheck | None = None
         self._checks: dict[str, RingCheck] = {}
-        """The last check in which this host has taken part, by the node that has asked for it."""
+        """The latest check in which this host has participated, by requester."""
         self._request_count = 0
         self._due_ms = 0
         self._is_trusted = False
@@ -211,7 +216,7 @@ class PairChecks:
         self._check_deadline_ms = 0
         self._failed_generation = 0
         self._last_progress: object = None
-        """The replicas and this node's step."""
+        """The incarnations in the quorum and this node's step, as last observed."""
         self._stalled_since_epoch = 0
         """The epoch since which ``_last_progress`` is unchanged."""
 
@@ -226,6 +231,7 @@ class PairChecks:
         return HostCheckStatus(is_trusted=self._is_trusted, generation=self._cleared_generation, needed_pairs=pairs)
 
     def on_cycle(self, outcome: CycleOutcome) -> None:
+        """Serve the requests of other nodes, and start or advance this node's check as its role requires."""
         view = self._agent.view
         plan = outcome.plan
         if plan is None or outcome.status == "ended":
@@ -249,12 +255,14 @@ class PairChecks:
 
     def _cancel_if_partner_lost(self) -> None:
         check = self._local_check
-        if check is None or not check.record.ring or check.record.is_done:  # the ring of a plan ends with that plan
+        # A plan's check has no ``ring`` in its record, and ends together with that plan.
+        if check is None or not check.record.ring or check.record.is_done:
             return
         if len(self._agent.view.live_among(check.partners)) < len(check.partners):
             self._cancel_local_check()
 
     def _serve_requests(self) -> None:
+        """Cancel the checks whose requests are obsolete, and join newly requested checks as capacity allows."""
         view = self._agent.view
         node_id = self._agent.me.node_id
         requests = view.memoize("pair checks", self._open_requests)
@@ -273,19 +281,21 @@ class PairChecks:
             )
 
     def _open_requests(self) -> dict[str, PairCheck]:
-        """Return the open requests of other nodes for this one as their partner."""
+        """Return the unfinished checks of other nodes that need this node as a partner, by requester."""
         view = self._agent.view
         node_id = self._agent.me.node_id
         requests = {}
         for _, check in view.scan(PairCheck):
             if check.by == node_id or node_id not in check.ring or check.is_done:
                 continue
-            has_started = check.partner or check.results  # its product may take long
+            # Join only after the requester's matrix product test, which may take long.
+            has_started = check.partner or check.results
             if has_started and view.live_among([check.node_id]):
                 requests[check.node_id] = check
         return requests
 
     def _check_while_idle(self, *, is_standby: bool) -> None:
+        """Apply the verdict of a finished check on a node without a slot, and start a standby's next check when due."""
         check = self._local_check
         if check is not None and check.record.node_id == PLAN_REQUESTER:
             self._cancel_local_check()
@@ -302,8 +312,9 @@ class PairChecks:
             self._request_check()
 
     def _check_before_start(self, plan: Plan) -> None:
+        """Advance the check that must precede the start of the plan's workers, if any, and act on its verdict."""
         generation = plan.generation
-        if not plan.from_generation:  # nothing is checked before the first start
+        if not plan.from_generation:  # No check precedes the run's first start.
             self._is_trusted = True
         if self.state.allows(plan):
             self._allow_start(generation)
@@ -338,7 +349,7 @@ class PairChecks:
                 self._request_check()
 
     def _check_while_training(self, generation: int) -> None:
-        """Check this host if the same replicas keep connecting without a step."""
+        """Check this host if the same replicas keep reconnecting without completing a step."""
         epoch = self._agent.view.get(Epoch)
         check = self._local_check
         if epoch is None or generation == self._failed_generation:
@@ -356,9 +367,8 @@ class PairChecks:
         if fault:
             self._report_fault(fault, generation)
         elif epoch.number >= self._stalled_since_epoch + RECONNECTS_BEFORE_CHECK and self._workers.alive:
-            if self._health.port_fault and healthy_standbys(
-                self._agent.group_records
-            ):  # no step comes after which it could leave
+            # Report a failed port as a fault now, because no step boundary will come at which this node could leave.
+            if self._health.port_fault and healthy_standbys(self._agent.group_records):
                 self._report_fault(self._health.port_fault, generation)
             else:
                 self._request_check()
@@ -370,7 +380,7 @@ class PairChecks:
         )
 
     def _allow_start(self, generation: int, fault: str = "") -> None:
-        """Let the workers start. The next time that this node is a standby, it is checked at once."""
+        """Let the workers start, and schedule an immediate check for the next time that this node is a standby."""
         self._cancel_local_check()
         self._cleared_generation = generation
         self._is_trusted = True
@@ -379,6 +389,7 @@ class PairChecks:
         self._context.wake()
 
     def _finish_check(self, check: RingCheck) -> str | None:
+        """Emit a finished check's verdict. Return the fault, an empty string if it passed, or None if inconclusive."""
         self._local_check = None
         self._is_trusted = not check.fault
 
@@ -405,7 +416,11 @@ class PairChecks:
         self._local_check = None
 
     def _request_check(self) -> None:
-        """Only deciders read such a request. Nodes with a slot come first, since their links are known to work."""
+        """Start a check of this host with up to two healthy partners.
+
+        The partners must be deciders, because only deciders read the request. Active nodes are preferred, because their
+        links are known to work.
+        """
         view = self._agent.view
         me = self._agent.me
         plan = view.newest_plan()

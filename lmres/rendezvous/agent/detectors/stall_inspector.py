@@ -1,4 +1,4 @@
-"""Inspect a quiet worker at intervals, to find out for how long it has shown no sign of work."""
+"""Periodically inspect a worker that makes no progress, to tell whether it is busy or stuck."""
 
 from collections.abc import Collection
 
@@ -9,16 +9,16 @@ from lmres.scout.hangs.activity import Activity, WorkerSample, detect_activity, 
 
 
 class StallInspector:
-    """What the inspections of one pause have shown. Times are counted from the start of the pause.
+    """Inspects a worker during one stall, and accumulates the findings. Times are relative to the stall's start.
 
     Attributes:
-        activity: The sign of work in the newest inspection. None if there was none.
-        last_activity: The newest sign of work in this pause.
-        worked_until_ms: When the newest sign of work was seen, or 0.
-        is_stuck: The two newest inspections agree that the worker looks stuck.
-        stays_in_place: The two newest inspections have found the main thread on the same line.
-        waits_for_ranks: An inspection has found the main thread in a collective. The newest one may have caught it
-            leaving, just before its next event ends the pause.
+        activity: The sign of activity in the latest inspection, if any.
+        last_activity: The most recent sign of activity during this stall, if any.
+        last_activity_ms: When ``last_activity`` was observed, or 0.
+        is_stuck: Whether the last two inspections agree that the worker appears stuck.
+        is_stack_unchanged: Whether the main thread had the same stack in the last two inspections.
+        waits_for_ranks: Whether any inspection found the main thread in a collective. This stays set, because the
+            latest inspection may catch the thread leaving the collective just before the stall ends.
     """
 
     def __init__(self) -> None:
@@ -33,7 +33,7 @@ class StallInspector:
 
     @property
     def frames(self) -> tuple[str, ...]:
-        """The main thread's stack in the newest inspection that the worker has answered."""
+        """The main thread's stack from the latest successful inspection."""
         if self._sample is None:
             return ()
         return self._sample.main.frames
@@ -48,15 +48,15 @@ class StallInspector:
         usual_places: Collection[int] | None,
         long_timeout_ms: int,
     ) -> None:
-        """Inspect the worker if that is due.
+        """Inspect the worker if an inspection is due.
 
         Args:
-            pid: The process that trains.
-            reader: Reads its stacks. None if it offers none.
-            quiet_ms: The length of the pause so far.
-            phase: The phase of its main thread.
-            usual_places: The checksums of the places that its steps visit. None: every place counts as usual.
-            long_timeout_ms: The timeout of a worker that shows signs of work.
+            pid: The pid of the training process.
+            reader: Reads the process's stacks, or None if they are unavailable.
+            quiet_ms: The duration of the stall so far.
+            phase: The current phase of the main thread.
+            usual_places: Checksums of the code locations that normal steps visit. If None, every location is usual.
+            long_timeout_ms: The hang timeout for a worker that shows activity.
         """
         if quiet_ms < self._due_ms:
             return
@@ -68,8 +68,8 @@ class StallInspector:
             if stacks is not None:
                 sample = sample_worker(pid, stacks, quiet_ms)
         if sample is None:
-            # The progress page alone shows a wait in a collective. Any other work in this time will show in the
-            # counters of the next sample, so a worker that is only slow to answer does not restart the short timeout.
+            # The progress page suffices to detect a wait in a collective. Other activity will show in the next sample's
+            # counters, so a worker that is merely slow to respond does not restart the short timeout.
             if phase == "collective":
                 self.waits_for_ranks = True
                 self.is_stuck = True

@@ -1,4 +1,4 @@
-"""Tell the user early where a quiet worker is, if its timeout is still far away."""
+"""Log where a stalled worker is, so that the user need not wait for a long hang timeout to find out."""
 
 import logging
 
@@ -13,21 +13,21 @@ from lmres.system.stacks import LMRES_PATH_PATTERN, program_frame
 log = logging.getLogger("lmres")
 
 BACKOFF_FACTOR = 4
-"""The next notice about the same pause comes when the pause is this many times as long."""
+"""A stall is logged again each time that its duration has grown by this factor."""
 SHOWN_FRAMES = 4
 
 
 class StallLogger:
-    """Logs long pauses of this node's workers. A pause that the program has already survived is not logged again."""
+    """Logs long stalls of the local workers. The threshold grows with the stalls that the program has survived."""
 
     def __init__(self, generation: int, history: StallHistory) -> None:
         self._generation = generation
         self._history = history
         self._last_notice: dict[int, tuple[StallInspector, int]] = {}
-        """By rank: the pause of its last notice, and how long that pause was then."""
+        """The most recently logged stall of each rank, and its duration in milliseconds at that time."""
 
     def update(self, watched: WatchedWorker) -> None:
-        """Log a notice about this worker if one is due."""
+        """Log the worker's current stall if it has lasted long enough."""
         rank = watched.worker.identity.rank
         quiet_ms = watched.quiet.quiet_ms
         due_ms = min(max(timeout.AUTO_MIN_MS, 2 * self._history.longest_ms), timeout.AUTO_MAX_MS // 2)
@@ -47,11 +47,11 @@ class StallLogger:
             self._last_notice[rank] = (watched.stall, quiet_ms)
 
     def _log_training_stall(self, watched: WatchedWorker) -> bool:
-        """Warn about the rank that does the work, not about the ranks that wait for it."""
+        """Log the stall of a busy rank, but not of a rank that waits for its peers. Return whether it was logged."""
         if watched.activity is None or watched.waits_for_ranks:
             return False
         rank = watched.worker.identity.rank
-        if watched.view is not None and watched.view.phase == "end":  # there are no Python frames any more
+        if watched.view is not None and watched.view.phase == "end":  # The process has no Python frames left.
             log.info(
                 "rank %d finished its program, and its process has been exiting for %d s",
                 rank,
@@ -73,7 +73,10 @@ class StallLogger:
         return True
 
     def _log_setup_stall(self, watched: WatchedWorker) -> bool:
-        """Say where the setup is, because its timeout is hours. Imports that advance are no news."""
+        """Log the location of a stall during setup, where the timeout is hours. Return whether it was logged.
+
+        Imports that are still advancing are not logged.
+        """
         frames = [frame for frame in watched.stall.frames if not LMRES_PATH_PATTERN.search(frame)]
         is_importing = any(frame.startswith("<frozen importlib") for frame in frames)
         if not frames or (is_importing and not watched.stall.is_stack_unchanged):

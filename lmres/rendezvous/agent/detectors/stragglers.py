@@ -1,12 +1,12 @@
-"""Find stragglers: ranks that are slower than their peers. The leases carry the paces of all ranks.
+"""Detect ranks that are slower than their peers, from the step timings (*paces*) that agents publish in their leases.
 
-A straggler is reported but not replaced, whatever the policy says, if it is not certain (``lmres.scout.straggler``), or
-if its slot is slow again on another node: then the node was not the cause.
+Regardless of the policy, a straggler is only reported and not replaced if the verdict is uncertain
+(``lmres.scout.straggler``), or if its slot is still slow after a replacement, which rules out the node as the cause.
 
-In ``mode: restart`` the node of slot 0 judges. In ``mode: quorum`` the ranks of all replicas that train are compared.
-The first observer judges, because it reads all leases in a run of any size. Each change of the replicas brings a new
-epoch, and work for some of them: one sends its state, another takes it. So the window after a new epoch does not count.
-Earlier windows still do, or a replica that fails again and again would hide a slow one.
+In restart mode, the agent in slot 0 runs the detection. In quorum mode, the first decider compares the ranks of all
+training replicas, because it reads all leases in a run of any size. The window after a new membership epoch is
+discarded, because healing slows down the donor and the joining replica. Earlier windows are kept, or a replica that
+fails repeatedly would mask a slow replica.
 """
 
 import logging
@@ -35,15 +35,18 @@ log = logging.getLogger("lmres")
 TICK_MS = 250
 MEASURE_INTERVAL_S = 1.0
 CONNECT_TIMEOUT_S = 0.9
-"""Less than the second after which TCP repeats a lost first packet."""
+"""Timeout of a latency probe. Shorter than the one second after which TCP retransmits a lost SYN."""
 MAX_SAMPLES = 5
 MIN_MEMBERS = 3
 _RTT = struct.Struct("@68xI")  # tcpi_rtt of Linux's struct tcp_info, in microseconds
-_RESET_ON_CLOSE = struct.pack("@ii", 1, 0)  # leaves no port in TIME_WAIT
+_RESET_ON_CLOSE = struct.pack("@ii", 1, 0)  # Avoids leaving a port in TIME_WAIT.
 
 
 class RankStragglerMonitor:
-    """Judges the ranks of one generation. The control thread offers their paces, and ``HangMonitor``'s judges them."""
+    """Detects stragglers among the ranks of one generation, in restart mode.
+
+    The control thread calls ``collect_samples``, and the ``HangMonitor`` thread calls ``check``.
+    """
 
     def __init__(self, context: AgentContext, worker_group: WorkerGroup, plan: Plan) -> None:
         self._context = context
@@ -56,7 +59,7 @@ class RankStragglerMonitor:
         self._replacement_nodes: frozenset[str] | None = None
 
     def collect_samples(self, plan: Plan, local_paces: tuple[RankTiming, ...]) -> None:
-        """Take the newest paces and round trips from the leases. ``own``: the paces of this node."""
+        """Combine the local step timings with the timings and round-trip times in the leases, for the next check."""
         agent = self._context.agent
         if self._replacement_nodes is None:
             self._replacement_nodes = straggler_replacements(agent.group_records.plans_after(0))
@@ -65,6 +68,7 @@ class RankStragglerMonitor:
         self._pending_samples = (paces, reported_round_trips(agent))
 
     def check(self, at_ms: int) -> None:
+        """Pass the pending samples to the detector, and report any stragglers."""
         samples, self._pending_samples = self._pending_samples, None
         if samples is None:
             return
@@ -77,7 +81,7 @@ class RankStragglerMonitor:
 
 
 class ReplicaStragglerMonitor:
-    """Judges the paces in the leases. Only the control thread may use it."""
+    """Detects stragglers across the replica groups, in quorum mode. Used only by the control thread."""
 
     def __init__(self, context: AgentContext, worker_group: WorkerGroup) -> None:
         self._context = context
@@ -86,10 +90,11 @@ class ReplicaStragglerMonitor:
         self._detector = StragglerDetector(ranks=0, slowdown=settings.slowdown, windows=settings.windows)
         self._epoch: Epoch | None = None
         self._generations: dict[int, int] = {}
-        """Those of the groups that are compared."""
+        """The generation of each replica group that is being compared."""
         self._due_ms = 0
 
     def check(self, at_ms: int) -> None:
+        """Compare the step timings in the leases and report any stragglers, if this agent is the first decider."""
         agent = self._context.agent
         if agent.cache.decider_index() != 0 or not agent.cache.has_all_leases:
             self._epoch = None
@@ -123,6 +128,7 @@ class ReplicaStragglerMonitor:
         report_straggler(self._context, self._worker_group, straggler, at_ms, plan.generation, may_replace=may_replace)
 
     def _update_membership(self, epoch: Epoch | None, plans: dict[int, Plan]) -> None:
+        """Tell the detector about a changed quorum, keeping the history of the groups that have not restarted."""
         generations = {group: plan.generation for group, plan in plans.items()}
         if (epoch, generations) == (self._epoch, self._generations):
             return
@@ -141,7 +147,7 @@ class ReplicaStragglerMonitor:
         self._generations = generations
 
     def _rank_offset(self, plan: Plan) -> int:
-        """Return what makes a rank of this group unique in the run. A program may count those of each from 0."""
+        """Return the offset that makes a group's ranks unique in the run. Each group may number its ranks from 0."""
         return plan.first_slot * self._context.local_world_size - self._context.first_rank(plan)
 
     def _paces(self, node_id: str, plan: Plan) -> list[RankTiming]:
@@ -161,7 +167,16 @@ def report_straggler(
     *,
     may_replace: bool,
 ) -> None:
-    """Add the evidence. ``generation``: that of the slow workers. ``helps``: another node would be faster."""
+    """Submit a straggler verdict as evidence, unless the slow node is not a known member.
+
+    Args:
+        context: The agent's shared state.
+        worker_group: The local worker group, whose ``faults`` receives the evidence.
+        straggler: The detector's verdict.
+        at_ms: The monotonic time of the detection.
+        generation: The generation of the slow workers.
+        may_replace: Whether another node would be faster. If False, the policy's action is reduced to a report.
+    """
     member = context.agent.view.member(straggler.node_id)
     if member is None:
         return
@@ -179,8 +194,7 @@ def report_straggler(
 
 
 def straggler_replacements(plans: Sequence[Plan]) -> frozenset[str]:
-    """Return the active nodes that have taken the slot of a slow node. ``plans``: the plans that are kept, oldest
-    first."""
+    """Return the ids of the active nodes in slots where a straggler was replaced, given the plans, oldest first."""
     slots = set()
     for previous, plan in pairwise(plans):
         replaces_straggler = plan.failure_class == "straggler" and plan.action == "replace"
@@ -193,15 +207,16 @@ def straggler_replacements(plans: Sequence[Plan]) -> frozenset[str]:
 
 
 class RoundTripMonitor:
-    """A thread that measures the round trip to the next two agents of the ring (``lmres.scout.straggler``).
+    """Measures the round-trip time to the next two agents in the ring, for ``lmres.scout.straggler``.
 
-    The kernel times the handshake of a new TCP connection, which is then closed without a byte of data. So a busy or
-    stopped agent, on either side, does not look like a slow link. Any thread may call the public methods.
+    A background thread opens a TCP connection, reads the kernel's timing of the handshake, and closes the connection
+    without sending data. A busy or stopped agent on either side therefore does not look like a slow link. The public
+    methods are thread-safe.
     """
 
     def __init__(self) -> None:
         self.measured_us: dict[str, int] = {}
-        """By node id, the median of the last samples."""
+        """The median of the recent round-trip times, by node id."""
         self._members: tuple[Member, ...] = ()
         self._neighbours: tuple[Member, ...] = ()
         self._closing = threading.Event()
@@ -242,7 +257,7 @@ class RoundTripMonitor:
 
 
 def reported_round_trips(agent: Agent) -> dict[str, dict[str, int]]:
-    """Return what the live members have measured, from their leases."""
+    """Return the round-trip times in the live members' leases, in microseconds, by source and destination node id."""
     return {
         member.node_id: agent.cache.leases.last_seen(member.node_id).lease.round_trips_us or {}
         for member in agent.view.live_members()
@@ -250,12 +265,15 @@ def reported_round_trips(agent: Agent) -> dict[str, dict[str, int]]:
 
 
 def measure_round_trip_us(address: str, port: int) -> int:
-    """Return 0 if there is no answer, which is a matter for the leases, or if the kernel does not tell the time."""
+    """Measure the round-trip time of a TCP handshake, in microseconds.
+
+    Returns 0 if the kernel provides no timing or the peer does not respond. Leases detect unresponsive peers.
+    """
     try:
         with socket.create_connection((address, port), timeout=CONNECT_TIMEOUT_S) as connection:
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
             tcp_info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _RTT.size)
             (rtt_us,) = _RTT.unpack(tcp_info)
             return int(rtt_us)
-    except (OSError, OverflowError, ValueError, struct.error):  # the address and the port come from the store
+    except (OSError, OverflowError, ValueError, struct.error):  # The address and port come from the store.
         return 0

@@ -1,4 +1,4 @@
-"""One worker as the watch sees it: its state, its progress, and how long it has made none."""
+"""Track one worker for the hang monitor: its process state, its progress, its current stall and its timeout."""
 
 from dataclasses import replace
 from typing import Literal
@@ -32,19 +32,32 @@ from lmres.scout.hangs.timeout import (
 from lmres.system.stacks import truncate_stack
 
 _UNKNOWN_COUNT = -1
-"""Stands for the progress count of a worker whose progress page cannot be read."""
+"""Placeholder for the progress count of a worker whose progress page cannot be read."""
 _STABLE_STATES = frozenset("TtZX")
-"""Process states that count at once. Other states change quickly, so they count only when seen twice in a row."""
+"""Process states that are accepted immediately. Other states change quickly, and must be seen twice in a row."""
 
 
 class WatchedWorker:
-    """What the watch knows about one worker."""
+    """The hang monitor's view of one worker.
+
+    Args:
+        worker: The worker process.
+        at_ms: The monotonic time at which monitoring starts.
+        history: The program's past stalls, to which this worker's stalls are added.
+        restores: Whether the worker starts from a snapshot or from another replica's state.
+        is_replica: Whether the run is in quorum mode. The resume timeout then excludes the setup, which blocks no other
+            replica but may wait for one without visible activity.
+
+    Attributes:
+        quiet: Measures the time since the worker last made progress.
+        view: The latest successful reading of the progress page.
+        state: The debounced process state, as a letter from ``/proc``.
+        stall: The inspection results of the current stall.
+    """
 
     def __init__(
         self, worker: WorkerProcess, at_ms: int, history: StallHistory, *, restores: bool, is_replica: bool = False
     ) -> None:
-        """``history`` learns from the worker's pauses. ``restores``: the worker begins with a captured state, or with
-        that of another replica. The set-up of a replica holds up no other, but may wait for one without a sign."""
         self.worker = worker
         self._history = history
         self._restores = restores
@@ -52,7 +65,7 @@ class WatchedWorker:
         self._reset(at_ms)
 
     def _reset(self, at_ms: int) -> None:
-        """Start to watch the process that trains now. Below a wrapper, a helper may have come before it."""
+        """Start monitoring the current training process. Below a wrapper, a helper process may have preceded it."""
         self._pid = self.worker.training_pid
         self.start_ms = at_ms
         self.quiet = InactivityTimer()
@@ -67,12 +80,14 @@ class WatchedWorker:
         self._raw_state = ""
         self._first_step_view: PageView | None = None
         self._was_stopped = False
-        """Whether the worker was stopped (SIGSTOP) during the current pause."""
+        """Whether the worker was stopped (SIGSTOP) during the current stall."""
 
     def poll(self, at_ms: int, *, is_exempt: bool) -> None:
-        """Read the worker's page and state, and learn from a pause that has just ended.
+        """Read the worker's progress page and process state, and add a stall that has just ended to the history.
 
-        ``excused``: the worker has failed or is being stopped, so it is not watched.
+        Args:
+            at_ms: The current monotonic time.
+            is_exempt: Whether to suspend hang detection, because the worker has failed or is being stopped.
         """
         worker = self.worker
         if worker.training_pid != self._pid:
@@ -122,7 +137,7 @@ class WatchedWorker:
             self._history.has_stepped = True
 
     def record_overdue_stall(self) -> None:
-        """Learn from the current pause if it has raised an alarm."""
+        """Add the ongoing stall to the history if it has exceeded the timeout."""
         if self.overdue:
             self._record_stall(self.quiet.quiet_ms, is_alarm=True)
 
@@ -137,9 +152,12 @@ class WatchedWorker:
             self._history.record_startup(quiet_ms, phase=view.phase, in_loop=view.in_loop)
 
     def _stuck_ms(self, view: PageView, quiet_ms: int, *, is_alarm: bool) -> int:
-        """Return for how much of a pause the worker has looked stuck. Waits for other ranks do not count, because those
-        may evaluate. A stall that has raised an alarm counts in any case, so that a false alarm is not repeated."""
-        if self.steps < timeout.SETTLED_STEPS - 1:  # the second step may still compile
+        """Return for how many milliseconds of a stall the worker appeared stuck.
+
+        Waits for other ranks do not count, because those ranks may be evaluating. A wait on the device does count if it
+        raised an alarm, so that a false alarm is not repeated.
+        """
+        if self.steps < timeout.SETTLED_STEPS - 1:  # The second step may still be compiling.
             return 0
         device = view.device
         if device is not None and (device.state == "works" or (is_alarm and device.state == "waits")):
@@ -150,7 +168,7 @@ class WatchedWorker:
         return quiet_ms - self.stall.last_activity_ms
 
     def update_timeout(self, setting_s: float | Literal["auto"]) -> None:
-        """Set ``timeout_ms`` for what the worker is doing now. This inspects a worker that has been quiet for long."""
+        """Recompute ``timeout_ms`` from ``detection.hang_timeout_s``, inspecting the worker during a long stall."""
         view = self.view
         phase = view.phase if view is not None else "start"
         limit_ms = timeout_ms(setting_s, self._history, phase=phase, steps=self.steps, stopped=self.is_stopped)
@@ -158,15 +176,16 @@ class WatchedWorker:
         restore_ms = 0
         resume_ms = None
         if self.is_resuming and not self.is_stopped:
-            # Copying the state into the program shows no progress.
+            # Allow extra time for copying the state into the program, which records no progress.
             restore_ms = round(1000 * replication_timeout_s(self.worker.reported.restore_bytes))
             if view is not None and (view.in_loop or not self._is_replica):
                 resume_ms = resume_timeout_ms(setting_s, self._history, phase=phase, in_loop=view.in_loop)
-        if setting_s == "auto" and resume_ms is not None:  # earlier workers have shown that the setup takes no hours
+        # Earlier workers have shown how long the setup takes, so the timeout of several hours is not needed.
+        if setting_s == "auto" and resume_ms is not None:
             limit_ms = max(resume_ms, timeout_ms(setting_s, self._history))
 
         if self.is_watched and not self.is_stopped:
-            # The usual places are known only after the first steps.
+            # The code locations that normal steps visit are known only after the first steps.
             usual_places = None
             if self.steps >= timeout.SETTLED_STEPS:
                 usual_places = self.worker.reported.usual_places
@@ -204,7 +223,7 @@ class WatchedWorker:
 
     @property
     def activity(self) -> Activity | None:
-        """The sign of work that keeps this quiet worker from counting as hung. None if there is none."""
+        """The sign of activity that keeps this stalled worker from counting as hung, if any."""
         if self.overdue or not self.is_watched or self.is_stopped:
             return None
         return self.stall.activity or self.stall.last_activity
@@ -229,7 +248,7 @@ class WatchedWorker:
         if self._first_step_view is None or self.view is None:
             return 0
         min_steps = 1
-        if self.worker.reported.usual_places:  # many may precede the first look
+        if self.worker.reported.usual_places:  # Many steps may have passed before the first poll.
             min_steps = timeout.SETTLED_STEPS
         return max(min_steps, self.view.step - self._first_step_view.step + 1)
 
@@ -242,8 +261,10 @@ class WatchedWorker:
 
     @property
     def in_exit_handlers(self) -> bool:
-        """Whether the program has ended, and its threads or exit handlers still run. They may upload files, so they
-        get as much time as a set-up."""
+        """Whether the program has finished, but its threads or exit handlers are still running.
+
+        These may be uploading files, so they get the same timeout as the setup.
+        """
         is_within_timeout = not self.is_stopped and self.quiet.quiet_ms < SETUP_TIMEOUT_MS
         return self.view is not None and self.view.in_exit_handlers and is_within_timeout
 
@@ -259,17 +280,17 @@ class WatchedWorker:
 
     @property
     def pace(self) -> RankTiming | None:
-        """Steps and times since the first step; None before it or without a usable page."""
+        """The step count and timings since the first step. None before that step, or without a usable progress page."""
         first = self._first_step_view
         latest = self.view
         if first is None or latest is None or not latest.armed:
             return None
-        if latest.device_pace:  # events on the device have measured it
+        if latest.device_pace:  # Prefer the timings from device events.
             return _pace_from_device(self.worker.identity.rank, latest)
         return _pace_from_host(self.worker.identity.rank, first, latest)
 
     def observation(self, at_ms: int, stack: tuple[str, ...]) -> WorkerObservation:
-        """Return this worker's part of the node's report."""
+        """Build this worker's entry in the node's hang report."""
         identity = self.worker.identity
         view = self.view
         if view is None or self.read_error:
@@ -314,7 +335,8 @@ class WatchedWorker:
         timeout_s = min(timeout_s, MAX_WAIT_S)
         if (stacks := reader.inspect(timeout_s)) is not None:
             return stacks.main.frames
-        # This can crash the worker. But it has exceeded its timeout and waits for nobody, so it is about to be stopped.
+        # A forced stack dump can crash the worker. That is acceptable for an overdue worker that is not waiting for
+        # other ranks, because it is about to be stopped anyway.
         if self.overdue and not self.waits_for_ranks:
             return reader.force_main_stack(timeout_s)
         return self.stall.frames
@@ -364,8 +386,11 @@ def _pace_from_host(rank: int, first: PageView, latest: PageView) -> RankTiming:
 
 
 def _group_observations(view: PageView) -> tuple[GroupObservation, ...]:
-    """Return the worker's process groups. The end of DDP's gradient reductions is not recorded, but in a backward on a
-    CPU those of earlier steps are certainly complete, so the worker does not wait for them."""
+    """Return the worker's process groups, with the gradient reductions of earlier steps marked as complete.
+
+    The end of a DDP gradient reduction is not recorded. During a backward pass on the CPU, however, the reductions of
+    earlier steps are certainly complete, so the worker cannot be waiting for them.
+    """
     groups = []
     for group in view.groups:
         is_from_earlier_step = bool(group.recent) and group.recent[-1].step < view.step
@@ -378,5 +403,5 @@ def _group_observations(view: PageView) -> tuple[GroupObservation, ...]:
 
 
 def _progress_count(view: PageView) -> int:
-    """Return a number that grows with every entry on the page. Steps outside the main thread add no event."""
+    """Return a counter that grows with any progress. Steps are added, since only the main thread records events."""
     return view.event_count + view.step

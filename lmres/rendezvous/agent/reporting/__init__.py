@@ -1,1 +1,1 @@
-"""What an agent says: its events and log lines."""
+"""The agent's user-facing output: events and log lines."""

@@ -1,11 +1,11 @@
-"""The agent's standard output and error, which never make it wait.
+"""Set up the agent's logging, and make its stdout and stderr non-blocking.
 
-Nobody may read them for a long time: a pipe to a collector that has died, a paused terminal, a file on a disk that does
-not answer. So a thread writes each stream. This holds for all that Python prints in the agent: our log, torch's log and
-the lines of ``--tee``. Lines that find no room in the queue, or that can not be written, are dropped and counted.
+A write can block for a long time on a pipe to a dead log collector, a paused terminal or an unresponsive disk. Each
+stream is therefore written by a background thread. This covers everything that Python prints in the agent: the lmres
+log, torch's log and the output of ``--tee``. Lines that overflow the queue or cannot be written are dropped and
+counted. The file descriptors are not modified, because the workers inherit them.
 
-The descriptors stay as they are, because the workers inherit them. What several ranks say alike is logged for the first
-of them only, unless the level is ``debug``.
+Similar messages from several ranks are logged only for the first rank, unless the log level is ``debug``.
 """
 
 from __future__ import annotations
@@ -32,19 +32,19 @@ if TYPE_CHECKING:
 
 MAX_QUEUED_BYTES = 4 << 20
 FLUSH_TIMEOUT_S = 2.0
-"""The agent's exit waits for queued lines, until nothing was written for this long."""
+"""At exit, the agent stops waiting for queued lines once nothing has been written for this long."""
 _PREFIX = "[lmres "
 
 log = logging.getLogger("lmres")
 
 OnDropped = Callable[[str, int], None]
-"""Gets the name of a stream and a number of dropped lines. It must return at once."""
+"""A callback that receives a stream's name and the number of dropped lines. It must not block."""
 DEDUP_WINDOW_S = 30.0
-"""For so long, a line about one rank stands for the other ranks too."""
+"""How long a line about one rank suppresses similar lines about other ranks."""
 
 
 class QueuedOutput(io.RawIOBase):
-    """Writes to a descriptor in a thread. Any thread may call ``write``, and so may a signal handler."""
+    """A raw stream that writes to a file descriptor in the background. ``write`` is thread-safe and signal-safe."""
 
     def __init__(self, descriptor: int, name: str) -> None:
         self.name = name
@@ -68,7 +68,8 @@ class QueuedOutput(io.RawIOBase):
 
     def write(self, data: Buffer) -> int:
         text = bytes(data)
-        if os.getpid() != self._pid:  # a fork has no thread: it is a worker that runs a function
+        # A forked child, which is a worker with a function entry point, has no writer thread.
+        if os.getpid() != self._pid:
             self._write_all(text)
             return len(text)
         with self._changed:
@@ -94,7 +95,7 @@ class QueuedOutput(io.RawIOBase):
             self._on_dropped(self.name, lines)
 
     def drain(self, stream: TextIO) -> None:
-        """Wait until all that was given to the stream is written."""
+        """Flush the text stream that wraps this output, and wait until the queue is empty or writing stalls."""
         if not stream.closed:
             stream.flush()
         with self._changed:
@@ -107,7 +108,7 @@ class QueuedOutput(io.RawIOBase):
             with self._changed:
                 self._changed.wait_for(lambda: self._queue)
                 text = self._queue.popleft()
-                # As many lines as a pipe takes in one piece, so that no worker writes between them.
+                # Batch only up to the atomic write size of a pipe, so that worker output cannot interleave.
                 while self._queue and len(text) + len(self._queue[0]) <= select.PIPE_BUF:
                     text += self._queue.popleft()
 
@@ -123,22 +124,25 @@ class QueuedOutput(io.RawIOBase):
                 self._changed.notify_all()
 
     def _write_all(self, data: bytes) -> bytes:
-        """Write, however long it takes. Return what could not be written."""
+        """Write the data, blocking as long as necessary. Return the bytes that an error left unwritten."""
         while data:
             try:
                 written = os.write(self._descriptor, data)
                 data = data[written:]
-            except BlockingIOError:  # another process has made it non-blocking
+            except BlockingIOError:  # Another process has made the descriptor non-blocking.
                 select.select([], [self._descriptor], [])
-            except OSError:  # the reader is gone, or the disk is full
+            except OSError:  # The reader is gone, or the disk is full.
                 break
         return data
 
 
 def _line_break_if_needed(descriptor: int) -> bytes:
-    """Return what ends an unfinished line, such as a worker's progress bar. For a pipe that can not be known."""
+    """Return the bytes that terminate an unfinished output line, such as a worker's progress bar.
+
+    The result is always empty for a pipe, whose previous output cannot be inspected.
+    """
     with contextlib.suppress(OSError):
-        if os.isatty(descriptor):  # the spaces wrap unless the line is empty
+        if os.isatty(descriptor):  # A full row of spaces wraps only if the current line is not empty.
             columns = os.get_terminal_size(descriptor).columns
             if not columns:
                 return b""
@@ -161,7 +165,7 @@ class _LoggedLine(NamedTuple):
 
 
 class RankDedupFilter(logging.Filter):
-    """Drops a line that differs only in numbers from a recent one about another rank of the same generation."""
+    """Drops a log line that differs only in numbers from a recent line about another rank of the same generation."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -191,11 +195,11 @@ _outputs: list[QueuedOutput] = []
 
 
 def setup_logging(level: str) -> None:
-    """Queue this process's output. Send the log of this package to standard error, unless the site has handlers."""
+    """Make this process's output non-blocking, and send the lmres log to stderr unless it already has handlers."""
     if not _outputs:
         log.addFilter(RankDedupFilter())
         _install_queued_output(sys.__stderr__, "stderr")
-        if sys.stdout is sys.__stdout__:  # else other code has taken it over, and may move its descriptor
+        if sys.stdout is sys.__stdout__:  # Code that has replaced sys.stdout may also move its descriptor.
             _install_queued_output(sys.__stdout__, "stdout")
     log.setLevel(level.upper())
     if not log.handlers:
@@ -206,13 +210,13 @@ def setup_logging(level: str) -> None:
 
 
 def set_drop_handler(on_dropped: OnDropped) -> None:
-    """Call this when output flows again after lines were dropped, and in ``report_dropped``."""
+    """Set the callback for dropped lines, which runs when output resumes and in ``report_dropped``."""
     for output in _outputs:
         output.set_drop_handler(on_dropped)
 
 
 def report_dropped() -> None:
-    """Report dropped lines now, because the agent ends."""
+    """Report the dropped lines of both streams without waiting for output to resume. Called when the agent exits."""
     for output in _outputs:
         output.report_dropped()
 
@@ -222,7 +226,7 @@ def _install_queued_output(stream: TextIO | None, name: str) -> None:
         return
     output = QueuedOutput(stream.fileno(), name)
     stream.flush()
-    # The object stays the same, because torch's log handlers already refer to it.
+    # Reinitialize the stream in place, because torch's log handlers already hold references to it.
     io.TextIOWrapper.__init__(stream, output, stream.encoding, stream.errors, "\n", line_buffering=True)
     atexit.register(output.drain, stream)
     _outputs.append(output)

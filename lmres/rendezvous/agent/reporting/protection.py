@@ -1,7 +1,8 @@
-"""Report how this node is protected, when it trains without protection, and when that is back (``exposure.py``).
+"""Report how this node's training state is protected, and when protection is lost or regained.
 
-Each end of protection gives one event and one log line. If the worker or the vault has reported it, it is only noted
-for ``lmres status``. The control thread, the monitor of the workers and the thread of the vault all call this.
+``protocol/protection_monitor.py`` decides whether the state is protected. Each loss produces one event and one log
+line. A loss that a worker or the vault has already reported is only recorded for ``lmres status``. Calls come from the
+control thread, the worker monitor's thread and the vault client's thread.
 """
 
 import logging
@@ -27,7 +28,7 @@ from lmres.system.formatting import pluralize
 log = logging.getLogger("lmres")
 
 ATTACH_TIMEOUT_MS = 10_000
-"""A worker attaches while its interpreter starts, before it imports anything."""
+"""Time for a worker to attach to the agent. Attaching happens at interpreter startup, before the program's imports."""
 DISABLED_REASON = (
     "the workers run without protection until their next restart, because lmres may have caused the failures"
 )
@@ -45,7 +46,7 @@ NOT_ATTACHED_REASON = (
     " torch in a Python that has lmres installed, and is not started with -I, -E or -S"
 )
 MAX_LOGGED_WARNINGS = 10
-"""A sentence that keeps changing must not fill the log."""
+"""Maximum number of distinct resume warnings to log, so that a constantly changing message cannot flood the log."""
 _INEXACT_RESUME_WARNING = "after a failure the run resumes, but not exactly (level state)"
 _NO_RESUME_WARNING = (
     "after a failure the run stops, because workers.resume is exact and an exact resume is not possible"
@@ -53,7 +54,7 @@ _NO_RESUME_WARNING = (
 
 
 class ProtectionReporter:
-    """Follows whether the steps of this node are protected, one generation at a time."""
+    """Tracks whether this node's training state is protected in the current generation, and reports changes."""
 
     def __init__(self, context: AgentContext) -> None:
         self._context = context
@@ -62,15 +63,15 @@ class ProtectionReporter:
         self._plan: Plan | None = None
         self._monitor: ProtectionMonitor | None = None
         self._has_stepped = False
-        self._captured_steps: dict[int, int] = {}  # the newest step of each rank
+        self._captured_steps: dict[int, int] = {}  # The newest captured step, by rank.
         self._no_vault_reason = ""
         self._summary_logger = ProtectionSummaryLogger(context.policy)
         self._last_summary: VaultSummary | None = None
         self.record: Unprotected | None = None
-        """For the store; None while this generation has always been protected."""
+        """The report to publish, or None if protection has never been lost in this generation."""
 
     def on_plan(self, plan: Plan, summary: VaultSummary | None) -> None:
-        """Begin anew with the generation of this plan."""
+        """Reset the tracking for the plan's generation."""
         if not self._is_enabled:
             return
         configured_interval = self._context.policy.checkpoint.interval_steps
@@ -117,7 +118,7 @@ class ProtectionReporter:
     def on_vault_event(self, event: vault_events.VaultEvent) -> None:
         with self._lock:
             monitor = self._monitor
-            match event:  # a vault outlives generations
+            match event:  # Tracked outside the monitor, because a vault outlives generations.
                 case vault_events.VaultUnavailable():
                     self._no_vault_reason = event.reason
                 case vault_events.ProtectionResumed():
@@ -134,7 +135,7 @@ class ProtectionReporter:
             self._publish()
 
     def check(self, worker_group: WorkerGroup, summary: VaultSummary | None, now_ms: int) -> None:
-        """Apply the rule. Called after each round."""
+        """Reevaluate the protection from the workers' progress and the vault's status, after each control cycle."""
         with self._lock:
             plan = self._plan
             monitor = self._monitor
@@ -144,7 +145,7 @@ class ProtectionReporter:
             if worker_group.stopping or worker_group.has_failure:
                 return
 
-            if plan.fallback.hands_off and not plan.recovery_step:  # reported when the workers were started
+            if plan.fallback.hands_off and not plan.recovery_step:  # Already reported when the workers started.
                 monitor.mark_unprotected(DISABLED_REASON)
             elif untracked := self._untracked_ranks(
                 worker_group, now_ms - started_ms, is_watched=not plan.fallback.hands_off
@@ -164,7 +165,7 @@ class ProtectionReporter:
             if summary is None or summary is self._last_summary or step is None or monitor.reason:
                 return
             safe_step = summary.safe_step or 0
-            if plan.recovery_step < safe_step <= step:  # these workers have made that step
+            if plan.recovery_step < safe_step <= step:  # The current workers have captured the safe step.
                 self._last_summary = summary
                 self._report_safe_step(safe_step, summary)
 
@@ -181,7 +182,7 @@ class ProtectionReporter:
         self._summary_logger.on_safe_step(step, summary, standbys=standbys, replicas=replicas)
 
     def _untracked_ranks(self, worker_group: WorkerGroup, age_ms: int, *, is_watched: bool) -> list[int]:
-        """Return the ranks whose steps can not be seen: the process has not attached, or it does not import torch."""
+        """Return the ranks whose steps cannot be tracked, because they have not attached or imported torch in time."""
         has_finished = worker_group.succeeded_generation == worker_group.generation
         needs_torch = (
             is_watched and self._context.policy.detection.enabled and (has_finished or age_ms > TORCH_IMPORT_TIMEOUT_MS)
@@ -190,7 +191,8 @@ class ProtectionReporter:
 
         untracked_ranks = []
         for worker in worker_group.current:
-            has_torch = worker.reported.unwatched_reason is not None  # the watch reports as soon as torch is imported
+            # A worker sends its ``WatchStatus`` as soon as it imports torch.
+            has_torch = worker.reported.unwatched_reason is not None
             if (needs_attach and not worker.reported.attached) or (needs_torch and not has_torch):
                 untracked_ranks.append(worker.identity.rank)
         return untracked_ranks
@@ -219,7 +221,7 @@ class ProtectionReporter:
 
 
 def warn_if_snapshots_disabled(policy: Policy | None) -> None:
-    """Warn if the settings say that no state is kept."""
+    """Log a warning with a remedy if there is no policy, or if the policy disables snapshots."""
     if Checkpointing.from_policy(policy).enabled:
         return
 
@@ -238,10 +240,10 @@ def warn_if_snapshots_disabled(policy: Policy | None) -> None:
 
 
 class ProtectionSummaryLogger:
-    """Logs how the run is protected, with the first safe step that this node has captured.
+    """Logs a one-line summary of the run's protection, once this node's first snapshot is safe.
 
-    The line comes again if the number of copies changes or the last standby is gone, but only once a later step is
-    safe: copies and standbys also vanish while a run fails or ends.
+    The summary is repeated if the number of copies changes or the last standby is lost. The repetition waits for a
+    later safe step, because copies and standbys also disappear while a run is failing or ending.
     """
 
     def __init__(self, policy: Policy) -> None:
@@ -251,7 +253,14 @@ class ProtectionSummaryLogger:
         self._changed_at_step: int | None = None
 
     def on_safe_step(self, step: int, summary: VaultSummary, *, standbys: int | None, replicas: int) -> None:
-        """Note a safe step. ``standbys``: None if not known. ``replicas``: those that train, 1 in ``mode: restart``."""
+        """Log the summary at the first safe step, or after a lasting change in protection.
+
+        Args:
+            step: The newest safe step.
+            summary: The local vault's status.
+            standbys: The number of healthy standbys, or None if unknown.
+            replicas: The number of replica groups in the quorum, or 1 in restart mode.
+        """
         has_standby = bool(standbys)
         lost_last_standby = self._had_standby and not has_standby
         has_changed = summary.copies != self._logged_copies or lost_last_standby
@@ -327,16 +336,19 @@ class ProtectionSummaryLogger:
 
 
 class ResumeWarningReporter:
-    """Reports a loop or an object that can not be restored. Each worker sends its sentence at its first capture, and
-    again when it changes; the node reports one. The monitor calls it, and the control thread reads ``record``."""
+    """Warns in advance that the training loop or an object cannot be restored exactly.
+
+    Each worker sends its reason at its first capture and whenever the reason changes. The node reports one of these
+    reasons. The worker monitor's thread delivers the messages, and the control thread reads ``record``.
+    """
 
     def __init__(self, context: AgentContext) -> None:
         self._context = context
         self._generation = 0
-        self._reasons: dict[int, str] = {}  # by rank, in the order of arrival
+        self._reasons: dict[int, str] = {}  # By rank, in order of arrival.
         self._logged: set[str] = set()
         self.record: ResumeWarning | None = None
-        """For the store."""
+        """The report to publish, if any."""
 
     def on_worker_message(self, generation: int, rank: int, message: LinkMessage) -> None:
         if not isinstance(message, CannotSeek) or generation < self._generation:

@@ -1,9 +1,8 @@
-"""Report how each recovery went on this node: its level, the steps that it lost, and the time of its phases.
+"""Report each recovery on this node: its resume level, the lost steps, and the duration of each phase.
 
-Nothing is reported before the workers have made a step or ended well, so an attempt whose resume fails is never
-called a recovery. Only where steps can not be seen at all is the start of the workers reported, without a level.
-
-The control thread calls this after each round, and the monitor of the workers with each of their messages.
+Nothing is reported until the workers complete a step or exit successfully, so a failed resume never counts as a
+recovery. If steps cannot be observed at all, the start of the workers is reported instead, without a resume level. The
+control thread calls the reporter after each control cycle, and the worker monitor's thread for each message.
 """
 
 import logging
@@ -34,7 +33,7 @@ from lmres.system.formatting import pluralize
 log = logging.getLogger("lmres")
 
 FIRST_STEP_TIMEOUT_MS = 120_000
-"""How long to wait for the first step of a program that has never reported one: it may have no optimizer of torch."""
+"""How long to wait for a step of a program that has never reported any, and so may not use a torch optimizer."""
 LOST_STEPS_ADVICE = (
     "To lose no steps, set workers.resume: env and start the loop at LMRES_RESUME_STEP, or let the program save its own"
     " checkpoints; register further state with lmres.session().add_state(name, object)"
@@ -42,38 +41,45 @@ LOST_STEPS_ADVICE = (
 
 
 class RecoveryReporter:
-    """Follows each attempt of this node to recover, from its plan to its first step."""
+    """Tracks and reports each recovery attempt on this node, from the plan to the first completed step."""
 
     def __init__(self, context: AgentContext) -> None:
         self._context = context
         self._lock = threading.Lock()
         self.records: tuple[Recovered, ...] = ()
-        """For the store, oldest first."""
+        """The completed recoveries to publish, oldest first."""
         self.stepped: Stepped | None = None
-        """For the store, in ``mode: quorum``."""
+        """In quorum mode, the report that all local workers have completed their first step."""
         self.participation: Participation | None = None
-        """For the lease, in ``mode: quorum``."""
+        """In quorum mode, the statistics from the latest reconciliation, which are published in the lease."""
         self._fault_times_ms: dict[tuple[int | None, int, str, str], int] = {}
         self._attempt: ResumeLevelTracker | None = None
         self._timestamps: RecoveryTimestamps | None = None
-        """Of the attempt, until it is reported."""
+        """The timestamps of the current attempt, or None once it has been reported."""
         self._last_timestamps: RecoveryTimestamps | None = None
-        """Of the newest attempt, also after it was reported or has failed."""
+        """The timestamps of the latest attempt, retained after it has been reported or has failed."""
         self._may_miss_steps = False
-        """Whether workers have started whose steps may never be seen."""
+        """Whether the restarted workers may never report a step."""
         self._is_in_loop = False
-        """Whether the workers were seen to have reached their first forward."""
+        """Whether all local workers have been observed to reach their first forward pass."""
         self._previous_level = "exact"
-        """The level of the last recovery."""
+        """The resume level of the previous recovery."""
         self._reported_level = "exact"
-        """The lowest level that was reported for this attempt."""
+        """The least exact resume level that has been reported for the current attempt."""
 
     def record_fault(self, generation: int, node_id: str, failure_class: str, group: int | None = None) -> None:
-        """Note that this agent has learned of a fault of this node. An empty id stands for any node."""
+        """Record the time at which this agent first learned of a fault.
+
+        Args:
+            generation: The generation in which the fault occurred.
+            node_id: The suspected node, or an empty string for any node.
+            failure_class: The class of the fault.
+            group: The affected replica group, in quorum mode.
+        """
         self._fault_times_ms.setdefault((group, generation, node_id, failure_class), now_ms())
 
     def on_plan(self, plan: Plan) -> None:
-        """End the last attempt, and begin that of this plan."""
+        """Finish the previous recovery attempt, and start tracking the attempt of this plan."""
         self.finish_attempt()
         view = self._context.agent.group_records
         planned_ms = now_ms()
@@ -118,7 +124,7 @@ class RecoveryReporter:
         """Return when this agent first learned of the fault that led to ``plan``."""
         cause = plan.cause
         plan_class = cause.failure_class if cause is not None else plan.failure_class
-        # A fault that was only reported does not begin the recovery from a later one.
+        # An earlier fault that left the workers running must not count as the start of this recovery.
         unrelated_classes = {name for name in FAILURE_CLASSES if failure_traits(name).worker_state == "running"} - {
             plan_class
         }
@@ -134,7 +140,7 @@ class RecoveryReporter:
         return any_node_ms
 
     def finish_attempt(self) -> None:
-        """End the attempt, because a new plan or the end of the run has come."""
+        """Close the current attempt and report any pending result, because of a new plan or the end of the run."""
         with self._lock:
             attempt = self._attempt
             timestamps = self._timestamps
@@ -147,23 +153,24 @@ class RecoveryReporter:
             self._timestamps = None
 
     def on_group_formed(self, generation: int) -> None:
-        """Note the time at which the main thread got the group of this generation."""
+        """Record the time at which the main thread joined this generation's worker group."""
         timestamps = self._timestamps
         if timestamps is not None and timestamps.generation == generation:
             timestamps.formed_ms = now_ms()
 
     def on_worker_message(self, generation: int, rank: int, message: messages.LinkMessage) -> None:
+        """Update the current attempt's timestamps and resume level from a worker's message."""
         with self._lock:
             attempt = self._attempt
             timestamps = self._timestamps
             if attempt is None or attempt.plan.generation != generation:
                 return
             match message:
-                case messages.WatchStatus() if timestamps is not None:  # torch is imported
+                case messages.WatchStatus() if timestamps is not None:  # Sent once torch is imported.
                     timestamps.setup_done_ms = now_ms()
                 case messages.StateRestored() if timestamps is not None:
                     timestamps.restored_ms = now_ms()
-                    if not self._is_in_loop:  # the seeking was shorter than a round
+                    if not self._is_in_loop:  # The seek was too short for a control cycle to observe.
                         timestamps.setup_done_ms = timestamps.restored_ms - int(message.duration_ms)
                 case messages.StartTimes() if timestamps is not None:
                     timestamps.record_start_parts(rank, message.parts, message.monotonic_ms)
@@ -183,7 +190,7 @@ class RecoveryReporter:
             if timestamps is not None and all_stepped and not timestamps.first_step_ms:
                 timestamps.first_step_ms = now_ms()
 
-            # A repeated step may show later that the recovery was not exact.
+            # The verification of a repeated step can downgrade a recovery that was already published.
             resume = attempt.result
             self.records = tuple(
                 _with_level(record, resume) if record.generation == generation else record for record in self.records
@@ -191,7 +198,7 @@ class RecoveryReporter:
         self._context.wake()
 
     def check(self, worker_group: WorkerGroup) -> None:
-        """Note the times of the attempt, and report it when the new workers have completed their first step."""
+        """Update the attempt's timestamps, and report the recovery once the new workers have completed a step."""
         with self._lock:
             attempt = self._attempt
             timestamps = self._timestamps
@@ -225,7 +232,7 @@ class RecoveryReporter:
                 self._complete(attempt, timestamps)
 
     def _report_level(self, attempt: ResumeLevelTracker) -> None:
-        """Report once that the level is lower than ``exact``."""
+        """Emit ``resume_degraded`` and a warning if the resume level is less exact than reported so far."""
         resume = attempt.result
         plan = attempt.plan
         if not resume.level or level_severity(resume.level) <= level_severity(self._reported_level):
@@ -256,6 +263,7 @@ class RecoveryReporter:
         log.warning("the program continues from %s and repeats %s: %s%s", source, steps, resume.reason, remedy)
 
     def _complete(self, attempt: ResumeLevelTracker, timestamps: RecoveryTimestamps) -> None:
+        """Publish a finished attempt. Unless it is the job's first start, also emit an event and a log line."""
         self._timestamps = None
         self._report_level(attempt)
         resume = attempt.result
@@ -267,7 +275,7 @@ class RecoveryReporter:
             heal_fields["healed_from"] = self.participation.sender
         start_parts = merge_start_parts(timestamps.start_parts.values()) or None
 
-        if resume.level or not is_start:  # a new job that continues from files has tried the resume, too
+        if resume.level or not is_start:  # A new job that starts from a checkpoint has resumed too.
             record = Recovered(
                 generation=generation,
                 node_id=self._context.me.node_id,
@@ -321,7 +329,7 @@ class RecoveryReporter:
 
 
 def _made_no_step(plans: Sequence[Plan], generation: int) -> bool:
-    """Return whether this generation is the one before the last of ``plans``, and a restart that made no step."""
+    """Return whether ``generation`` belongs to the second-to-last plan, and was a restart that completed no step."""
     if len(plans) < 2:
         return False
     previous, plan = plans[-2:]
@@ -331,7 +339,7 @@ def _made_no_step(plans: Sequence[Plan], generation: int) -> bool:
 
 
 def _is_in_loop(worker: WorkerProcess) -> bool:
-    """Return whether a worker has ended its imports and its set-up. Only a watched worker marks that."""
+    """Return whether a worker has finished its imports and setup. Only workers with hang detection record this."""
     page = worker.progress.read(worker.training_pid)
     return worker.reported.is_seeking or (page is not None and page.in_loop)
 

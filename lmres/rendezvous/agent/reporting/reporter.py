@@ -1,10 +1,10 @@
-"""Write an agent's events and log lines.
+"""Produce an agent's events and log lines.
 
-The control thread calls it after each round, the monitor of the workers with each of their reports. Nothing is decided
-here. ``recoveries.py`` reports how each recovery went, and ``protection.py`` when training goes on without protection.
+The control thread calls the reporter after each control cycle, and the worker monitor's thread for each message. The
+reporter makes no decisions. It delegates recoveries to ``recoveries.py``, and protection to ``protection.py``.
 
-The log says whether the run is protected, what happened, and what a person must do. A healthy start
-has at most four lines, and a recovery five, however many workers there are. All else is at ``debug``.
+The log tells the user whether the run is protected, what happened, and what to do. A healthy start logs at most four
+lines and a recovery at most five, regardless of the number of workers. Everything else is logged at ``debug`` level.
 """
 
 import logging
@@ -34,7 +34,7 @@ from lmres.scout.failures import failure_traits
 log = logging.getLogger("lmres")
 
 LONG_WAIT_MS = 30_000
-"""A start says what it waits for after this long, and what has changed after twice the time so far."""
+"""Delay before a joining agent logs what it is waiting for. A new reason is logged once the total wait has doubled."""
 CHECKPOINT_MISSED_WARNING = (
     "skipped the checkpoint of step %d that checkpoint.durable.keep_every asks for: not all ranks could take a snapshot"
     " of that step"
@@ -54,7 +54,7 @@ _LOG_LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.
 
 
 class AgentReporter:
-    """Turns the rounds of one agent, and the messages of its workers and its vault, into events and log lines."""
+    """Converts control cycle outcomes, worker messages and vault events into events and log lines."""
 
     def __init__(self, context: AgentContext) -> None:
         self._context = context
@@ -72,7 +72,7 @@ class AgentReporter:
         self._log_wait_after_ms = LONG_WAIT_MS
         self._has_seen_plan = False
         self._logged_faults: dict[tuple[int | None, str], tuple[int, str]] = {}
-        """By replica and class, the generation and the words of the last fault in the log."""
+        """The generation and detail of the last logged fault, by replica group and failure class."""
         self._status = ""
         self._started_generation = 0
         self._warm_generation = 0
@@ -80,14 +80,21 @@ class AgentReporter:
 
     @property
     def reports(self) -> tuple[object, ...]:
-        """Records for the store."""
+        """The records to publish about recoveries, protection and resume warnings."""
         records = (self.recoveries.stepped, self._protection.record, self._resume_warnings.record)
         return (*self.recoveries.records, *filter(None, records))
 
     def on_cycle(
         self, outcome: CycleOutcome, worker_group: WorkerGroup, summary: VaultSummary | None, *, warm_workers: int
     ) -> None:
-        """Report what a round has changed. ``keeping``: the last status of the vault. ``warm``: the warm workers."""
+        """Emit the events and log lines for everything that changed in a control cycle.
+
+        Args:
+            outcome: The outcome of the cycle.
+            worker_group: The local workers.
+            summary: The latest status of the vault, if any.
+            warm_workers: The number of workers that the fork server can start now.
+        """
         self._report_declined()
         if summary is not None:
             self._log_vault_warnings(summary)
@@ -120,7 +127,7 @@ class AgentReporter:
             and warm_workers >= self._context.local_world_size
         ):
             started = worker_group.generation == plan.generation and worker_group.started_ms is not None
-            if started or outcome.status == "standby":  # otherwise this start is about to use them
+            if started or outcome.status == "standby":  # Otherwise the pending start is about to use the warm workers.
                 self._warm_generation = plan.generation
                 self._events.emit("warm_workers_ready", plan.generation, workers=warm_workers)
 
@@ -138,13 +145,13 @@ class AgentReporter:
             self._first_rank = self._context.first_rank(outcome.plan)
 
     def is_first_time(self, key: object) -> bool:
-        """Return whether this is asked for the first time."""
+        """Mark ``key`` as seen, and return whether it was new."""
         is_known = key in self._seen_keys
         self._seen_keys.add(key)
         return not is_known
 
     def _report_declined(self) -> None:
-        """Report each rehearsal and each rollback that does not take place, unless it was before this agent's time."""
+        """Report each rehearsal or rollback that was declined after this agent registered, once."""
         view = self._agent.view
         declined: list[tuple[StoredRecord, RehearsalDeclined | RollbackDeclined]] = [
             *view.scan(RehearsalDeclined),
@@ -178,23 +185,25 @@ class AgentReporter:
             self._log_plan(generation, fields)
 
     def _log_fault(self, generation: int, fields: Mapping[str, Any], *, is_report_only: bool) -> None:
-        """Log the first fault of its class, but no echo of another one. The plan names the cause in any case."""
+        """Log a fault, as a warning if it is the first primary fault of its class in the generation.
+
+        Follow-up faults are logged at ``debug`` level. The plan's log line names the cause in any case.
+        """
         replica = fields.get("replica")
         failure_class = fields["failure_class"]
         is_primary = all(evidence.get("weight", "primary") == "primary" for evidence in fields["evidence"])
         last_generation, _ = self._logged_faults.get((replica, failure_class), (None, ""))
         is_first = last_generation is None or generation > last_generation
-        should_warn = (is_primary and is_first) or failure_traits(
-            failure_class
-        ).worker_state == "running"  # no plan may follow those
-        if failure_class == "bad_numbers":  # each node reports it
+        # Always warn about faults that leave the workers running, because a plan might never follow them.
+        should_warn = (is_primary and is_first) or failure_traits(failure_class).worker_state == "running"
+        if failure_class == "bad_numbers":  # Every node reports the same numerical fault.
             should_warn = self.is_first_time((generation, fields["evidence"][0]["step"], is_report_only))
         level = logging.DEBUG
         if should_warn:
             self._logged_faults[replica, failure_class] = generation, fields["detail"]
             level = logging.WARNING
 
-        # A replica runs by a plan of its own, which may be older than the last one in the log.
+        # Name the replica instead of its generation, because its plan may be older than the last logged plan.
         if replica is None:
             scope = f"generation {generation}"
         else:
@@ -203,7 +212,7 @@ class AgentReporter:
         log.log(level, "%s in %s (%s): %s", label, scope, failure_class, fields["detail"])
 
     def _log_plan(self, generation: int, fields: Mapping[str, Any]) -> None:
-        """Log what a plan does, and its cause unless that is in the log."""
+        """Log a committed plan's action and reason, omitting a cause that has already been logged."""
         view = self._agent.view
         reason = fields["reason"]
         plan = view.get(Plan, generation)
@@ -211,13 +220,13 @@ class AgentReporter:
         if cause is not None and (fields["from_generation"], cause.headline()) in self._logged_faults.values():
             reason = reason.replace(f"{cause.headline()}; ", "", 1).replace(f" ({cause.detail})", "")
 
-        is_past = not self._has_seen_plan and generation < view.generation  # before this agent joined
+        is_past = not self._has_seen_plan and generation < view.generation  # Committed before this agent joined.
         is_routine = is_past or (generation == 1 and not fields["recovery_step"])
         level = logging.DEBUG if is_routine else logging.INFO
         log.log(level, "plan %s: %s: %s", fields["plan_id"], fields["action"], reason)
 
     def _report_status(self, outcome: CycleOutcome) -> None:
-        # Before the first plan every node that waits may still become active.
+        # Before the first plan, any waiting node may still become active.
         status = outcome.status if self._agent.view.generation > 0 else "joining"
         if status != self._status:
             self._status = status
@@ -242,6 +251,7 @@ class AgentReporter:
                 log.debug("%s", line)
 
     def _report_parked(self, status: str) -> None:
+        """Report that this node has become a standby or was excluded from training."""
         view = self._agent.view
         me = self._agent.me
         quarantine_reason = view.quarantine_reason(me.node_id)
@@ -279,18 +289,19 @@ class AgentReporter:
         stopped = was_stopped(view, agent_exit.exit_code)
         self._events.emit("run_finished", view.generation, outcome=outcome, reason=agent_exit.reason, stopped=stopped)
         has_details = self._context.is_quorum_mode or self._context.policy.checkpoint.durable.directory is not None
-        if agent_exit.exit_code == 0 and has_details:  # which replicas were missing, and which step is in files
+        if agent_exit.exit_code == 0 and has_details:  # The reason names missing replicas and the persisted step.
             log.info("the run has succeeded: %s", agent_exit.reason)
 
     def on_worker_message(self, worker: WorkerProcess, message: messages.LinkMessage) -> None:
-        """Report what a worker has sent. Runs in the thread of the monitor."""
+        """Emit the events and log lines for a worker's message. Runs in the worker monitor's thread."""
         generation = worker.identity.generation
         rank = worker.identity.rank
         emit = self._events.emit
         for reporter in (self.recoveries, self._protection, self._resume_warnings):
             reporter.on_worker_message(generation, rank, message)
 
-        is_current = generation == self._agent.generation  # older workers lose their vault when they are stopped
+        # Workers of older generations lose their vault while they are stopped, which is not worth reporting.
+        is_current = generation == self._agent.generation
         extra = rank_log_extra(generation, rank)
         match message:
             case messages.Attached():
@@ -304,7 +315,7 @@ class AgentReporter:
                 emit("protection_armed", generation, adapter=adapter, parts=[*message.parts], reason=reason, rank=rank)
             case messages.ProtectionStatus(adapter=adapter, reason=reason) if is_current:
                 emit("protection_off", generation, adapter=adapter, parts=[*message.parts], reason=reason, rank=rank)
-                # What a check cannot cover is a property of the program, which 'lmres status' shows.
+                # Warn only about a failed check. Missing coverage is inherent to the program; see 'lmres status'.
                 if reason.startswith(_FAILED_CHECK_PREFIXES):
                     level = logging.WARNING
                 else:
@@ -321,14 +332,14 @@ class AgentReporter:
                 log.log(level, "rank %d: %s", rank, sanitize_text(message.text), extra=extra)
 
     def _log_vault_warnings(self, summary: VaultSummary) -> None:
-        """Log once what ``lmres status`` warns of while it lasts."""
+        """Log each kind of vault warning once. ``lmres status`` shows the warning for as long as it applies."""
         slow_write_warning = slow_write(summary.write_s, self._context.policy.recovery.leave_within_s)
         for name, warning in (("detour", summary.detour), ("slow_write", slow_write_warning)):
             if warning and self.is_first_time(name):
                 log.warning("%s", warning)
 
     def on_vault_event(self, event: vault_events.VaultEvent) -> None:
-        """Report an event of the vault. Runs in the thread of the vault."""
+        """Emit the events and log lines for a vault event. Runs in the vault client's thread."""
         generation = self._agent.generation
         emit = self._events.emit
         self._protection.on_vault_event(event)
@@ -341,7 +352,7 @@ class AgentReporter:
             case vault_events.ProtectionResumed() | vault_events.CheckpointsResumed():
                 log.info("vault: %s", event.reason)
                 emit("protection_armed", generation, adapter="vault", parts=["checkpoint"], reason=event.reason)
-            case vault_events.PruningFailed():  # the state is protected all the same
+            case vault_events.PruningFailed():  # The state is still protected.
                 log.warning("vault: %s", event.reason)
             case vault_events.CopyCountChanged():
                 reason = f": {event.reason}" if event.reason else ""
@@ -367,7 +378,7 @@ class AgentReporter:
         self._events.emit("protection_off", generation, adapter="vault", parts=["checkpoint"], reason=reason)
 
     def _report_check_coverage(self, event: vault_events.CheckCoverageChanged, generation: int) -> None:
-        """Report which ranks have a replica to compare their state, or their replays, with."""
+        """Report which ranks have a replica against which their state or replay results are compared."""
         if event.check == "state":
             subject = "the state is"
         else:
@@ -385,12 +396,12 @@ class AgentReporter:
 
 
 class SkippedFileLogger:
-    """Logs each file that the vault cannot use, once it is known which step is used instead. Any thread may call it."""
+    """Logs unusable checkpoint files, once it is known which step is restored instead. Thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._listing_damage: list[Damage] = []  # by the newest listing
-        self._restore_damage: list[Damage] = []  # by restores, since the last message
+        self._listing_damage: list[Damage] = []  # Found by the latest directory listing.
+        self._restore_damage: list[Damage] = []  # Found by restores since the last log message.
         self._logged: set[Damage] = set()
         self._restored_step = 0
 
@@ -403,12 +414,15 @@ class SkippedFileLogger:
                     self._restore_damage.append(Damage(**asdict(event)))
 
     def explains(self, problem: str) -> bool:
-        """Return whether this problem of the vault is a file that will be logged here."""
+        """Return whether a vault's error message concerns a damaged file that this class will log."""
         with self._lock:
             return any(damage.file in problem for damage in self._restore_damage)
 
     def on_plan(self, plan: Plan) -> None:
-        """Log what this plan does without. While a run ends, files are still being written."""
+        """Log the damaged files that the plan skips.
+
+        A ``stop`` plan ignores the directory listing, because files are still being written while a run ends.
+        """
         with self._lock:
             if plan.action == "stop":
                 self._restored_step = 0
@@ -418,7 +432,7 @@ class SkippedFileLogger:
                 self._log_skipped(self._listing_damage)
 
     def on_first_step(self) -> None:
-        """Log the files for which the restore has found other copies."""
+        """Log the damaged files that the restore has replaced with other copies."""
         with self._lock:
             self._log_skipped([])
 
