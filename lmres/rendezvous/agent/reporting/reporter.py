@@ -23,8 +23,7 @@ from lmres.rendezvous.agent.reporting.recoveries import RecoveryReporter
 from lmres.rendezvous.agent.worker_group import WorkerGroup
 from lmres.rendezvous.protocol.control_cycle import AgentExit, CycleOutcome, PendingEvent
 from lmres.rendezvous.protocol.plan import Plan, sanitize_text
-from lmres.rendezvous.protocol.planner.preemption import slow_write_warning as slow_write
-from lmres.rendezvous.protocol.planner.preemption import was_stopped
+from lmres.rendezvous.protocol.planner.preemption import slow_write_warning, was_stopped
 from lmres.rendezvous.protocol.records import Member, RehearsalDeclined, RollbackDeclined, VaultSummary
 from lmres.rendezvous.protocol.view import StoredRecord
 from lmres.rendezvous.workers.process import WorkerProcess
@@ -333,8 +332,8 @@ class AgentReporter:
 
     def _log_vault_warnings(self, summary: VaultSummary) -> None:
         """Log each kind of vault warning once. ``lmres status`` shows the warning for as long as it applies."""
-        slow_write_warning = slow_write(summary.write_s, self._context.policy.recovery.leave_within_s)
-        for name, warning in (("detour", summary.detour), ("slow_write", slow_write_warning)):
+        write_warning = slow_write_warning(summary.write_s, self._context.policy.recovery.leave_within_s)
+        for name, warning in (("detour", summary.detour), ("slow_write", write_warning)):
             if warning and self.is_first_time(name):
                 log.warning("%s", warning)
 
