@@ -1,7 +1,7 @@
-"""One attempt to resume: its snapshot, the parts of the worker, and the interface of what writes the variables.
+"""The shared context of one resume attempt, and the interface for writing a snapshot's variables into the program.
 
-The variables of formats 5 and later are a graph (``program_writer``), those of formats 1 to 4 are paths (``old``). The
-resume chooses a ``VariableWriter`` once, and knows the format only through it.
+Snapshot formats 5 and later store the variables as an object graph (``program_writer``). Formats 1 to 4 store them by
+path (``old``). A resume selects a ``VariableWriter`` subclass once, which hides the format from the remaining code.
 """
 
 from __future__ import annotations
@@ -41,14 +41,17 @@ from lmres.link.settings import ResumeSettings
 from lmres.system.torch_support import explain_error
 
 MAX_ITEMS_PER_STEP = 256
-"""A loop that cannot be seen into gives up after so many items for each step of the run."""
+"""Maximum number of items, per completed step, that are consumed from an opaque iterator to find its position."""
 VARIABLES_LABEL = "the program's variables"
-"""The name of that part in messages."""
+"""How messages to the user refer to the variables; a label for ``ResumeAttempt.best_effort``."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ResumeAttempt:
-    """What all steps of one resume work with. It holds the snapshot, so it is dropped at the arrival."""
+    """The snapshot and the worker's components that all stages of a resume attempt use.
+
+    This object keeps the snapshot in memory, so it is dropped when training starts.
+    """
 
     engine: ProgramEngine
     contents: ProgramContents
@@ -60,37 +63,44 @@ class ResumeAttempt:
     sandbox: Sandbox
     deferred_reads: DeferredReads
     restored: RestoredSnapshot
+    """The snapshot as the vault delivered it."""
     captured: SnapshotReader
+    """The parsed view of ``restored``."""
     writer_class: type[VariableWriter]
     resharding: Resharding | None
-    """Set if another number of ranks has taken the snapshot."""
+    """Set if the snapshot was taken with a different world size."""
     resize_rules: ResizeRules | None
-    """The rules for the graph of such a snapshot."""
+    """The rules that adapt the snapshot's object graph to the new world size, if it has changed."""
     is_snapshot_shared: bool
-    """Another rank continues from this snapshot too."""
+    """Whether another rank continues from the same snapshot."""
 
     @property
     def follows_rank0(self) -> bool:
-        """Whether rank 0 says where the program begins. Often only that rank loads the program's checkpoint."""
+        """Whether this rank takes its start step from rank 0, often the only rank that loads a user checkpoint."""
         return not (ranks.is_primary() or self.verifier.is_local_only)
 
     @property
     def must_use_snapshot(self) -> bool:
-        """Whether the snapshot counts although the program has saved a later step."""
+        """Whether the snapshot must be restored even if a user checkpoint of a later step exists."""
         return self.settings.distrusts_log or self.settings.is_rehearsal or self.settings.reruns_numerical_fault
 
     @property
     def stop(self) -> LoopStop:
-        """Why an earlier job has left its loop at the step of the snapshot."""
+        """Why the previous job left its training loop at the snapshot's step."""
         learned = self.engine.learned if self.settings.is_new_job else {}
         return LoopStop.from_learned(learned, self.captured.step)
 
     @contextlib.contextmanager
     def best_effort(self, label: str, *, required: bool = False) -> Iterator[None]:
-        """Go on at the level ``state`` if the part of the restore fails that the user knows as ``what``.
+        """Run one part of the restore, and lower the resume level to ``state`` if that part raises.
 
-        Errors that the next attempt may not have are raised: it may have more memory, or reach other ranks' shards.
-        ``is_needed``: the loop would begin again without this part, so only the last attempt goes on.
+        Errors that the next attempt may avoid still propagate. That attempt may have more memory, or may be able to
+        reach other ranks' shards.
+
+        Args:
+            label: The name of the part in the message to the user.
+            required: Whether the loop would start from the beginning without this part. If so, errors propagate unless
+                no fallback is left.
         """
         try:
             yield
@@ -105,90 +115,126 @@ class ResumeAttempt:
 
 
 class VariableWriter:
-    """Writes the variables of a snapshot into the program. Each family of formats has a subclass.
+    """Writes the variables of a snapshot into the program. Each family of snapshot formats has a subclass.
 
-    This class itself writes nothing. It stands in if the writer cannot be made, so that the models are still restored.
+    The base class writes nothing. It is used if a subclass cannot be constructed, so that the models are still
+    restored.
     """
 
     HAS_FALLBACK: ClassVar[bool] = False
-    """Whether a later attempt would write in another way. The last attempt (``direct``) never has one."""
+    """Whether a later attempt would use another strategy. The last attempt (``direct``) never has a fallback."""
 
     def __init__(self, captured: SnapshotReader, mover: LoaderRestorer) -> None:
         self.setup_differences: Sequence[VariableDifference] = ()
-        """How the variables after this process's set-up differ from the captured ones."""
+        """How the variables after this process's setup differ from the captured variables."""
         self.has_new_settings = False
         self.renames: Mapping[str, str] = {}
-        """The new name of each output that has another one now."""
+        """Maps the old name of each renamed output to its new name."""
         self.has_reread_data = False
-        """A source of data was read up to its place."""
+        """Whether a data source was reread up to its captured position."""
         self.can_reread_data = False
-        """Another attempt could read the data up to their place, which this one has set."""
+        """Whether this attempt set a data position directly, which another attempt could reach by rereading."""
         self.stepped_optimizers = captured.metadata.stepped
         """See ``SnapshotMetadata.stepped``."""
         self.shards: dict[str, torch.Tensor] = {}
         """The tensors in the variables that are filled together with the models, by name."""
         self.mover = mover
 
-    # -- during the set-up ---------------------------------------------------------------------------------------------
+    # -- during the setup ----------------------------------------------------------------------------------------------
 
     @classmethod
     def prepare(cls, attempt: ResumeAttempt, seeker: Seeker, *, move_iterators: bool) -> None:
-        """Begin to follow the program, before any of its code runs. ``moves``: see ``write``."""
+        """Start following the program, before any of its code runs. See ``write`` for ``move_iterators``."""
 
     @classmethod
     def trains_without_loop(cls, engine: ProgramEngine, frame: FrameType) -> bool:
-        """Return whether this training forward ends the set-up although it is in no loop."""
+        """Return whether this training forward pass ends the setup although it is outside any loop."""
         return False
 
     @classmethod
     def after_setup(
         cls, attempt: ResumeAttempt, frame: FrameType, setup_walk: WalkResult, changes: SetupChanges
     ) -> VariableWriter:
-        """Return the writer. ``fresh``: the walk at the end of this process's set-up. Raises StateMismatch."""
+        """Create the writer at the end of the setup.
+
+        Args:
+            attempt: The current resume attempt.
+            frame: The program's innermost frame.
+            setup_walk: The object graph at the end of this process's setup.
+            changes: Classifies the differences from the captured setup.
+
+        Raises:
+            StateMismatch: If the snapshot does not fit the program.
+        """
         return cls(attempt.captured, LoaderRestorer(attempt.contents.passes, []))
 
-    # -- until the arrival ---------------------------------------------------------------------------------------------
+    # -- before the restore point --------------------------------------------------------------------------------------
 
     def compare_jobs(self, job_began_s: float) -> Sequence[VariableDifference]:
-        """Return the data and settings in which a new job differs from the earlier one. Print the other data."""
+        """Return the data and settings in which a new job differs from the previous job, and log changed data."""
         return ()
 
     def is_restore_point(self, frame: FrameType, *, move_iterators: bool) -> bool:
-        """Return whether a snapshot without a route belongs to this training forward. Raises StateMismatch."""
+        """Return whether a snapshot without a call path should be restored at this training forward pass.
+
+        Raises:
+            StateMismatch: If the snapshot's loop cannot be identified or reached.
+        """
         return True
 
     def may_step(self) -> bool:
-        """Return whether the step that a loop has just made is part of the resume. Raises StateMismatch."""
+        """Return whether the optimizer step that just ran in a loop is an expected part of the resume.
+
+        Raises:
+            StateMismatch: If the step shows that a finished loop cannot be skipped.
+        """
         return False
 
-    # -- at the arrival, in this order ---------------------------------------------------------------------------------
+    # -- at the restore point, in this order ---------------------------------------------------------------------------
 
     def save_rank_local_rng(self) -> list[Callable[[], object]]:
-        """Return what sets those random generators to their present state that this rank must keep."""
+        """Save the RNG states that this rank must keep, and return callbacks that restore them."""
         return []
 
     def reread_sources(self, frame: FrameType, user_checkpoint_step: int, on_progress: Callable[[], None]) -> None:
-        """Take the items that lie between the counted sources and their places, and call ``alive`` after each.
-        ``own_step``: that of the checkpoint which the program has loaded, or 0."""
+        """Advance the counted data sources to their captured positions by consuming items.
+
+        Args:
+            frame: The program's innermost frame.
+            user_checkpoint_step: The step of the user checkpoint that the program has loaded, or 0.
+            on_progress: Called after each item, to show that the worker is not hanging.
+        """
 
     def write(self, frame: FrameType, arguments: ForwardArguments | None, *, move_iterators: bool) -> dict[str, Any]:
-        """Write the variables, and return what stands in the place of each root of the snapshot.
+        """Write the captured variables into the program.
 
-        ``frame`` is the innermost one of the program. ``arguments``: those of the forward that begins; None at the head
-        of a loop. ``moves``: False if the program's iterators stay where they are."""
+        Args:
+            frame: The program's innermost frame.
+            arguments: The arguments of the forward pass that is starting, or None at a loop head.
+            move_iterators: Whether to move the program's iterators to their captured positions.
+
+        Returns:
+            The live object for each root of the snapshot, by the root's name.
+        """
         return {ENDED_LOOPS_ROOT: []}
 
     def is_matched(self, obj: object) -> bool:
-        """Return whether this object of the program already stands for a captured one."""
+        """Return whether a live object has already been matched to a captured object."""
         return False
 
     def write_optimizer_states(
         self, frame: FrameType, arguments: ForwardArguments | None, optimizers: Sequence[object]
     ) -> None:
-        """Let variables hold the restored state of ``optimizers``: the program's object for each captured one."""
+        """Rebind the variables that alias optimizer state to the restored state tensors.
+
+        Args:
+            frame: The program's innermost frame.
+            arguments: The arguments of the forward pass that is starting, or None at a loop head.
+            optimizers: The live optimizer for each captured optimizer, or ``MISSING``.
+        """
 
     def check(self, frame: FrameType, arguments: ForwardArguments | None, *, move_iterators: bool) -> None:
-        """Add to the findings what is not as it was captured."""
+        """Compare the restored program with the snapshot, and add the differences to the verifier's findings."""
 
     def release(self) -> None:
         """Drop the references to the program's objects."""

@@ -1,13 +1,15 @@
-"""Decide what a rank keeps when it continues from the snapshot of another one, its *donor*.
+"""Decide which state a rank keeps when it continues from the snapshot of another rank, its *donor*.
 
-That happens when the number of ranks has changed, and when a replica is healed in quorum mode.
+This happens after the world size has changed, and when a replica group is healed in quorum mode.
 
-1. The loop continues in the donor's round, with its counters. What the set-up has made, such as the rank, stays.
-2. A data loader is moved to the same part of its pass, with this rank's own sampler or stream.
-3. What a loop has taken from its iterator is this rank's data, and stays. So do open files, and the offset of a range
-   with a stride.
-4. What the loop has made keeps its rank: a number with a name such as ``rank``, and the arguments of a generator.
-5. A random generator stays if the ranks have seeded it differently.
+1. The loop continues at the donor's iteration, with the donor's counters. Values from the setup, such as the rank, are
+   kept.
+2. A data loader is moved to the same fraction of its pass, but uses this rank's sampler or stream.
+3. Items that a loop has already taken from its iterator are this rank's data, and are kept. So are open files and the
+   offset of a strided range.
+4. Objects that the loop created keep their rank-specific values: integers with a name such as ``rank``, and the
+   arguments of a generator function.
+5. An RNG keeps its state if the two ranks seeded it differently.
 """
 
 import re
@@ -35,30 +37,36 @@ _RANK_SPECIFIC_NAME = re.compile(
 
 
 class CrossRankRules:
-    """The rules for one snapshot. A ``ProgramWriter`` asks for them."""
+    """Tells a ``ProgramWriter`` which parts of a donor's snapshot must not overwrite this rank's state."""
 
     uses_local_loop_length = True
-    """Whether the outermost loop ends where this process would end it."""
+    """Whether the length of the outermost loop comes from this process instead of the snapshot."""
 
     def __init__(
         self, captured: SnapshotReader, contents: ProgramContents, mover: LoaderRestorer | None = None
     ) -> None:
         self.mover = mover or LoaderRestorer(contents.passes, captured.graph, from_other_rank=True)
         self.heads: list[CapturedLoop] = []
-        """The running loops that the writer has met on the way to the captured one, outermost first."""
+        """The running loops that the writer has passed while seeking, outermost first."""
         self._captured = captured
         self._contents = contents
 
     def save_rank_local_rng(self) -> list[Callable[[], object]]:
-        """Return what sets those generators of the process to their present state that this rank must keep."""
+        """Save the process-wide RNG states that this rank must keep, and return callbacks that restore them."""
         return rng_seeds.rank_local_restorers(
             self._contents.setup_metadata.generators, self._captured.metadata.set_up.generators
         )
 
     def rank_local_nodes(self, matches: Mapping[int, int], live_walk: WalkResult) -> set[int]:
-        """Return the nodes in whose place this rank keeps what it has. ``twins``: the node in ``present`` of each.
+        """Return the indices of the captured nodes that must not be written, so that this rank keeps its values.
 
-        A number has no node. So the graph gets one more, which takes the place of each part that stays."""
+        This modifies the captured graph. Plain values such as numbers have no node, so each kept value is replaced by a
+        reference to a new placeholder node. Strided ranges are shifted to this rank's offset.
+
+        Args:
+            matches: Maps captured node indices to node indices in ``live_walk``.
+            live_walk: This process's current object graph.
+        """
         graph = self._captured.graph
         placeholder = len(graph)
         graph.append(GraphNode(Kind.INERT, ""))
@@ -80,6 +88,7 @@ class CrossRankRules:
         return preserved
 
     def _is_rank_local(self, node: GraphNode, live_node: GraphNode, live: object) -> bool:
+        """Return whether a whole object is kept: a differently seeded RNG, an open file, or this rank's batch."""
         if node.kind is Kind.STATE and (isinstance(live, torch.Generator) or rng.is_generator(live)):
             if node.first is not None and live_node.first is not None:
                 node = self._captured.baseline_graph[node.first]
@@ -88,12 +97,14 @@ class CrossRankRules:
         return node.kind is Kind.FILE or (may_be_batch(node) and self._is_local_batch(live))
 
     def _is_local_batch(self, tensor: object) -> bool:
-        """Return whether this process's loop has made a tensor that it holds."""
+        """Return whether a live tensor was created by this process's loop. Subclasses can narrow this."""
         return True
 
     def _rank_local_keys(self, index: int, live_node: GraphNode, live: Any) -> Iterator[Any]:
+        """Yield the names of the attributes or variables of a captured node that keep this rank's values."""
         node = self._captured.graph[index]
-        if issubclass(type(live), torch.utils.data.IterableDataset):  # reading it up to its place sets the others
+        # Only the epoch is written. Rereading the dataset up to its position sets the other attributes.
+        if issubclass(type(live), torch.utils.data.IterableDataset):
             yield from (name for name in node.names if "epoch" not in name)
         elif node.first is None:
             live_parts = live_node.parts() if node.names else {}
@@ -107,7 +118,7 @@ class CrossRankRules:
 
 
 def may_be_batch(node: GraphNode) -> bool:
-    """Return whether this is a tensor that a loop has made, and that may be a batch."""
+    """Return whether a node is a non-scalar tensor or array that a loop created and that is not part of a model."""
     if node.kind not in (Kind.TENSOR, Kind.ARRAY) or node.first is not None:
         return False
     described = TensorNodeData(*node.data)
@@ -116,12 +127,13 @@ def may_be_batch(node: GraphNode) -> bool:
 
 
 def _rng_origin(node: GraphNode) -> str:
+    """Return a digest that identifies how the RNG of a graph node was seeded."""
     states = rng_seeds.collect_states({"": values.restore_state(node, MISSING)})
     return rng_seeds.seed_digests(states)[""]
 
 
 def _shift_range(donor_range: GraphNode, local_range: GraphNode) -> None:
-    """Shift what is left of the donor's ``range(rank, count, ranks)`` to this rank."""
+    """Shift the remainder of the donor's ``range(rank, count, world_size)`` to this rank's offset."""
     if donor_range.label == local_range.label == "range":
         start, stop, step = donor_range.data
         local_start, _, local_step = local_range.data

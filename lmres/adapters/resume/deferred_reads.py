@@ -1,16 +1,16 @@
-"""Put off reading the tensors of the program's own checkpoint, since the restore will overwrite most of them.
+"""Defer reading the tensors of a user checkpoint, because the restore will overwrite most of them.
 
-The reader of ``torch.distributed.checkpoint`` gets only the small items and the objects. For each other item we note
-the memory that it belongs in. The program must not be able to tell, so that memory is read
+The ``torch.distributed.checkpoint`` reader loads only small tensors and non-tensor objects immediately. For every other
+item, only the destination tensor is recorded. The program must not notice this, so a deferred tensor is read:
 
-- before an operator of torch, or a method such as ``numpy``, uses it or changes it;
-- all of it before the program saves, and before code runs whose operators we would not see: a module or a compiled
-  function, whose kernels bypass the dispatcher; a thread of the program; a function of a C++ extension;
-- at the end of the set-up, unless it belongs to a model or an optimizer of the snapshot;
-- before the restore copies, unless a copy covers it;
+- before a torch operator, or a method such as ``numpy``, reads or modifies it;
+- together with all others, before the program saves a checkpoint or runs code whose operators cannot be intercepted: a
+  module or compiled function (whose kernels bypass the dispatcher), a user thread, or a C++ extension;
+- at the end of the setup, unless it belongs to a model or an optimizer of the snapshot;
+- before the restore copies the snapshot, unless the restore overwrites the tensor completely;
 - when the program continues without a restore.
 
-``torch.load`` and safetensors return new tensors, which the program copies at once. So they read as always.
+``torch.load`` and safetensors are not deferred. They return new tensors, which the program copies immediately.
 """
 
 from __future__ import annotations
@@ -50,24 +50,33 @@ if TYPE_CHECKING:
     from torch.distributed.checkpoint import FileSystemReader, LoadPlan, LoadPlanner, ReadItem
 
 MAX_EAGER_BYTES = 8 << 10
-"""Counters and the states of generators are at most so large. The set-up needs them, so they are read at once."""
+"""Tensors up to this size are read immediately. That covers counters and RNG states, which the setup needs."""
 MIN_MEAN_BYTES = 256 << 10
-"""Guarding costs time for each tensor. So a load whose tensors are smaller on average is read at once."""
+"""A load with a smaller mean tensor size is not deferred, because guarding has a cost per tensor."""
 _RAW_MEMORY_METHODS = ("data_ptr", "untyped_storage", "numpy", "tolist", "__dlpack__")
 """Methods that reach a tensor's memory without an operator. Pickles and deep copies use them."""
 _ADDRESS_ONLY_MODULES = ("lmres.", "torch.distributed.fsdp._fully_shard._fsdp_param")
 _METADATA_OPS = ("aten::detach", "aten::alias", "aten::empty_like", "aten::zeros_like")
+"""Operators that do not need a tensor's values."""
 _VIEW_OPS = ("aten::view", "aten::slice", "aten::select", "aten::new_zeros")
-"""These need none either, but a DTensor may send its shard for them."""
+"""Operators that do not need a plain tensor's values, but for which a DTensor may send its shard."""
 _THREAD_DISPATCH_NAMES = frozenset({"start", "submit", "_check_running"})
-"""They start a thread, or give work to an executor or a pool."""
+"""The functions that start a thread, or submit work to an executor or a pool."""
 _LIBRARY_SCAN_BYTES = 16 << 20
-"""A shared object names the libraries that it needs near its beginning."""
+"""How much of a shared object is searched for ``libtorch``. Its dependencies are listed near the beginning."""
 _THREADING_MODULES = ("threading", "concurrent.futures", "multiprocessing.pool")
 
 
 class _Load(NamedTuple):
-    """One call of a reader. ``save``: the id of the save that it has found. ``stamp``: of that save's metadata."""
+    """One call of ``FileSystemReader.read_data`` with deferred items.
+
+    Attributes:
+        number: The sequence number of the call.
+        reader: A copy of the reader.
+        plan: The complete load plan.
+        save_id: The checkpoint's save id, used to detect that the checkpoint was replaced.
+        metadata_version: The result of ``_metadata_version`` at the time of the call.
+    """
 
     number: int
     reader: FileSystemReader
@@ -77,19 +86,26 @@ class _Load(NamedTuple):
 
 
 class _PendingRead(NamedTuple):
+    """A checkpoint item that has yet to be read into the tensor ``target``."""
+
     load: _Load
     item: ReadItem
     target: torch.Tensor
 
 
 class DeferredReads:
-    """The tensors that the set-up has loaded, and whose values are not read yet. It is true while there are any.
+    """Defers the tensor reads of the setup's checkpoint loads, and performs each read before the tensor's first use.
 
-    ``is_watched``: lets ``on_call`` see all later calls of the training thread, and returns whether it does.
-    ``failing``: surrounds each late read, and ends the process if that raises."""
+    An instance is truthy while any read is pending.
+
+    Args:
+        watch_all_calls: Arranges that ``on_call`` sees all later calls in the training thread, and returns whether that
+            succeeded.
+        fail_on_error: Returns a context manager for a deferred read that terminates the process on an exception.
+    """
 
     WATCHED = frozenset({"_call_impl", "compile_wrapper", *_THREAD_DISPATCH_NAMES})
-    """The names of the functions that ``on_call`` looks at."""
+    """The names of the functions whose calls must be reported to ``on_call``."""
 
     def __init__(
         self, watch_all_calls: Callable[[], bool], fail_on_error: Callable[[], AbstractContextManager[None]]
@@ -97,7 +113,7 @@ class DeferredReads:
         self._watch_all_calls = watch_all_calls
         self._fail_on_error = fail_on_error
         self._pending: dict[int, list[_PendingRead]] = {}
-        """By storage."""
+        """The pending reads, by the storage id of their target."""
         self._load_numbers = itertools.count()
         self._lock = threading.RLock()
         self._mode: _ReadBeforeUseMode | None = None
@@ -110,6 +126,8 @@ class DeferredReads:
         return bool(self._pending)
 
     def install(self) -> None:
+        """Patch ``FileSystemReader.read_data`` to defer reads, as soon as its module is imported."""
+
         def patch(module: ModuleType) -> None:
             if not self._has_ended:
                 self._original_read_data = module.FileSystemReader.read_data
@@ -132,9 +150,8 @@ class DeferredReads:
             for item in plan.items:
                 target = planner.resolve_tensor(item) if item.type.name == "TENSOR" else None
                 if target is not None and _should_defer(target, item):
-                    deferred.append(
-                        _PendingRead(load, item, target.data)
-                    )  # a late read must not raise the version counter
+                    # Use ``.data``, because a deferred read must not increment the tensor's version counter.
+                    deferred.append(_PendingRead(load, item, target.data))
                 else:
                     immediate.append(item)
 
@@ -152,6 +169,7 @@ class DeferredReads:
         return read_data
 
     def _can_defer(self, planner: LoadPlanner) -> bool:
+        """Return whether the planner loads in place, and every later use of a tensor can be detected."""
         from torch.distributed.checkpoint import DefaultLoadPlanner
 
         has_default_commit = getattr(planner.commit_tensor, "__func__", None) is DefaultLoadPlanner.commit_tensor
@@ -164,13 +182,15 @@ class DeferredReads:
             return False
         return has_default_commit and not self._has_ended and not _has_program_thread()
 
-    # -- noticing a use ------------------------------------------------------------------------------------------------
+    # -- detecting uses ------------------------------------------------------------------------------------------------
 
     def _install_guards(self) -> None:
+        """Start intercepting operators, C calls and raw memory accesses, if reads are pending."""
         if self._pending and self._mode is None:
             self._mode = _ReadBeforeUseMode(self._read_before_use)
             os.register_at_fork(after_in_child=self._after_fork)
-            torch._C._push_on_torch_dispatch_stack(self._mode)  # without a block, which would have to end in order
+            # Push the mode directly, because ``with`` blocks would have to exit in nesting order.
+            torch._C._push_on_torch_dispatch_stack(self._mode)
             profile_hook.add(self._on_profile)
             for name in _RAW_MEMORY_METHODS:
                 patches.wrap(table.DEFERRED_MEMORY_ACCESS, torch.Tensor, name, self._wrap_raw_access)
@@ -190,10 +210,12 @@ class DeferredReads:
                 self._read(storages & self._pending.keys())
 
     def on_call(self, frame: FrameType) -> None:
+        """Perform all pending reads if a Python call runs code whose operators cannot be intercepted."""
         if self._mode is not None and _bypasses_dispatch_mode(frame):
             self.read_all()
 
     def on_c_call(self, function: object) -> None:
+        """Perform all pending reads if a C function belongs to a torch extension."""
         if self._mode is not None and _is_torch_extension(getattr(function, "__module__", None)):
             self.read_all()
 
@@ -222,6 +244,7 @@ class DeferredReads:
             del self._pending[storage]
 
     def _read_from_checkpoint(self, reads: list[_PendingRead]) -> None:
+        """Perform reads that belong to one load. Raise ``ResumeError`` if the checkpoint has been replaced."""
         load = reads[0].load
         reader = load.reader
         if _metadata_version(reader) != load.metadata_version:
@@ -238,7 +261,7 @@ class DeferredReads:
         self._original_read_data(reader, plan, planner).wait()
 
     def read_all(self) -> None:
-        """Read what is left, and stop guarding. A later load is put off again."""
+        """Perform all pending reads and remove the guards. Later loads are still deferred."""
         with self._lock:
             if self._is_reading:
                 return
@@ -249,13 +272,16 @@ class DeferredReads:
             for mode in reversed(modes):
                 if mode is not self._mode:
                     torch._C._push_on_torch_dispatch_stack(mode)
-            if self._mode in modes:  # else the program has switched all modes off for a moment
+            if self._mode in modes:  # otherwise the program has temporarily disabled all modes
                 self._mode = None
                 patches.remove(table.DEFERRED_MEMORY_ACCESS)
                 profile_hook.remove(self._on_profile)
 
     def read_all_except(self, tensors: Iterator[torch.Tensor]) -> None:
-        """Read all but the memory of these tensors. They are taken only while some memory is left."""
+        """Perform all pending reads, except those into the storages of ``tensors``.
+
+        The iterator is consumed only until all pending storages have been excluded.
+        """
         with self._lock:
             to_read = set(self._pending)
             while to_read:
@@ -266,7 +292,7 @@ class DeferredReads:
             self._read(to_read)
 
     def before_overwrite(self, tensors: Iterable[torch.Tensor]) -> None:
-        """Forget the items inside these plain tensors, which the restore is about to fill, and read the others."""
+        """Drop the pending reads into the plain tensors that the restore will overwrite, and perform the rest."""
         with self._lock:
             tensors_by_storage = defaultdict(list)
             if self._pending:
@@ -279,21 +305,24 @@ class DeferredReads:
             self._read(self._pending)
 
     def _after_fork(self) -> None:
-        """A loader's worker needs the guard only for memory of the host: it cannot use a device."""
+        """Stop guarding in a forked child, such as a loader worker, if only CUDA tensors are pending.
+
+        The child cannot use a device, so it needs the guards only for host memory.
+        """
         self._lock = threading.RLock()
         if all(read.target.is_cuda for reads in self._pending.values() for read in reads):
             self._pending = {}
             self.end()
 
     def end(self) -> None:
-        """Read what is left, and let all later loads read at once."""
+        """Perform all pending reads, and stop deferring later loads."""
         self._has_ended = True
         self.read_all()
         patches.remove(table.DEFERRED_READS)
 
 
 class _ReadBeforeUseMode(TorchDispatchMode):  # type: ignore[misc]
-    """Shows ``use`` the tensors of each operator that needs their values."""
+    """A dispatch mode that passes an operator's tensors to ``on_use`` if the operator needs their values."""
 
     supports_higher_order_operators = True
 
@@ -304,6 +333,14 @@ class _ReadBeforeUseMode(TorchDispatchMode):  # type: ignore[misc]
     def __torch_dispatch__(
         self, func: torch._ops.OpOverload, types: object, args: Any = (), kwargs: Any = None
     ) -> object:
+        """Report the tensors whose values an operator needs, then run the operator.
+
+        Args:
+            func: The operator.
+            types: The tensor subclasses among the arguments. Unused.
+            args: The operator's positional arguments.
+            kwargs: The operator's keyword arguments, or None.
+        """
         name = func.name().partition(".")[0]
         is_view = name in _VIEW_OPS and not _is_wrapper(args[0])
         is_self_copy = name == "aten::copy_" and _is_self_copy(*args[:2])
@@ -313,21 +350,25 @@ class _ReadBeforeUseMode(TorchDispatchMode):  # type: ignore[misc]
 
 
 def _metadata_version(reader: FileSystemReader) -> object:
-    """Return what changes with the file of the metadata, which may be too large to read for each tensor."""
+    """Return a token that changes with the checkpoint's metadata file, which may be too large to reread per tensor."""
     try:
         path = reader.fs.concat_path(reader.path, ".metadata")
-        if (remote := getattr(reader.fs, "fs", None)) is not None:  # of fsspec
+        if (remote := getattr(reader.fs, "fs", None)) is not None:  # an fsspec file system
             remote.invalidate_cache(path)
             return remote.ukey(path)
         status = os.stat(path)  # noqa: PTH116
-    except Exception as error:  # equal to no other stamp, so the metadata is read
+    except Exception as error:  # a unique token forces the metadata to be reread
         reraise_if_from_signal(error)
         return object()
     return status.st_ino, status.st_mtime_ns, status.st_size
 
 
 def _should_defer(target: torch.Tensor, item: ReadItem) -> bool:
-    """An item that does not fit is left to the reader, which says so. A storage that NumPy shares is not resizable."""
+    """Return whether an item's target is a large, plain tensor whose read can be deferred.
+
+    A shape mismatch is left to the reader, which reports it. Storages that NumPy shares are excluded; they are
+    recognized by not being resizable.
+    """
     if type(target) not in (torch.Tensor, torch.nn.Parameter) or target.layout is not torch.strided:
         return False
     if not (target.is_cpu or target.is_cuda) or not target.untyped_storage().resizable():
@@ -340,7 +381,7 @@ def _is_wrapper(tensor: torch.Tensor) -> bool:
 
 
 def _plain_tensors(tensor: torch.Tensor) -> list[torch.Tensor]:
-    """Return the tensors that have the memory of this one, such as the shard in a DTensor."""
+    """Return the plain tensors that hold a tensor's memory, such as the local shard of a DTensor."""
     if not _is_wrapper(tensor):
         return [tensor] if torch._C._has_storage(tensor) else []
 
@@ -364,7 +405,7 @@ def _memory_layouts(tensor: torch.Tensor) -> list[tuple[object, ...]]:
 
 
 def _is_self_copy(target: torch.Tensor, source: object) -> bool:
-    """Return whether a copy changes nothing, as those of ``load_state_dict`` after a load in place."""
+    """Return whether a tensor is copied onto itself, as ``load_state_dict`` does after an in-place load."""
     if not isinstance(source, torch.Tensor) or getattr(target, "_spec", None) != getattr(source, "_spec", None):
         return False
     layouts = _memory_layouts(target)
@@ -372,7 +413,7 @@ def _is_self_copy(target: torch.Tensor, source: object) -> bool:
 
 
 def _covers(whole: torch.Tensor, part: torch.Tensor) -> bool:
-    """Return whether a tensor has all the memory of another one in the same storage."""
+    """Return whether ``whole`` includes all memory of ``part``. Both tensors must share one storage."""
 
     def byte_range(tensor: torch.Tensor) -> tuple[int, int]:
         first = tensor.storage_offset()
@@ -386,7 +427,10 @@ def _covers(whole: torch.Tensor, part: torch.Tensor) -> bool:
 
 
 def _bypasses_dispatch_mode(frame: FrameType) -> bool:
-    """Return whether this call runs code whose operators are not seen. Transforms of data have no parameters."""
+    """Return whether a call runs code whose operators the dispatch mode may miss.
+
+    Modules without parameters, such as data transforms, do not count.
+    """
     name = frame.f_code.co_name
     if name in _THREAD_DISPATCH_NAMES:
         caller = frame
@@ -415,7 +459,7 @@ def _save_id(metadata: object) -> object:
 
 @functools.cache
 def _is_torch_extension(module: str | None) -> bool:
-    """Return whether this module of a C function is linked with torch, and is not torch's own."""
+    """Return whether the module of a C function links against libtorch without being part of torch."""
     if not module or module.partition(".")[0] == "torch":
         return False
 

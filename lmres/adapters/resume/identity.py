@@ -1,13 +1,13 @@
 """Decide whether a new job is the same training as the one whose snapshot it has found.
 
 Two setups of one training differ in many harmless ways: process ids, timestamps, free folder names, and everything that
-follows from loading the program's own checkpoint. So a difference counts only with evidence:
+follows from loading a user checkpoint. So a difference counts only with evidence:
 
 - The contents of a configuration file always count.
 - So does a changed environment variable or argument whose value the setup has kept or has used as a path.
 - A changed source counts if the run has finished, because the new code would never run.
 
-Unless the program has loaded its own checkpoint, these count too:
+Unless the program has loaded a user checkpoint, these count too:
 
 - The settings of the optimizers.
 - The seed, the initial weights, and hyperparameters of unknown origin, such as those from the server of a sweep. They
@@ -35,17 +35,17 @@ from lmres.adapters.variables.compare import VariableDifference
 from lmres.link.referenced_env import CONFIG_SUFFIXES, changed_names, value_digests
 
 MAX_MANUAL_SEED = 1_000_000
-"""Two larger seeds are taken to come from a clock or from the system's entropy."""
+"""If the seeds of both jobs exceed this value, they are assumed to come from a clock or from system entropy."""
 WEIGHT_TOLERANCE = 0.02
 _CONFIG_NAME = re.compile(r"(^|_)(cfg|conf|config|args|opts?|options|settings|hps?|hparams|params)$")
 _TIMESTAMP = re.compile(r"\d{6}|\d\d[-_:]\d\d[-_:]\d\d")
 
 
 class IdentityCheck:
-    """Compares the setup that has just ended with the earlier job's.
+    """Compares a new job's inputs and setup with those of the job that took the snapshot.
 
     Args:
-        attempt: The resume of a new job.
+        attempt: The new job's resume attempt, at the end of the setup.
         variables: How the program's variables differ from those in the snapshot.
     """
 
@@ -98,7 +98,7 @@ class IdentityCheck:
         return []
 
     def differences(self) -> list[str]:
-        """Return all evidence of another training, causes first. Empty if the job may continue from the snapshot."""
+        """Return the evidence that this is a different training, causes first. Empty if the job may resume."""
         config_files = [path for path in self._changed_files if path.endswith(CONFIG_SUFFIXES) or not self._is_built]
         used_variables = [name for name in self._changed_variables if self._is_used(name)]
         effects = [*self.initialization_differences(), *map(str, self._value_differences())]
@@ -114,6 +114,7 @@ class IdentityCheck:
         return causes + effects
 
     def _value_differences(self) -> list[VariableDifference]:
+        """Return the changed settings and data that count as evidence by the rules in the module docstring."""
         attempt = self._attempt
         if attempt.resharding is not None or self._has_loaded_user_checkpoint():
             return []
@@ -138,6 +139,7 @@ class IdentityCheck:
         return bool(self._changed_variables or self._changed_files)
 
     def _has_random_seed(self) -> bool:
+        """Return whether the program seems to draw a new seed at each start."""
         if self._original is None or self._original.seed == self._current.seed or self._has_changed_inputs():
             return False
         return min(self._original.seed or 0, self._current.seed or 0) > MAX_MANUAL_SEED
@@ -146,7 +148,7 @@ class IdentityCheck:
         """Return whether the setup may have loaded what the earlier job's loop has written."""
         engine = self._attempt.engine
         if self._current.rank and not self._has_changed_inputs():
-            return True  # rank 0 may have loaded it, and sent it here
+            return True  # rank 0 may have loaded a checkpoint and sent its values to this rank
         if not self._inputs.is_started:
             return self._attempt.user_checkpoints.variables_before_load is not None
 
@@ -156,7 +158,10 @@ class IdentityCheck:
         return bool(loop_outputs) or self._inputs.has_unnamed_load
 
     def _is_used(self, name: str) -> bool:
-        """Return whether a changed variable has led to another value or file. A timestamp must name an input."""
+        """Return whether a changed environment variable or argument affected the setup's values or files.
+
+        A value that contains a timestamp counts only if it names an input file.
+        """
         value = self._input_values.get(name, "")
         earlier_files = {} if self._original is None else self._original.files
         new_files = [path for path in self._current.files if path not in earlier_files and value in path]
@@ -172,7 +177,7 @@ class IdentityCheck:
         return len(value) >= places.MIN_NAME_LENGTH and bool(new_files)
 
     def _is_input(self, path: str) -> bool:
-        """Return whether a file is older than this job, and is not the output of an earlier one's loop."""
+        """Return whether a file is older than this job, and was not written by an earlier job's training loop."""
         try:
             is_older = Path(path).stat().st_mtime < self._attempt.settings.job_began_s
         except OSError:
@@ -197,7 +202,7 @@ def _is_hyperparameter(diff: VariableDifference) -> bool:
 
 
 def _matches_text(value: object, text: str) -> bool:
-    """Return whether a variable of the program holds this text of the environment, or a number parsed from it."""
+    """Return whether a variable's value contains the input string ``text``, or is the number parsed from it."""
     if type(value) is str:
         return value == text or (len(text) >= places.MIN_NAME_LENGTH and text in value)
     try:

@@ -1,4 +1,8 @@
-"""Write the captured variables into the running program, by the rules of its new set-up, and check them."""
+"""Write a snapshot's object graph into the running program, and check the result.
+
+``variables.write`` does the writing. This module derives its rules from the changes in the new setup, advances opaque
+loops and data sources, and turns the remaining differences into findings for the verifier.
+"""
 
 from __future__ import annotations
 
@@ -58,14 +62,19 @@ _STALE_AUTOGRAD_GRAPH = (
 
 
 class ProgramWriter(VariableWriter):
-    """Writes the graph of the variables, which snapshots have since format 5.
+    """The variable writer for snapshot formats 5 and later, which store an object graph.
 
     Args:
-        fresh: The walk at the end of this process's set-up.
-        changes: Sorts what that set-up has made differently.
-        other: The rules for the snapshot of another rank; None for this rank's own.
-        is_last_try: No further attempt follows, so no object of a library is made without its constructor.
-        names_of_rank_0: The new names of the outputs of rank 0.
+        engine: Provides the metadata that is carried over from earlier processes.
+        captured: The snapshot.
+        contents: Gives access to the live variables, data loaders and data sources.
+        setup_walk: The object graph at the end of this process's setup.
+        changes: Classifies the differences from the captured setup.
+        verifier: Receives the findings.
+        donor_rules: The rules for another rank's snapshot, or None if this rank took the snapshot.
+        is_last_attempt: Whether no further attempt follows. If so, library objects are never created without their
+            constructors.
+        rank0_output_names: The new output names that rank 0 has chosen.
     """
 
     HAS_FALLBACK = True
@@ -83,7 +92,7 @@ class ProgramWriter(VariableWriter):
         rank0_output_names: Sequence[str] = (),
     ) -> None:
         self._reread_all_data = REREAD_DATA in engine.learned
-        """No state of a stream, a loader or a counted source is trusted."""
+        """Whether to reread all streams, loaders and counted sources instead of trusting their saved state."""
         has_loaded = changes.before_load is not None
         mover = LoaderRestorer(
             contents.passes, captured.graph, force_reread=self._reread_all_data, has_user_checkpoint=has_loaded
@@ -96,7 +105,7 @@ class ProgramWriter(VariableWriter):
         super().__init__(captured, mover)
 
         self.written: dict[str, Any] = {}
-        """What the last write has returned."""
+        """The live object for each root of the snapshot, from the latest write. Empty before the first write."""
         self.setup_differences = list(compare.differences(captured.graph, captured.baseline_graph, setup_walk.graph))
         self._captured = captured
         self._contents = contents
@@ -110,7 +119,7 @@ class ProgramWriter(VariableWriter):
         self.has_new_settings = bool(settings or changes.changed_arguments) and not self._has_read_resume_step
 
         names = changes.select(self.setup_differences, "name")
-        # Each rank may name a folder by its own clock, and get that of rank 0 too. Then all must take the same one.
+        # A rank may hold both a directory name from its own clock and rank 0's name. All ranks must pick rank 0's.
         names.sort(key=lambda diff: diff.live in rank0_output_names)
         self.renames = places.find_moved_paths(engine, {diff.saved: diff.live for diff in names}, rank0_output_names)
         if self.renames and changes.is_new_job:
@@ -143,6 +152,17 @@ class ProgramWriter(VariableWriter):
     def after_setup(
         cls, attempt: ResumeAttempt, frame: FrameType, setup_walk: WalkResult, changes: SetupChanges
     ) -> ProgramWriter:
+        """Create the writer at the end of the setup.
+
+        Args:
+            attempt: The current resume attempt.
+            frame: Unused, because ``setup_walk`` already has the variables.
+            setup_walk: The object graph at the end of this process's setup.
+            changes: Classifies the differences from the captured setup.
+
+        Raises:
+            StateMismatch: If a new job has created a parameter with a different shape.
+        """
         if attempt.settings.is_new_job:
             restore.check_parameter_shapes(attempt.captured, setup_walk.graph)
 
@@ -177,8 +197,10 @@ class ProgramWriter(VariableWriter):
 
     @property
     def warmup_consumes_source(self) -> bool:
-        """Whether a round would take items from a source that must be read up to its place. The loop's own first item
-        is taken in any case."""
+        """Whether a warm-up iteration would consume items of a data source that can only be positioned by rereading.
+
+        The first item of the loop's own iterator does not count, because seeking consumes it anyway.
+        """
         graph = self._captured.graph
         scope_nodes = (node for node in graph if node.kind is Kind.SCOPE)
         loop_iterators = {part[0] for node in scope_nodes for part in node.items if nodes.is_node(part)}
@@ -189,8 +211,13 @@ class ProgramWriter(VariableWriter):
         )
 
     def for_warmup(self, earlier: SnapshotReader) -> ProgramWriter:
-        """Return a writer that sets the counters and the loops as they were in an earlier snapshot, perhaps of another
-        rank. All that trains stays as it is, and so do streams."""
+        """Return a writer that sets the counters and loop positions for the start of a warm-up range.
+
+        That writer leaves tensors, models, optimizers and streams unchanged.
+
+        Args:
+            earlier: The variables at the start of the range, possibly from another rank.
+        """
         graph = earlier.graph
         preserved = {index for index, node in enumerate(graph) if _is_preserved_in_warmup(node)}
 
@@ -210,7 +237,7 @@ class ProgramWriter(VariableWriter):
         return writer
 
     def fill_in_place(self, objects: Sequence[object]) -> None:
-        """See ``WriteRules.in_place``."""
+        """Mark objects that the write must update in place instead of replacing them."""
         self._rules.in_place = {id(obj): obj for obj in objects}
 
     def record_first_forward(self) -> None:
@@ -220,7 +247,7 @@ class ProgramWriter(VariableWriter):
         return self._writer.has_used(obj)
 
     def release(self) -> None:
-        """Drop all references at once. They are in circles, and the program may need the memory before Python looks."""
+        """Drop all references now. They form cycles, and the program may need the memory before the next GC run."""
         for holder in (self._writer, self._tensors, self.mover, self._rules, self):
             vars(holder).clear()
 
@@ -235,13 +262,23 @@ class ProgramWriter(VariableWriter):
         index: int = part[0]
         return self._captured.graph[index]
 
-    # -- on the way ----------------------------------------------------------------------------------------------------
+    # -- while seeking -------------------------------------------------------------------------------------------------
 
     def write_early(self, frame: FrameType, *, is_deep: bool) -> None:
+        """Write the captured variables before the restore point. Objects are included only if ``is_deep`` is true."""
         self.written = self._writer.write_early(self._roots(frame), is_deep=is_deep)
 
     def write_skipped_loop(self, frame: FrameType, loop: SourceLoop, index: int, *, is_deep: bool) -> None:
-        """Give the variables of a loop that is left out the numbers of its last step. The others get ``NOTHING``."""
+        """Set the variables that a skipped loop would have assigned.
+
+        Numbers get their values from the loop's last step. Variables that are still unbound get ``PLACEHOLDER``.
+
+        Args:
+            frame: The frame that skips the loop.
+            loop: The skipped loop.
+            index: The loop's index in ``CallPath.ended``.
+            is_deep: Whether to also write objects and the loop's final values.
+        """
         if not self.has_new_settings:  # the next loop's length may follow from restored values
             self._rules.has_new_length = False
         self.write_early(frame, is_deep=is_deep)
@@ -265,7 +302,7 @@ class ProgramWriter(VariableWriter):
                 scope.assign(name, PLACEHOLDER)
 
     def iterations_ahead(self, frame: FrameType, loop: SourceLoop) -> int:
-        """Return by how many rounds the program's first loop begins after the captured round."""
+        """Return by how many iterations the program's first loop starts after the captured one, or 0 if unknown."""
         node = self._captured_scope(frame)
         name = getattr(loop.target, "id", "")
         if self.written or node is None or not node.items:
@@ -281,7 +318,7 @@ class ProgramWriter(VariableWriter):
         return 0
 
     def is_in_captured_iteration(self, frame: FrameType, loop: SourceLoop) -> bool | None:
-        """Return whether the variables of a ``for`` loop have their captured values. None: they do not show that."""
+        """Return whether a ``for`` loop's variables have their captured values, or None if none can be compared."""
         node = self._captured_scope(frame)
         variables = scope_of(frame).variables()
         if node is None:
@@ -296,7 +333,7 @@ class ProgramWriter(VariableWriter):
         return all(nodes.same_value(parts[name], variables[name]) for name in comparable_names)
 
     def replace_placeholders(self, frame: FrameType) -> None:
-        """Give the variables that a refused call has filled their captured values."""
+        """Assign the captured values to the variables that hold the placeholder result of a blocked call."""
         scope = scope_of(frame)
         node = self._captured_scope(frame)
         for name, value in scope.variables().items():
@@ -306,8 +343,11 @@ class ProgramWriter(VariableWriter):
                     scope.assign(name, captured_value)
 
     def fast_forward_loop(self, frame: FrameType, loop: SourceLoop, *, is_last: bool = False) -> str:
-        """Move a loop whose iterator cannot be seen into: take its items up to the captured one, without its body.
-        Return why it is not at its place, or an empty text."""
+        """Advance a loop over an opaque iterator to the captured item, without running the loop's body.
+
+        Returns:
+            A description of the problem if the item was not found, otherwise an empty string.
+        """
         graph = self._captured.graph
         node = self._captured_scope(frame)
         slots = control_flow(frame.f_code).iterator_slots(frame.f_lasti)
@@ -316,7 +356,7 @@ class ProgramWriter(VariableWriter):
             for outer in function_for_frame(frame).loops
             if outer.target and outer.contains_line(loop.statement.first_line)
         ]
-        slots = slots[: len(enclosing_loops)]  # after a round, the frame may still be in an inner loop
+        slots = slots[: len(enclosing_loops)]  # after a warm-up iteration, the frame may still be in an inner loop
         if node is None:
             return ""
 
@@ -333,12 +373,12 @@ class ProgramWriter(VariableWriter):
         counted_nodes = [source.node for source in self._source_counts]
         is_counted = iterator_index in counted_nodes
         if not is_counted and not has_opaque_source(graph, iterator, counted_nodes):
-            return ""  # it is written around a source that is read again
+            return ""  # the iterator can be written, and the opaque source that it wraps is reread
         parts = node.parts()
         names = [name for name in stored_names(loop.target) if name in parts]
         counters = {name: parts[name] for name in names if type(parts[name]) is int}
         if is_last and not counters and is_counted:
-            return ""  # ``reread_sources`` knows how many
+            return ""  # ``reread_sources`` knows how many items to skip
 
         variables: Any = scope_of(frame).variables()
         key_of: Callable[[Any], object]
@@ -364,7 +404,7 @@ class ProgramWriter(VariableWriter):
         self._rules.skipped_nodes = {*self._rules.skipped_nodes, iterator_index}
         return ""
 
-    # -- at the arrival ------------------------------------------------------------------------------------------------
+    # -- at the restore point ------------------------------------------------------------------------------------------
 
     def _must_reread(self, source: SourceCount) -> bool:
         graph = self._captured.graph
@@ -397,10 +437,11 @@ class ProgramWriter(VariableWriter):
                 continue
             source = walk.objects[matches[saved.node]]
             name = self._source_name(saved)
-            is_filled_early = opaque.is_queue(graph[saved.node])  # its producer has begun before the restore
+            is_filled_early = opaque.is_queue(graph[saved.node])  # its producer started before the restore
             if user_checkpoint_step and is_filled_early:
                 findings.data_mismatch_causes.append(USER_CHECKPOINT_MOVED_DATA)
-            if saved.node in consumed_nodes and not sources.is_counted(source):  # its consumer has taken its items
+            # Rereading a downstream source has already consumed this source's items.
+            if saved.node in consumed_nodes and not sources.is_counted(source):
                 self._rules.skipped_nodes = {*self._rules.skipped_nodes, saved.node}
                 continue
 
@@ -427,7 +468,8 @@ class ProgramWriter(VariableWriter):
         self._adapt_to(self._contents.walk(self._roots(frame, arguments)), frame, move_iterators=move_iterators)
         self.written = self._writer.write(self._roots(frame, arguments))
 
-        # The program may wait for a thread later, so a variable in which the loop had put an inert object must exist.
+        # Inert objects such as threads are not restored. Their variables must still exist, because the program may join
+        # such a thread later.
         graph = self._captured.graph
         roots = graph[0].parts()
         for name, scope in scopes(frame).items():
@@ -442,7 +484,7 @@ class ProgramWriter(VariableWriter):
         return self.written
 
     def _adapt_to(self, walk: WalkResult, frame: FrameType, *, move_iterators: bool) -> None:
-        """Fit the graph and the rules to what this process has now."""
+        """Adapt the captured graph and the write rules to the live objects, just before the write."""
         graph = self._captured.graph
         baseline = self._captured.baseline_graph
         rules = self._rules
@@ -460,10 +502,11 @@ class ProgramWriter(VariableWriter):
         if self._donor_rules is not None:
             rules.skipped_nodes = {*rules.skipped_nodes, *self._donor_rules.rank_local_nodes(matches, walk)}
 
+        # Start new generators now. With its restored variables, a generator could end before its first yield.
         for (
             index,
             live_index,
-        ) in matches.items():  # once its variables are written, a generator may end before its first yield
+        ) in matches.items():
             is_suspended = graph[index].kind is Kind.GENERATOR and graph[index].data > 0
             if not is_suspended or index in rules.skipped_nodes:
                 continue
@@ -484,7 +527,7 @@ class ProgramWriter(VariableWriter):
             self._writer.write_optimizer_aliases(self._roots(frame, arguments), states)
 
     def check(self, frame: FrameType, arguments: ForwardArguments | None, *, move_iterators: bool) -> None:
-        if self._donor_rules is not None:  # much follows from the number of ranks
+        if self._donor_rules is not None:  # many values differ because they depend on the world size
             return
 
         captured = self._captured
@@ -536,7 +579,7 @@ class ProgramWriter(VariableWriter):
         settings = self._changes.select(differences, "setting")
         if self._changes.is_new_job:
             self._findings.differences.extend(map(str, settings or self._changes.changed_arguments))
-        else:  # within one job a set-up differs by chance more often than by the user's hand
+        else:  # within one job, a difference is more often accidental than a change by the user
             self._findings.possible_differences.extend(map(str, settings))
 
     def _check_loaders(self) -> None:
@@ -593,7 +636,7 @@ def _identity(value: object) -> object:
 
 
 def _content_key(value: object) -> object:
-    """Return something that is equal for equal items."""
+    """Return a key that compares loop items by their plain values and a hash of their tensors."""
     atoms = [leaf for leaf in nested_items([value]) if type(leaf) in ATOMS]
     tensor_hash = resolve_hash(hash_batch(((value,), {})))
     return atoms, tensor_hash

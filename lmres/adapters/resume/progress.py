@@ -1,15 +1,18 @@
-"""Keep the program's place in its data and in its schedule when the number of ranks changes.
+"""Preserve the program's position in its data and in its schedule when the world size changes.
 
-An epoch then has another number of steps, and so has a total that the program computes from it. The captured counts are
-converted, in the graph and before it is written, to those that a run on the new ranks has at the same samples:
+A new world size changes the number of steps per epoch, and every total that the program computes from that number.
+Before the object graph is written, its counters are converted to the values that a run with the new world size would
+have after the same samples:
 
-1. The epoch, which is a loader's pass or a ``range``, continues at the first step with unused samples.
-2. A number counts its batches, and moves with it, if it is as far ahead of this process's first round as the epoch is.
-3. The program's own counters of steps are converted if it measures them against a total that has followed the epoch.
-   With a fixed total they stay, and the learning rate with them.
-4. A trainer's ``global_step`` names its checkpoints, and stays. Its total is raised if the training would end early.
+1. The epoch, which is a loader pass or a ``range``, continues at the first step that has unused samples.
+2. An integer is taken for a batch counter, and moves with the epoch, if it exceeds its value in this process's first
+   iteration by the number of batches done.
+3. Step counters in the user's code are converted if the program has a total that scaled with the epoch length. With a
+   fixed total they are unchanged, and so is the learning rate.
+4. A trainer's ``global_step`` is unchanged, because it names the checkpoints. The trainer's ``max_steps`` is raised if
+   the training would otherwise end early.
 
-A number does not show its unit. So totals and counters of steps are known by their names.
+An integer has no unit, so totals and step counters are recognized by their names.
 """
 
 import ast
@@ -32,11 +35,17 @@ from lmres.adapters.variables.walk import WalkResult
 _COUNTER_NAME = re.compile(r"(?i)^(?!.*best).*(step|iter|update|^it$)")
 _TOTAL_NAME = re.compile(r"(?i)step|iter|update|^total$|total_batches|t_?(max|total)")
 _MAX_FETCHED_AHEAD = 2
-"""A loop may have taken so many batches beside those of its step."""
+"""Maximum number of batches that a loop is assumed to prefetch beyond those of its current step."""
 
 
 class CapturedLoop(NamedTuple):
-    """A running loop. ``scope``: the node of its function. ``iterator``: its part there, None for a ``while``."""
+    """A loop that was running when the snapshot was taken.
+
+    Attributes:
+        loop: The loop in the program's source.
+        scope: The captured graph node of the function that runs the loop.
+        iterator: The reference to the loop's iterator in ``scope``, or None for a ``while`` loop.
+    """
 
     loop: SourceLoop
     scope: GraphNode
@@ -44,8 +53,17 @@ class CapturedLoop(NamedTuple):
 
 
 class _CapturedInt(NamedTuple):
-    """A captured integer. ``mine``: what this process has in its place. ``first``: what the earlier set-up had there,
-    None in what a loop has made."""
+    """An integer in the captured object graph.
+
+    Attributes:
+        node: The graph node that holds the integer.
+        key: The integer's key in ``node.parts()``.
+        name: The name of the variable, attribute or dict entry. Empty for the count of an ``enumerate``.
+        value: The captured value, before any conversion.
+        live: The corresponding value in this process.
+        initial: The value after the captured process's setup, or None if a loop created it.
+        is_user_code: Whether the node belongs to the user's code rather than to a library.
+    """
 
     node: GraphNode
     key: object
@@ -59,11 +77,21 @@ class _CapturedInt(NamedTuple):
         self.node.set_parts([self.key], value)
 
     def is_as_captured(self) -> bool:
+        """Return whether the graph still has the unconverted value."""
         return bool(self.node.parts()[self.key] == self.value)
 
 
 class _StepLoop(NamedTuple):
-    """A loop over a range: ``done`` of ``length`` rounds. It is ``whole`` now. ``ratio``: new rounds for an old one."""
+    """A running loop over a ``range`` of steps.
+
+    Attributes:
+        head: The captured loop.
+        node: The graph node of the range's remainder.
+        done: The number of completed iterations.
+        length: The total number of iterations at the old world size.
+        new_range: The full range at the new world size.
+        ratio: The number of new iterations per old iteration.
+    """
 
     head: CapturedLoop
     node: GraphNode
@@ -74,24 +102,36 @@ class _StepLoop(NamedTuple):
 
 
 class ProgressRescaler:
-    """Converts one graph. ``heads``: see ``CrossRankRules``. ``ratio``: the old number of ranks for each new one."""
+    """Converts the positions and counters in a captured object graph to a new world size.
+
+    Args:
+        captured: The snapshot, whose graph is modified in place.
+        loops: The running loops, outermost first. This is ``CrossRankRules.heads``, which is filled while seeking.
+        ratio: The old world size divided by the new world size.
+    """
 
     def __init__(self, captured: SnapshotReader, loops: Sequence[CapturedLoop], ratio: float) -> None:
         self.epoch_change: EpochChange | None = None
-        """None if the epoch has the same length, or is not known."""
+        """How the epoch length has changed. None if it is unchanged or unknown."""
         self.has_total = False
-        """Whether the program holds a total that has followed the length of the epoch."""
+        """Whether the user's code holds a total that scaled with the epoch length."""
         self.global_batch: tuple[int, int] | None = None
-        """The global batch then and now, if a ``DistributedSampler`` shows it."""
+        """The old and the new global batch size, if they can be derived from a ``DistributedSampler``."""
         self.remaining_steps: tuple[int, int] | None = None
-        """The most steps that the loops had left, and have now."""
+        """Upper bounds on the remaining steps, at the old and at the new world size."""
         self.counters: list[compare.VariableDifference] = []
         self._captured = captured
         self._loops = loops
         self._ratio = ratio
 
     def convert(self, matches: Mapping[int, int], live: WalkResult, new_baseline: Graph) -> None:
-        """``twins``: the node in ``present`` of each captured one. ``fresh``: this process's baseline."""
+        """Convert the captured graph in place.
+
+        Args:
+            matches: Maps captured node indices to node indices in ``live``.
+            live: This process's current object graph.
+            new_baseline: This process's object graph at the end of the setup.
+        """
         graph = self._captured.graph
         numbers = list(_captured_ints(self._captured, matches, live.graph))
         ranges = [_range_of(graph, matches, live.graph, head.iterator) for head in self._loops]
@@ -116,7 +156,8 @@ class ProgressRescaler:
         if change is None:
             return
         largest_total = self._keep_totals(numbers, change, has_scheduler=any(map(is_step_scheduler, live.objects)))
-        if change.done and (len(self._loops) != 1 or self.has_total):  # else a batch's number may be that of the step
+        # In a single loop without a scaled total, an apparent batch counter may be the step counter.
+        if change.done and (len(self._loops) != 1 or self.has_total):
             self._shift_batch_counters(numbers, change)
         self._convert_counters(numbers, change, largest_total)
         self._extend_max_steps(numbers, change, new_baseline)
@@ -131,8 +172,16 @@ class ProgressRescaler:
         return None
 
     def _as_step_loop(self, head: CapturedLoop, node: GraphNode, live_range: range) -> _StepLoop | None:
-        """Return None for a loop over epochs, and for one whose length the user has changed. ``node``, ``mine``: what
-        is left of the captured range, and of this rank's after its first item."""
+        """Interpret a loop over a range as a loop over steps.
+
+        Args:
+            head: The captured loop.
+            node: The remainder of the captured range.
+            live_range: The remainder of this rank's range after its first item.
+
+        Returns:
+            The step loop, or None for a loop over epochs and for a loop whose length the user has changed.
+        """
         remaining = range(*node.data)
         value = remaining.start - remaining.step
         first = live_range.start - live_range.step
@@ -156,8 +205,12 @@ class ProgressRescaler:
     def _move_pass(
         self, matches: Mapping[int, int], live: WalkResult, step_loop: _StepLoop | None
     ) -> tuple[EpochChange | None, int]:
-        """Move the longest running pass. Return how it changes, and the batches in one of the ``rounds`` if those run
-        over one epoch, else 0."""
+        """Convert the position of the longest running loader pass.
+
+        Returns:
+            The change of that pass (None if no pass is running), and the number of batches per iteration of
+            ``step_loop`` (0 unless that loop spans one epoch).
+        """
         running = _running_passes(self._captured.graph, matches, live)
         longest = max(running, key=lambda candidate: candidate.position.length, default=None)
         if longest is None:
@@ -169,7 +222,7 @@ class ProgressRescaler:
         batches_per_step = 0
         if step_loop is not None and step_loop.ratio != 1:
             batches_per_step = math.ceil(position.length / step_loop.length)
-        if fetched_ahead > batches_per_step + _MAX_FETCHED_AHEAD:  # the program has left out batches by itself
+        if fetched_ahead > batches_per_step + _MAX_FETCHED_AHEAD:  # the program has skipped batches by itself
             fetched_ahead = 1
 
         fetches = position.delivered
@@ -189,13 +242,15 @@ class ProgressRescaler:
         return EpochChange(position.length, length, done, new_done), batches_per_step
 
     def _batch_ratio(self, position: LoaderPosition, loader: DataLoader) -> float:
-        """Return the new batches for an old one. The lengths are rounded, so the batch sizes show it better."""
+        """Return the number of new batches per old batch, and set ``global_batch`` if the sampler reveals it.
+
+        The ratio is derived from the batch sizes where possible, because loader lengths are rounded.
+        """
         ratio = self._ratio
         if position.batch_size and loader.batch_size:
             ratio *= position.batch_size / loader.batch_size
-        if not _is_scaled_length(
-            loader_length(loader), position.length, ratio
-        ):  # the ranks do not divide the same samples
+        # If the length does not fit that ratio, the ranks do not split the same samples as before.
+        if not _is_scaled_length(loader_length(loader), position.length, ratio):
             return loader_length(loader) / position.length
         if type(loader.sampler) is DistributedSampler and loader.batch_size:
             global_batch = loader.batch_size * loader.sampler.num_replicas
@@ -203,6 +258,7 @@ class ProgressRescaler:
         return ratio
 
     def _move_range(self, step_loop: _StepLoop, batches_per_step: int) -> EpochChange:
+        """Convert the remaining range and the loop variable of a step loop, and return how the loop changed."""
         head, node, done, length, new_range, ratio = step_loop
         if self.epoch_change is None or ratio == 1:
             new_done = math.floor(done * ratio + 1e-9)
@@ -227,7 +283,12 @@ class ProgressRescaler:
     def _count_remaining_steps(
         self, inner: EpochChange | None, ranges: Sequence[tuple[GraphNode, range] | None]
     ) -> None:
-        """``inner``: how the innermost loop changes. It must be the only one, or stand in a range of epochs."""
+        """Set ``remaining_steps`` if the innermost loop is the only loop, or is nested in a range of epochs.
+
+        Args:
+            inner: How the innermost loop has changed, if known.
+            ranges: The result of ``_range_of`` for each running loop.
+        """
         if inner is None:
             return
 
@@ -246,7 +307,11 @@ class ProgressRescaler:
         self.remaining_steps = old_remaining, new_remaining
 
     def _keep_totals(self, numbers: Sequence[_CapturedInt], change: EpochChange, *, has_scheduler: bool) -> int:
-        """Keep this process's lengths, also in inner functions. Return the largest old total that the loop needs."""
+        """Replace the captured totals that scale with the epoch by this process's values, also in inner functions.
+
+        Returns:
+            The largest old total that the loop depends on, or 0.
+        """
         totals = {}
         for number in numbers:
             is_local = number.initial is None and number.node.kind is Kind.SCOPE
@@ -263,10 +328,11 @@ class ProgressRescaler:
 
         loop_nodes = (node for head in self._loops for node in ast.walk(head.loop.statement.node))
         used_names = {getattr(node, "id", None) or getattr(node, "attr", None) for node in loop_nodes}
-        # A scheduler counts by itself. Counters name files and lines of logs, so they change only if they must.
+        # A scheduler counts its own steps. Counters appear in file names and logs, so convert them only if necessary.
         return max((value for name, value in totals.items() if name in used_names or not has_scheduler), default=0)
 
     def _shift_batch_counters(self, numbers: Sequence[_CapturedInt], change: EpochChange) -> None:
+        """Move the integers that count the batches of the current epoch to the new position."""
         batch_counters = [
             number for number in numbers if type(number.live) is int and number.value - number.live == change.done
         ]
@@ -276,6 +342,7 @@ class ProgressRescaler:
                 number.set(number.live + change.new_done)
 
     def _convert_counters(self, numbers: Sequence[_CapturedInt], change: EpochChange, largest_total: int) -> None:
+        """Rescale the step counters in the user's code that do not exceed ``largest_total``."""
         for number in numbers:
             initial = number.live if number.initial is None else number.initial
             has_changed = number.value != initial
@@ -300,6 +367,7 @@ class ProgressRescaler:
                     enumerator.set_parts([1], count + 1)  # the ``start`` argument
 
     def _extend_max_steps(self, numbers: Sequence[_CapturedInt], change: EpochChange, new_baseline: Graph) -> None:
+        """Raise a trainer's ``max_steps``, so that its unconverted ``global_step`` leaves room for all new steps."""
         pairs = compare.match_nodes(self._captured.baseline_graph, new_baseline)
         for number in numbers:
             if (
@@ -319,7 +387,7 @@ class ProgressRescaler:
                 number.set(max(new_total, global_step + new_remaining))
 
     def _loop_of(self, number: _CapturedInt) -> CapturedLoop | None:
-        """Return the loop whose variable this is."""
+        """Return the running loop whose loop variable is ``number``, or None."""
         return next(
             (head for head in self._loops if head.scope is number.node and number.name in head.loop.target_names), None
         )
@@ -364,7 +432,7 @@ def _is_near(ratio: float, other: float) -> bool:
 
 
 def _iterator_chain(graph: Graph, part: Any, depth: int = 8) -> Iterator[GraphNode]:
-    """Yield an iterator, and those from which it takes its items, as ``enumerate`` and a progress bar do."""
+    """Yield the node of an iterator, then those of the iterators that it wraps, as ``enumerate`` or tqdm do."""
     if not is_node(part) or not depth:
         return
     node = graph[part[0]]
@@ -376,7 +444,17 @@ def _iterator_chain(graph: Graph, part: Any, depth: int = 8) -> Iterator[GraphNo
 
 
 def _range_of(graph: Graph, matches: Mapping[int, int], live: Graph, part: Any) -> tuple[GraphNode, range] | None:
-    """Return the node of the range over which a loop runs, and the range in its place now."""
+    """Find the ``range`` behind a loop's iterator.
+
+    Args:
+        graph: The captured object graph.
+        matches: Maps node indices in ``graph`` to node indices in ``live``.
+        live: This process's current object graph.
+        part: The reference to the iterator in ``graph``.
+
+    Returns:
+        The captured node of the range and the corresponding live range, or None if the loop is not over a range.
+    """
     chain = list(_iterator_chain(graph, part))
     if len(chain) < 2 or chain[-1].label != "range":
         return None
@@ -385,13 +463,13 @@ def _range_of(graph: Graph, matches: Mapping[int, int], live: Graph, part: Any) 
     live_index = matches.get(range_index)
     if live_index is None:
         return None
-    if sum(len(node.items) for node in chain if node.kind is Kind.GENERATOR) > 1:  # it has loops of its own
+    if sum(len(node.items) for node in chain if node.kind is Kind.GENERATOR) > 1:  # the generators add loops
         return None
     return chain[-1], range(*live[live_index].data)
 
 
 def _captured_ints(captured: SnapshotReader, matches: Mapping[int, int], live: Graph) -> Iterator[_CapturedInt]:
-    """Yield the integers that have a name, and the counts of ``enumerate``."""
+    """Yield the captured integers that have a name, and the counts of ``enumerate`` objects."""
     graph = captured.graph
     baseline = captured.baseline_graph
     baseline_indices = compare.match_nodes(graph, baseline)

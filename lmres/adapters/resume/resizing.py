@@ -1,8 +1,8 @@
-"""Continue with a snapshot that another number of ranks has taken.
+"""Resume from a snapshot that was taken with a different world size.
 
-This rank has the snapshot of one old rank, its *donor*, and takes it by the rules of ``other_rank``. Several ranks may
-have the same donor. ``progress`` converts its counts of batches and steps. Shards in the program's variables are
-restored only if they can be resharded.
+Each rank receives the snapshot of one old rank, its *donor*, and applies it by the rules of ``cross_rank``. Several
+ranks may have the same donor. ``progress`` converts the donor's batch and step counters. Shards in the program's
+variables are restored only if they can be resharded.
 """
 
 import os
@@ -35,7 +35,18 @@ from lmres.system.torch_support import explain_error
 def prepare_resharding(
     captured: SnapshotReader, source: StepSource, settings: ResumeSettings, reporter: Reporter
 ) -> Resharding:
-    """Check the layout, before the program has made its process group. Raises StateError and ReshardRefused."""
+    """Check that a snapshot can be resharded, and prepare it. Runs before the program creates its process group.
+
+    Args:
+        captured: The donor's snapshot.
+        source: Provides the shards of the old ranks.
+        settings: This worker's resume settings.
+        reporter: Is notified of progress during the resharding.
+
+    Raises:
+        StateError: If the stored state cannot be read.
+        ReshardRefused: If the layout cannot be resharded, or the policy requires an exact resume.
+    """
     rank = int(os.environ.get("RANK", "0"))
     world_size = int(os.environ.get("WORLD_SIZE", "1"))
     resharder = Resharding(source, captured.loaded, rank, world_size, on_progress=reporter.mark_progress)
@@ -54,8 +65,16 @@ def make_resize_report(
     objects: ProgramObjects,
     settings: Sequence[VariableDifference],
 ) -> Callable[[], None]:
-    """Return what prints the meaning of the change. Call it after the next step: only then is a learning rate known
-    that the program computes by itself. ``objects`` must still have the captured rate."""
+    """Return a callback that logs how the new world size affects the training.
+
+    Run the callback after the next step. A learning rate that the program computes by itself is not known earlier.
+
+    Args:
+        resharded: Describes the change of world size.
+        progress: The converted counters, or None if the snapshot has no object graph.
+        objects: The program's training objects. The optimizers must still have the captured learning rate.
+        settings: The optimizer and scheduler settings that have changed.
+    """
     old_lr = _format_learning_rate(objects)
     details = []
     batch_sizes = None
@@ -90,7 +109,14 @@ def _format_learning_rate(objects: ProgramObjects) -> str:
 
 
 class ResizeRules(CrossRankRules):
-    """The rules for the snapshot of a rank from before the change."""
+    """Cross-rank rules for a new world size, which also convert counters and skip shards that no longer fit.
+
+    Args:
+        captured: The donor's snapshot.
+        contents: Gives access to this process's baseline and data loaders.
+        resharded: Describes the change of world size.
+        verifier: Receives a finding for each part that cannot be converted.
+    """
 
     def __init__(
         self, captured: SnapshotReader, contents: ProgramContents, resharded: Resharding, verifier: ResumeVerifier
@@ -103,7 +129,7 @@ class ResizeRules(CrossRankRules):
     def rank_local_nodes(self, matches: Mapping[int, int], live_walk: WalkResult) -> set[int]:
         try:
             self.progress.convert(matches, live_walk, self._contents.baseline.graph)
-        except Exception as error:  # a sampler of the program, for example. The snapshot is worth more than its place
+        except Exception as error:  # e.g. from a custom sampler; losing the position beats losing the snapshot
             reraise_if_from_signal(error)
             self._differences.append(
                 f"the step counters could not be converted to the new number of ranks ({explain_error(error):.300})"
@@ -142,7 +168,7 @@ class ResizeRules(CrossRankRules):
             shape = tuple(described.shape)
             is_shard = has_new_layout and node.first is not None and resharded.has_shard_shape(item)
             if is_shard and shape == live.shape and shape in full_shapes:
-                is_shard = False  # it has the shape of a whole parameter, then and now
+                is_shard = False  # it has the shape of a full parameter at both world sizes
             if is_shard or (described.is_sharded and not resharded.can_fill(item, live)):
                 unrestorable.add(index)
         return unrestorable

@@ -1,7 +1,7 @@
 """Restore the models, optimizers, schedulers and scalers of a snapshot into the program's objects.
 
-Parameters are restored by name, or the restore fails. Everything else is restored as far as possible, and what is not
-is noted for the proof: a failure in one of these parts costs exactness, never the snapshot.
+Parameters are matched by name, and the restore fails if they do not fit. Everything else is restored on a best-effort
+basis. A failure there is reported to the verifier and lowers the resume level, but the snapshot is still used.
 """
 
 import gc
@@ -27,11 +27,11 @@ from lmres.errors import ReshardRefused, StateMismatch
 
 _PARALLEL_LISTS = {"optimizers": ("settings", "changing", "others")}
 RestoreTargets = dict[str, list[Any]]
-"""For each kind, the program's object for each captured one; ``MISSING`` where it has none."""
+"""For each name in ``REGISTRY_NAMES``, the live object for each captured object, or ``MISSING`` if there is none."""
 
 
 def check_parameter_shapes(captured: SnapshotReader, setup_graph: Graph) -> None:
-    """Raise StateMismatch if the set-up has made a parameter in another shape than the earlier one did."""
+    """Raise ``StateMismatch`` if this setup created a parameter with a different shape than the captured setup."""
     matches = compare.match_nodes(captured.baseline_graph, setup_graph)
     for path, node in nodes.reachable_nodes(captured.graph, [0]):
         if node.kind is not Kind.TENSOR or node.first not in matches or node.data[SOURCE_FIELD] != ValueSource.KEPT:
@@ -63,15 +63,22 @@ def find_targets(
     may_unwrap: bool = False,
     is_matched: Callable[[object], bool] = lambda _: False,
 ) -> RestoreTargets:
-    """Return the program's objects. ``written``: what a writer has returned. ``searches``: look for the models that
-    no variable has shown among all objects of the process. ``is_taken``: whether one stands for another captured
-    one. ``may_unwrap``: a model may stand for its missing wrapper too, as when one rank needs no DDP."""
+    """Find the live model, optimizer, scheduler or scaler for each captured one.
+
+    Args:
+        captured: The snapshot.
+        written: The result of ``VariableWriter.write``, with the objects that were matched through variables.
+        objects: The registry of the program's training objects.
+        search_heap: Whether to search all objects of the process for the models that ``written`` lacks.
+        may_unwrap: Whether a model may also stand in for its missing wrapper, as when a single rank needs no DDP.
+        is_matched: Returns whether a live object is already matched to another captured object.
+    """
     meta = captured.loaded.meta
     targets: RestoreTargets = {}
     for kind in REGISTRY_NAMES:
         targets[kind] = [written.get(f"{SYNTHETIC_PREFIX}{kind} {index}", MISSING) for index in range(len(meta[kind]))]
 
-    for kind in REGISTRY_NAMES[1:]:  # one of another class is named by the restore
+    for kind in REGISTRY_NAMES[1:]:  # match by order; the restore reports an object of the wrong class
         matched_ids = set(map(id, targets[kind]))
         unmatched = [obj for obj in getattr(objects, kind) if id(obj) not in matched_ids and not is_matched(obj)]
         missing_indices = [index for index, target in enumerate(targets[kind]) if target is MISSING]
@@ -94,8 +101,10 @@ def find_targets(
 def _find_matching_modules(
     captured: Mapping[str, Any], matched_models: Sequence[torch.nn.Module], objects: ProgramObjects
 ) -> list[torch.nn.Module]:
-    """Return the modules with these parameters. First come those that were called, that an optimizer trains, and the
-    outermost ones."""
+    """Search the heap for modules with the parameter names of a captured model. Return the best candidate first.
+
+    Modules that the program has called rank highest, then modules that an optimizer trains, then outermost modules.
+    """
     expected_names = {restore.strip_wrapper_prefixes(name) for name, _ in captured["parameters"]}
     groups = (group for optimizer in objects.optimizers for group in optimizer.param_groups)
     trained_ids = {id(parameter) for group in groups for parameter in group["params"]}
@@ -132,10 +141,22 @@ def load_state(
     resharding: Resharding | None = None,
     before_copy: Callable[[Sequence[torch.Tensor]], None] = lambda tensors: None,
 ) -> None:
-    """Restore the snapshot into these objects, which become the program's known ones, and the process's generators.
+    """Load the snapshot into the target objects, and restore the process-wide RNG states.
 
-    ``tensors``: further ones to fill, by name. ``left_out``, ``before_copy``: see ``restore.apply``. Raises
-    StateMismatch."""
+    Args:
+        captured: The snapshot.
+        targets: The live objects to restore into, from ``find_targets``.
+        contents: Provides the state that adapters and frameworks add.
+        objects: The registry of the program's training objects. Its entries are replaced by the targets.
+        tensors: Additional tensors to fill, by name.
+        problems: Receives a message for each part that could not be restored.
+        resharding: Set if the snapshot was taken with a different world size.
+        before_copy: Called with the live tensors that are about to be overwritten.
+
+    Raises:
+        StateMismatch: If no model was found, or the parameters do not fit.
+        ReshardRefused: If the state does not fit the program at the new world size.
+    """
     loaded = captured.loaded
     extra_tensors = [pair for pair in loaded.meta["extra_tensors"] if pair[0] in tensors]
     meta = {**loaded.meta, "generators": [], "extra_tensors": extra_tensors}
@@ -155,7 +176,7 @@ def load_state(
         if missing:
             label = kind.replace("roots", "models")
             problem = f"the number of {label} was {len(matched) + len(missing)}, but is {len(matched)} here"
-            if resharding is not None and kind == "optimizers":  # such as one that is sharded only now
+            if resharding is not None and kind == "optimizers":  # for example, one that was not sharded before
                 raise ReshardRefused(
                     f"{resharding.change_text}, and the program's optimizers do not match the saved ones"
                 )
@@ -179,15 +200,17 @@ def load_state(
 
 
 def _is_reachable(graph: Graph, name: str) -> bool:
-    """Return whether a variable that is still needed leads to this object. The model of the last round may be in
-    none."""
+    """Return whether the root ``name`` is reachable from a variable that the program still needs.
+
+    The model of the previous iteration, for example, may not be.
+    """
     roots = graph[0].parts()
     scopes = (part for key, part in roots.items() if not key.startswith(SYNTHETIC_PREFIX))
     return any(node is graph[roots[name][0]] for part in scopes for _, node in nodes.reachable_nodes(graph, part))
 
 
 def load_framework_state(captured: SnapshotReader, targets: RestoreTargets) -> None:
-    """Restore what the frameworks keep beside tensors. All ranks call it, after ``put``."""
+    """Restore the training frameworks' non-tensor state. All ranks must call this, after ``load_state``."""
     for root, states in zip(targets["roots"], captured.metadata.internals, strict=False):
         if root is MISSING:
             continue

@@ -1,6 +1,7 @@
-"""Restore a snapshot into a program that has arrived at its place, and check the result.
+"""Restore a snapshot into a program that has reached the restore point, and check the result.
 
-Only the models are needed. Each other part that fails costs the level ``exact``, and is named in the findings.
+Only the models are essential. If another part fails, it is named in the verifier's findings, and the resume level is no
+longer ``exact``.
 """
 
 from __future__ import annotations
@@ -30,9 +31,13 @@ from lmres.system.log_output import write_log_line
 
 
 class RestorePoint:
-    """The restore of one attempt. Create it at the end of the set-up, which has built ``schedules``.
+    """Runs the stages of a restore in order. It is created once per attempt, at the end of the setup.
 
-    ``writer``: None if it could not be made. ``user_checkpoint_step``: that of the checkpoint which the program has loaded, or 0.
+    Args:
+        attempt: The current resume attempt.
+        writer: Writes the program's variables. None if no writer could be created.
+        schedules: Applies changed settings to the optimizers and schedulers that the setup has built.
+        user_checkpoint_step: The step of the user checkpoint that the program has loaded, or 0.
     """
 
     def __init__(
@@ -50,7 +55,10 @@ class RestorePoint:
         self._saved_stop_flags: stop_cause.ValuesByVariable | None = None
 
     def save_stop_flags(self, frame: FrameType) -> None:
-        """Keep this process's flags and clocks if a clock has stopped the earlier job. Call it before each write."""
+        """Save this process's stop flags and timers if the previous job stopped itself at a time limit.
+
+        Call this before each write of the variables. Only the first call saves anything.
+        """
         if self._saved_stop_flags is not None:
             return
         stop = self._attempt.stop
@@ -59,7 +67,7 @@ class RestorePoint:
             self._saved_stop_flags = stop_cause.copy_scalars(walk, stop.names)
 
     def restore_stop_flags(self, frame: FrameType) -> None:
-        """Undo a write for the flags and clocks that ``save_stop_flags`` has kept. Any loop may test them."""
+        """Put back the values from ``save_stop_flags`` after a write, because any loop may test them."""
         if self._saved_stop_flags is not None:
             walk = self._attempt.contents.walk(scopes(frame))
             stop_cause.reset_scalars(walk, self._attempt.stop.names, self._saved_stop_flags)
@@ -90,9 +98,16 @@ class RestorePoint:
     def restore(
         self, frame: FrameType, arguments: ForwardArguments | None, *, move_iterators: bool, has_warmup: bool
     ) -> list[int]:
-        """Restore everything, and return the numbers of the optimizers that have made the restored step.
+        """Restore the variables and the training objects, and record the findings for the verifier.
 
-        ``has_rounds``: this attempt was to run rounds for what they build. See ``VariableWriter.write`` for the rest.
+        Args:
+            frame: The program's innermost frame.
+            arguments: The arguments of the forward pass that is starting, or None at a loop head.
+            move_iterators: Whether to move the program's iterators to their captured positions.
+            has_warmup: Whether warm-up iterations were enabled for this attempt.
+
+        Returns:
+            The numbers of the optimizers that took part in the restored step.
         """
         attempt = self._attempt
         writer = self.writer
@@ -111,9 +126,8 @@ class RestorePoint:
             self._write_variables(frame, arguments, move_iterators=move_iterators), problems, search_heap=True
         )
         for problem in problems:
-            if problem.startswith(
-                PARTIAL_RESTORE
-            ):  # if a load has failed, the variables may have brought the same values
+            # If loading an object's state failed, writing the variables may still have restored the same values.
+            if problem.startswith(PARTIAL_RESTORE):
                 findings.unverified.append(problem)
             else:
                 findings.differences.append(problem)
@@ -143,7 +157,7 @@ class RestorePoint:
             if index >= 0
         ]
         if writer.stepped_optimizers and not stepped:
-            # If the program has dropped them since, 0 stands for them. No optimizer has that number.
+            # The program has since dropped these optimizers. 0 stands for them, as no optimizer has that number.
             return [0]
         return stepped
 
@@ -156,7 +170,7 @@ class RestorePoint:
             if arguments is None and move_iterators:
                 self.writer.reread_sources(frame, self.user_checkpoint_step, attempt.reporter.mark_progress)
 
-            # Loaders may take long to move. Only the last of several ways is cut short, since no other one follows.
+            # Moving data loaders can be slow. Only the last fallback has a time limit, because no attempt follows it.
             write = functools.partial(self.writer.write, frame, arguments, move_iterators=move_iterators)
             if self.writer.HAS_FALLBACK and attempt.settings.direct:
                 written = dict(attempt.engine.guarded(write))
@@ -166,6 +180,7 @@ class RestorePoint:
         return written
 
     def _check_structure(self, frame: FrameType, *, has_warmup: bool) -> None:
+        """Record a fault for each difference from the captured model structure, and resume tracking its changes."""
         attempt = self._attempt
         captured = attempt.captured
         changes = captured.metadata.changes
@@ -183,9 +198,9 @@ class RestorePoint:
         attempt.contents.structure.continue_from(stretch)
 
     def _apply_new_settings(self) -> None:
-        """Let new settings of optimizers and schedulers take effect, and a new length of the epoch."""
+        """Apply changed optimizer and scheduler settings, and a changed epoch length, to the restored state."""
         attempt = self._attempt
-        # After a load of the program's own checkpoint, the settings may follow from its first step.
+        # After the program has loaded a user checkpoint, its settings may depend on the step at which it starts.
         are_settings_comparable = attempt.user_checkpoints.variables_before_load is None or attempt.settings.is_new_job
         if are_settings_comparable:
             changed_settings = hyperparameters.diff_settings(
@@ -207,6 +222,7 @@ class RestorePoint:
             self._schedules.apply(changed_settings, hyperparameters.EpochChange(1, self.writer.mover.length_ratio))
 
     def _record_findings(self, *, skipped_seek: bool) -> None:
+        """Record the remaining reasons why the resume may not be exact, and log the blocked side effects."""
         attempt = self._attempt
         notes = attempt.captured.metadata
         differences = attempt.verifier.findings.differences

@@ -1,15 +1,16 @@
-"""Bring a new process to the step of a snapshot. The README has the states and their transitions.
+"""The state machine that brings a restarted program to the step of a snapshot. README.md lists its transitions.
 
-The ``Seeker`` leads the program to the head at which the snapshot was taken. At its first loop the set-up has ended:
-its values are compared with those of the earlier one, and its outputs are completed. Then the rounds run that build
-something (``building``). At the head of each outer loop the variables are written back. At the last head everything is
-restored (``arrival``).
+The ``Seeker`` steers the program to the loop head at which the snapshot was taken. The setup ends at the first loop on
+that call path. There the ``Resumer`` compares the setup's values with those of the captured process, and copies earlier
+output files whose paths have changed. Then the warm-up iterations run (``warmup``). The captured variables are written
+at the head of each outer loop, and the whole training state is restored at the head of the innermost loop
+(``restore_point``).
 
-An attempt that has failed leaves ``lessons``, and the next one takes another way: without the rounds if they were the
-cause, and with all data read again if a loader was.
+A failed attempt records retry hints, from which the next attempt chooses a fallback. That attempt skips the warm-up
+iterations if they caused the failure, and rereads all data if a data loader did.
 
-A snapshot without a route is restored at the program's first training forward instead: that of a program that starts
-its loop at the step by itself, or whose loop cannot be sought.
+If the program starts its loop at the resume step by itself, or if seeking is impossible, no call path is followed. The
+snapshot is then restored at the program's first training forward pass.
 """
 
 import contextlib
@@ -65,30 +66,30 @@ from lmres.system.torch_support import explain_error
 
 Failure = ResumeError | VaultError
 LAST_ATTEMPT = 2
-"""The number of failed attempts before the last one."""
+"""The value of ``ResumeSettings.failures`` during the last resume attempt."""
 
 
 @dataclass(slots=True)
 class _InSetup:
-    """The state while the program runs its set-up."""
+    """The state of a ``Resumer`` while the program runs its setup."""
 
     attempt: ResumeAttempt
 
 
 @dataclass(slots=True)
 class _Seeking:
-    """The state from the end of the set-up until the arrival."""
+    """The state of a ``Resumer`` from the end of the setup until the restore point."""
 
     attempt: ResumeAttempt
     restore_point: RestorePoint
     warmup_controller: warmup.WarmupController | None = None
-    """None if no rounds run."""
+    """None if this attempt runs no warm-up iterations."""
     has_stale_models: bool = False
-    """Variables were written since the models were last restored."""
+    """Whether variables have been written since the models were last restored."""
 
     @property
     def writer(self) -> ProgramWriter | None:
-        """Writes the variables at the place to which the seeker leads now. Only a graph can be written there."""
+        """The writer for the seeker's current target, or None if there is no object graph to write while seeking."""
         if self.warmup_controller is not None:
             return self.warmup_controller.writer
         if isinstance(self.restore_point.writer, ProgramWriter):
@@ -97,25 +98,32 @@ class _Seeking:
 
     @property
     def warmup_steps(self) -> int:
-        """The steps that the rounds have made."""
+        """The number of optimizer steps that the warm-up iterations have run."""
         if self.warmup_controller is None:
             return 0
         return self.warmup_controller.steps
 
 
 class Resumer:
-    """Leads a restarted program to the step of a snapshot. Create it before any code of the program runs.
+    """Brings a restarted program to the step of a snapshot. Must be created before any code of the program runs.
 
-    The first six arguments and ``report`` are the parts of this worker.
+    The resumer is driven by callbacks from the seeker (``SeekListener``) and from the engine (``ResumeListener``).
 
     Args:
-        restored: The snapshot, as the vault has given it. Its shared part may still be on its way.
-        on_arrival: Gets that snapshot when it is in place, unless it was resharded.
-        fail: Ends the process with an error.
+        engine: Tracks the program's steps, loops and training objects.
+        contents: Gives access to the live state that a snapshot covers.
+        user_checkpoints: Detects when the program saves or loads a user checkpoint.
+        verifier: Collects the findings of the restore and verifies the repeated steps.
+        hashes: The step hashes and retry hints that earlier processes left in the vault.
+        settings: This worker's resume settings.
+        restored: The snapshot from the vault. Its shared part may still be in transfer.
+        reporter: Reports the progress and the result of the resume.
+        on_restored: Called with the snapshot after the restore, unless the snapshot was resharded.
+        fail: Terminates the process with the given error.
 
     Raises:
-        VaultError: The snapshot does not arrive, or cannot be read (StateError).
-        ReshardRefused: It is of another number of ranks, and cannot be resharded.
+        VaultError: If the snapshot does not arrive, or cannot be read (``StateError``).
+        ReshardRefused: If the snapshot has a different world size and cannot be resharded.
     """
 
     def __init__(
@@ -139,9 +147,9 @@ class Resumer:
         self._on_restored = on_restored
         self._on_failure = fail
         self._move_iterators = settings.resume != "env"
-        """False if the program begins its loop at the step by itself, so that its iterators stay where they are."""
+        """False if the program starts its loop at the resume step by itself, so its iterators must not be moved."""
         self._writes_objects_early = not settings.failures or settings.hides_own_checkpoints
-        """Outer loops get their captured objects too, unless that may have caused the last failure."""
+        """Whether objects are also written at outer loop heads. False if that may have caused the last failure."""
 
         reporter.report_state_loaded(restored.bytes)
         captured = _parse_snapshot(restored)
@@ -149,7 +157,8 @@ class Resumer:
             resharding = resizing.prepare_resharding(captured, restored.reshard_source, settings, reporter)
         else:
             resharding = None
-        is_borrowed = restored.source == "replica" and restored.origin < 0  # in quorum mode; no vault has given it
+        # In quorum mode, the snapshot may come directly from another replica group instead of a vault.
+        is_borrowed = restored.source == "replica" and restored.origin < 0
         deferred_reads = DeferredReads(lambda: self._seeker.watch_all_calls(), self._fail_on_error)  # noqa: PLW0108 (made below)
         sandbox = Sandbox(engine, functools.partial(places.is_loop_output, engine), deferred_reads.on_c_call)
         self._sandbox = sandbox
@@ -176,7 +185,7 @@ class Resumer:
             is_snapshot_shared=is_borrowed or bool(resharding and resharding.shares_donor),
         )
         self._state: _InSetup | _Seeking | None = _InSetup(attempt)
-        """None once the program trains."""
+        """None once the resume is over and the program is training."""
 
         with attempt.best_effort("the snapshot's metadata"):
             _restore_engine_state(attempt)
@@ -186,16 +195,15 @@ class Resumer:
                 captured.metadata.set_up.files, functools.partial(places.is_loop_output, engine)
             )
 
-        # A snapshot from the end of the loop always needs its route, since no forward may follow.
+        # A snapshot taken at the loop exit always needs its call path, because no forward pass may follow.
         can_seek = self._move_iterators and not settings.direct and captured.call_path.running
         if can_seek or captured.call_path.exit:
             call_path = captured.call_path
         else:
             call_path = CallPath((), ())
         match_any_caller = settings.failures > 0
-        if not (
-            call_path.running and self._move_iterators and captured.has_graph
-        ):  # else the ranks meet at the end of the set-up
+        # A seeking rank waits for the shared part later, when the ranks synchronize at the end of the setup.
+        if not (call_path.running and self._move_iterators and captured.has_graph):
             self._await_shared_part()
         self._seeker: Seeker = Seeker(
             call_path,
@@ -209,14 +217,18 @@ class Resumer:
         user_checkpoints.register_save_hook(sandbox.before_save)
         contents.passes.set_error_callback(functools.partial(hashes.retry_hints.record, other_data=True))
         needs_loaded_values = settings.is_new_job and settings.check_identity
-        if not settings.failures and not needs_loaded_values:  # a late read may have been the failure
+        if not settings.failures and not needs_loaded_values:  # a deferred read may have caused the failure
             user_checkpoints.register_save_hook(lambda _: deferred_reads.read_all())
             deferred_reads.install()
         with attempt.best_effort("the position in the training loop"):
             attempt.writer_class.prepare(self._attempt, self._seeker, move_iterators=self._move_iterators)
 
     def _await_shared_part(self) -> None:
-        """Wait until the snapshot is whole. The set-up has needed only its notes. Raises VaultError."""
+        """Wait for the snapshot's shared part. The setup can run before this, because it only needs the metadata.
+
+        Raises:
+            VaultError: If the snapshot was lost or replaced in the meantime.
+        """
         attempt = self._attempt
 
         def on_wait() -> None:
@@ -233,8 +245,10 @@ class Resumer:
             self._state = _InSetup(replace(attempt, restored=complete))
 
     def _hide_checkpoints(self) -> None:
-        """Hide the program's checkpoints from a set-up that has failed. That holds until the resume has worked, or
-        until the set-up has failed without them too."""
+        """Hide the user checkpoints from the setup if an earlier setup failed, or if the settings ask for it.
+
+        After a failed setup they stay hidden until a resume succeeds, or until the setup also fails without them.
+        """
         hints = self._attempt.hashes.retry_hints
         should_hide = hints.previous.get("hides")
         if self._settings.has_set_up_failed:
@@ -268,24 +282,26 @@ class Resumer:
 
     @property
     def _can_use_user_checkpoint(self) -> bool:
-        """Whether the program has loaded its own checkpoint of the snapshot's step, and may continue from that."""
+        """Whether the program has loaded a user checkpoint of the snapshot's step, and may continue from it."""
         state = self._state
         if not isinstance(state, _Seeking) or state.restore_point.user_checkpoint_step != self._step:
             return False
         needs_snapshot = state.attempt.must_use_snapshot or self._settings.exact_only or self._settings.is_finished
         return self._move_iterators and not needs_snapshot
 
-    # -- failing -------------------------------------------------------------------------------------------------------
+    # -- error handling ------------------------------------------------------------------------------------------------
 
     @contextlib.contextmanager
     def _fail_on_error(self) -> Iterator[None]:
-        """Run our code, and end the process if it raises. It may wait for other ranks or for batches, so its time is
-        not limited. The agent notices if it hangs."""
+        """Run a block of lmres code, and terminate the process if the block raises.
+
+        The block has no time limit, because it may wait for other ranks or for batches. The agent detects a hang.
+        """
         try:
             with self._engine.ours:
                 self._reporter.mark_progress()
                 yield
-        except TooShort as error:  # without its loop a new job would train the epochs once more
+        except TooShort as error:  # without its loop position, a new job would repeat the epochs
             message = f"the program cannot continue at step {self._step}: {error}"
             if self._settings.is_new_job and not self._can_use_user_checkpoint:
                 self._fail(StateMismatch(message))
@@ -310,22 +326,31 @@ class Resumer:
         return message
 
     def _early_exit_error(self, event: str) -> ResumeError:
-        """Return the error for a program that has left its loop, or has ended. If the new settings of a new job may be
-        the cause, the snapshot does not fit the program, and no further attempt would help."""
+        """Build the error for a program that left its loop or ended before the restore point.
+
+        The error is a ``StateMismatch`` if a new job's changed settings may be the cause. The snapshot then does not
+        fit the program, and another attempt would not help.
+        """
         has_new_settings = isinstance(self._state, _Seeking) and self._state.restore_point.writer.has_new_settings
         if self._settings.is_new_job and has_new_settings and not self._can_use_user_checkpoint:
             return StateMismatch(self._seek_failure_message(event))
         return ResumeError(self._seek_failure_message(event))
 
     def stop(self, *, restore_files: bool = False) -> None:
-        """Stop seeking. Unread tensors stay guarded, since the program may still save them. Without ``keeps_files``
-        its open files stay scratch files: it has failed, or this is a forked child."""
+        """Stop seeking and end the sandbox.
+
+        Tensors with deferred reads stay guarded, because the program may still save them.
+
+        Args:
+            restore_files: Whether to switch the program's open files from scratch files back to the real files. False
+                after a failure and in a forked child.
+        """
         self._seeker.stop()
         if self._warmup_controller is not None:
             self._warmup_controller.stop()
         self._sandbox.end(restore_files=restore_files)
 
-    # -- called by the seeker; see ``SeekListener`` ---------------------------------------------------------------------------
+    # -- called by the seeker; see ``SeekListener`` --------------------------------------------------------------------
 
     def on_first_loop(self, frame: FrameType) -> None:
         with self._fail_on_error():
@@ -337,7 +362,7 @@ class Resumer:
                 self._warmup_controller.begin()
 
     def _replace_placeholders(self, frame: FrameType) -> None:
-        """Give the variables that a refused call has filled their captured values."""
+        """Assign the captured values to the variables that hold the placeholder result of a blocked call."""
         with self._fail_on_error(), self._attempt.best_effort(VARIABLES_LABEL):
             if (writer := self._seeking.writer) is not None:
                 writer.replace_placeholders(frame)
@@ -357,7 +382,7 @@ class Resumer:
             state = self._seeking
             writer = state.writer
 
-            # A program that has saved at the end of its loop begins with the round after it.
+            # A program that saved a checkpoint at its loop exit starts with the iteration after the captured one.
             is_after_exit = (
                 state.attempt.captured.call_path.exit and state.restore_point.user_checkpoint_step == self._step
             )
@@ -398,7 +423,7 @@ class Resumer:
             if was_loop_empty and self._use_user_checkpoint_if_ahead(1):
                 if self._engine.end_listener is not None:
                     self._engine.end_listener.notify_empty_loop()
-            elif state.attempt.captured.call_path.exit and not self._move_iterators:  # its loop had no round left
+            elif state.attempt.captured.call_path.exit and not self._move_iterators:  # no iteration was left
                 program_frame = program_stack(sys._getframe())[-1]
                 self._restore_snapshot(program_frame, None)
             else:
@@ -412,8 +437,12 @@ class Resumer:
             self._seeker.clear_call_path()
 
     def before_module(self, module: torch.nn.Module) -> None:
-        """Restore the models early if an outer loop evaluates before it trains. Most do not, and a large state takes
-        long to copy. A round gets them only in place of values that the set-up has left unread."""
+        """Restore the models early if the program calls a module before the restore point.
+
+        An outer loop may evaluate before it trains. The models are restored on demand, because most loops do not and a
+        large state is slow to copy. During a warm-up iteration they are restored only if deferred reads have left their
+        tensors unfilled.
+        """
         state = self._state
         if not isinstance(state, _Seeking):
             return
@@ -430,7 +459,8 @@ class Resumer:
             if writer is None or writer is not state.restore_point.writer:
                 return
             state.has_stale_models = False
-            with self._fail_on_error(), contextlib.suppress(StateMismatch), rng.preserve_rng():  # it may be built later
+            # Ignore a mismatch, because the program may build the model later.
+            with self._fail_on_error(), contextlib.suppress(StateMismatch), rng.preserve_rng():
                 state.restore_point.restore_models(writer.written, [], search_heap=False)
 
     def on_forward(self, frame: FrameType, arguments: ForwardArguments, *, is_in_loop: bool) -> None:
@@ -466,18 +496,19 @@ class Resumer:
             and has_stopped_itself
             and self._attempt.user_checkpoints.variables_before_load is not None
         ):
-            return  # with its own checkpoint, a program that had stopped itself has decided not to begin its loop
-        if self._engine.objects.optimizers.count or self._engine.phase != "setup":  # else it has only printed its usage
+            return  # the earlier job stopped itself, and after loading its checkpoint the program chose not to train
+        # A program that ends in its setup without an optimizer has only printed its usage.
+        if self._engine.objects.optimizers.count or self._engine.phase != "setup":
             self._on_failure(self._early_exit_error("ended"))
 
     # -- transitions ---------------------------------------------------------------------------------------------------
 
     def _end_setup(self, frame: FrameType) -> None:
-        """Begin to seek, unless the program continues from its own checkpoint."""
+        """Compare the setup with the captured one, then start seeking or continue from a user checkpoint."""
         assert isinstance(self._state, _InSetup)
         try:
             self._await_shared_part()
-        except VaultError as error:  # no fault of the resume
+        except VaultError as error:  # keep the error's type, because the resume is not at fault
             self._fail(error)
 
         engine = self._engine
@@ -486,7 +517,7 @@ class Resumer:
         contents = attempt.contents
         engine.start_seeking()
         self._reporter.report_seeking()
-        # Before the walk, which takes samples of the other tensors.
+        # The baseline walk samples the tensors that the restore does not fill, so they must be read first.
         attempt.deferred_reads.read_all_except(_restored_tensors(attempt))
         setup_walk = contents.take_baseline(frame)
         schedules = HyperparameterUpdater(engine.objects, setup_walk.objects)
@@ -495,7 +526,7 @@ class Resumer:
         if attempt.follows_rank0:
             rank0_step = ranks.wait_for_start_step()
         if rank0_step:
-            attempt.user_checkpoints.assume_load()  # this rank may have got its values from there
+            attempt.user_checkpoints.assume_load()  # rank 0 may have sent the loaded values to this rank
 
         writer = None
         with attempt.best_effort(VARIABLES_LABEL, required=True):
@@ -509,7 +540,7 @@ class Resumer:
             self._compare_jobs(writer)
 
         step = rank0_step or self._user_checkpoint_step(writer, setup_walk)
-        user_checkpoint_step = step if step > 1 else 0  # 1 stands for any load
+        user_checkpoint_step = step if step > 1 else 0  # 1 only means that some checkpoint was loaded
         restore_point = RestorePoint(attempt, writer, schedules, user_checkpoint_step)
         state = _Seeking(attempt, restore_point)
         self._state = state
@@ -552,10 +583,10 @@ class Resumer:
         return step > self._step
 
     def _compare_jobs(self, writer: VariableWriter) -> None:
-        """Refuse a new job that is another training than the snapshot's.
+        """Raise ``StateMismatch`` if a new job is a different training from the one that took the snapshot.
 
-        A job whose id the user has chosen may have other settings. It is refused only if the run has finished and the
-        job would make no step.
+        If the user chose the run id, the job may have different settings. Such a job is rejected only if the run has
+        already finished and the job would not run any step.
         """
         if not self._settings.is_new_job:
             return
@@ -574,7 +605,7 @@ class Resumer:
                 write_log_line(f"lmres: this job continues from step {self._step} with edited code: {files}")
             changed += identity.initialization_differences()
 
-        if self._attempt.resharding is not None:  # which says what changes
+        if self._attempt.resharding is not None:  # the resize report lists the changes
             return
         changed += writer.compare_jobs(self._settings.job_began_s)
         if changed and self._settings.is_finished and self._engine.end_listener is not None:
@@ -585,8 +616,12 @@ class Resumer:
             self._engine.end_listener.set_empty_loop_callback(functools.partial(self._fail, error))
 
     def _user_checkpoint_step(self, writer: VariableWriter | None, setup_walk: WalkResult) -> int:
-        """Return the step of the checkpoint that the program has loaded, and tell the other ranks. It is at least 1 if
-        it has loaded one, and not after the snapshot if the later steps were given up."""
+        """Determine the step of the user checkpoint that the program has loaded, and publish it to the other ranks.
+
+        Returns:
+            The step, which is at least 1 after any load. It is capped at the snapshot's step if later steps must be
+            discarded. 0 if nothing was loaded, or if this rank does not decide.
+        """
         attempt = self._attempt
         if attempt.follows_rank0 or attempt.verifier.is_local_only:
             return 0
@@ -603,9 +638,8 @@ class Resumer:
                 differences,
             )
             step = infer_step()
-            if (
-                attempt.deferred_reads and max(step, attempt.hashes.last_saved_step()) > self._step
-            ):  # its weights tell best
+            # If the checkpoint may be newer than the snapshot, read its weights, which identify the step best.
+            if attempt.deferred_reads and max(step, attempt.hashes.last_saved_step()) > self._step:
                 attempt.deferred_reads.read_all()
                 step = infer_step()
             step = max(1, step)
@@ -617,7 +651,11 @@ class Resumer:
         return step
 
     def _use_user_checkpoint_if_ahead(self, iterations: int) -> bool:
-        """Continue from the program's own checkpoint if its first loop begins so many rounds after the captured one."""
+        """Continue from the loaded user checkpoint if it is ahead of the snapshot. Return whether it is used.
+
+        Args:
+            iterations: By how many iterations the program's first loop starts after the captured iteration.
+        """
         is_ahead = (
             iterations > 0
             and self._attempt.user_checkpoints.variables_before_load is not None
@@ -628,12 +666,18 @@ class Resumer:
         return is_ahead
 
     def _use_user_checkpoint(self, step: int, problem: str = "") -> None:
+        """End the resume without restoring the snapshot, and train from the user checkpoint of ``step``."""
         self._engine.learned[NO_REPEATED_STEPS_KEY] = True
         self._attempt.verifier.report_user_checkpoint(step, self._step, problem)
         self._start_training(step, [])
 
     def _restore_snapshot(self, frame: FrameType, arguments: ForwardArguments | None) -> None:
-        """Restore the snapshot. ``arguments``: those of the forward that begins; None at the head of the loop."""
+        """Restore the snapshot, start the verification, and let the program train.
+
+        Args:
+            frame: The program's innermost frame.
+            arguments: The arguments of the forward pass that is starting, or None at a loop head.
+        """
         state = self._seeking
         attempt = self._attempt
         start_s = time.perf_counter()
@@ -653,14 +697,19 @@ class Resumer:
         self._start_training(self._step, stepped)
 
     def _start_training(self, step: int, stepped: list[int]) -> None:
-        """Let the program train from this step on. ``stepped``: see ``ProgramEngine.start_training``."""
+        """End the resume and let the program train.
+
+        Args:
+            step: The step from which the program continues.
+            stepped: The numbers of the optimizers that took part in that step.
+        """
         self.stop(restore_files=True)
         self._attempt.deferred_reads.end()
         places.record_loop_start(self._engine)
         repeated_file_ops.install(self._engine)
         self._attempt.contents.passes.drop_batches()
         self._seeking.restore_point.writer.release()
-        self._state = None  # it holds the snapshot, and the objects of the set-up
+        self._state = None  # releases the snapshot and the setup's objects
         self._engine.start_training(step, stepped)
 
 
@@ -693,7 +742,7 @@ def _parse_snapshot(restored: RestoredSnapshot) -> SnapshotReader:
 
 
 def _restore_engine_state(attempt: ResumeAttempt) -> None:
-    """Take over what the earlier process knew, so that the set-up runs as it did there."""
+    """Restore the engine's metadata and the initial RNG state, so that the setup runs as in the captured process."""
     attempt.captured.validate_metadata()
     engine = attempt.engine
     notes = attempt.captured.metadata
@@ -708,12 +757,15 @@ def _restore_engine_state(attempt: ResumeAttempt) -> None:
 
     if attempt.resharding is None:
         attempt.verifier.load_expected(notes.process)
-    if not attempt.is_snapshot_shared:  # else it would draw another rank's numbers
+    if not attempt.is_snapshot_shared:  # otherwise two ranks would draw the same random numbers
         attempt.contents.restore_initial_rng(attempt.captured.initial_rng)
 
 
 def _restored_tensors(attempt: ResumeAttempt) -> Iterator[torch.Tensor]:
-    """Yield what the restore will probably fill. Frozen parameters come last, since they must be searched for."""
+    """Yield the tensors that the restore will probably overwrite.
+
+    Frozen parameters come last, because finding them requires a search of the heap.
+    """
     objects = attempt.engine.objects
     yield from objects.parameters(())
     for optimizer in objects.optimizers:

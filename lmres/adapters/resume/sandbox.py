@@ -1,17 +1,18 @@
-"""Keep the code that runs once more during a resume from doing harm.
+"""Suppress the external side effects of the code that a resume reruns.
 
-From the first loop until the arrival, the first round, the head of an outer loop and the code between two phases of a
-training run again.
+Between the first loop and the restore point, the program reruns warm-up iterations, the start of each outer loop's
+body, and the code between training phases.
 
-1. A file that exists is not replaced or appended to. The program writes to a scratch file instead. If it still has that
-   open at the arrival, it goes on in the real one (``scratch``). In the set-up this holds for files that the loop has
-   written, such as a log that is opened with ``w``. Without a route to follow, all before the first forward is set-up.
-2. Whatever else would change a file, start a command or send something is *refused*: an exception ends the program's
-   call that has led there. That call returns ``PLACEHOLDER``, and the program goes on behind it. To catch the exception,
-   each call of the program's own code is wrapped, just before Python makes it.
-   SQLite refuses changes by itself, and its error ends the call in the same way.
-3. Files that a round creates are removed afterwards, and ``silence`` holds back the rest of what it would show.
-4. Loaders, forwards and backwards are not sandboxed, and neither are the caches of compilers.
+1. Existing files are neither overwritten nor appended to. The program writes to a scratch file instead, and switches to
+   the real file if it still has the file open at the restore point (``scratch``). During the setup, this protects only
+   the training loop's outputs, such as a log that is opened with ``w``. Without a call path, everything before the
+   first forward pass counts as setup.
+2. Any other operation that would modify a file, run a command or send a message is *blocked*: an exception aborts the
+   call in the user's code that led to it. That call returns ``PLACEHOLDER``, and the program continues. To catch the
+   exception, each call in the user's code is wrapped just before Python executes it. SQLite connections are made
+   read-only, and their errors abort a call in the same way.
+3. Files that a warm-up iteration creates are removed afterwards, and ``silence`` suppresses its other output.
+4. Data loaders, forward passes, backward passes and compiler caches are exempt.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ _FILE_CHANGE_EVENTS = {
     "os.rename": 2,
     "shutil.move": 2,
 }
-"""Events of Python's audit hooks, each with the number of its paths."""
+"""The audit events that modify files, each with its number of path arguments."""
 _COMMAND_EVENTS = ("subprocess.Popen", "os.system", "os.exec", "os.posix_spawn", "os.spawn")
 _MUTATING_REQUEST = re.compile(rb"(?!GET|HEAD|OPTIONS|CONNECT)([A-Z]+ \S+) HTTP/")
 _REMOTE_READ_NAME = re.compile(
@@ -68,10 +69,11 @@ _REMOTE_READ_NAME = re.compile(
 )
 _CALLBACK_NAME = re.compile(r"_?(on|log|save|write|flush|upload|push)(_|$)")
 _SAVERS = {("torch.serialization", "save"): "f", ("safetensors.torch", "save_file"): "filename"}
+"""The save functions that bypass ``open``, as (module, function), each with the name of its path parameter."""
 _WRITERS = {"torch.serialization": ("_open_zipfile_writer", 0), "safetensors.torch": ("serialize_file", 1)}
-"""What the ``_SAVERS`` call to write a file without ``open``, each with the position of the path."""
+"""By module, the function through which one of the ``_SAVERS`` writes, and the index of its path argument."""
 _SETUP_EVENTS = frozenset({"os.rename", "os.utime", "sys.settrace"})
-"""The audit events that matter before the sandbox closes."""
+"""The audit events that the sandbox handles during the setup."""
 _DEBUGGERS = ("pdb", "bdb", "ipdb.__main__", "pudb", "debugpy.public_api")
 _CALLER_SENSITIVE_MODULES = frozenset(
     {"builtins", "sys", "inspect", "typing", "collections", "enum", "warnings", "logging", *_DEBUGGERS}
@@ -80,11 +82,11 @@ _SEND_METHODS = ("send", "sendall", "sendto", "sendmsg")
 
 
 class RefusedCall(BaseException):
-    """Ends a call of the program that the sandbox refuses. It is no Exception, so that no library tries again."""
+    """Aborts a call that the sandbox blocks. It is not an ``Exception``, so libraries do not catch it and retry."""
 
 
 class _Nothing:
-    """What a refused call returns. It takes whatever is done to a response or to a file."""
+    """The result of a blocked call: a null object that accepts the usual operations on a response or a file."""
 
     def _return_self(self, *args: object, **kwargs: object) -> _Nothing:
         return self
@@ -127,12 +129,19 @@ PLACEHOLDER = _Nothing()
 
 
 class Sandbox:
-    """Holds back the outside effects of the program during one resume. Its stages are ``set-up``, ``closed`` (from
-    ``begin`` on) and ``ended``. ``is_of_loop``: whether the loop of an earlier process has written a file.
-    ``on_c_call`` gets each C function that the program calls while the sandbox is closed."""
+    """Suppresses the program's external side effects during one resume.
+
+    The sandbox has three stages. In ``set-up`` it only protects the training loop's earlier outputs. After ``begin`` it
+    is ``closed`` and blocks side effects. After ``end`` it is ``ended`` and does nothing.
+
+    Args:
+        engine: Tells whether exempt code, such as a forward pass, is running.
+        is_loop_output: Returns whether the training loop of an earlier process wrote a file.
+        on_c_call: Called with each C function that the program calls while the sandbox is closed.
+    """
 
     WATCHED = frozenset({"save", "async_save", "save_file", "open", "sync", *silence.WATCHED})
-    """The names of the functions that ``on_call`` looks at."""
+    """The names of the functions whose calls must be reported to ``on_call``."""
 
     def __init__(
         self,
@@ -142,7 +151,7 @@ class Sandbox:
     ) -> None:
         self.blocked_effects: list[str] = []
         self.skip_count = 0
-        """Rises with each refusal and each loop that is left out."""
+        """Incremented for each blocked call, skipped loop and SQLite statement."""
         self._after_blocked_call: Callable[[], None] = lambda: None
         self._before_new_tracer: Callable[[], None] = lambda: None
         self._engine = engine
@@ -156,12 +165,12 @@ class Sandbox:
         self.seek_to_end_after = self._scratch.seek_to_end_after
         self._muted_writers = contextlib.ExitStack()
         self._touched_files: set[str] = set()
-        """Files of the loop whose modification time the setup has renewed."""
+        """Outputs of the training loop whose modification time the setup has updated."""
         self._new_files: list[str] = []
         self._new_directories: list[str] = []
-        """Those that a round has made."""
+        """The directories that warm-up iterations have created."""
         self._databases: dict[Any, bool] = {}
-        """The connections that only read for now, and whether each was in a transaction."""
+        """The SQLite connections that were made read-only, and whether each was in a transaction at that time."""
         self._silencer: silence.WarmupSilencer | None = None
 
         self._original_open: Any = builtins.open
@@ -177,6 +186,7 @@ class Sandbox:
 
     @property
     def is_guarding(self) -> bool:
+        """Whether the sandbox is closed and no exempt code is running."""
         return self._stage == "closed" and not self._engine.inside
 
     @property
@@ -184,8 +194,11 @@ class Sandbox:
         return self._stage == "set-up" and not self._is_exempt
 
     def guards(self, frame: FrameType) -> bool:
-        """Return whether a refusal ends only a call of this frame, and not the frame itself. In a round that holds for
-        the callbacks of libraries too, or one rank would leave out the rest of its step."""
+        """Return whether this frame's calls are guarded, so that the frame continues after a blocked call.
+
+        That applies to the user's code. During a warm-up iteration it also applies to library callbacks, because one
+        rank would otherwise skip the rest of its step.
+        """
         if not self.is_guarding:
             return False
         if is_user_file(frame.f_code.co_filename):
@@ -197,23 +210,23 @@ class Sandbox:
 
     @property
     def _is_exempt(self) -> bool:
-        """Whether a loader, a forward, a backward or our own code runs in this thread."""
+        """Whether this thread is running a data loader, a forward pass, a backward pass or lmres code."""
         return bool(self._engine.inside) and (training_thread.is_current() or device_waits.is_in_backward())
 
     def set_blocked_call_hook(self, hook: Callable[[], None]) -> None:
-        """Call this function after each refused call. Python drops a trace function that has raised."""
+        """Set the hook that runs after each blocked call, to reinstall a trace function that Python has dropped."""
         self._after_blocked_call = hook
 
     def set_new_tracer_hook(self, hook: Callable[[], None]) -> None:
-        """Call this function whenever code outside of lmres is about to set a trace function."""
+        """Set the hook that runs whenever code outside lmres is about to install a trace function."""
         self._before_new_tracer = hook
 
     def record_skip(self) -> None:
-        """Note that code was left out. An error after that ends only the call around it."""
+        """Record that code was skipped, so that a resulting error aborts only the enclosing guarded call."""
         self.skip_count += 1
 
     def watch_c_calls(self, *, enabled: bool) -> None:
-        """Look at the calls of C functions, or stop that."""
+        """Start or stop inspecting the calls of C functions. Has no effect unless the sandbox is closed."""
         if self._stage != "closed":
             return
         if not enabled:
@@ -222,7 +235,10 @@ class Sandbox:
             self._watch_sends()
 
     def _watch_sends(self) -> None:
-        """Watch sockets without a profile function. ``_call_guarded`` shows the other C functions that the program calls."""
+        """Patch the send methods of sockets, for when no profile function can be installed.
+
+        ``_call_guarded`` then inspects the other C functions that the program calls.
+        """
         if patches.is_installed(table.SOCKET_SENDS):
             return
 
@@ -240,6 +256,7 @@ class Sandbox:
             patches.wrap(table.SOCKET_SENDS, ssl.SSLSocket, "send", wrap_send)
 
     def begin_warmup(self) -> None:
+        """Start silencing the program for a warm-up iteration."""
         if self._silencer is None:
             self._silencer = silence.WarmupSilencer(self._block, self.guards)
 
@@ -248,6 +265,7 @@ class Sandbox:
             self._silencer.has_seen_forward = True
 
     def end_warmup(self, *, wait: bool = True) -> None:
+        """Stop silencing the program. With ``wait``, first let the threads that the iteration started become idle."""
         silencer, self._silencer = self._silencer, None
         if silencer is not None:
             with silencer:
@@ -255,22 +273,22 @@ class Sandbox:
                     silencer.wait_for_new_threads()
 
     def before_save(self, _: bool) -> None:
-        """Refuse a save in another thread during a round. ``on_call`` sees only the main one."""
+        """Block a checkpoint save in another thread during a warm-up. ``on_call`` sees only the training thread."""
         if self._silencer is not None and not training_thread.is_current():
             self._block("a checkpoint save")
 
     def register_open_files(self, objects: Iterable[object], positioned: Iterable[str]) -> None:
-        """Learn of the program's open files, before ``begin``.
+        """Register the files that the program has open. Must be called before ``begin``.
 
         Args:
-            objects: All that the setup has created.
-            positioned: The paths of the files whose positions the snapshot has.
+            objects: All objects that the setup has created. Archive and compression writers among them are muted.
+            positioned: The paths of the files whose offsets are stored in the snapshot.
         """
         self._scratch.positioned = set(map(os.path.realpath, positioned))
         self._muted_writers.enter_context(stateful_files.muted_writers(objects))
 
     def begin(self) -> None:
-        """Refuse outside effects from now on. Call it at the end of the set-up."""
+        """Start blocking side effects. Call this at the end of the setup."""
         self._closed_at_s = mtime_barrier()
         self._stage = "closed"
         self._setup_threads = {thread.ident for thread in threading.enumerate()} - {training_thread.ident}
@@ -278,7 +296,12 @@ class Sandbox:
         self.watch_c_calls(enabled=True)
 
     def end(self, *, restore_files: bool = True) -> None:
-        """Allow everything again. With ``keeps_files``, the files that the program has open go on in the real ones."""
+        """Stop blocking side effects, and remove the sandbox's patches.
+
+        Args:
+            restore_files: Whether to switch the program's open files back to the real files, and to delete the files
+                that the rerun code created.
+        """
         self.watch_c_calls(enabled=False)
         self._stage = "ended"
         patches.remove(table.SOCKET_SENDS)
@@ -287,7 +310,7 @@ class Sandbox:
         self.end_warmup(wait=False)
 
         for database, was_in_transaction in self._databases.items():
-            with contextlib.suppress(database.Error):  # it is closed
+            with contextlib.suppress(database.Error):  # the connection may be closed
                 database.execute("pragma query_only = off")
                 if not was_in_transaction:
                     database.rollback()
@@ -302,7 +325,10 @@ class Sandbox:
     # -- files ---------------------------------------------------------------------------------------------------------
 
     def _remove_new_files(self) -> None:
-        """They have the names of an earlier moment, and not its contents. A log that is still open stays."""
+        """Delete the files that the rerun code created, except for those that are still open, such as a log.
+
+        Such files are named after an earlier point of the training, but do not have the contents from that point.
+        """
         if self._new_files:
             in_use = set(map(_absolute, places.written_files()))
         else:
@@ -313,11 +339,15 @@ class Sandbox:
 
         for folder in map(Path, reversed(self._new_directories)):
             if any(folder in path.parents for path in removed):
-                with contextlib.suppress(OSError):  # it has other files
+                with contextlib.suppress(OSError):  # the directory is not empty
                     folder.rmdir()
 
     def _is_preserved(self, path: object) -> bool:
-        """Return whether this is a file or a folder from before the sandbox was closed."""
+        """Return whether a file or directory must be protected from changes.
+
+        During the setup, the training loop's outputs are protected. Once the sandbox is closed, everything that existed
+        before is protected. Caches never are.
+        """
         if not isinstance(path, (str, bytes, os.PathLike)):
             return False
         name = _absolute(path)
@@ -334,6 +364,7 @@ class Sandbox:
             return False
 
     def _patched_open(self, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+        """Open a file like ``open``, but redirect writes to a protected file into a scratch file."""
         is_write = isinstance(mode, str) and ("r" not in mode or ("+" in mode and self._stage == "closed"))
         has_opener = len(args) > 5 or kwargs.get("opener")
         if not is_write or isinstance(file, int) or self._is_exempt or has_opener:
@@ -358,7 +389,10 @@ class Sandbox:
         return opened
 
     def _wrap_writer(self, name: str, position: int, module: object) -> None:
-        """Keep a save of the setup from replacing a file of the loop. Most of the setup runs without ``on_call``."""
+        """Patch one of the ``_WRITERS``, so that a save during the setup cannot overwrite an output of the loop.
+
+        ``on_call`` is not sufficient for this, because most of the setup runs untraced.
+        """
 
         def wrap_write(original: Callable[..., object]) -> Callable[..., object]:
             def write(*args: Any, **kwargs: object) -> object:
@@ -373,7 +407,7 @@ class Sandbox:
             patches.wrap(table.SANDBOX, module, name, wrap_write)
 
     def on_call(self, frame: FrameType) -> None:
-        """Look at a call of a function that writes without ``open``."""
+        """Inspect a call of a ``WATCHED`` function, and redirect or block a side effect that bypasses ``open``."""
         module = module_of(frame)
         name = frame.f_code.co_name
         if self._engine.inside:
@@ -401,27 +435,30 @@ class Sandbox:
         elif is_tracked:
             self._new_files.append(os.path.abspath(path))  # noqa: PTH100
 
-    # -- refusing ------------------------------------------------------------------------------------------------------
+    # -- blocking ------------------------------------------------------------------------------------------------------
 
     def _block(self, effect: str) -> None:
+        """Abort the current operation by raising. The text ``effect`` describes the operation to the user."""
         self.skip_count += 1
-        if self._silencer is None:  # a round is silent about that too
+        if self._silencer is None:  # effects of a warm-up iteration are not reported
             self.blocked_effects.append(effect[:200])
         if training_thread.is_current():
             raise RefusedCall(effect)
         raise RuntimeError(f"lmres blocked {effect}, because this code is being rerun to resume training")
 
     def _on_audit(self, event: str, arguments: tuple[Any, ...]) -> None:
+        """Handle a Python audit event: block file changes, commands and HTTP requests, and track new files."""
         if self._stage != "closed" and (event not in _SETUP_EVENTS or self._stage == "ended"):
             return
-        if event == "object.__getattr__":  # that comes with each traced call
+        if event == "object.__getattr__":  # raised for every traced call
             return
         if event == "sys.settrace" and not module_of(sys._getframe().f_back or sys._getframe()).startswith("lmres."):
             self._before_new_tracer()
         if self._is_exempt:
             return
 
-        # Nothing is refused in the set-up and its threads, so a new file gets the bytes of the one that it replaces.
+        # Nothing is blocked in the setup and its threads. If a rename is about to replace a protected file, copy that
+        # file's contents into the replacement instead.
         if self._stage != "closed" or threading.get_ident() in self._setup_threads:
             if event == "os.rename" and self._replaces_preserved_file(*arguments):
                 source, target = arguments[:2]
@@ -454,7 +491,8 @@ class Sandbox:
     def _on_command(self, command: object) -> None:
         """Block a subprocess that the program's own code starts."""
         callers = program_stack(sys._getframe())
-        if not callers or not is_user_file(callers[-1].f_code.co_filename):  # libraries ask the machine by commands
+        # Libraries run commands to query the machine, so allow those.
+        if not callers or not is_user_file(callers[-1].f_code.co_filename):
             return
         if not _is_called_from(sys._getframe(), ("torch", "platform", "ctypes")):
             self._block(f"the command {command}")
@@ -469,19 +507,24 @@ class Sandbox:
             self._block(f"the request {method_and_path}")
 
     def _on_file_change(self, event: str, paths: tuple[Any, ...]) -> None:
-        """Refuse to remove, move or replace what is kept. ``paths``: the file, and for a move also its target."""
+        """Block an operation that would remove, truncate, move or replace a protected file.
+
+        Args:
+            event: The name of the audit event.
+            paths: The affected path, followed by the destination for a move.
+        """
         source = paths[0]
         target = paths[-1]
         is_move = len(paths) > 1
         if any(map(self._is_preserved, paths)):
-            if is_move and not self._is_preserved(source) and Path(source).is_file():  # it would be left behind
+            if is_move and not self._is_preserved(source) and Path(source).is_file():  # the source would be left over
                 self._new_files.append(os.fsdecode(source))
             self._block(f"{event} of {target}")
         if is_move and _absolute(source) in self._new_files and not os.path.lexists(target):
             self._new_files.append(_absolute(target))
 
     def _is_new_output(self, path: str | int) -> bool:
-        """Return whether a round is about to create this output."""
+        """Return whether ``path`` is a new output of a warm-up iteration, which must be removed afterwards."""
         if self._silencer is None or isinstance(path, int) or os.path.lexists(path):
             return False
         name = _absolute(path)
@@ -494,6 +537,7 @@ class Sandbox:
         return self._is_preserved(target) and not self._is_preserved(source)
 
     def _on_profile(self, frame: FrameType, event: str, callee: object) -> None:
+        """Inspect a C call: make SQLite connections read-only, and block socket sends and silenced queue puts."""
         if event != "c_call" or self._stage != "closed" or self._engine.inside:
             return
         self._on_c_call(callee)
@@ -519,7 +563,7 @@ class Sandbox:
             self._block("a message to a server")
 
     def guard_call(self, frame: FrameType) -> None:
-        """If the frame is about to make a call, let a refusal end only that call."""
+        """Wrap the call that the frame is about to make, if any, so that a blocked effect aborts only that call."""
         if self.is_guarding:
             wrap_call(frame, self._call_guarded)
 
@@ -533,6 +577,7 @@ class Sandbox:
             return callee(*args, **kwargs)
 
     def _call_guarded(self, callee: Callable[..., object], /, *args: object, **kwargs: object) -> object:
+        """Call ``callee``, and return a placeholder if it is blocked or fails because code was skipped or rerun."""
         skips_before = self.skip_count
         try:
             if self.is_guarding and not profile_hook.is_active(self._on_profile):  # the program uses a profiler
@@ -546,12 +591,12 @@ class Sandbox:
             if type(error).__module__ == "sqlite3" and self._silencer is None:
                 self.blocked_effects.append("a write to an SQLite database")
 
-        self._after_blocked_call()  # Python has dropped the hook that has raised
+        self._after_blocked_call()  # Python dropped the trace or profile function when it raised
         self.watch_c_calls(enabled=True)
         return placeholder_for(sys._getframe(1))
 
     def _inspect_call(self, callee: object, args: tuple[object, ...]) -> None:
-        """Look at a call of the program that the profile function may miss."""
+        """Pass a direct call of a C function to ``_on_profile``, while that is not the active profile function."""
         self.watch_c_calls(enabled=True)
         if isinstance(callee, MethodDescriptorType) and args and isinstance(args[0], callee.__objclass__):
             callee = callee.__get__(args[0])
@@ -560,7 +605,10 @@ class Sandbox:
 
 
 def wrap_call(frame: FrameType, wrapper: Callable[..., object]) -> None:
-    """If the frame is about to make a call, let it call ``wrapper`` with that function as the first argument."""
+    """If the frame is about to call ``callee(...)``, make it call ``wrapper(callee, ...)`` instead.
+
+    Functions of modules that inspect their caller's frame are not wrapped.
+    """
     slot = frames.callee_slot(frame)
     if slot is not None:
         callee = frames.read_stack(frame, slot)
@@ -569,7 +617,7 @@ def wrap_call(frame: FrameType, wrapper: Callable[..., object]) -> None:
 
 
 def placeholder_for(frame: FrameType) -> object:
-    """Return ``PLACEHOLDER`` as the result of the call that the program makes, as often as it unpacks that."""
+    """Return the result for an aborted call: ``PLACEHOLDER``, or a tuple of them if the caller unpacks the result."""
     while module_of(frame).startswith("lmres.") and frame.f_back is not None:
         frame = frame.f_back
 
@@ -581,7 +629,7 @@ def placeholder_for(frame: FrameType) -> object:
 
 
 def _is_remote_write(name: str, variables: dict[str, Any]) -> bool:
-    """Return whether this function of fsspec writes a remote file, or runs a coroutine that does not only read."""
+    """Return whether an fsspec call opens a remote file for writing, or runs a coroutine that is not a known read."""
     if name == "open":
         is_write = "r" not in str(variables.get("mode", "r"))
         return is_write and "file" not in getattr(variables.get("self"), "protocol", "file")
@@ -596,7 +644,7 @@ def _is_remote_write(name: str, variables: dict[str, Any]) -> bool:
 
 
 def _is_cache(path: str) -> bool:
-    """Return whether a path is in a well-known cache, or a compiler is writing it. Its cache may be anywhere."""
+    """Return whether a path is in a well-known cache, or is used by a compiler, whose cache may be anywhere."""
     if _CACHE_PATH.search(path):
         return True
     frame: FrameType | None = sys._getframe()
@@ -608,7 +656,7 @@ def _is_cache(path: str) -> bool:
 
 
 def _is_called_from(frame: FrameType | None, modules: tuple[str, ...]) -> bool:
-    """Return whether one of these modules has led to this frame, after the last frame of the program or a library."""
+    """Return whether one of ``modules`` is on the stack between ``frame`` and the program's innermost frame."""
     callers = program_stack(frame)
     innermost_caller = callers[-1] if callers else None
     while frame is not None and frame is not innermost_caller:

@@ -1,7 +1,7 @@
-"""Give the program scratch files in place of real ones during a resume, and the real ones back afterwards.
+"""Redirect the program's writes to scratch files during a resume, and back to the real files afterwards.
 
-Only plain appends continue in the real file. For any other writer the scratch file becomes the new real file, and the
-old one is kept beside it (``stateful_files``).
+Only plain appends continue in the real file. For any other writer, the scratch file's contents become the new real
+file, and the old file is kept under another name (``stateful_files``).
 """
 
 import builtins
@@ -21,7 +21,13 @@ from lmres.adapters.variables.write_tensors import restarted_files
 
 
 class _ScratchFile(NamedTuple):
-    """Stands for the file ``path``. ``is_copy``: it began with the real contents, since the program reads it too."""
+    """A temporary file that stands in for a real file.
+
+    Attributes:
+        path: The absolute path of the real file.
+        file: The open temporary file.
+        is_copy: Whether it started as a copy of the real file, because the program also reads it.
+    """
 
     path: str
     file: IO[bytes]
@@ -29,14 +35,14 @@ class _ScratchFile(NamedTuple):
 
 
 class ScratchFiles:
-    """Knows the files that the program has open for writing, and the scratch files behind them."""
+    """Tracks the files that the program has open for writing, and the scratch files that stand in for them."""
 
     def __init__(self) -> None:
         self._original_open = builtins.open
         self._writable_files: weakref.WeakKeyDictionary[IO[bytes], bool] = weakref.WeakKeyDictionary()
-        """The files that the program writes, and whether it does so at their ends."""
+        """The files that the program writes, and for each whether it writes at the end of the file."""
         self.positioned: Collection[str] | None = None
-        """The files whose positions the snapshot has, because variables hold them. None: that is not known."""
+        """The paths of the files that variables hold, so that the snapshot has their offsets. None if unknown."""
         self._by_inode: dict[int, _ScratchFile] = {}
         self._directory: tempfile.TemporaryDirectory[str] | None = None
 
@@ -44,7 +50,7 @@ class ScratchFiles:
         self._writable_files[file] = is_at_end
 
     def opener(self, path: str, flags: int) -> int:
-        """Return a descriptor of a new scratch file for this path. It is an ``opener`` for ``open``."""
+        """Create a scratch file for ``path`` and return its descriptor. Pass this method to ``open`` as ``opener``."""
         scratch = tempfile.TemporaryFile()  # noqa: SIM115
         is_copy = not flags & os.O_CREAT
         inode = os.fstat(scratch.fileno()).st_ino
@@ -62,7 +68,7 @@ class ScratchFiles:
         return f"{self._directory.name}/{Path(path).name}"
 
     def redirect_open_files(self) -> None:
-        """Put a scratch file behind each file that the program has open only for writing."""
+        """Redirect each appendable file that is open in write-only or append mode to a scratch file."""
         for file in self._open_files():
             fd = file.fileno()
             flags = _access_flags(fd)
@@ -75,7 +81,7 @@ class ScratchFiles:
                     _mark_restarted(fd)
 
     def restore_real_files(self) -> None:
-        """Let each open descriptor of a scratch file go on in the real file, and remove all scratch files."""
+        """Point each open descriptor of a scratch file at the real file, and remove all scratch files."""
         if not all(self._is_appendable(scratch.path, fd) for fd, scratch in self._descriptors()):
             gc.collect()  # a writer that a warm-up iteration has left behind must not replace a finished file
 
@@ -111,7 +117,10 @@ class ScratchFiles:
         return not stateful_files.is_binary(path)
 
     def _promote_to_real_file(self, fd: int, scratch: _ScratchFile) -> None:
-        """Let a descriptor go on in a real file that has all bytes of its scratch file."""
+        """Copy a scratch file's contents to the real path, and point the descriptor there.
+
+        The earlier file is renamed first, unless the program appends to it and its last stream is complete.
+        """
         is_append = bool(_access_flags(fd) & os.O_APPEND)
         if not is_append or stateful_files.is_truncated_stream(scratch.path):
             stateful_files.move_to_backup(scratch.path)
@@ -128,7 +137,7 @@ class ScratchFiles:
 
     @contextlib.contextmanager
     def seek_to_end_after(self) -> Iterator[None]:
-        """Flush the files that the program writes. After the block, in which they may grow, it writes at their ends."""
+        """Flush the program's open files before a block that may extend them, and seek to their ends afterwards."""
         files = self._open_files()
         for file in files:
             file.flush()
@@ -148,13 +157,14 @@ class ScratchFiles:
         for fd in map(int, os.listdir("/proc/self/fd")):  # noqa: PTH208
             if fd in internal_fds:
                 continue
-            with contextlib.suppress(OSError):  # that of the listing
+            with contextlib.suppress(OSError):  # the descriptor that ``listdir`` used is already closed
                 scratch = self._by_inode.get(os.fstat(fd).st_ino)
                 if scratch is not None and os.path.sameopenfile(fd, scratch.file.fileno()):
                     yield fd, scratch
 
 
 def _mark_restarted(fd: int) -> None:
+    """Record that a file was started anew, so that its captured offset is not restored."""
     status = os.fstat(fd)
     restarted_files.add((status.st_dev, status.st_ino))
 
@@ -164,6 +174,6 @@ def _access_flags(fd: int) -> int:
 
 
 def _redirect_fd(fd: int, new_fd: int) -> None:
-    """Let a descriptor stand for the file of another one, which is closed."""
+    """Point ``fd`` at the file of ``new_fd``, and close ``new_fd``."""
     os.dup2(new_fd, fd, inheritable=os.get_inheritable(fd))
     os.close(new_fd)

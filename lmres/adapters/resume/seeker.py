@@ -1,9 +1,11 @@
-"""Lead a new process along a captured route, by tracing the functions on it.
+"""Steer a restarted program along a captured call path, by tracing the functions on that path.
 
-The program runs its set-up. A loop that had ended is left out. Each loop that was running begins its first round as
-usual, and at the head of its body the captured variables are written back. At the head of the last one the process has
-arrived: the iterators of all running loops are set to their places, and tracing ends. So the time does not depend on
-the age of the run. In between the seeker can let the program run a round (``building``).
+The program runs its setup as usual. Loops that had finished before the snapshot are skipped. Each loop that was running
+starts its first iteration, and the captured variables are written at its head. The head of the innermost loop is the
+restore point: there the iterators of all running loops are set to their captured positions, and tracing ends. The time
+to seek therefore does not depend on how long the run has trained.
+
+Seeking can be suspended to let the program run a warm-up iteration (see ``warmup``).
 """
 
 from __future__ import annotations
@@ -29,35 +31,40 @@ from lmres.adapters.variables import frames
 from lmres.adapters.variables.scopes import module_of
 
 MAX_GUARDED_EVENTS = 5000
-"""So many instructions of a function beside the route are traced, for the sandbox. Its callers stay guarded."""
+"""Maximum number of trace events for the sandbox in a function off the call path. Its callers stay guarded."""
 _WATCHED = Sandbox.WATCHED | DeferredReads.WATCHED
 _COMPUTE_ONLY = frozenset({"_no_grad_wrapper", "_propagate_op_sharding_dispatch_slow_path"})
 """Functions of torch that run much Python code without outside effects: gradient clipping, and DTensor's planning."""
 
 
 class SeekListener(Protocol):
-    """What happens on the way. Each method gets the frame of the loop, and may stop the seeker."""
+    """Receives the seeker's events. Each method may stop the seeker. A ``frame`` is the one that runs the loop."""
 
     def on_first_loop(self, frame: FrameType) -> None:
-        """The set-up has ended."""
+        """Handle the start of the first loop on the call path, which ends the setup."""
 
     def on_loop_skipped(self, frame: FrameType, loop: SourceLoop, index: int) -> None:
-        """This one of the route's ended loops is left out."""
+        """Handle the skipping of the finished loop ``CallPath.ended[index]``."""
 
     def on_loop_head(self, frame: FrameType, loop: SourceLoop, *, is_last: bool) -> None:
-        """The body of a running loop begins. At the last one the program has arrived."""
+        """Handle the head of a loop that was running at the snapshot. The last head is the seeker's target."""
 
     def on_loop_exited(self, site: LoopSite) -> None:
-        """The program has left this running loop without arriving."""
+        """Handle the program's exit from a running loop of the call path before it reached the target."""
 
 
 class Seeker:
-    """Traces the program along a route, and calls ``stops`` on the way.
+    """Traces the program along a call path, skips the finished loops, and notifies a listener at each loop.
 
     Args:
-        route: Where to lead the program. On an empty one the seeker only shows calls to ``sandbox`` and ``unread``.
-        is_loose: A running loop is found whatever calls lead to it.
-        after_refusal: Gets each line on the route once the sandbox has refused a call, outside of rounds.
+        call_path: The path to follow. If it is empty, the seeker only reports calls to ``sandbox`` and
+            ``deferred_reads``.
+        listener: Receives the loop events.
+        sandbox: Inspects and guards the program's calls.
+        deferred_reads: Inspects the calls that may use unread tensors.
+        match_any_caller: Whether a running loop matches regardless of the calls that lead to it.
+        after_blocked_call: Called for each line on the call path once a call was blocked or a loop was skipped, except
+            during warm-up iterations.
     """
 
     def __init__(
@@ -97,29 +104,39 @@ class Seeker:
         return bool(self.call_path.running)
 
     def watch_all_calls(self) -> bool:
-        """Trace the rest of the setup without pauses. Return whether that works."""
+        """Trace the rest of the setup without pauses. Return whether calls are now being traced."""
         self._untraced.stop()
         return self._tracing.is_tracing_calls
 
     @property
     def is_in_warmup(self) -> bool:
-        """Whether the program runs a round."""
+        """Whether the program is running a warm-up iteration."""
         return self._is_active and self._on_warmup_line is not None
 
     def set_call_path(self, call_path: CallPath) -> None:
-        """Lead to another place in the same functions."""
+        """Change the seeker's target. The new call path must go through the same functions."""
         self.call_path = call_path
 
     def set_loop_instruction_hook(self, on_instruction: Callable[[FrameType], None] | None) -> None:
-        """Call this function at each instruction of a frame on the route that is in a loop. None ends that."""
+        """Set the hook that runs before each instruction inside a loop of a function on the call path, or clear it."""
         self._on_loop_instruction = on_instruction
 
     def begin_warmup(self, on_line: Callable[[FrameType], None]) -> None:
-        """Leave no loop out and write nothing, until ``follow`` calls ``resume_seeking``. It gets the route's lines."""
+        """Suspend seeking, so that no loop is skipped and no variable is written.
+
+        Args:
+            on_line: Called for each line of a function on the call path, until it calls ``resume_seeking``.
+        """
         self._on_warmup_line = on_line
 
     def resume_seeking(self, frame: FrameType, loop: SourceLoop, *, is_at_head: bool) -> None:
-        """Go on in a frame that is at the head of this loop, or else at its first line."""
+        """Continue seeking after a warm-up iteration.
+
+        Args:
+            frame: The frame that runs the loop.
+            loop: The loop at which seeking continues.
+            is_at_head: True if the frame is at the loop head, False if it is at the ``for`` or ``while`` statement.
+        """
         self._on_warmup_line = None
         self.refresh_tracing()
         tracer = self._tracer_of(frame)
@@ -127,14 +144,17 @@ class Seeker:
         tracer.reset_loop(frame, loop, is_inside=is_at_head or not loop.contains_line(frame.f_lineno))
 
     def refresh_tracing(self) -> None:
-        """Trace again after Python has dropped our function. But a round computes untraced."""
+        """Reinstall the trace function, which Python drops when it raises.
+
+        During a warm-up iteration, tracing stays paused in code that the sandbox exempts, such as a forward pass.
+        """
         if self._is_active:
             is_traced = self._on_warmup_line is None or self._sandbox.is_guarding
             self._tracing.reinstall(is_paused=not is_traced)
             self._sandbox.watch_c_calls(enabled=is_traced)
 
     def end_loop(self, frame: FrameType, loop: SourceLoop) -> None:
-        """Let a ``while`` loop in any running frame end with its present round."""
+        """End a ``while`` loop after its current iteration. The frame need not be on the call path."""
         tracer = self._tracer_of(frame) or _FrameTracer(self, is_on_path=False)
         tracer.loops_to_end.add(loop)
         self._tracing.trace_frame(frame, tracer, needs_opcodes=True)
@@ -145,21 +165,21 @@ class Seeker:
         self._tracing.untrace_all()
 
     def start(self) -> None:
+        """Install the trace function. Must be called before the program's code runs."""
         self._is_active = True
         self._cleanup.enter_context(preserve_opcode_events())
-        sys._getframe().f_trace_opcodes = True  # Python 3.12 traces no instructions unless a frame has asked before
+        sys._getframe().f_trace_opcodes = True  # Python 3.12 sends no opcode events unless a frame asked beforehand
         self._sandbox.set_blocked_call_hook(self.refresh_tracing)
         self._sandbox.set_new_tracer_hook(self._tracing.expect_guest)
 
-        self._tracing.function_filter = (
-            _WATCHED | self._function_names | {IMPORT_FUNCTION}
-        )  # the set-up must stay quick
+        # Ignore all other functions, to keep the setup fast.
+        self._tracing.function_filter = _WATCHED | self._function_names | {IMPORT_FUNCTION}
         self._tracing.start(self._select_tracer, self._on_call)
         if self.has_call_path and ("__main__", "<module>") not in self._functions:
             self._watch_new_threads()
 
     def _watch_new_threads(self) -> None:
-        """Move to the first new thread that calls a function with a training loop."""
+        """Move the tracing to the first new thread that calls a function with a training loop."""
         previous_trace: Any = threading.gettrace()
 
         def on_call(frame: FrameType, event: str, argument: object) -> TraceFunction | None:
@@ -188,6 +208,7 @@ class Seeker:
             self._cleanup.close()
 
     def _on_call(self, frame: FrameType) -> tuple[TraceHandler, bool] | None:
+        """Inspect a new frame. Return its trace handler and whether that needs opcode events, or None to ignore it."""
         if self._untraced.is_import(frame):
             return self._untraced.on_import_event, True
 
@@ -201,6 +222,7 @@ class Seeker:
         return self._select_tracer(frame)
 
     def _select_tracer(self, frame: FrameType) -> tuple[_FrameTracer, bool] | None:
+        """Like ``_on_call``, but only select the frames that are on the call path or that the sandbox guards."""
         tracer = self._tracer_of(frame)  # a generator is called again after each yield
         if tracer is None:
             name = frame.f_code.co_name
@@ -217,12 +239,13 @@ class Seeker:
         return handler if isinstance(handler, _FrameTracer) else None
 
     def may_trace(self, frame: FrameType) -> bool:
+        """Count a trace event of the frame's function, and return whether it is below ``MAX_GUARDED_EVENTS``."""
         count = self._event_counts.get(id(frame.f_code), 0) + 1
         self._event_counts[id(frame.f_code)] = count
         return count < MAX_GUARDED_EVENTS
 
     def enter_loop(self, frame: FrameType, loop: SourceLoop) -> LoopSite | None:
-        """Handle the beginning of a loop statement. Return its site if it is on the route."""
+        """Handle the start of a loop statement. Return the loop's site, or None if it is not on the call path."""
         site = self.find_site(frame, loop)
         if site is None:
             return None
@@ -249,6 +272,7 @@ class Seeker:
         return site not in self.call_path.running and self._is_active and not self.is_in_warmup
 
     def find_site(self, frame: FrameType, loop: SourceLoop) -> LoopSite | None:
+        """Return the site on the call path that corresponds to a live loop, or None. Exact callers take priority."""
         calls = calling_statements(frame)
         running = [site for site in self.call_path.running if matches_loop(site, frame, loop)]
         ended = [
@@ -268,7 +292,7 @@ class Seeker:
         return None
 
     def is_on_call_path(self, frame: FrameType) -> bool:
-        """Return whether the frame's present statement leads to the captured head."""
+        """Return whether the frame's current statement leads to the captured loop head."""
         function = function_for_frame(frame)
         module = module_of(frame)
         name = frame.f_code.co_name
@@ -285,7 +309,7 @@ class Seeker:
 
 
 class _FrameTracer:
-    """Gets the trace events of one frame."""
+    """Handles the trace events of one frame: tracks its loops for the seeker and guards its calls for the sandbox."""
 
     def __init__(self, seeker: Seeker, *, is_on_path: bool) -> None:
         self._seeker = seeker
@@ -293,6 +317,7 @@ class _FrameTracer:
         self._entered_loops: dict[SourceLoop, LoopSite | None] = {}
         self._visited_heads: set[SourceLoop] = set()
         self._gates: dict[int, object] = {}
+        """By instruction offset, the operands to substitute so that the loop being skipped exits."""
         self.loops_to_end: set[SourceLoop] = set()
         self._pending_exit: tuple[int, SourceLoop] | None = None
         self._is_guarded = not is_on_path
@@ -326,7 +351,7 @@ class _FrameTracer:
                 seeker._on_loop_instruction(frame)
 
     def _is_before_path(self, frame: FrameType, event: str) -> bool:
-        """Handle an event of the setup, if its line cannot lead to the loop. Return whether that is so."""
+        """Handle a setup event if its line cannot lead to the training loop. Return whether it was handled."""
         untraced = self._seeker._untraced
         is_covered = untraced.covers_line(frame)
         if event == "line":
@@ -336,7 +361,10 @@ class _FrameTracer:
         return is_covered
 
     def reset_loop(self, frame: FrameType, loop: SourceLoop, *, is_inside: bool) -> None:
-        """Wait for the head of this loop again, and unless ``is_inside`` also for its beginning."""
+        """Forget the progress through a loop and its nested loops, so that their heads are reported again.
+
+        Unless ``is_inside`` is true, the start of the loop statement is also handled again.
+        """
         nested_loops = {other for other in self._entered_loops if loop.contains_line(other.statement.first_line)}
         self._visited_heads = {
             other for other in self._visited_heads if not loop.contains_line(other.statement.first_line)
@@ -352,11 +380,12 @@ class _FrameTracer:
                 self.loops_to_end.remove(loop)
                 self._gates = {}
             elif frame.f_lineno <= loop.statement.last_line and not self._gates:
-                with contextlib.suppress(ValueError):  # only the first copy of its test has gates
+                with contextlib.suppress(ValueError):  # ``exit_values`` covers only the first copy of the loop test
                     frame.f_lineno = loop.statement.first_line  # type: ignore[misc]
                 self._skip_loop(frame, loop)
 
     def _track_loops(self, frame: FrameType) -> None:
+        """Detect the loops that the current line enters or leaves, and skip an entered loop that had finished."""
         seeker = self._seeker
         line = frame.f_lineno
         for loop in function_for_frame(frame).loops:
@@ -378,6 +407,7 @@ class _FrameTracer:
             loop.jump_out(frame)
 
     def _check_loop_heads(self, frame: FrameType) -> None:
+        """Notify the listener if the frame has reached the head of a running loop, or the captured loop exit."""
         seeker = self._seeker
         call_path = seeker.call_path
         for loop, site in list(self._entered_loops.items()):
@@ -402,7 +432,14 @@ class _FrameTracer:
                 seeker._listener.on_loop_head(frame, exit_loop, is_last=True)
 
     def _go_to_exit(self, frame: FrameType, loop: SourceLoop, site: LoopSite, exit_text: StatementId) -> None:
-        """Move from the loop head to the statement at which the captured process left the loop."""
+        """Move from the loop head to the statement at which the captured process left the loop.
+
+        Args:
+            frame: The frame that runs the loop.
+            loop: The innermost training loop.
+            site: The loop's entry in the call path.
+            exit_text: Identifies the statement that left the loop.
+        """
         listener = self._seeker._listener
         line = loop_end.jump_to_exit(frame, loop, function_for_frame(frame).find(exit_text))
         if line < 0:  # the statement is unreachable
@@ -416,6 +453,7 @@ class _FrameTracer:
 
 
 def matches_loop(site: LoopSite, frame: FrameType, loop: SourceLoop) -> bool:
+    """Return whether a captured site refers to this loop statement, regardless of the calls that lead to it."""
     text = loop.statement.id
     is_same_function = site.loop.module == text.module and site.loop.function == text.function
     return is_same_function and function_for_frame(frame).find(site.loop) is loop.statement
@@ -424,8 +462,11 @@ def matches_loop(site: LoopSite, frame: FrameType, loop: SourceLoop) -> bool:
 def _matches_calls(
     calls: Sequence[tuple[FrameType, Statement]], expected: Sequence[StatementId], *, is_exact: bool = True
 ) -> bool:
-    """Return whether these frames run the wanted calls. If not ``is_exact``, another call counts once the wanted one
-    cannot come any more: the program may take another branch after it has loaded its own checkpoint."""
+    """Return whether the live call statements match the captured ones.
+
+    If ``is_exact`` is false, a different call also matches once the expected call has become unreachable. The program
+    may take another branch after it has loaded a user checkpoint.
+    """
     functions = [(statement.id.module, statement.id.function) for _, statement in calls]
     if functions != [(text.module, text.function) for text in expected]:
         return False

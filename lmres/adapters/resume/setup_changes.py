@@ -1,12 +1,14 @@
-"""Sort what the new set-up has made differently from the earlier one. The loop had changed none of these values.
+"""Classify the values in which this process's setup differs from the setup of the captured process.
+
+Only values that the training loop had not modified are considered.
 
 =========== ========================================================================== ==============================
-kind        value                                                                      what it means
+category    value                                                                      consequence
 =========== ========================================================================== ==============================
-``process`` a process id, a port, a generation, a time, an address                     nothing
-``name``    a path, or a text with a time or a random number in it                     the outputs have a new place
-``loaded``  whatever else differs after the program has loaded a checkpoint of its own nothing
-``setting`` any other value that the program itself holds, or that was typed           the user may have changed it
+``process`` a process id, port, generation, timestamp or memory address                none
+``name``    a path, or a string that contains a timestamp or a random id               the outputs have a new path
+``loaded``  any other difference after the program has loaded a user checkpoint        none
+``setting`` any other value in the user's code, or a number from the command line      the user may have changed it
 =========== ========================================================================== ==============================
 """
 
@@ -30,12 +32,20 @@ _UNIX_TIME_RANGE_S = (1.5e9, 4e9)
 _UNIX_TIME_RANGE_MS = (1.5e12, 4e12)
 _INITIAL_VALUES = (None, 0, -1, math.inf, -math.inf)
 MIN_DISTINCTIVE_LENGTH = 4
+"""Minimum number of characters for a process identifier to be recognized by its value alone."""
 
 
 @dataclass(frozen=True, slots=True)
 class SetupChanges:
-    """Sorts the differences between the earlier set-up (``then``) and this one (``now``). ``before_load``: the plain
-    variables when the program began to load a checkpoint, each with its name; None if it has loaded none."""
+    """Classifies the differences between two setups of a program.
+
+    Attributes:
+        old_setup: The metadata of the captured process's setup.
+        new_setup: The metadata of this process's setup.
+        before_load: The (name, value) pairs of the plain variables when the program began to load a user checkpoint.
+            None if it has not loaded one.
+        is_new_job: Whether an earlier job took the snapshot.
+    """
 
     old_setup: SetupMetadata
     new_setup: SetupMetadata
@@ -44,7 +54,7 @@ class SetupChanges:
 
     @property
     def process_id_pairs(self) -> list[tuple[Any, Any]]:
-        """The values that identify the two processes, as texts and as numbers."""
+        """The (old, new) pairs of the values that identify a process, as strings and, if numeric, as integers."""
         old_ids = self.old_setup.life
         new_ids = self.new_setup.life
         texts = [
@@ -55,13 +65,16 @@ class SetupChanges:
 
     @property
     def changed_arguments(self) -> list[VariableDifference]:
-        """The numbers of the command line that differ."""
+        """The numeric command-line arguments that have changed."""
         old = self.old_setup.numbers
         new = self.new_setup.numbers
         return [VariableDifference(key, old.get(key, MISSING), new[key]) for key in new if old.get(key) != new[key]]
 
     def has_read_resume_step(self, differences: Collection[VariableDifference]) -> bool:
-        """Return whether the program holds the step to resume at. It may start its loop there, like one that loads."""
+        """Return whether a variable holds the value of ``LMRES_RESUME_STEP``.
+
+        Such a program may start its loop at that step, like a program that loads a user checkpoint.
+        """
         old_step = int(self.old_setup.life.get("LMRES_RESUME_STEP") or 0)
         new_step = int(self.new_setup.life.get("LMRES_RESUME_STEP") or 0)
         if old_step == new_step:
@@ -71,6 +84,7 @@ class SetupChanges:
         return any((diff.saved, diff.live) in step_pairs for diff in differences if diff.is_from_setup)
 
     def classify(self, diff: VariableDifference) -> ChangeCategory:
+        """Return the category of a difference, as defined in the module docstring."""
         old = diff.saved
         new = diff.live
         if type(new) in (int, float) and self._is_changed_argument(new):
@@ -86,14 +100,19 @@ class SetupChanges:
         return "setting"
 
     def select(self, differences: Iterable[VariableDifference], category: ChangeCategory) -> list[VariableDifference]:
-        """Return the differences of this sort among the values that the loop had not changed."""
+        """Return the differences of one category, among the values that the loop had not modified."""
         return [diff for diff in differences if diff.is_from_setup and self.classify(diff) == category]
 
     def data_changes(
         self, differences: Collection[VariableDifference], job_began_s: float, parameters: Iterable[str]
     ) -> list[VariableDifference]:
-        """Return the differences that show other data: its values, or another path that was there before the job.
-        A variable with entries named like ``parameters`` holds a checkpoint, and no data."""
+        """Return the differences that indicate different training data: in its values, its length or its path.
+
+        Args:
+            differences: The differences between the captured and the live variables.
+            job_began_s: The Unix time at which this job started. A changed path counts only if its file is older.
+            parameters: The models' parameter names. A variable with such keys holds a checkpoint and is ignored.
+        """
         parameter_suffixes = tuple(f"{name}']" for name in parameters if self.before_load is not None)
         checkpoint_variables = {
             diff.path.partition("[")[0] for diff in differences if diff.path.endswith(parameter_suffixes)
@@ -118,9 +137,10 @@ class SetupChanges:
         return any(value == argument.live for argument in self.changed_arguments)
 
     def _is_process_specific(self, diff: VariableDifference) -> bool:
+        """Return whether a value is expected to differ between processes, like an id, an address or a timestamp."""
         old = diff.saved
         new = diff.live
-        if new is MISSING:  # the first round of a loop has made it, such as a function
+        if new is MISSING:  # created by the first iteration of a loop, for example a function
             return not str(old).startswith(("a tensor", "an array"))
         if isinstance(old, Description):
             is_scalar_tensor = old.startswith(("a tensor [] ", "a tensor [1] "))
@@ -147,12 +167,15 @@ class SetupChanges:
             if TIME_NAME_PATTERN.search(diff.path):
                 return True
             if diff.path.endswith("delta") and old != round(old, 9):
-                return True  # nobody types such a delta
+                return True  # a delta with this many digits was measured, not configured
         return is_address_or_time and "seed" not in diff.path.lower()
 
     def is_from_user_checkpoint(self, name: object, old: object, new: object) -> bool:
-        """Return whether a value comes from the program's own checkpoint, which the snapshot replaces. In a new
-        job it may be a new setting too, unless it was that of a start without a checkpoint."""
+        """Return whether a changed value came from a user checkpoint, so that the snapshot should overwrite it.
+
+        In a new job the value could also be a new setting. There it counts only if the old value is typical of a start
+        without a checkpoint, such as 0 or None.
+        """
         if self.before_load is None or type(old) is str:
             return False
         is_number = type(new) in (int, float, bool)

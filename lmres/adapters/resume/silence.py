@@ -1,10 +1,11 @@
-"""Keep a round that a resume runs from showing outside, beside the files, commands and requests that the sandbox holds.
+"""Suppress the output of a warm-up iteration, beyond the files, commands and requests that the sandbox blocks.
 
-1. Nothing is printed or logged. What C code writes to the standard error stays, since it may explain a crash.
-2. A call that reports to an experiment tracker is refused.
-3. From the first forward on, no work is handed to another thread or process, which might do it after the resume.
-   Code that loads data may do that. A daemon thread may start, since it may be needed later.
-4. ``breakpoint()`` does not stop. But if a debugger is attached already, it may stop here, so the output stays visible.
+1. Nothing is printed or logged. Output of C code to stderr is kept, because it may explain a crash.
+2. Calls that report to an experiment tracker are blocked.
+3. From the first forward pass on, no work is handed to another thread or process, which might run it after the resume.
+   Data loading code is exempt. Daemon threads may start, because they may be needed later.
+4. ``breakpoint()`` does nothing. If a debugger is already attached, it may stop in the iteration, so the output stays
+   visible.
 """
 
 import bdb
@@ -26,16 +27,20 @@ from lmres.adapters.variables.scopes import module_of, program_stack
 from lmres.system.thread_frames import current_frames
 
 THREAD_IDLE_TIMEOUT_S = 2.0
-"""How long the threads that a round has started may take to come to a wait."""
+"""How long to wait for the threads that a warm-up iteration has started to become idle."""
 _TRACKER_METHODS = frozenset({"log", "log_metric", "log_metrics", "log_artifact", "log_model", "report_scalar"})
 _CONCURRENCY_MODULES = ("threading", "queue", "selectors", "concurrent.futures", "multiprocessing")
 WATCHED = frozenset({"put", "get", "submit", "apply_async", "start", *_TRACKER_METHODS})
-"""The names of the functions that ``on_call`` looks at."""
+"""The names of the functions whose calls must be reported to ``WarmupSilencer.on_call``."""
 
 
 class WarmupSilencer(contextlib.ExitStack):
-    """Silences one round, until it is closed. ``refuse`` ends the program's call. ``guards``: whether a frame is the
-    program's, or a callback. Other code of libraries may hand its computing to threads."""
+    """Silences the program from construction until it is closed, for one warm-up iteration.
+
+    Args:
+        block: Aborts the program's current call, given a description of the side effect.
+        guards: Returns whether a frame is user code or a callback. Other library code may hand work to threads.
+    """
 
     def __init__(self, block: Callable[[str], None], guards: Callable[[FrameType], bool]) -> None:
         super().__init__()
@@ -50,7 +55,7 @@ class WarmupSilencer(contextlib.ExitStack):
 
     def _hide_output(self) -> None:
         _flush_stdout()
-        with contextlib.suppress(OSError), open(os.devnull, "rb+") as devnull:  # it may have no output
+        with contextlib.suppress(OSError), open(os.devnull, "rb+") as devnull:  # stdout may be closed
             stdout_fd = os.dup(1)
             self.callback(os.close, stdout_fd)
             self.callback(os.dup2, stdout_fd, 1)
@@ -66,6 +71,7 @@ class WarmupSilencer(contextlib.ExitStack):
         logging.disable()
 
     def on_call(self, frame: FrameType) -> None:
+        """Block a call that logs to an experiment tracker, or drop the work that a call hands to another thread."""
         module = module_of(frame)
         name = frame.f_code.co_name
         caller = frame.f_back
@@ -102,7 +108,7 @@ class WarmupSilencer(contextlib.ExitStack):
         return self.has_seen_forward and self._guards(caller) and not is_loading_data(caller)
 
     def wait_for_new_threads(self) -> None:
-        """Wait until the new threads have ended or wait themselves, but at most ``THREAD_IDLE_TIMEOUT_S``."""
+        """Wait until all new threads have exited or are idle, for at most ``THREAD_IDLE_TIMEOUT_S``."""
         deadline_s = time.monotonic() + THREAD_IDLE_TIMEOUT_S
         while time.monotonic() < deadline_s:
             frames_by_thread = current_frames()
@@ -114,7 +120,7 @@ class WarmupSilencer(contextlib.ExitStack):
 
 
 def is_loading_data(frame: FrameType) -> bool:
-    """Return whether an iterator of the program makes this call."""
+    """Return whether the frame runs inside an iterator, a generator or a ``__getitem__`` of the program."""
     for caller in program_stack(frame):
         if caller.f_code.co_name in ("__next__", "__iter__", "__getitem__"):
             return True
@@ -125,10 +131,10 @@ def is_loading_data(frame: FrameType) -> bool:
 
 
 def _do_nothing(*args: object, **kwargs: object) -> None:
-    """Stands for the work of a thread, or for a breakpoint."""
+    """Stand in for a thread's work or for a breakpoint."""
 
 
 def _flush_stdout() -> None:
     for stream in (sys.stdout, sys.__stdout__):
-        with contextlib.suppress(AttributeError, OSError, ValueError):  # the program meets that error itself
+        with contextlib.suppress(AttributeError, OSError, ValueError):  # the program's next write will raise it
             stream.flush()  # type: ignore[union-attr]

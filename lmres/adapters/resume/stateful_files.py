@@ -20,7 +20,7 @@ from lmres.system.log_output import write_log_line
 _STREAM_MODULES = {b"\x1f\x8b": "gzip", b"BZh": "bz2", b"\xfd7zXZ": "lzma"}
 """The signatures of formats that allow one complete stream after another, each with its module."""
 _ARROW_SIGNATURES = (b"PAR1", b"ARROW1")
-"""Parquet and Arrow. Their writers open the file in C, and always begin it anew."""
+"""The signatures of Parquet and Arrow files. Their writers open the file in C, and always truncate it."""
 _SIGNATURES = (
     *_STREAM_MODULES,
     *_ARROW_SIGNATURES,
@@ -78,7 +78,12 @@ def move_to_backup(path: str) -> None:
 
 
 def back_up_before_setup(paths: Iterable[str], is_loop_output: Callable[[str], bool]) -> None:
-    """Save the files that the setup will truncate from C code. ``paths``: those that the earlier setup left open."""
+    """Rename the training loop's output files that the setup would truncate from C code.
+
+    Args:
+        paths: The files that the captured process's setup left open.
+        is_loop_output: Returns whether the training loop of an earlier process wrote a file.
+    """
     for path in paths:
         if is_loop_output(path) and _read_header(path).startswith(_ARROW_SIGNATURES):
             move_to_backup(path)
@@ -86,7 +91,7 @@ def back_up_before_setup(paths: Iterable[str], is_loop_output: Callable[[str], b
 
 @contextlib.contextmanager
 def muted_writers(objects: Iterable[Any]) -> Iterator[None]:
-    """Drop the records that repeated code gives to the compressed text files and the archives among these objects."""
+    """Discard all writes to the compressed text files and archives among ``objects``, for code that is rerun."""
     with contextlib.ExitStack() as stack:
         for obj in objects:
             for name in _RECORD_WRITERS.get(type(obj).__module__, ()):
@@ -99,6 +104,14 @@ def muted_writers(objects: Iterable[Any]) -> Iterator[None]:
 
 
 def _override_method(stack: contextlib.ExitStack, owner: object, name: str, method: Callable[..., object]) -> None:
+    """Temporarily shadow a method with an instance attribute, if the object allows that.
+
+    Args:
+        stack: Removes the override when it is closed.
+        owner: The object whose method is replaced.
+        name: The name of the method.
+        method: The replacement, which is called without ``self``.
+    """
     if hasattr(type(owner), name) and hasattr(owner, "__dict__"):
         vars(owner)[name] = method
         stack.callback(vars(owner).pop, name, None)
@@ -115,5 +128,5 @@ def _read_header(path: str) -> bytes:
     try:
         with io.FileIO(path) as file:
             return file.read(1024)
-    except OSError:  # the program meets that error itself
+    except OSError:  # the program will get this error when it opens the file
         return b""

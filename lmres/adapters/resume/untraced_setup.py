@@ -27,20 +27,24 @@ IMPORT_FUNCTION = "_find_and_load"
 
 
 class _UntracedCall(PauseToken, functools.partial[object]):
+    """Wraps a callee. Tracing is paused for as long as the wrapper lives."""
+
     pass
 
 
 class _UntracedIterator(PauseToken, itertools.chain):  # type: ignore[type-arg]
+    """Wraps the iterator of a ``for`` loop. Tracing is paused for as long as the wrapper lives."""
+
     pass
 
 
 class UntracedSetup:
-    """Pauses a tracing during the setup.
+    """Pauses tracing during the imports, calls and loops of the setup that cannot lead to the training loop.
 
     Args:
-        tracing: The seeker's.
-        path: All calls and loops of the call path.
-        is_loose: The loop may be reached by other calls, so only imports are left out.
+        tracing: The seeker's tracing.
+        path: All call and loop statements of the call path.
+        match_any_caller: Whether other calls may lead to the loop. If so, tracing pauses only during imports.
     """
 
     def __init__(self, tracing: Tracing, path: Sequence[StatementId], *, match_any_caller: bool) -> None:
@@ -52,16 +56,17 @@ class UntracedSetup:
         self._covered_lines: dict[tuple[int, int], bool] = {}
 
     def stop(self) -> None:
-        """End the present pause, and begin no other."""
+        """End the current pause, and do not pause again."""
         if self._is_active:
             self._is_active = False
             self._tracing.end_pause()
 
     def is_import(self, frame: FrameType) -> bool:
-        """Return whether ``on_import_event`` needs the instructions of this frame."""
+        """Return whether the frame runs an import, so that its opcode events should go to ``on_import_event``."""
         return self._is_active and frame.f_code.co_name == IMPORT_FUNCTION and not self._trains_in_import
 
     def on_import_event(self, frame: FrameType, event: str) -> None:
+        """Pause tracing when importlib is about to call the function that loads the module."""
         if event != "opcode":
             return
         slot = frames.callee_slot(frame)
@@ -72,7 +77,7 @@ class UntracedSetup:
             self.on_instruction(frame)
 
     def covers_line(self, frame: FrameType) -> bool:
-        """Return whether ``on_instruction`` needs the instructions of the frame's present line."""
+        """Return whether the current line may run untraced, so its opcode events should go to ``on_instruction``."""
         if not self._is_active or self._match_any_caller or frame.f_code.co_flags & SUSPENDABLE_FLAGS:
             return False
 
@@ -83,7 +88,7 @@ class UntracedSetup:
         return self._covered_lines[key]
 
     def on_instruction(self, frame: FrameType) -> None:
-        """Pause if the frame is about to make a call or to begin a ``for`` loop."""
+        """Pause tracing if the frame is about to make a call or to start a ``for`` loop."""
         if not self._is_active or not self._tracing.can_pause():
             return
 
@@ -100,6 +105,7 @@ class UntracedSetup:
         self._tracing.pause_for(replacement)
 
     def _is_before_path(self, frame: FrameType, statement: Statement) -> bool:
+        """Return whether a statement certainly precedes all statements of the call path in its function."""
         function = function_for_frame(frame)
         if any(loop.target is None and loop.contains_line(statement.first_line) for loop in function.loops):
             return False  # to pause in each iteration of a ``while`` loop costs more than it saves

@@ -1,16 +1,17 @@
-"""Decide which rounds a resume runs for what they build, lead the program to each, and bring it back.
+"""Rerun selected loop iterations during a resume, to trigger the program's lazy initialization.
 
-Nobody can know all that a first step does once, so the first round always runs, as it does after any start. If the
-captured round has a model of its own, as each fold of a cross-validation has, the first round of that model runs. If
-the process then lacks a change of the structure, the stretches run in which the loop has made its changes.
+There is no way to know everything that a first step initializes, so the first iteration is rerun, as after any start.
+If the loop builds its own models, such as one per cross-validation fold, the first iteration of the captured model is
+rerun. If the model structure then still differs from the snapshot, the step ranges in which the loop changed the
+structure are rerun as well.
 
-The steps of a round count for nothing: the restore overwrites what they compute.
+Warm-up steps do not affect the training, because the restore overwrites their results.
 
-1. A round has collectives, so all ranks run the same ones.
-2. It ends when its loop is about to begin the next one, or to be left. So the end of an epoch does not run.
-3. From there the program goes on at the head of that loop. Or it begins its outermost loop again: an exception ends the
-   functions that this loop has called, and a jump leads to the loop's first line.
-4. An evaluation in a round is cut short after a few forwards. All ranks count them alike.
+1. All ranks run the same warm-up iterations, because an iteration contains collectives.
+2. A warm-up iteration ends just before its loop continues or exits, so end-of-epoch code does not run.
+3. The program then continues at the head of that loop, or restarts its outermost loop. For a restart, an exception
+   unwinds the functions that the outermost loop has called, and a jump returns to the loop statement.
+4. An evaluation inside a warm-up iteration is cut short after a few forward passes, which all ranks count alike.
 """
 
 import contextlib
@@ -51,28 +52,35 @@ from lmres.adapters.verification.verifier import WARMUP_SKIPPED
 from lmres.errors import ResumeError
 
 MAX_ARRAY_BACKUP_BYTES = 256 << 20
-"""So much of the set-up's arrays is put back after the rounds. An array has no counter that would show a change."""
+"""Maximum total size of the NumPy arrays that are backed up before the warm-up iterations.
+
+Arrays have no version counter, so changes can only be detected and undone with a copy.
+"""
 
 
 _FailOnError = Callable[[], contextlib.AbstractContextManager[None]]
 MIN_EVALUATION_FORWARDS = 3
-"""So many forwards without gradients of one trained model in a row are an evaluation."""
+"""Number of consecutive no-grad forward passes of one trainable model that indicates an evaluation."""
 MAX_SHORT_LOOP_ITEMS = 4
-"""A loop with no more items left is not cut: it may be the one over the names of the evaluations."""
+"""A loop with at most this many items left is not cut short, because it may iterate over the evaluations' names."""
 MAX_EXTRA_STEPS = 64
-"""A round may have further steps, of other optimizers."""
+"""Maximum number of additional steps in a warm-up iteration, which other optimizers may run."""
 RunningLoops = Sequence[tuple[FrameType, ActiveLoop]]
-"""The loops of the last step, each with its frame."""
+"""The loops around the last optimizer step, outermost first, each with its frame."""
 _Generator = Generator[object, object, object]
 
 
 class WarmupController:
-    """Runs the rounds of one attempt, if the ranks ``agree`` on that.
+    """Chooses the warm-up iterations of a resume attempt, and directs the seeker to each of them.
+
+    The controller is used only if ``agree_on_warmup`` returns True.
 
     Args:
-        final: Writes the variables of the snapshot.
-        failing: Surrounds our code, and ends the process if that raises.
-        own_step: That of the checkpoint which the program has loaded, or 0.
+        attempt: The current resume attempt.
+        seeker: Steers the program to the start of each warm-up iteration.
+        final_writer: Writes the snapshot's variables at the restore point.
+        fail_on_error: Returns a context manager for lmres code that terminates the process on an exception.
+        user_checkpoint_step: The step of the user checkpoint that the program has loaded, or 0.
     """
 
     def __init__(
@@ -86,9 +94,9 @@ class WarmupController:
         engine = attempt.engine
         captured = attempt.captured
         self.writer = final_writer
-        """Writes the snapshot to which the seeker leads now."""
+        """The writer for the seeker's current target: the start of a warm-up range, or the restore point."""
         self.steps = 0
-        """The steps that the rounds have made."""
+        """The number of optimizer steps that the warm-up iterations have run."""
         self._attempt = attempt
         self._engine = engine
         self._captured = captured
@@ -102,7 +110,7 @@ class WarmupController:
         self.runner = WarmupRunner(engine, seeker, captured.call_path, self._on_iteration_end)
         self._current_range: WarmupRange | None = None
         self._pending_ranges: list[WarmupRange] | None = None
-        """None until the first round is over."""
+        """The step ranges that remain to be rerun. None until the first warm-up iteration has ended."""
         self._loop_builds_model = _is_model_built_in_loop(captured)
         self._array_backups: list[tuple[Any, Any]] = []
         self._batches: list[Any] = []
@@ -112,13 +120,18 @@ class WarmupController:
         self._compiler_hooks = contextlib.ExitStack()
 
     def agree_on_warmup(self, setup_walk: WalkResult) -> bool:
-        """Return False if a rank has a reason against rounds. All ranks call it, with the walk after their set-up."""
+        """Return whether to run warm-up iterations. All ranks must call this, and any rank can veto them.
+
+        Args:
+            setup_walk: The object graph at the end of this rank's setup.
+        """
         attempt = self._attempt
         learned = self._engine.learned
         has_parameters = any(issubclass(type(obj), torch.nn.Parameter) for obj in setup_walk.objects)
         if not (has_parameters or self._engine.objects.optimizers) and len(self._captured.call_path.running) > 1:
-            self._loop_builds_model = True  # that of the first fold or trial, which the earlier baseline has
-        self._back_up_arrays(setup_walk.objects)  # before any rank begins a round, since ranks may share a mapped file
+            self._loop_builds_model = True  # the captured baseline includes the model of the first fold or trial
+        # Back up before any rank starts a warm-up iteration, because ranks may share a memory-mapped file.
+        self._back_up_arrays(setup_walk.objects)
 
         hints = attempt.hashes.retry_hints.previous
         failures = attempt.settings.failures
@@ -128,7 +141,8 @@ class WarmupController:
         is_at_step = self._user_checkpoint_step == self._captured.step
         may_keep_training = not is_at_step and (failures or self._final_writer.has_new_settings)
         is_finished = bool(self._captured.call_path.exit) and not may_keep_training and attempt.stop.cause != "clock"
-        # The code after the loop needs the late objects too. A loop that begins at its end has no iteration to rerun.
+        # The code after the loop also needs lazily created objects. But a loop that starts at its end has no iteration
+        # to rerun.
         changes = self._captured.metadata.changes or ()
         needs_objects = not is_at_step and structure.lacks_objects(changes, self._captured.graph, setup_walk.graph)
         would_overshoot = is_at_step and self._final_writer.warmup_consumes_source
@@ -157,13 +171,13 @@ class WarmupController:
                 self._array_backups.append((obj, numpy.array(obj)))
 
     def begin(self) -> None:
-        """Call it at the first loop."""
+        """Start the first warm-up iteration, unless the loop builds the model. Call this at the first loop."""
         self._seeker.set_loop_instruction_hook(self.runner.guard_call)
         if not self._loop_builds_model:
             self._start_iteration()
 
     def on_innermost_head(self, frame: FrameType) -> bool:
-        """Begin the rounds that are due at the head to which the seeker has led. Return False if there are none."""
+        """Start the warm-up iterations that are due at the seeker's target. Return whether any were started."""
         if (step_range := self._current_range) is not None:
             self.writer.write(frame, None, move_iterators=True)
             assert step_range.end is not None
@@ -197,9 +211,10 @@ class WarmupController:
         with contextlib.suppress(ValueError):  # the program has reset the compiler
             self._compiler_hooks.close()
 
-    # -- in a round ----------------------------------------------------------------------------------------------------
+    # -- during a warm-up iteration ------------------------------------------------------------------------------------
 
     def on_forward(self, frame: FrameType, arguments: ForwardArguments) -> None:
+        """Record a training forward pass. In the first iteration, also record its batch and watch the data sources."""
         self._sandbox.record_forward()
         if not self._has_seen_forward:
             self._has_seen_forward = True
@@ -214,11 +229,11 @@ class WarmupController:
         self.runner.on_step()
 
     def may_exit_loop(self, site: LoopSite) -> bool:
-        """Return whether the program may leave this loop without arriving: it looks for its first step."""
+        """Return whether leaving this loop is no error, as when a warm-up iteration has yet to reach its first step."""
         return self._seeker.is_in_warmup and bool(self.steps or site != self._captured.call_path.running[0])
 
     def _on_iteration_end(self, running: RunningLoops) -> bool:
-        """See ``WarmupRunner``."""
+        """Choose the seeker's next target. Return whether all ranks can reach it without restarting their loops."""
         with self._fail_on_error():
             self._sandbox.end_warmup()
             innermost_frame, _ = running[-1]
@@ -231,7 +246,7 @@ class WarmupController:
                 and not self._seeker.call_path.exit
                 and (is_same_iteration or len(running) == 1)
             )
-            # Ranks may have different outer loops. If one enters its loops again, their collectives run again too.
+            # Ranks may have different outer loops. Restarting them reruns their collectives, so all ranks must agree.
             (must_reenter,) = ranks.reduce_any([not can_stay], f"same round {next(self._vote_ids)}")
             if must_reenter:
                 return False
@@ -278,16 +293,26 @@ class WarmupController:
         return True
 
     def _is_in_captured_iteration(self, running: RunningLoops, reached_step: int) -> bool:
-        """Return whether all outer loops are in their captured rounds. ``made``: the step before the last one that
-        has run. The variable of a ``for`` loop shows that best."""
+        """Return whether all outer loops are in the iterations in which the snapshot was taken.
+
+        The variables of a ``for`` loop are the best evidence. Without them, the step decides.
+
+        Args:
+            running: The running loops.
+            reached_step: The step before the last one that the warm-up has run.
+        """
         has_begun = self._captured.metadata.learned.get(ITERATION_START_KEY, reached_step + 1) <= reached_step
         matches = [self._final_writer.is_in_captured_iteration(frame, outer.loop) for frame, outer in running[:-1]]
-        if matches and matches[0] is None:  # only the round of the outermost loop is noted
+        if matches and matches[0] is None:  # the snapshot has the start step only for the outermost loop
             matches[0] = has_begun
         return all(matches)
 
     def _agree_on_ranges(self, frame: FrameType) -> list[WarmupRange]:
-        """Return the stretches of any rank that lacks a change. Each rank has kept those of its own changes."""
+        """Agree with all ranks on the step ranges to rerun.
+
+        Each rank's snapshot has the ranges of that rank's structure changes. All ranks use the ranges of one rank that
+        still lacks a change.
+        """
         notes = self._captured.metadata
         changes = notes.changes or ()
         differences = self._contents.structure_differences(
@@ -303,6 +328,7 @@ class WarmupController:
         return [step_range for step_range in structure.unpack(packed) if step_range.step >= first_step]
 
     def _lacks_objects(self, frame: FrameType) -> bool:
+        """Return whether objects that the captured loop had created are still missing in this process."""
         changes = self._captured.metadata.changes or ()
         if not structure.late_labels(changes):
             return False
@@ -314,6 +340,7 @@ class WarmupController:
             self._retained_classes.update(map(type, self._contents.walk(scopes(frame), []).objects))
 
     def _finish(self) -> None:
+        """Undo the warm-up's changes to NumPy arrays, and switch to the writer for the restore point."""
         self._attempt.hashes.retry_hints.record(in_round=False)
         for array, backup in self._array_backups:
             if array.shape == backup.shape and array.tobytes() != backup.tobytes():
@@ -330,7 +357,10 @@ class WarmupController:
 
 
 def _created_by_warmup(walk: WalkResult, batches: Sequence[Any]) -> Iterator[object]:
-    """Yield the containers and tensors that the rounds have given to the models. A library may hold them too."""
+    """Yield the containers and tensors that the warm-up iterations attached to the models, except for batches.
+
+    These objects must be restored in place, because a library may also hold references to them.
+    """
     batch_storages = {obj.untyped_storage().data_ptr() for obj in batches if _has_storage(obj)}
     seen = set(map(id, batches))
     for node, obj in zip(walk.graph, walk.objects, strict=True):
@@ -349,7 +379,7 @@ def _has_storage(value: Any) -> bool:
 
 
 def _is_model_built_in_loop(captured: SnapshotReader) -> bool:
-    """Return whether a loop, or the code between two loops, has made all parameters that are trained now."""
+    """Return whether all parameters in use at the snapshot were created after the setup, in or between loops."""
     graph = captured.graph
     last_used = captured.metadata.used["roots"]
     model_refs = [
@@ -360,7 +390,7 @@ def _is_model_built_in_loop(captured: SnapshotReader) -> bool:
     modules = [graph[reference[0]] for reference in model_refs]
 
     parameters = []
-    for module in modules:  # the list grows
+    for module in modules:  # submodules are appended during the iteration
         for name, part in module.parts().items():
             if not nodes.is_node(part):
                 continue
@@ -373,7 +403,7 @@ def _is_model_built_in_loop(captured: SnapshotReader) -> bool:
 
 
 class _WarmupSnapshot(SnapshotReader):
-    """The variables at the beginning of a stretch. It has no tensors."""
+    """A snapshot of the variables at the start of a warm-up range, without tensor data."""
 
     def __init__(self, snapshot: SnapshotReader, step_range: WarmupRange) -> None:
         self.step = step_range.step
@@ -387,12 +417,19 @@ class _WarmupSnapshot(SnapshotReader):
 
 
 class _UnwindToLoop(BaseException):
-    """Ends the functions between the outermost loop and the innermost one."""
+    """Raised from the trace function to unwind the stack from the innermost loop to the outermost loop."""
 
 
 class WarmupRunner:
-    """Runs rounds in the seeker's sandbox. ``on_over`` sets the seeker's route, and returns whether the next head is
-    in the present round of all outer loops."""
+    """Lets the program run warm-up iterations in the sandbox, detects their end, and returns control to the seeker.
+
+    Args:
+        engine: Tracks the program's steps and loops.
+        seeker: Provides the trace events.
+        call_path: The snapshot's call path, which distinguishes training loops from evaluation loops.
+        on_iteration_end: Sets the seeker's next call path, and returns whether that target is in the current iteration
+            of all outer loops.
+    """
 
     def __init__(
         self,
@@ -409,12 +446,12 @@ class WarmupRunner:
         self._until: LoopSite | None = None
         self._loops: Sequence[ActiveLoop] = ()
         self._unwind_target: ActiveLoop | None = None
-        """Set while the program returns to this loop."""
+        """The loop to which the stack is being unwound, if any."""
         self._no_grad_forwards: Counter[int] = Counter()
         skip_compilation(WarmupRunner._call_catching_unwind.__code__)
 
     def begin(self, steps: int = 1, until: LoopSite | None = None) -> None:
-        """Let the program make so many steps. With ``until`` it then runs on to the head of that loop."""
+        """Let the program run ``steps`` optimizer steps, and then continue to the head of ``until``, if given."""
         self._last_step = self._engine.step_state.count + steps
         self._until = until
         self._loops = ()
@@ -422,7 +459,11 @@ class WarmupRunner:
         self._seeker.begin_warmup(self._on_line)
 
     def on_step(self) -> None:
-        """Note an optimizer step in a loop. Raises ResumeError."""
+        """Record an optimizer step in a loop.
+
+        Raises:
+            ResumeError: If the iteration has run more than ``MAX_EXTRA_STEPS`` steps beyond the requested number.
+        """
         extra_steps = self._engine.step_state.count - self._last_step
         if extra_steps > MAX_EXTRA_STEPS:
             raise ResumeError(
@@ -434,10 +475,10 @@ class WarmupRunner:
         else:
             self._loops = ()
 
-    # -- going back ----------------------------------------------------------------------------------------------------
+    # -- returning to the loop -----------------------------------------------------------------------------------------
 
     def _on_line(self, frame: FrameType) -> None:
-        """Handle the beginning of a line in a function on the route."""
+        """Handle a line event on the call path: end the warm-up iteration if it is over, and drive the unwinding."""
         if self._unwind_target is None and self._loops and self._is_iteration_over(frame):
             self._end_iteration(frame)
         if self._unwind_target is None:
@@ -447,8 +488,8 @@ class WarmupRunner:
             raise _UnwindToLoop
 
         loop = self._unwind_target.loop
-        if loop.contains_line(frame.f_lineno):  # else it was the loop's last round
-            for line in (_head_line(frame, loop), loop.statement.first_line):  # a direct jump could end behind the loop
+        if loop.contains_line(frame.f_lineno):  # otherwise that was the loop's last iteration
+            for line in (_head_line(frame, loop), loop.statement.first_line):  # a direct jump could land after the loop
                 if not _is_between_statements(frame):
                     return  # the next line tries again
                 _jump(frame, line)
@@ -489,12 +530,13 @@ class WarmupRunner:
         return not is_in_body or loop_end.is_at_exit_block(frame, inner.loop)
 
     def guard_call(self, frame: FrameType) -> None:
-        """If this frame of a loop is about to make a call, let the return to the loop end that call."""
+        """Wrap the call that a loop's frame is about to make, if any, so that unwinding can stop at this frame."""
         wrap_call(frame, functools.partial(self._call_catching_unwind, frame.f_code))
 
     def _call_catching_unwind(
         self, code: CodeType, callee: Callable[..., object], /, *args: object, **kwargs: object
     ) -> object:
+        """Call ``callee``, and return a placeholder if the stack is unwound to the calling function ``code``."""
         try:
             result = callee(*args, **kwargs)
         except _UnwindToLoop as unwind:
@@ -519,12 +561,12 @@ class WarmupRunner:
     def _handle_unwind(self, code: CodeType, unwind: _UnwindToLoop) -> None:
         if self._unwind_target is None or self._unwind_target.code is not code:
             raise unwind
-        self._seeker.refresh_tracing()  # Python has dropped the trace function that has raised
+        self._seeker.refresh_tracing()  # Python dropped the trace function when it raised
 
     # -- evaluations ---------------------------------------------------------------------------------------------------
 
     def before_module(self, module: torch.nn.Module, frame: FrameType) -> None:
-        """End the loops of an evaluation with their present rounds."""
+        """Detect an evaluation from repeated no-grad calls, and end its loops after their current iterations."""
         if torch.is_grad_enabled():
             self._no_grad_forwards.clear()
             return
@@ -551,7 +593,7 @@ class WarmupRunner:
         training_for_loops = [loop for loop in loops[:training_depth] if loop.target is not None]
         slots = flow.iterator_slots(frame.f_lasti)[len(training_for_loops) :]
         if flow.instructions[flow.index(frame.f_lasti)].opname in ("FOR_ITER", "SEND"):
-            slots = slots[:-1]  # a running instruction has taken the last one
+            slots = slots[:-1]  # the running instruction is using the innermost iterator
         for slot in slots:
             if operator.length_hint(frames.read_stack(frame, slot), MAX_SHORT_LOOP_ITEMS + 1) > MAX_SHORT_LOOP_ITEMS:
                 frames.write_stack(frame, slot, iter(()))
@@ -563,7 +605,7 @@ class WarmupRunner:
 
 
 def _collects_data(code: CodeType) -> bool:
-    """Return whether a function seems to fill a buffer for the next step, which may refuse one that is not full."""
+    """Return whether a function seems to fill a buffer for the next step, which may fail on a partial buffer."""
     return any("buffer" in name or "rollout" in name for name in (*code.co_varnames, *code.co_names))
 
 
@@ -584,14 +626,16 @@ def _open_with_blocks(frame: FrameType) -> dict[int, Callable[..., object]]:
             continue
         if hasattr(value, "__self__"):
             exits[slot] = value
-        else:  # since Python 3.14 its object has a slot of its own
+        else:  # since Python 3.14, ``self`` is in a separate stack slot
             exits[slot] = functools.partial(value, values[slot + 1])
     return exits
 
 
 def _is_between_statements(frame: FrameType) -> bool:
-    """Return whether the stack has only what loops and unfinished ``with`` blocks keep there. From other places Python
-    3.10 jumps with a wrong stack, and 3.12 to the end of the loop."""
+    """Return whether a jump is safe: the value stack holds only the entries of loops and open ``with`` blocks.
+
+    From any other position, Python 3.10 jumps with a corrupt stack, and Python 3.12 jumps to the end of the loop.
+    """
     flow = control_flow(frame.f_code)
     blocks = _open_with_blocks(frame)
     depth = flow.depths[flow.index(frame.f_lasti)]
@@ -602,12 +646,15 @@ def _is_between_statements(frame: FrameType) -> bool:
 
 
 def _jump(frame: FrameType, line: int) -> None:
-    """Jump to a line, and leave the ``with`` blocks on the way. Of the places of a line, Python takes the one with the
-    deepest stack that fits."""
+    """Jump to a line, and call ``__exit__`` for the ``with`` blocks that the jump leaves.
+
+    If the line occurs several times in the bytecode, Python picks the occurrence with the deepest compatible stack.
+    """
     flow = control_flow(frame.f_code)
     blocks = _open_with_blocks(frame)
-    with warnings.catch_warnings(), contextlib.suppress(ValueError):  # the seeker then finds the next head, or fails
-        warnings.simplefilter("ignore")  # of variables that are not assigned yet
+    # If Python rejects the jump, the seeker finds the next loop head or fails.
+    with warnings.catch_warnings(), contextlib.suppress(ValueError):
+        warnings.simplefilter("ignore")  # Python warns about variables that are still unbound
         frame.f_lineno = line  # type: ignore[misc]
 
     for slot, exit_block in reversed(blocks.items()):

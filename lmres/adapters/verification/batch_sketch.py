@@ -15,13 +15,18 @@ import xxhash
 
 NORM_UNIT = 0.01
 PROJECTION_UNIT = 0.04
-"""Several times the rounding error of bfloat16. A projection has a standard deviation of 1."""
+"""The quantization step of a projection, whose standard deviation is 1. Several times bfloat16's rounding error."""
 _PROJECTIONS = 4
 _HASH_BYTES = 3
 
 
 def make_sketch(exact_hash: int, samples: Sequence[Sequence[float]]) -> int:
-    """Return a nonzero sketch. ``samples`` has some elements of each floating-point tensor."""
+    """Compute the sketch of a batch, which is never 0.
+
+    Args:
+        exact_hash: A hash of the parts of the batch that must match exactly.
+        samples: Some elements of each floating-point tensor.
+    """
     log_norm = 0.0
     projections = [0.0] * _PROJECTIONS
     for tensor_index, sample in enumerate(samples):

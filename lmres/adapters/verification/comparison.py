@@ -1,7 +1,7 @@
-"""Compare the steps that a resumed process repeats with the hashes that the earlier process has left.
+"""Compare the steps that a resumed process repeats with the hashes from their first execution.
 
-On the CPU a step must give the same bits. Kernels of devices need not, so there its loss must be near the earlier one,
-and each tensor that changed in two steps must still change.
+On the CPU, a repeated step must be bitwise identical. GPU kernels may be nondeterministic, so there the loss only has
+to be close, and no tensor that originally changed may stay unchanged in two consecutive steps.
 """
 
 import math
@@ -23,27 +23,27 @@ from lmres.adapters.verification.step_hashes import (
 
 MIN_MATCHING_STEPS = 2
 LOSS_TOLERANCE = 0.01
-"""Of the largest loss among the repeated steps."""
+"""The allowed loss difference, as a fraction of the largest recorded loss among the repeated steps."""
 
 
 class ComparedStep(NamedTuple):
-    """How one repeated step compares with the earlier one. All is false if the earlier process has left nothing."""
+    """The result of comparing a repeated step with its first execution. All fields are falsy if no hashes exist."""
 
     deviation: str = ""
-    """How the step differs, as a sentence."""
+    """A message that says how the step differs, or an empty string."""
     has_different_batch: bool = False
     has_same_batch: bool = False
     has_same_bits: bool = False
     is_equal: bool = False
-    """It has given the same bits, or on a device a loss that is near."""
+    """Whether the sampled weights are bitwise identical or, on a GPU, the loss is close."""
     is_nondeterministic: bool = False
-    """The last attempt has deviated in another way, so no attempt would repeat the step."""
+    """Whether the previous attempt deviated differently, which means that no attempt would reproduce the step."""
     has_next: bool = False
-    """The next step can be compared too."""
+    """Whether the next step can also be compared."""
 
 
 class StepComparison:
-    """Holds the hashes of the earlier process, and compares the steps after the restored one with them."""
+    """Compares the steps after a restore with the hashes that the captured process recorded."""
 
     def __init__(self, hashes: StepHashes) -> None:
         self.restored_step = 0
@@ -51,10 +51,13 @@ class StepComparison:
         self._expected: dict[HashKind, dict[int, int]] = {}
         self._restored_weights = 0
         self._stalled_masks: list[int] = []
-        """For each repeated step, the tensors that changed in it before the restart and have not now."""
+        """For each repeated step, a bit mask of the tensors that changed before the restart but not after it."""
 
     def load_expected(self, process: int, until: float = math.inf) -> None:
-        """Read what this earlier process has left, up to a step. It stays for the next attempt, until ``forget``."""
+        """Load the hashes that an earlier process recorded, up to the step ``until``.
+
+        The hashes remain available to the next attempt until ``reset`` is called.
+        """
         self._hashes.continue_as(process)
         self._expected = {}
         for kind in STEP_HASH_KINDS:
@@ -62,18 +65,24 @@ class StepComparison:
             self._expected[kind] = {step: value for step, value in recorded.items() if step <= until}
 
     def begin(self, step: int, weights: int) -> None:
-        """Note the restored step, and the hash of its weights."""
+        """Record the restored step and the hash of its weights."""
         self.restored_step = step
         self._restored_weights = weights
 
     def reset(self) -> None:
-        """From here on the hashes are this process's own: on a device the two drift apart."""
+        """Discard the earlier process's hashes and the retry hints. On a GPU the two executions drift apart."""
         self._expected = {}
         self._hashes.reset()
 
     def compare(self, step: int, hashes: Mapping[HashKind, HashValue], batches: Iterable[HashValue]) -> ComparedStep:
-        """Compare the hashes of the step that was just made, and leave a lesson for the next attempt if it differs.
-        Any of its ``batches`` may match, since the earlier process may have died before the last one."""
+        """Compare a step with its first execution, and record a retry hint if it deviates.
+
+        Args:
+            step: The step that has just finished.
+            hashes: The step's hashes, by kind.
+            batches: The hashes of the step's batches. Any of them may match, because the earlier process may have died
+                before the last batch.
+        """
         expected = {kind: self._expected.get(kind, {}).get(step, 0) for kind in STEP_HASH_KINDS}
         actual = dict.fromkeys(STEP_HASH_KINDS, 0)
         for kind in STEP_HASH_KINDS:
@@ -93,7 +102,8 @@ class StepComparison:
         outcome = ComparedStep(has_same_batch=bool(known_batches), has_next=has_next)
         weights = actual["weights"]
         if not weights or weights == expected["weights"]:
-            is_equal = weights not in (0, self._restored_weights)  # frozen layers prove nothing
+            # Unchanged weights, as in frozen layers, are no evidence.
+            is_equal = weights not in (0, self._restored_weights)
             return outcome._replace(is_equal=is_equal, has_same_bits=is_equal)
         if not isinstance(hashes["weights"], AsyncFingerprint):
             return self._record_deviation(
@@ -120,6 +130,17 @@ class StepComparison:
         return not math.isfinite(expected) or abs(loss - expected) <= tolerance * scale
 
     def _record_deviation(self, outcome: ComparedStep, step: int, description: str, result: float) -> ComparedStep:
+        """Record a deviation as a retry hint, and compare it with the deviation of the previous attempt.
+
+        Args:
+            outcome: The result of the comparison so far.
+            step: The step that deviated.
+            description: The rest of a message that begins with "step N".
+            result: The weight hash or the loss that the step produced, or 0.
+
+        Returns:
+            A copy of ``outcome`` with ``deviation`` and ``is_nondeterministic`` set.
+        """
         last_step, last_result = self._hashes.retry_hints.previous.get("result", (0, 0))
         self._hashes.retry_hints.record(result=(step, result))
 

@@ -1,7 +1,8 @@
-"""Agree with the other ranks through torch's store, without a collective.
+"""Exchange small values between ranks through the default process group's store, without collectives.
 
-Often only rank 0 loads the program's checkpoint, and the other ranks get the parameters from rank 0. All ranks must
-count their steps from the same one, so rank 0 decides.
+The ranks use these functions to vote during a resume, to announce events, and to agree on the start step. Rank 0
+decides that step: all ranks must count from the same step, and often only rank 0 loads the user checkpoint and sends
+the parameters to the other ranks.
 """
 
 import contextlib
@@ -27,7 +28,7 @@ MAX_REPORTED_RANKS = 16
 SLOW_STEP_FACTOR = 1.1
 VOTE_TIMEOUT = timedelta(seconds=20)
 _bad_losses: list[int] = []
-"""A step and its ranks, as this process has last seen them in the store."""
+"""A step followed by the ranks whose loss was not finite in it, as this process last saw them in the store."""
 
 
 def is_primary() -> bool:
@@ -40,12 +41,17 @@ def has_peers() -> bool:
 
 
 class SaveAnnouncer:
-    """Tells all ranks to capture after rank 0 has saved. They cannot finish their next step without rank 0, so the
-    announcement is there before that one ends. A rank asks only after a step that has taken unusually long, as one does
-    that waits for a save. ``step``: the last that was announced.
+    """Tells all ranks to take a snapshot after rank 0 has saved a user checkpoint.
+
+    The other ranks cannot finish their next step without rank 0, so the announcement is in the store before that step
+    ends. A rank queries the store only after an unusually slow step, such as one that waited for a save.
 
     This is a shortcut for steps that are faster than a request through the vaults. It works only on the CPU: with a
-    GPU, the hosts of the other ranks finish their step without waiting."""
+    GPU, the hosts of the other ranks finish their step without waiting.
+
+    Attributes:
+        step: The most recently announced step, or -1.
+    """
 
     def __init__(self) -> None:
         self.step = -1
@@ -53,12 +59,14 @@ class SaveAnnouncer:
         self._typical_step_s = 0.0
 
     def announce(self, step: int) -> None:
+        """Publish the step of a save. Has no effect on ranks other than 0."""
         if _rank() == 0 and has_peers() and step != self.step:
             self.step = step
             with contextlib.suppress(RuntimeError):  # without the store, the next regular snapshot follows the save
                 _store().set(SAVED_STEP_KEY, str(step))
 
     def on_step(self) -> None:
+        """Time the step that just ended, and check for an announcement if it was slow."""
         now_s = time.monotonic()
         duration_s = now_s - (self._last_step_end_s or now_s)
         self._last_step_end_s = now_s
@@ -74,16 +82,21 @@ class SaveAnnouncer:
 
 
 def publish_start_step(step: int, output_names: Iterable[str] = ()) -> None:
-    """Tell the other ranks where the program begins, and the new places of its outputs. Only rank 0 does so, and it
-    does not wait."""
+    """Publish the program's start step and new output names, without waiting. Has an effect only on rank 0."""
     if _rank() == 0:
         _store().set(OUTPUT_NAMES_KEY, json.dumps(list(output_names)))
         _store().set(START_STEP_KEY, str(step))
 
 
 def wait_for_start_step() -> int:
-    """Return what rank 0 has told. It waits as long as a collective would, since the first batch of rank 0 may take
-    minutes, and longer while a rank waits for its state. Raises ResumeError."""
+    """Return the start step that rank 0 publishes.
+
+    The timeout is that of a collective, because rank 0's first batch may take minutes. It is extended while any rank is
+    still fetching its snapshot.
+
+    Raises:
+        ResumeError: If the wait times out or the store fails.
+    """
     try:
         return int(_wait_for_key(START_STEP_KEY))
     except RuntimeError as error:
@@ -91,13 +104,24 @@ def wait_for_start_step() -> int:
 
 
 def rank0_output_names() -> list[str]:
-    """Return the new places of rank 0. Call it after ``ask``."""
+    """Return the new output names that rank 0 has published. Call this after ``wait_for_start_step``."""
     return list(json.loads(_store().get(OUTPUT_NAMES_KEY)))
 
 
 def first_nonempty(texts: Sequence[str], topic: str, *, long_timeout: bool = False) -> list[str]:
-    """Return for each place the first text that any rank gives there, or an empty one. All ranks call this, once for
-    each subject. Raises RuntimeError if a rank does not do so in time. ``is_patient``: see ``ask``."""
+    """Reduce a list of strings across all ranks, taking the first non-empty string submitted for each index.
+
+    Args:
+        texts: This rank's strings. All ranks must pass the same number.
+        topic: A unique name for this exchange. Every rank must call this function once per topic.
+        long_timeout: Whether to wait as long as ``wait_for_start_step`` does, instead of ``VOTE_TIMEOUT``.
+
+    Returns:
+        The same list on all ranks. An entry is empty if it was empty on every rank.
+
+    Raises:
+        RuntimeError: If a rank does not take part in time.
+    """
     if not has_peers():
         return list(texts)
 
@@ -120,31 +144,32 @@ def first_nonempty(texts: Sequence[str], topic: str, *, long_timeout: bool = Fal
 
 
 def reduce_any(flags: Sequence[bool], topic: str) -> list[bool]:
-    """Return for each flag whether any rank has set it. All ranks call this, and wait as in ``ask``."""
+    """Return for each flag whether any rank has set it. This is ``first_nonempty`` with the long timeout."""
     texts = first_nonempty([encode_flag(flag) for flag in flags], topic, long_timeout=True)
     return [bool(text) for text in texts]
 
 
 def encode_flag(flag: bool) -> str:
-    """Return a flag as ``first_nonempty`` takes it."""
+    """Encode a boolean as a string for ``first_nonempty``."""
     return "yes" if flag else ""
 
 
 def announce_fetching() -> None:
-    """Tell the other ranks that this one still waits for its state. That wait has a limit of its own."""
+    """Extend the other ranks' waits while this rank is fetching its snapshot. The fetch has its own timeout."""
     if has_peers():
-        with contextlib.suppress(RuntimeError):  # without the store they do not wait either
+        with contextlib.suppress(RuntimeError):  # if the store is gone, no rank is waiting on it
             _store().add(FETCHING_KEY, 1)
 
 
 def announce_sweep() -> None:
-    """Tell the other ranks that this one runs the loop of a sweep. They can know it after their next step."""
+    """Announce that this rank runs the loop of a sweep. The other ranks can see that after their next step."""
     with contextlib.suppress(RuntimeError):  # a rank has died, which the agents handle
         if has_peers():
             _store().set(SWEEP_KEY, "yes")
 
 
 def has_sweep() -> bool:
+    """Return whether any rank has called ``announce_sweep``. Always false for a single rank."""
     with contextlib.suppress(RuntimeError):
         if has_peers():
             device_waits.wait_for_device()
@@ -157,15 +182,17 @@ def env_rank() -> int:
 
 
 def announce_loss() -> None:
-    """Call it before this rank's first backward from a loss."""
+    """Announce that rank 0 computes a loss. Each rank calls this before its first backward pass from a loss."""
     with contextlib.suppress(RuntimeError):  # a rank has died, which the agents handle
         if env_rank() == 0 and has_peers():
             _store().set(HAS_LOSS_KEY, "yes")
 
 
 def is_loss_rank() -> bool:
-    """Return whether this rank's loss stands for the run, once its first step is complete. That is rank 0's, or else
-    that of the last rank, which ends a pipeline."""
+    """Return whether this rank's loss represents the run. Valid once the rank has completed its first step.
+
+    That rank is rank 0 if it computes a loss, and otherwise the last rank, which is the final stage of a pipeline.
+    """
     with contextlib.suppress(RuntimeError):
         if has_peers() and _rank() == torch.distributed.get_world_size() - 1:
             return not _store().check([HAS_LOSS_KEY])
@@ -173,7 +200,7 @@ def is_loss_rank() -> bool:
 
 
 def announce_bad_loss(steps: int) -> None:
-    """Tell the other ranks that the loss here was not finite after so many steps. Only the last such step is kept."""
+    """Announce that this rank's loss was not finite after ``steps`` steps. Only the latest such step is stored."""
     known_ranks: list[int] = []
     _bad_losses[:] = [steps]
     with contextlib.suppress(RuntimeError):
@@ -191,7 +218,7 @@ def announce_bad_loss(steps: int) -> None:
 
 
 def with_bad_loss(steps: int) -> tuple[int, ...]:
-    """Return the ranks that have told that for this step, ``MAX_REPORTED_RANKS`` at most."""
+    """Return up to ``MAX_REPORTED_RANKS`` ranks that have announced a non-finite loss after ``steps`` steps."""
     step_and_ranks = _bad_losses
     with contextlib.suppress(RuntimeError):
         if has_peers() and _store().check([BAD_LOSS_KEY]):
@@ -202,6 +229,7 @@ def with_bad_loss(steps: int) -> tuple[int, ...]:
 
 
 def _wait_for_key(key: str, fetch_count: int = 0) -> bytes:
+    """Return a key's value from the store. Retry after a timeout if ``announce_fetching`` was called meanwhile."""
     try:
         return bytes(_store().get(key))
     except RuntimeError:

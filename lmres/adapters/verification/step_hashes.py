@@ -1,10 +1,12 @@
-"""Keep hashes of the steps after each snapshot, so that the process that repeats them can show that it is exact.
+"""Record hashes of the steps after each snapshot, so that a resumed process can verify the steps that it repeats.
 
-For ``HASHED_STEPS`` steps after a snapshot, the arguments of the step's first forward are hashed, and a sample of the
-parameters and buffers after it. On a device the loss is kept too, and which of these tensors have changed, and which
-of the variables that the loop updates in place. All that lies in memory of the rank's vault, which outlives
-the worker. It is no part of a snapshot, and does not leave the host. No step waits for a device: its samples are hashed
-when they have arrived. The ``RetryHints`` of a failed attempt lie in the same memory.
+For ``HASHED_STEPS`` steps after a snapshot, the worker hashes the arguments of the step's first forward pass, and a
+sample of the parameters and buffers after the step. On a GPU it also records the loss, and which tensors changed among
+the parameters, the buffers and the variables that the loop updates in place. A step never waits for the device: samples
+are hashed once they have reached the host.
+
+The hashes and the ``RetryHints`` of a failed attempt are stored in memory of the rank's vault, which outlives the
+worker. They are not part of a snapshot, and never leave the host.
 """
 
 import json
@@ -28,9 +30,13 @@ from lmres.errors import CaptureError
 HASHED_STEPS = 4
 MAX_TENSORS = 8
 HashKind = Literal["batches", "weights", "losses", "moved", "saved"]
-"""``saved``: the parameters at the moment of a checkpoint of the program."""
+"""The kinds of recorded values.
+
+The kind ``moved`` is a result of ``changed_tensor_mask``, and ``saved`` is the hash of the parameters at the time of a
+user checkpoint.
+"""
 STEP_HASH_KINDS: tuple[HashKind, ...] = ("batches", "weights", "losses", "moved")
-"""Those of a step."""
+"""The kinds that are recorded for a training step."""
 _ALL_HASH_KINDS: tuple[HashKind, ...] = (*STEP_HASH_KINDS, "saved")
 _ENTRY = struct.Struct("<QQQ")
 _ENTRIES_PER_KIND = 1024
@@ -38,13 +44,19 @@ _ANY_PROCESS = 1
 _SEED_TAG_BITS = 16
 RETRY_HINTS_BYTES = 1024
 REREAD_DATA = "a resume reads the data again"
+"""Key in ``learned``, stored with each snapshot: resumes must reread the data up to its position."""
 SKIP_WARMUP = "a resume runs no round"
-"""Keys of ``learned``: the lessons that a resume has taken. They are stored with the snapshot."""
+"""Key in ``learned``, stored with each snapshot: resumes must not run warm-up iterations."""
 
 
 @dataclass(frozen=True, slots=True)
 class PendingHash:
-    """A hash of samples that may not have arrived from a device yet. ``number`` waits for them."""
+    """A hash of samples that may still be in transfer from a device.
+
+    Attributes:
+        samples: The asynchronous reads on which the hash depends.
+        number: Waits for the samples and returns the hash.
+    """
 
     samples: Sequence[AsyncRead | AsyncFingerprint]
     number: Callable[[], int]
@@ -56,7 +68,11 @@ class PendingHash:
 
 @dataclass(frozen=True, slots=True)
 class InexactBatchHash(PendingHash):
-    """The hash of a batch with floats on a GPU. ``sketch`` waits for a number that tolerates rounding errors."""
+    """The pending hash of a batch that has floating-point tensors on a GPU.
+
+    Attributes:
+        sketch: Waits for the samples and returns a summary that tolerates rounding errors (see ``batch_sketch``).
+    """
 
     sketch: Callable[[], int]
 
@@ -65,12 +81,12 @@ HashValue = int | AsyncFingerprint | PendingHash
 
 
 def encode_loss_sum(losses: Sequence[AsyncRead]) -> int:
-    """Return the bits of the sum, which ``decode_loss`` reads. 0 if there is none."""
+    """Encode the sum of the losses as a nonzero integer for ``decode_loss``. Return 0 if there are no losses."""
     if not losses:
         return 0
     total = sum(float(loss.wait()) for loss in losses)
     bits = int.from_bytes(struct.pack("<d", total), "little")
-    return bits | 1  # so a loss of 0.0 is not taken for none
+    return bits | 1  # distinguishes a loss of 0.0 from a missing loss
 
 
 def decode_loss(bits: int) -> float:
@@ -78,9 +94,11 @@ def decode_loss(bits: int) -> float:
 
 
 def changed_tensor_mask(before: AsyncFingerprint, after: AsyncFingerprint, ignored_ulps: int) -> int:
-    """Return a bit for each tensor that has changed in place between two samples, above a mark of the chosen ones.
+    """Return a bit mask of the tensors that changed in place between two fingerprints.
 
-    A change of at most ``ignored_ulps`` units in the last place does not count.
+    The low ``_SEED_TAG_BITS`` bits identify which tensors were sampled, and each higher bit stands for one tensor. A
+    change of at most ``ignored_ulps`` units in the last place does not count. The result is 0 if the fingerprints are
+    not comparable.
     """
     old_pieces = before.elements_by_tensor()
     bits = 0
@@ -90,14 +108,17 @@ def changed_tensor_mask(before: AsyncFingerprint, after: AsyncFingerprint, ignor
             tensor_index, _ = key
             bits |= 1 << (_SEED_TAG_BITS + tensor_index)
 
-    if before.seed != after.seed:  # the samples are of other tensors
+    if before.seed != after.seed:  # the fingerprints sampled different tensors
         return 0
     seed_tag = after.seed % (1 << _SEED_TAG_BITS)
     return bits | seed_tag | 1
 
 
 def stalled_tensor_mask(expected: int, actual: int) -> int:
-    """Return the bits of the tensors that have changed in one result of ``moved`` and not in the other."""
+    """Return the bits of the tensors that changed in ``expected`` but not in ``actual``.
+
+    Both arguments come from ``changed_tensor_mask``. The result is 0 if they sampled different tensors.
+    """
     has_same_seed_tag = (expected ^ actual) % (1 << _SEED_TAG_BITS) == 0
     if has_same_seed_tag:
         return expected & ~actual
@@ -105,14 +126,14 @@ def stalled_tensor_mask(expected: int, actual: int) -> int:
 
 
 def resolve_hash(value: HashValue) -> int:
-    """Return a hash, and wait for the device if it must."""
+    """Return a hash as an integer, waiting for the device if necessary."""
     if isinstance(value, int):
         return value
     return value.number()
 
 
 def hash_batch(arguments: tuple[Sequence[object], Mapping[str, object]]) -> HashValue:
-    """Return a hash of the shapes and of some elements of the tensors, 0 if there are none."""
+    """Hash the shapes and some elements of the tensors in ``(args, kwargs)``. Return 0 if none can be sampled."""
     args, kwargs = arguments
     tensors = [leaf for leaf in nested_items((*args, *kwargs.values()), 3) if isinstance(leaf, torch.Tensor)]
     try:
@@ -162,7 +183,7 @@ def sketch_of(batch_hash: HashValue) -> int:
 
 
 def is_same_batch(batch_hash: HashValue, expected: int) -> bool:
-    """Return whether a batch matches what ``StepHashes`` has kept of an earlier one."""
+    """Return whether a batch matches the hash or sketch that ``StepHashes`` recorded for an earlier batch."""
     return resolve_hash(batch_hash) == expected or sketches_match(sketch_of(batch_hash), expected)
 
 
@@ -171,13 +192,15 @@ def _new_process_id() -> int:
 
 
 class RetryHints:
-    """What an attempt to resume leaves for the next one on its host. ``before`` has those of the earlier processes:
+    """Hints that a resume attempt records for the next attempt on the same host.
 
-    - ``in_round``: it has ended in a round that it ran for the resume.
-    - ``hides``: its set-up has not seen the program's checkpoints. False: it has failed all the same.
-    - ``other_structure``: its rounds have given another structure.
-    - ``other_data``: a data loader that it had set to its place has failed, or has given another batch.
-    - ``result``: the step that it could not repeat, and what it has computed there.
+    The attribute ``previous`` has the hints of earlier processes, with these keys:
+
+    - ``in_round``: The attempt ended during its warm-up iterations.
+    - ``hides``: True if user checkpoints were hidden from the setup. False if the setup failed even without them.
+    - ``other_structure``: The warm-up iterations produced a different model structure.
+    - ``other_data``: A repositioned data loader raised an error or returned a different batch.
+    - ``result``: The step that the attempt could not reproduce, and the value that it computed there.
     """
 
     def __init__(self, memory: memoryview) -> None:
@@ -195,11 +218,15 @@ class RetryHints:
 
 
 class StepHashes:
-    """The table of the hashes of one rank. ``memory``: ``WorkerVault.step_hashes``. ``process`` tells this process's
-    entries from those of earlier ones."""
+    """One rank's table of step hashes, with a ring buffer for each kind of hash.
+
+    Args:
+        memory: The vault's memory for the table and the retry hints (``WorkerVault.step_hashes``).
+    """
 
     def __init__(self, memory: memoryview) -> None:
         self.process_id = _new_process_id()
+        """A random id that distinguishes this process's entries from those of earlier processes."""
         self.hash_until_step = -1
         """The last step that is hashed."""
         table_bytes = len(_ALL_HASH_KINDS) * _ENTRIES_PER_KIND * _ENTRY.size
@@ -214,24 +241,25 @@ class StepHashes:
         return bool(self._pending)
 
     def hash_steps_after(self, step: int) -> None:
-        """Hash the steps after this one, which was captured or restored."""
+        """Request hashes for the ``HASHED_STEPS`` steps that follow a captured or restored step."""
         self.hash_until_step = step + HASHED_STEPS
 
     def continue_as(self, process: int) -> None:
-        """Keep the entries of this earlier process as our own, so that they serve the next attempt too."""
+        """Adopt the id of an earlier process, so that its entries remain valid for the next attempt."""
         self.process_id = process
 
     def reset(self) -> None:
-        """Let nothing count that was kept until now, or that earlier attempts have left."""
+        """Switch to a new process id, which disowns the step hashes recorded so far, and clear the retry hints."""
         self.process_id = _new_process_id()
         self.retry_hints.clear()
 
     def add(self, kind: HashKind, step: int, value: HashValue) -> None:
-        """Keep a hash, once it is there."""
+        """Queue a hash, to be written to the table once its samples have reached the host."""
         self._pending.append((value, kind, step))
         self.poll()
 
     def poll(self, *, wait: bool = False) -> None:
+        """Write the queued hashes that are ready, in order. With ``wait``, block until all are written."""
         while self._pending:
             value, _, _ = self._pending[0]
             if not (isinstance(value, int) or wait or value.is_ready):
@@ -243,17 +271,17 @@ class StepHashes:
             _ENTRY.pack_into(self._memory, entry * _ENTRY.size, process, step, sketch_of(value) or resolve_hash(value))
 
     def read(self, process: int, kind: HashKind) -> dict[int, int]:
-        """Return the hashes that this process has left, by step."""
+        """Return the hashes of one kind that the given process recorded, by step."""
         size = _ENTRIES_PER_KIND * _ENTRY.size
         start = _ALL_HASH_KINDS.index(kind) * size
         entries = _ENTRY.iter_unpack(self._memory[start : start + size])
         return {step: value for owner, step, value in entries if owner == process and value}
 
     def last_saved_step(self) -> int:
-        """Return the last step at which the program has saved on this host, or 0."""
+        """Return the last step at which the program saved a user checkpoint on this host, or 0."""
         return max(self.read(_ANY_PROCESS, "saved"), default=0)
 
     def step_saved_with(self, fingerprint: int) -> int | None:
-        """Return the last step at which the program has saved these parameters."""
+        """Return the last step at which the program saved parameters with this fingerprint, or None."""
         saves = self.read(_ANY_PROCESS, "saved")
         return max((step for step, weights in saves.items() if weights == fingerprint), default=None)

@@ -1,20 +1,22 @@
-"""Decide whether a resume continues the same training, and agree on that with all ranks.
+"""Decide whether a resume continues the same training, and agree on the resume level with all ranks.
 
-The restore collects findings. Then the steps that the earlier process has made too are compared (``comparison``).
+The restore collects findings. Then the repeated steps are compared with their first execution (``comparison``).
 
-========== ================================================= =========================================================
-finding    for example                                       what follows
-========== ================================================= =========================================================
-fault      a hook is missing                                 the attempt fails before its first step
-difference a new setting; a variable that was not written    the level ``state``
-doubt      the set-up has made another value                 ``state``, unless a repeated step gives the same result
-unseen     the loop has made an object that is not walked    ``state``, unless two do: a snapshot may hold a batch
-excuse     the source was edited; another kind of processor  nothing, but repeated steps may differ
-========== ================================================= =========================================================
+=================== ========================================== ====================================================
+finding             example                                    consequence
+=================== ========================================== ====================================================
+fault               a hook is missing                          the attempt fails before its first step
+difference          a new setting; an unrestored variable      the level is ``state``
+possible difference the setup computed a different value       ``state``, unless one repeated step matches
+unverified          the loop created an opaque object          ``state``, unless two repeated steps match
+environment change  edited source; another type of processor   none, but repeated steps may deviate
+=================== ========================================== ====================================================
 
-A repeated step that differs without such a reason fails the attempt, and the next one takes another way. The level is
-``state`` only if the program does not repeat itself, or if its data come in another order whatever is tried. An
-ordinary checkpoint would change both.
+An unverified finding needs two matching steps, because the snapshot may contain the batch of the first step.
+
+If a repeated step deviates and no finding explains that, the attempt fails and the next attempt uses a fallback. There
+are two exceptions, which lower the level to ``state``: the program is nondeterministic, or its data order differs with
+every strategy. A resume from an ordinary checkpoint would deviate in both cases too.
 """
 
 import functools
@@ -50,13 +52,14 @@ MAX_SHOWN_FINDINGS = 6
 MAX_BATCHES = 16
 MAX_LOSSES = 8
 ROUNDING_ULPS = 4
-"""A tensor that changed by so little may stand still in a repeated step, because the device rounds differently."""
+"""A tensor that changed by at most this many ULPs may stay unchanged in a repeated step, due to GPU rounding."""
 VERIFIED_STRATEGY = "how the resume was proved"
+"""Key in ``learned`` for the resume strategy that passed verification, and the findings that proved harmless."""
 NONDETERMINISTIC = "the program does not repeat itself"
-"""Keys of ``learned``."""
+"""Key in ``learned`` that is set once two attempts have deviated in different ways."""
 WARMUP_SKIPPED = "the first round has not run again, so what it does once may be missing"
 _NON_DATA_FINDINGS = (WARMUP_SKIPPED, PARTIAL_RESTORE)
-"""An ordinary checkpoint would have neither, so they explain no other step."""
+"""Findings that do not excuse a deviating step, because a resume from an ordinary checkpoint would not have them."""
 _NOT_EXACT_ADVICE = (
     "Set workers.resume: auto to continue anyway, or set it to env and start the loop at LMRES_RESUME_STEP"
 )
@@ -64,7 +67,7 @@ _NOT_EXACT_ADVICE = (
 
 @dataclass(frozen=True, slots=True)
 class ResumeFindings:
-    """What the restore has found, as sentences for the user. The table above says what follows from each kind."""
+    """The problems that the restore found, as messages for the user. The module docstring explains each kind."""
 
     faults: list[str] = field(default_factory=list)
     differences: list[str] = field(default_factory=list)
@@ -72,12 +75,19 @@ class ResumeFindings:
     unverified: list[str] = field(default_factory=list)
     environment_changes: list[str] = field(default_factory=list)
     data_mismatch_causes: list[str] = field(default_factory=list)
-    """What the second attempt can avoid, if a repeated step of the first one deviates."""
+    """Possible causes of a deviating step in the first attempt, which the second attempt can avoid."""
 
 
 class _Vote(NamedTuple):
-    """What a rank says after a repeated step. Each field is a text, so that the ranks can agree on the first one that
-    any of them gives. ``explained``: why the step may deviate. The last four are flags of ``ComparedStep``."""
+    """One rank's result for a repeated step.
+
+    All fields are strings, so that ``ranks.first_nonempty`` can combine the votes. The first three are joined
+    ``ResumeFindings``, and the last four encode flags of ``ComparedStep``.
+
+    Attributes:
+        deviation: How the step differs from its first execution.
+        explained: Non-empty if a deviation has a known cause, and so does not fail the attempt.
+    """
 
     differences: str
     possible_differences: str
@@ -92,7 +102,7 @@ class _Vote(NamedTuple):
 
 @dataclass(slots=True)
 class _Verification:
-    """The state from the restore until no step is left to compare. See ``ResumeVerifier.on_restored``."""
+    """The state of a verification, from ``ResumeVerifier.on_restored`` until no step is left to compare."""
 
     strategy: str
     can_reread_data: bool
@@ -101,8 +111,15 @@ class _Verification:
 
 
 class ResumeVerifier:
-    """Keeps the hashes of the steps after each snapshot. After a restore it judges the repeated steps, and reports the
-    level. ``fail`` ends the process with an error."""
+    """Records the steps after each snapshot. After a restore, verifies the repeated steps and reports the level.
+
+    Args:
+        engine: Provides the step count, and the ``learned`` metadata that is stored with each snapshot.
+        hashes: This rank's table of step hashes.
+        settings: This worker's resume settings.
+        reporter: Reports the resume level and the result of the verification.
+        fail: Terminates the process with the given error.
+    """
 
     def __init__(
         self,
@@ -114,9 +131,9 @@ class ResumeVerifier:
     ) -> None:
         self.findings = ResumeFindings()
         self.is_local_only = False
-        """The other ranks have not restarted, as in quorum mode."""
+        """Whether this rank decides alone, because the other ranks have not restarted, as in quorum mode."""
         self._is_strict = settings.exact_only
-        """The run ends rather than continue at a lower level."""
+        """Whether the run must fail rather than continue at a level below ``exact``."""
         self._engine = engine
         self._hashes = hashes
         self._settings = settings
@@ -134,7 +151,7 @@ class ResumeVerifier:
 
     @property
     def is_verifying(self) -> bool:
-        """Whether steps are still to be compared. A snapshot from now would be the start of the next attempt."""
+        """Whether steps remain to be compared. If so, take no snapshot: the next attempt would start from it."""
         return self._verification is not None
 
     # -- before the first step -----------------------------------------------------------------------------------------
@@ -148,11 +165,11 @@ class ResumeVerifier:
         self._is_strict = False
 
     def call_after_step(self, callback: Callable[[], None]) -> None:
-        """Call this function once, after the next step."""
+        """Schedule a callback to run once, after the next step. It replaces any pending callback."""
         self._step_callback = callback
 
     def load_expected(self, process: int) -> None:
-        """Compare the next steps with those of this earlier process, unless they may have been computed wrongly."""
+        """Load an earlier process's step hashes for comparison, except for steps that may have been corrupted."""
         settings = self._settings
         if process and not settings.distrusts_log:
             last_step = settings.careful_since if settings.reruns_numerical_fault else math.inf
@@ -161,12 +178,13 @@ class ResumeVerifier:
     def on_restored(
         self, step: int, sample: int | AsyncFingerprint, strategy: str = "writing back", can_reread_data: bool = False
     ) -> None:
-        """Judge the restore of this step after each of the next steps.
+        """Start verifying the steps that follow a restore.
 
         Args:
+            step: The restored step.
             sample: The fingerprint of the restored weights.
-            way: How this process has come to its step, for the user.
-            can_read_again: Whether another attempt could take the data from their beginning instead.
+            strategy: A description of the resume strategy for the user.
+            can_reread_data: Whether another attempt could reread the data from the beginning instead.
         """
         self._verification = _Verification(strategy, can_reread_data)
         self._last_sample = (step, sample)
@@ -176,8 +194,13 @@ class ResumeVerifier:
             self._downgrade(self.findings.differences)
 
     def report_user_checkpoint(self, step: int, snapshot_step: int, problem: str = "") -> None:
-        """Report after the next step that the program has continued from its own checkpoint of ``step``, and not from
-        the snapshot of the step ``captured``. ``problem``: why that snapshot cannot be used."""
+        """Report the level ``own_checkpoint`` after the next step.
+
+        Args:
+            step: The step of the user checkpoint from which the program continues.
+            snapshot_step: The step of the snapshot that was not restored.
+            problem: Why the snapshot cannot be used, if that is the reason.
+        """
         self._comparison.reset()
         if problem:
             reason = f"{problem}, so the program continues from its own checkpoint of step {step}"
@@ -192,24 +215,24 @@ class ResumeVerifier:
     # -- the steps after a snapshot or a restore -----------------------------------------------------------------------
 
     def before_step(self) -> None:
-        """Call it at each training forward: a process with a fault makes no step."""
+        """Fail the attempt if the restore found a fault. Call this at each training forward pass."""
         if faults := self.findings.faults:
             self._fail(Unproved(f"the resumed training would diverge from the original run: {join_findings(faults)}"))
 
     def record_batch(self, step: int, batch_hash: HashValue) -> None:
-        """Keep the hash of a batch. With several optimizers a step has several, and the last one is kept."""
+        """Record a batch's hash. If a step has several batches, as with several optimizers, the last one is stored."""
         self._batches.append(batch_hash)
         self._losses = []
         self._store_hash("batches", step, batch_hash)
 
     def record_loss(self, tensors: Sequence[torch.Tensor]) -> None:
-        """Keep the first numbers on a device from which this step begins a backward."""
+        """Record the scalar CUDA tensors from which a backward pass starts, up to ``MAX_LOSSES`` per step."""
         for loss in tensors[: MAX_LOSSES - len(self._losses)]:
             if isinstance(loss, torch.Tensor) and loss.is_cuda and loss.numel() == 1 and loss.is_floating_point():
                 self._losses.append(AsyncRead(signature_elements(loss)))
 
     def record_step(self, step: int, sample: int | AsyncFingerprint) -> None:
-        """Keep the hashes of a step, and compare them with those of the earlier process."""
+        """Store the hashes of a finished step or, during a verification, compare them with the recorded hashes."""
         last_step, last_sample = self._last_sample
         self._last_sample = step, sample
 
@@ -227,27 +250,27 @@ class ResumeVerifier:
         if self._verification is not None:
             self._verification.last_result = self._comparison.compare(step, hashes, self._batches)
             if self._verification.last_result.has_different_batch:
-                self._engine.learned.pop(REREAD_DATA, None)  # if it was tried, it has not helped
+                self._engine.learned.pop(REREAD_DATA, None)  # if the data was reread, that did not help
 
         self._batches.clear()
         for kind, value in hashes.items():
             self._store_hash(kind, step, value)
 
     def _store_hash(self, kind: HashKind, step: int, value: HashValue) -> None:
-        """A step that is still to be judged must not serve as proof for another attempt."""
+        """Store a hash, except during a verification. An unverified step must not be another attempt's reference."""
         if self._verification is None:
             self._hashes.add(kind, step, value)
 
-    # -- the level -----------------------------------------------------------------------------------------------------
+    # -- the resume level ----------------------------------------------------------------------------------------------
 
     def record_difference(self, reason: str) -> None:
-        """Note a difference at any time. It lowers a level that was already reported."""
+        """Record a difference at any time, and lower the resume level if ``exact`` was already reported."""
         self.findings.differences.append(reason)
         if self._level == "exact":
             self._downgrade([reason])
 
     def after_step(self) -> None:
-        """Call it after each step."""
+        """Vote on the step if a verification is running, then run the pending callback. Call this after each step."""
         verification, self._verification = self._verification, None
         if verification is not None:
             self._hashes.poll(wait=True)
@@ -292,7 +315,11 @@ class ResumeVerifier:
         )
 
     def _verify_step(self, verification: _Verification) -> None:
-        """Agree on the result of a repeated step, or of the first new one. Go on proving if another one follows."""
+        """Agree with all ranks on the result of a repeated step, or of the first new step.
+
+        This fails the attempt or reports the resume level. The verification continues if the level is ``exact`` and the
+        next step can also be compared.
+        """
         learned = self._engine.learned
         step = self._comparison.restored_step
         verified_strategy, harmless = learned.get(VERIFIED_STRATEGY, ("", ()))
@@ -343,6 +370,7 @@ class ResumeVerifier:
             self._comparison.reset()
 
     def _downgrade(self, reasons: Sequence[str], verified: str = "none") -> None:
+        """Lower the resume level to ``state``, or fail the run if the policy requires ``exact``."""
         self._comparison.reset()
         self._engine.learned.pop(VERIFIED_STRATEGY, None)
         if self._is_strict:
@@ -355,7 +383,7 @@ class ResumeVerifier:
 
 
 def join_findings(findings: Sequence[object]) -> str:
-    """Join findings for a message: each once, and only the first few."""
+    """Join findings into one message, without duplicates and limited to ``MAX_SHOWN_FINDINGS``."""
     unique = list(dict.fromkeys(map(str, findings)))
     text = "; ".join(unique[:MAX_SHOWN_FINDINGS])
     if len(unique) > MAX_SHOWN_FINDINGS:
@@ -365,7 +393,7 @@ def join_findings(findings: Sequence[object]) -> str:
 
 def _reasons_against_exact(vote: _Vote, *, is_verified: bool) -> list[str]:
     reasons = [vote.differences, vote.deviation]
-    if not vote.differences:  # else they name the doubts and the unseen objects too
+    if not vote.differences:  # otherwise that text already includes the other findings
         if not vote.is_equal:
             reasons.append(vote.possible_differences)
         may_still_verify = vote.has_next and not vote.deviation

@@ -1,1 +1,1 @@
-"""Continue from a snapshot of formats 1 to 4, which has no record of loops."""
+"""Resume from legacy snapshots (formats 1 to 4), which have neither a call path nor an object graph."""

@@ -1,7 +1,8 @@
-"""Move the running loops and data loaders of a new process to where a snapshot of formats 1 to 4 has left them.
+"""Advance the running loops and data loaders to their positions in a legacy snapshot (formats 1 to 4).
 
-Such a snapshot has the targets of the program's own ``for`` loops among its plain values, and notes about each iterator
-of a data loader. Only the batches that the program holds are fetched, unless a stream or a worker must catch up.
+A legacy snapshot has the variables of the user's ``for`` loops among its plain values, and a record for each DataLoader
+iterator. Only the batches that the program currently holds are fetched, unless a stream or a loader worker must catch
+up.
 """
 
 import ast
@@ -41,15 +42,18 @@ from lmres.adapters.variables.nodes import same_value
 from lmres.adapters.variables.scopes import Scope, is_user_file, is_user_module, module_of, scope_of
 
 MAX_EPOCHS = 256
-"""So many epochs are tried for a sampler, after the program's counters."""
+"""Number of epoch values to try for a sampler, after the values of the program's counters."""
 MAX_ITERATIONS = 1 << 20
 _tracers: list[Any] = []
-"""The trace function from before ``start_at_saved_iterations``, and ours."""
+"""The previous trace function and the line tracer, while ``start_at_saved_iterations`` is tracing."""
 SEQUENCE_ITERATORS: tuple[type, ...] = (RANGE_ITERATOR, type(iter([])), type(iter(())))
 
 
 def _loader_position(captured: SnapshotReader, iterators: Iterable[object]) -> tuple[float, float]:
-    """Return how many batches of a loader's pass come before the step, and how many it has. NaN: it is not known."""
+    """Return the saved position and the length, in batches, of the first loader pass among ``iterators``.
+
+    The position counts the batches before the snapshot's step. An unknown value is NaN.
+    """
     loader_pass = next(filter(None, map(get_loader_pass, iterators)), None)
     if loader_pass is None:
         return math.nan, math.nan
@@ -59,13 +63,20 @@ def _loader_position(captured: SnapshotReader, iterators: Iterable[object]) -> t
     if candidates:
         first_used = min(candidates, key=lambda note: note.loader)
         position = first_used.delivered - loader_pass.delivered
-    if loader_pass.length and loader_pass.loader().persistent_workers:  # its passes were counted as one
+    if loader_pass.length and loader_pass.loader().persistent_workers:  # the saved count spans all passes
         position %= loader_pass.length + 1
     return position, loader_pass.length or math.nan
 
 
 class ForLoop:
-    """A ``for`` loop that runs. ``path``: of its scope. ``parts``: its iterator and those inside of that."""
+    """A running ``for`` loop whose iterator can be advanced or replaced.
+
+    Args:
+        path: The legacy path of the loop's scope.
+        scope: The scope of the function or generator that runs the loop.
+        loop: The loop in the program's source.
+        slot: The index of the loop's iterator on the frame's value stack.
+    """
 
     def __init__(self, path: str, scope: Scope, loop: SourceLoop, slot: int) -> None:
         assert scope.frame is not None
@@ -79,9 +90,14 @@ class ForLoop:
         self.text = f"for {ast.unparse(node.target)} in {ast.unparse(node.iter):.80}"
         self.names = loop.target_names
         self.iterators = list(nested_iterators(frames.read_stack(self._frame, slot)))
+        """The loop's iterator, followed by the iterators that it wraps."""
 
     def advance_until(self, is_target: Callable[[dict[str, Any]], bool], limit: int) -> dict[str, Any] | None:
-        """Take items until the target's variables are right, and return these. None: they never are."""
+        """Consume up to ``limit`` items, until ``is_target`` accepts the scope's variables.
+
+        Returns:
+            The loop variables at that item, or None if no item was accepted.
+        """
         iterator = self.iterators[0]
         variables = self.scope.variables()
         if type(iterator) in SEQUENCE_ITERATORS:
@@ -93,14 +109,14 @@ class ForLoop:
         return {name: variables[name] for name in self.names if name in variables}
 
     def end(self) -> None:
-        """Make the present round the last one."""
+        """Make the current iteration the last one, and set the loop variable to its final value if that is known."""
         items = evaluate_bound(ast.unparse(self.node.iter), self.scope, {})
         if items and isinstance(self.node.target, ast.Name):
             self.scope.assign(self.node.target.id, items[-1])
         frames.write_stack(self._frame, self._slot, iter(()))
 
     def rebuild_range(self, changed: Mapping[str, object]) -> None:
-        """Make the range again if it depends on variables that had changed, as the epochs on the stage."""
+        """Rebuild the loop's range if it depends on changed variables, such as a number of epochs per stage."""
         assigned = set(assigned_names(self.node))
         used = {node.id for node in ast.walk(self.node.iter) if isinstance(node, ast.Name)} - assigned
         saved_values = self.select_values(used, changed)
@@ -116,7 +132,15 @@ class ForLoop:
         return {name: values[path] for name, path in paths.items() if path in values}
 
     def advance_counters(self, saved_values: Mapping[str, Any], batches: int) -> bool:
-        """Move the iterators beside a data loader that has moved by so many batches. Return whether all only count."""
+        """Advance the iterators that accompany a data loader, such as ``enumerate``, after the loader has moved.
+
+        Args:
+            saved_values: The saved values of the loop variables, by name.
+            batches: The number of batches by which the loader has moved.
+
+        Returns:
+            Whether all these iterators are plain counters, so that the loop is fully restored.
+        """
         variables = self.scope.variables()
         saved_by_current = {
             variables[name]: saved
@@ -125,7 +149,7 @@ class ForLoop:
         }
         are_counters = True
         for iterator in self.iterators:
-            if type(iterator) is enumerate:  # another iterator may hold it
+            if type(iterator) is enumerate:  # update it in place, because another iterator may wrap it
                 arguments: Any = iterator.__reduce__()[1]
                 _, next_count = arguments
                 current = next_count - 1
@@ -159,7 +183,12 @@ def for_loops(path: str, scope: Scope) -> list[ForLoop]:
 
 
 def evaluate_bound(text: str, scope: Scope, overrides: Mapping[str, object]) -> Any:
-    """Return the value of a range, of a literal list, or of a bound. None: it is something else, or makes calls."""
+    """Evaluate the source text of a loop's iterable or bound in ``scope``, with some variables overridden.
+
+    Returns:
+        An integer, a range, or the value of a list or tuple literal. None if the expression is anything else, raises,
+        or calls a function other than ``range`` and ``len``.
+    """
     assert scope.frame is not None
     with contextlib.suppress(Exception):
         node = ast.parse(text, mode="eval").body
@@ -172,7 +201,7 @@ def evaluate_bound(text: str, scope: Scope, overrides: Mapping[str, object]) -> 
 
 
 def _loop_counter(node: ast.AST, scope: Scope) -> tuple[str, Any]:
-    """Return the counter of a loop and its values in all rounds, None if they are not known."""
+    """Return the name of a loop's counter, and its values in all iterations (None if they are unknown)."""
     assert scope.frame is not None
     match node:
         case ast.For(target=ast.Name(id=name)):
@@ -194,8 +223,18 @@ def _loop_counter(node: ast.AST, scope: Scope) -> tuple[str, Any]:
 def count_iterations(
     scopes: Mapping[str, Scope], captured: SnapshotReader, values: Mapping[str, Any], initial: Mapping[str, Any]
 ) -> list[tuple[float, float]]:
-    """Return for each running loop how many rounds the snapshot had made if it is of that loop, and how many there are.
-    NaN: it is not known. ``first``: what the counters began with, unless the program has loaded its own checkpoint."""
+    """Compute how far each running loop had advanced, assuming that the snapshot was taken in these loops.
+
+    Args:
+        scopes: The live scopes, by legacy path.
+        captured: The snapshot.
+        values: The snapshot's plain values, by path.
+        initial: The plain values at the captured process's first forward pass. The counters start with the same values
+            here, unless the program has loaded a user checkpoint.
+
+    Returns:
+        The completed and the total iterations of each loop, outermost first. An unknown value is NaN.
+    """
     progress = []
     for path, scope in scopes.items():
         if scope.frame is None:
@@ -219,8 +258,14 @@ def count_iterations(
 def library_counters(
     scopes: Mapping[str, Scope], captured: SnapshotReader, passes: Iterable[object]
 ) -> Counters | None:
-    """Compute the counters of a library that runs the loops and has no adapter. They are known by their names, and the
-    data loader's place must confirm them. None: the outermost loop would begin again."""
+    """Compute the step and epoch counters of a library that runs the training loop and has no adapter.
+
+    The counters are recognized by their names, and must be consistent with the data loader's position. This function
+    also advances the library's schedulers.
+
+    Returns:
+        The counters, or None if the outermost loop would restart from the beginning.
+    """
     running = running_functions(scopes)
     loops = [(path, loop) for path, _, frame in running for loop in function_for_frame(frame).active_loops(frame)]
     numbers = _integer_variables(scopes)
@@ -308,7 +353,7 @@ def _condition_may_read(loop: SourceLoop, names: set[str]) -> bool:
 
 
 def _advance_schedules(trainer: Any, batches: int, epochs: int) -> None:
-    """Call the schedules that mmengine and Ignite have in place of torch's. The optimizer is restored afterwards."""
+    """Step the schedulers that mmengine and Ignite use instead of torch's. The optimizer is restored afterwards."""
     runner = getattr(trainer, "runner", None)
     for scheduler in pytree.tree_leaves(getattr(runner, "param_schedulers", None) or []):
         count = epochs if scheduler.by_epoch else batches
@@ -325,8 +370,13 @@ def _advance_schedules(trainer: Any, batches: int, epochs: int) -> None:
 
 
 def start_at_saved_iterations(values: Mapping[str, object]) -> None:
-    """Let each outer loop begin with its captured round, so that its body makes the model of that round. ``values``:
-    those that had changed, by path. Call ``stop_tracing`` at the first training forward."""
+    """Trace the program so that each outer loop starts at its saved iteration, and builds that iteration's model.
+
+    Call ``stop_tracing`` at the first training forward pass.
+
+    Args:
+        values: The saved values that the loops had changed, by path.
+    """
     saved_values = {}
     for path, value in values.items():
         if path == variable_path(path):
@@ -381,6 +431,7 @@ def stop_tracing() -> None:
 
 
 def untrace(tracer: object) -> None:
+    """Remove a trace function from all frames on the current stack."""
     for frame, _ in traceback.walk_stack(sys._getframe()):
         if frame.f_trace == tracer:
             frame.f_trace = None
@@ -392,7 +443,7 @@ def has_values(expected: Mapping[str, object], variables: Mapping[str, object]) 
 
 
 def nested_iterators(iterator: object, depth: int = 6) -> Iterator[Any]:
-    """Yield an iterator, and those that it takes its items from. A generator's own counters are left out."""
+    """Yield an iterator and the iterators that it wraps, except for a generator's internal sequence iterators."""
     yield iterator
     if not depth or get_loader_pass(iterator) is not None or type(iterator) in SEQUENCE_ITERATORS:
         return
@@ -424,22 +475,34 @@ def move_loader(
     batches_before_step: int | None,
     from_other_rank: bool,
 ) -> int:
-    """Move an iterator, and give the batches that it has delivered the contents of those at its new place. Return by
-    how many batches it has moved. ``epochs``: those that its sampler has probably had. ``counts``: other ones to try.
-    ``before``: the batches of the pass before the present step, if the framework knows that."""
+    """Move a DataLoader iterator to its saved position, and refill the batches that it has already delivered.
+
+    Args:
+        mover: Moves the iterator and collects the differences.
+        iterator: The live iterator.
+        note: The iterator's saved state.
+        epochs: The most likely epochs of the loader's sampler.
+        counts: Further values to try as the epoch.
+        batches_before_step: The number of batches of this pass before the current step, if the framework knows it.
+        from_other_rank: Whether another rank took the snapshot, so that its sample indices do not apply.
+
+    Returns:
+        The number of batches by which the iterator has moved.
+    """
     loader_pass = get_loader_pass(iterator)
     assert loader_pass is not None
     loader = loader_pass.loader()
     stale_batches = list(loader_pass.batches)
     delivered = loader_pass.delivered
-    if loader.persistent_workers and note.length:  # its passes were counted as one
+    if loader.persistent_workers and note.length:  # the saved count spans all passes
         note = note._replace(delivered=(note.delivered - 1) % (note.length + 1) + 1)
     if batches_before_step is None:
         batches_before_step = note.delivered - delivered
     start = max(0, batches_before_step)
 
     holders = [value for value in gc.get_objects() if type(value) is GeneratorType and _holds_iterator(value, iterator)]
-    if is_stream(iterator) or is_stateful(loader) or not note.states:  # a new pass may not begin at the beginning
+    # Keep reading from this iterator, because a new pass might not start at the first sample.
+    if is_stream(iterator) or is_stateful(loader) or not note.states:
         batches = deque(itertools.chain(stale_batches, itertools.islice(iterator, start)), maxlen=len(stale_batches))
     else:
         owners = [Scope(holder.gi_frame).variables().get("self") for holder in holders]
@@ -472,10 +535,11 @@ def move_loader(
 
         batches = deque()
         for number in range(start + 1, start + delivered + 1):
-            if 0 <= note.delivered - number < len(note.states) - 1 and not from_other_rank:  # the data set may draw
+            # The dataset may draw random numbers.
+            if 0 <= note.delivered - number < len(note.states) - 1 and not from_other_rank:
                 rng.set_rng(rng.unpack(note.states[number - note.delivered - 1]))
             batches.extend(itertools.islice(iterator, 1))
-        if holders and len(batches) < delivered:  # it has fetched ahead, and must notice the end
+        if holders and len(batches) < delivered:  # a prefetching generator must notice the end of the pass
             next(holders[0], None)
 
     replacements = list(batches)
@@ -505,7 +569,18 @@ def _samplers(outer: object, depth: int = 4) -> Iterator[Any]:
 def _restore_sampler_order(
     loader: DataLoader, owners: Iterable[Any], note: LegacyIteratorState, epochs: Sequence[int], counts: Sequence[int]
 ) -> bool:
-    """Set the generators and the epoch of a loader's samplers. Return False if no epoch gives the noted indices."""
+    """Set the RNG states and the epoch of a loader's samplers, so that they reproduce the saved sample order.
+
+    Args:
+        loader: The live data loader.
+        owners: Objects that wrap the loader and may have a ``set_epoch`` method.
+        note: The saved state of the loader's iterator.
+        epochs: The most likely epochs, which are tried first.
+        counts: Further values to try as the epoch.
+
+    Returns:
+        False if no epoch reproduces the saved indices. The most likely epoch is then used.
+    """
     attributes = (value for sampler in _samplers(loader) for value in getattr(sampler, "__dict__", {}).values())
     generators = {id(value): value for value in attributes if isinstance(value, torch.Generator)}.values()
     epoch_samplers = [sampler for sampler in (*owners, *_samplers(loader)) if hasattr(type(sampler), "set_epoch")]
@@ -523,7 +598,8 @@ def _restore_sampler_order(
         start_epoch(epoch)
         rng.set_rng(rng.unpack(note.states[0]))
         indices = iter(loader._index_sampler)
-        torch.empty((), dtype=torch.int64).random_(generator=loader.generator)  # as an iterator does, for its workers
+        # Draw the workers' base seed, as a DataLoader iterator does.
+        torch.empty((), dtype=torch.int64).random_(generator=loader.generator)
         if 0 < note.delivered < len(note.states) and not loader.num_workers:
             rng.set_rng(rng.unpack(note.states[1]))
         requested = note.delivered + loader.num_workers * (loader.prefetch_factor or 0)
@@ -536,7 +612,7 @@ def _restore_sampler_order(
         candidates = [current_epoch]
         if epoch_samplers:
             candidates = list(dict.fromkeys([*epochs, current_epoch, *counts, *range(MAX_EPOCHS)]))
-        with contextlib.suppress(TypeError):  # its indices have no length
+        with contextlib.suppress(TypeError):  # the sampler's indices have no length
             matching_epoch = next(filter(gives_saved_indices, candidates), None)
     if matching_epoch is None:
         start_epoch(likely_epoch)

@@ -1,4 +1,4 @@
-"""The notes that only formats 1 to 4 have. ``capture.upgrade`` has brought them to format 4."""
+"""The metadata that only legacy snapshots (formats 1 to 4) have, after ``capture.upgrade`` converted it to format 4."""
 
 from __future__ import annotations
 
@@ -12,26 +12,26 @@ from lmres.adapters.snapshots.captured import SnapshotReader
 
 
 class LegacyMetadata(NamedTuple):
-    """The program's variables, by their ``paths``."""
+    """A legacy snapshot's description of the program's variables, which are identified by path (see ``paths``)."""
 
     changed: dict[str, Any]
     """The plain values that the loop has changed since its first forward."""
     gone: Sequence[str]
-    """Those that it has deleted."""
+    """The paths of the plain values that the loop has deleted."""
     tensors: Mapping[str, tuple[list[int], str]]
-    """The shape and the type of each tensor."""
+    """The shape and the dtype of each tensor."""
     offsets: Mapping[str, int]
-    """Where a view began in its storage."""
+    """The storage offset of each tensor view."""
     generators: Sequence[str]
-    """The random generators of torch, in the order of their states in the snapshot."""
+    """The paths of the ``torch.Generator`` objects, in the order of their states in the snapshot."""
     python_generators: Mapping[str, object]
-    """The states of the other ones."""
+    """The states of all other RNGs."""
     first_generators: Mapping[str, str]
-    """A digest of each generator at the first forward."""
+    """A digest of each RNG's state at the first forward pass."""
     started_at: int
-    """The step at which the loop of that process began."""
+    """The step at which the captured process started its loop."""
     living: Mapping[str, Sequence[tuple[int, int]]]
-    """For each kind of the program's objects, the number of each one and the step of its last use."""
+    """For each kind of training object, the (number, step of last use) of each instance."""
     may_lack_tensors: bool = False
 
     @staticmethod
@@ -45,9 +45,16 @@ class LegacyMetadata(NamedTuple):
 
 
 class LegacyIteratorState(NamedTuple):
-    """Of one iterator. ``delivered`` counts the attempt at the end too. ``states``: the process's packed generators
-    when it was made, and before its last batches. ``loader``: a number, in the order of their first use. ``indices``: a
-    hash of the last ones. ``generators``: the states of the loader's own. What is not known is 0."""
+    """The saved state of one DataLoader iterator. An unknown integer is 0.
+
+    Attributes:
+        delivered: The number of batches fetched, including a final attempt at the end of the pass.
+        states: The packed process-wide RNG states at the iterator's creation, and before each of its last batches.
+        loader: The loader's number, in order of first use.
+        length: The number of batches in a pass.
+        indices: A hash of the most recently requested sample indices.
+        generators: The states of the loader's own generators.
+    """
 
     delivered: int
     states: Sequence[bytes]
@@ -58,8 +65,9 @@ class LegacyIteratorState(NamedTuple):
 
 
 def iterator_states(captured: SnapshotReader) -> list[LegacyIteratorState]:
+    """Return the saved states of a legacy snapshot's DataLoader iterators, ordered by iterator number."""
     rng_notes = msgspec.msgpack.decode(captured.read_blob(upgrade.GENERATORS))
     by_iterator = rng_notes[1]
-    numbers = [number for number in sorted(by_iterator) if number]  # 0 has the notes of bookmarks
+    numbers = [number for number in sorted(by_iterator) if number]  # entry 0 holds bookmarks, not an iterator
     field_count = len(LegacyIteratorState._fields)
     return [LegacyIteratorState(*by_iterator[number][:field_count]) for number in numbers]

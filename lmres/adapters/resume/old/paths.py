@@ -1,15 +1,15 @@
-"""Read and write the program's variables by the paths that formats 1 to 4 have for them.
+"""Read and write the program's variables by the paths that legacy snapshots (formats 1 to 4) use.
 
-========================== ============================================================================================
-path                       place
-========================== ============================================================================================
-``1:main.meter.sums['a']`` below a variable of the program's second function on the stack, counted from the inside
-``pkg/module.batches<f>.i`` a variable of the generator or the closure ``f``, which a global variable holds
-``~2:run.inputs.labels``   a tensor below a variable of a library's function; keys are written like attributes
-``0:main.losses.len``      the length of a list
-========================== ============================================================================================
+=========================== ===========================================================================================
+path                        meaning
+=========================== ===========================================================================================
+``1:main.meter.sums['a']``  a value inside a variable of ``main``, the second-innermost user function on the stack
+``pkg/module.batches<f>.i`` a variable of the generator or closure ``f``, which a global variable holds
+``~2:run.inputs.labels``    a tensor inside a variable of a library function; keys are written like attributes
+``0:main.losses.len``       the length of a list
+=========================== ===========================================================================================
 
-A path comes from a file. So it reaches only what the program holds, and no property runs for it.
+Paths are read from files. A path can therefore only reach objects that the program holds, and never runs a property.
 """
 
 import ast
@@ -33,18 +33,18 @@ from lmres.adapters.variables.scopes import Scope, is_user_file, module_of, prog
 
 LIBRARY_PREFIX = "~"
 MAX_ITEMS = 256
-"""Of a longer list only the last items were stored."""
+"""Maximum length of a list that can be restored. Legacy snapshots have only the last items of longer lists."""
 _PART = re.compile(r"""^[^.]+|\.[^.\[<]+|<[^.]*>|\[(?:'(?:[^'\\]|\\.)*'|"[^"]*"|\(.*?\)|[^\]]*)\]""")
 _LISTS = (list, tuple, deque)
 
 RunningFunctions = list[tuple[str, Scope, FrameType]]
-"""Functions that run, outermost first, each with its path."""
+"""The path, scope and frame of each function on the stack, outermost first."""
 Setter = Callable[[Any], Any]
-"""Gets what is in a place, and returns what belongs there; ``MISSING`` if it cannot be restored."""
+"""Takes the live value at a path, and returns the value to store there, or ``MISSING`` if it cannot be restored."""
 
 
 def legacy_scopes(frame: FrameType) -> dict[str, Scope]:
-    """Return the scopes up to this frame by their old names: the running ones first, from the outside."""
+    """Return the program's scopes by legacy path: the stack from its outermost frame to ``frame``, then modules."""
     running = [caller for caller in program_stack(frame) if not caller.f_code.co_filename.startswith("<")]
     by_name: dict[str, Scope] = {}
     for position, caller in enumerate(running):
@@ -94,13 +94,23 @@ def variable_path(path: str) -> str:
 
 
 def read_path(roots: Mapping[str, Scope], path: str) -> Any:
+    """Return the live value at a path, or ``MISSING``."""
     root, *parts = _PART.findall(path)
     return functools.reduce(_get, parts, roots.get(root, MISSING))
 
 
 def write_paths(roots: Mapping[str, Scope], setters: Mapping[str, Setter], loop_variables: set[str]) -> set[str]:
-    """Call each setter for its place. Return the paths that are not restored. ``passing``: the variables that a loop
-    assigns. Their lists and dictionaries are copied first, since they may be rows of a data set."""
+    """Replace the value at each path by the result of its setter.
+
+    Args:
+        roots: The live scopes, by legacy path.
+        setters: The setter for each path.
+        loop_variables: The paths of the variables that a loop assigns. Their lists and dicts are copied before they are
+            modified, because they may be rows of a dataset.
+
+    Returns:
+        The paths that could not be restored.
+    """
     tree: dict[str, Any] = {}
     for path in setters:
         subtree = tree
@@ -146,7 +156,10 @@ def write_paths(roots: Mapping[str, Scope], setters: Mapping[str, Setter], loop_
 
 
 def restore_plain(saved: Any, live: Any) -> Any:
-    """The setter of a plain value. Of a long text only a hash was stored, and a ``ValuePath`` was stored as a text."""
+    """Convert a stored plain value to the value to assign, or return ``MISSING``.
+
+    A long string cannot be restored, because only its hash was stored. A ``pathlib`` path was stored as a string.
+    """
     if type(saved) is list:
         return MISSING
     if type(saved) is dict:
@@ -158,11 +171,12 @@ def restore_plain(saved: Any, live: Any) -> Any:
 
 
 def _is_plain(node: dict[str, Any] | None) -> bool:
-    """Return whether the paths describe a value, or lists and dictionaries of values. An object cannot be made."""
+    """Return whether a subtree of paths has only plain values, lists and dicts. Other objects cannot be recreated."""
     return node is not None and all((part[0] == "[" or part == ".len") and _is_plain(node[part]) for part in node)
 
 
 def _key(owner: Any, part: str) -> Any:
+    """Return the dict key or list index that a path component denotes."""
     if part[0] == ".":
         name = part[1:]
         return int(name) if name.isdigit() else name
@@ -173,6 +187,7 @@ def _key(owner: Any, part: str) -> Any:
 
 
 def _get(owner: Any, part: str) -> Any:
+    """Return the child of ``owner`` that a path component names, or ``MISSING``."""
     name = part[1:]
     if owner is MISSING or issubclass(type(owner), ModuleType) or part.startswith(".__"):
         return MISSING
@@ -208,6 +223,7 @@ def _get(owner: Any, part: str) -> Any:
 
 
 def _set(owner: Any, part: str, value: object) -> bool:
+    """Assign to the child of ``owner`` that a path component names. Return whether that succeeded."""
     with contextlib.suppress(LookupError, TypeError, ValueError, SyntaxError, AttributeError):
         if isinstance(owner, (dict, list, deque)):
             owner[_key(owner, part)] = value

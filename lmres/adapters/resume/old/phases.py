@@ -1,13 +1,17 @@
-"""Find the loop that a snapshot of formats 1 to 4 belongs to, in a program that trains in several, one after the other.
+"""Find the loop in which a legacy snapshot (formats 1 to 4) was taken, if a program has consecutive training loops.
 
-Each training loop is judged at its first forward. The first rule that applies decides:
+Each training loop is examined at its first forward pass. The first rule that applies decides:
 
-1. The snapshot is of a later loop if it has variables of other functions, or some that only later code assigns.
-2. Else the steps are counted, if the lengths are known: those of the loops that were left, and this one's rounds.
-3. Else it is of this loop, unless a *twin* follows, which may train with the same variables. Then a later optimizer
-   decides. If the twin may have the same one, the snapshot is refused.
+1. The snapshot belongs to a later loop if it has variables of other functions, or variables that only later code
+   assigns.
+2. If the loop lengths are known, the snapshot's step is compared with the steps of the skipped loops plus the
+   iterations of this loop.
+3. Otherwise the snapshot belongs to this loop, unless a similar loop follows that may train with the same variables.
+   Then it belongs to a later loop if it uses an optimizer that does not exist yet. If both loops may use the same
+   optimizer, the snapshot is rejected.
 
-A loop is left after its first round, which runs in the sandbox, like all code up to the next loop.
+A finished loop is exited after its first iteration. That iteration, and all code up to the next loop, runs in the
+sandbox.
 """
 
 from __future__ import annotations
@@ -38,6 +42,7 @@ from lmres.errors import StateMismatch
 
 
 def refuse_resume(step: int, reason: str) -> NoReturn:
+    """Raise ``StateMismatch`` for a legacy snapshot that cannot be resumed, with advice for the user."""
     raise StateMismatch(
         f"cannot resume: an older lmres version saved the state of step {step} without loop positions, and {reason}."
         " The state is unchanged. Finish the run with that version, or set workers.resume: env and start the loop at"
@@ -46,14 +51,20 @@ def refuse_resume(step: int, reason: str) -> NoReturn:
 
 
 class PhaseSkipper:
-    """Leaves the training loops that had ended. ``first``, ``values``: the plain values at the first forward of the
-    earlier process, and in the snapshot."""
+    """Identifies and skips the training loops that had finished before a legacy snapshot was taken.
+
+    Args:
+        attempt: The current resume attempt.
+        notes: The snapshot's legacy metadata.
+        initial: The plain values at the captured process's first forward pass, by path.
+        values: The plain values at the time of the snapshot, by path.
+    """
 
     def __init__(
         self, attempt: ResumeAttempt, notes: LegacyMetadata, initial: Mapping[str, object], values: Mapping[str, object]
     ) -> None:
         self.skipped_loops: list[str] = []
-        """The loops that were left."""
+        """Descriptions of the loops that have been skipped."""
         self._engine = attempt.engine
         self._captured = attempt.captured
         self._sandbox = attempt.sandbox
@@ -61,14 +72,18 @@ class PhaseSkipper:
         self._initial = initial
         self._values = values
         self._skipped_steps: float = math.nan if notes.started_at else 0
-        """The steps of these loops. NaN: they cannot be counted."""
+        """The total number of steps in the skipped loops, or NaN if it is unknown."""
         self._ignored_paths: set[str] = set()
         self._leaving: dict[FrameType, list[SourceLoop]] = {}
         self._attempts = 0
         self._previous_tracer: Any = None
 
     def count_finished_loops(self, scopes: Mapping[str, Scope], *, has_new_settings: bool) -> int:
-        """Return how many of the running loops had ended at the snapshot. Raises StateMismatch if that is not known."""
+        """Return how many of the running loops, counted from the innermost, had finished before the snapshot.
+
+        Raises:
+            StateMismatch: If the snapshot is ambiguous, or a finished loop cannot be skipped.
+        """
         step = self._captured.step
         stack = running_functions(scopes)
         outer = _up_to_first_loop(stack)
@@ -100,7 +115,8 @@ class PhaseSkipper:
         if has_later_variables:
             return len(progress)
 
-        # The first step of a further optimizer is not counted. With accumulation a step takes several rounds.
+        # The first step of each additional optimizer is not counted. With gradient accumulation, a step takes several
+        # iterations.
         matches_steps = steps <= iterations <= steps + len(self.skipped_loops)
         matches_with_accumulation = 0 < steps < iterations and iterations % steps == 0
         if iterations < total and (matches_steps or matches_with_accumulation):
@@ -135,7 +151,7 @@ class PhaseSkipper:
     def _ended_among_siblings(
         self, progress: list[tuple[float, float]], sibling_lengths: list[float], steps: float
     ) -> int | None:
-        """Like ``ended``, for inner loops that alternate within an outer one. Return None if the steps do not tell."""
+        """Like ``count_finished_loops``, for inner loops that alternate in an outer loop. Return None if undecided."""
         position, length = progress[-1]
         outer_iterations = _completed_iterations(progress[:-1])
         steps_per_outer_iteration = length + sum(sibling_lengths)
@@ -181,6 +197,7 @@ class PhaseSkipper:
         return False
 
     def _optimizer_variables(self, scope: Scope) -> list[str]:
+        """Return the names of the variables that hold an optimizer, directly or in an attribute."""
         optimizers = self._engine.objects.optimizers
         names = []
         for name, value in scope.variables().items():
@@ -189,15 +206,14 @@ class PhaseSkipper:
                 names.append(name)
         return names
 
-    # -- leaving -------------------------------------------------------------------------------------------------------
+    # -- skipping loops ------------------------------------------------------------------------------------------------
 
     def skip_loops(self, count: int, scopes: Mapping[str, Scope], innermost: FrameType) -> None:
-        """Let so many of the innermost loops end after this round. Call ``stop`` at the arrival."""
+        """End the ``count`` innermost loops after their current iteration. Call ``stop`` at the restore point."""
         running = running_functions(scopes)
         ending = self._engine.loops.inspect_stack(innermost).loops[-count:]
-        self._engine.loops.restore_ended_loops(
-            [entry.site for entry in ending], [{}] * count
-        )  # the next routes need them
+        # The call paths of later snapshots must list these loops as finished.
+        self._engine.loops.restore_ended_loops([entry.site for entry in ending], [{}] * count)
         self.skipped_loops.append(str(ending[0].site))
         self._ignored_paths |= loop_variable_paths(running)
         self._attempts = self._engine.attempts
@@ -222,10 +238,11 @@ class PhaseSkipper:
 
     @property
     def is_leaving(self) -> bool:
+        """Whether the program is still inside a loop that is being skipped."""
         return any(self._leaving.values())
 
     def on_step(self) -> None:
-        """Raise StateMismatch unless this step is of the first round of a loop that is left."""
+        """Raise ``StateMismatch`` unless this optimizer step belongs to the first iteration of a skipped loop."""
         steps = self._engine.attempts - self._attempts
         if not self.is_leaving or steps > max(1, len(self._engine.objects.optimizers)):
             refuse_resume(
@@ -233,6 +250,7 @@ class PhaseSkipper:
             )
 
     def _trace(self, frame: FrameType, event: str, _: object) -> Any:
+        """Handle a trace event: guard the program's calls, and jump out of the ``while`` loops being skipped."""
         if event == "call":
             if frame.f_code.co_name in self._sandbox.WATCHED:
                 self._sandbox.on_call(frame)
@@ -241,16 +259,15 @@ class PhaseSkipper:
         if event == "opcode":
             self._sandbox.guard_call(frame)
         elif loops := self._leaving.get(frame):
-            self._engine.set_eval_is_training(enabled=False)  # a step during a resume sets it
+            self._engine.set_eval_is_training(enabled=False)  # an optimizer step during a resume enables this
             if event == "return":
                 loops.clear()
             loops[:] = [loop for loop in loops if loop.contains_line(frame.f_lineno or loop.end_line)]
             for loop in loops:
                 if event == "line" and loop.target is None and loop.head_offset == frame.f_lasti:
                     loop.jump_out(frame)
-            loops[:] = [
-                loop for loop in loops if loop.contains_line(frame.f_lineno or loop.end_line)
-            ]  # a jump gives no new event
+            # Filter again, because a jump produces no new line event.
+            loops[:] = [loop for loop in loops if loop.contains_line(frame.f_lineno or loop.end_line)]
         return self._trace
 
     def stop(self) -> None:
@@ -261,6 +278,7 @@ class PhaseSkipper:
 
 
 def _completed_iterations(progress: Iterable[tuple[float, float]]) -> float:
+    """Return the total completed iterations of the innermost loop, given each nested loop's (position, length)."""
     completed = 0.0
     for position, length in progress:
         completed = completed * length + position
@@ -284,7 +302,10 @@ def _find_nodes(nodes: Iterable[ast.AST], *kinds: type) -> list[Any]:
 
 
 def _later_statements(frame: FrameType, level: int = 0) -> list[Any]:
-    """Return the statements that can follow a frame's running loop of this level, or else its present statement."""
+    """Return the statements that can run after the frame's loop at nesting ``level``.
+
+    If the frame is not in a loop, return those after its current statement.
+    """
     function = function_for_frame(frame)
     loops = function.active_loops(frame)
     current = function.statement_at(frame.f_lineno or 0)
@@ -316,7 +337,7 @@ def _may_train(node: ast.AST, frame: FrameType, running: RunningFunctions) -> bo
 
 
 def _has_similar_loop(outer: RunningFunctions, running: RunningFunctions) -> bool:
-    """Return whether a later statement may train, and assign no other variables than the running loop has."""
+    """Return whether later code may train without introducing a variable that distinguishes it from this loop."""
     *callers, (_, scope, loop_frame) = outer
     for node in _later_statements(loop_frame):
         if isinstance(node, (ast.For, ast.While)) and _may_train(node, loop_frame, running):
@@ -327,7 +348,7 @@ def _has_similar_loop(outer: RunningFunctions, running: RunningFunctions) -> boo
 
 
 def _sibling_loop_lengths(running: RunningFunctions) -> list[float]:
-    """Return the lengths of the training loops that follow the innermost one, in the same round of an outer loop."""
+    """Return the lengths of the training loops that follow the innermost loop within the same outer iteration."""
     in_loops = [(scope, frame) for _, scope, frame in running if scope.is_in_loop]
     scope, frame = in_loops[-1]
     outer_loops = function_for_frame(frame).active_loops(frame)[:-1]

@@ -1,13 +1,14 @@
-"""Continue from a snapshot of formats 1 to 4.
+"""The variable writer for legacy snapshots (formats 1 to 4).
 
-Such a snapshot was taken at the first training forward after its step. It has the program's plain values and tensors by
-path (``paths``) and notes about its data loaders, but no record of its loops, and no counter of a library. So it is
-restored at the first training forward of its loop (``phases``), into the loops that run there (``loops``).
-Adapters compute their frameworks' counters from the step.
+A legacy snapshot was taken at the first training forward pass after its step. It stores the program's plain values and
+tensors by path (``paths``) and the state of its data loaders, but no call path and no library counters. It is therefore
+restored at the first training forward pass of its loop (``phases``), and the loops that are running there are advanced
+(``loops``). Framework adapters compute their counters from the step.
 
-The body of the loop has run up to that forward as for the first step, and nothing shows what it would have done
-otherwise. So the level is always ``state``, although most programs continue with the same bits. That
-also holds under ``workers.resume: exact``, which stops only for new settings, as it did in those releases.
+Up to that forward pass, the loop body has run as for the first step, and it is unknown what it would have done at the
+restored step. The resume level is therefore always ``state``, although most programs continue bit for bit. This also
+applies under ``workers.resume: exact``, which only fails for changed settings, as in the releases that wrote these
+formats.
 """
 
 from __future__ import annotations
@@ -67,15 +68,15 @@ from lmres.adapters.variables.write import TooShort
 from lmres.errors import StateMismatch
 
 HELD_BATCHES = 1024
-"""The program may hold all batches of its first step when it begins the first forward."""
+"""Number of delivered batches to retain. The program may fetch all batches of a step before its first forward pass."""
 _ARGUMENT = "argument "
 _PLAIN = (bool, int, float, str)
 _attempts_by_location: dict[int, int] = {}
-"""For each place of a forward outside of loops, the steps before the first one."""
+"""For each call site of a forward pass outside any loop, the number of steps before its first visit."""
 
 
 class LegacyWriter(VariableWriter):
-    """Writes the variables of formats 1 to 4. It is made at the first training forward in a loop."""
+    """Writes the variables of a legacy snapshot. It is created at the first training forward pass in a loop."""
 
     def __init__(self, attempt: ResumeAttempt, frame: FrameType, changes: SetupChanges) -> None:
         engine = attempt.engine
@@ -97,7 +98,7 @@ class LegacyWriter(VariableWriter):
 
         last_steps = self._captured.metadata.used["optimizers"]
         self._early_steps = 0
-        """With several optimizers the snapshot may be from the middle of a round, after so many of them had stepped."""
+        """The step count to reach before the restore, if the snapshot was taken between two optimizers' steps."""
         if captured.step > 1 and last_steps.count(captured.step - 1) > 1:
             self._early_steps = engine.attempts + 1 + last_steps.count(captured.step)
 
@@ -131,16 +132,15 @@ class LegacyWriter(VariableWriter):
         attempt.contents.passes.retain_batches(HELD_BATCHES)
         notes = LegacyMetadata.from_snapshot(attempt.captured)
         recent = notes.recent_optimizers(attempt.captured.step)
-        if move_iterators and max(recent, default=0) > len(
-            recent
-        ):  # optimizers have come and gone, as in a loop over folds
+        # A number above the count means that optimizers were replaced, as in a loop over folds.
+        if move_iterators and max(recent, default=0) > len(recent):
             old_loops.start_at_saved_iterations(
                 {path: value for path, value in notes.changed.items() if type(value) in _PLAIN}
             )
 
     @classmethod
     def trains_without_loop(cls, engine: ProgramEngine, frame: FrameType) -> bool:
-        """It does if ``map`` or a recursion makes the steps, or if the program is here again after a step."""
+        """Return whether ``map`` or recursion drives the steps, or the program is back at this call after a step."""
         place = engine.loops.inspect_stack(frame)
         if place.problem:
             return True
@@ -151,10 +151,18 @@ class LegacyWriter(VariableWriter):
     def after_setup(
         cls, attempt: ResumeAttempt, frame: FrameType, setup_walk: WalkResult, changes: SetupChanges
     ) -> LegacyWriter:
+        """Create the writer at the end of the setup.
+
+        Args:
+            attempt: The current resume attempt.
+            frame: The program's innermost frame, from which the legacy paths are resolved.
+            setup_walk: Unused, because a legacy snapshot has no object graph.
+            changes: Classifies the differences from the captured setup.
+        """
         return cls(attempt, frame, changes)
 
     def is_restore_point(self, frame: FrameType, *, move_iterators: bool) -> bool:
-        """If the snapshot is of a later loop, leave the running ones."""
+        """Return whether to restore at this forward pass. Skip the running loops if the snapshot is of a later loop."""
         phases = self._phases
         engine = self._engine
         if phases.is_leaving:
@@ -222,13 +230,15 @@ class LegacyWriter(VariableWriter):
         return written
 
     def _match_objects(self, kind: str) -> Iterable[tuple[int, Any]]:
-        """Pair the known objects with the captured ones that were used last: the others may have been garbage."""
+        """Return (captured index, live object) pairs for one kind of training object.
+
+        The most recently used captured objects are preferred, because the others may have been uncollected garbage.
+        """
         tracked = getattr(self._engine.objects, kind)
         live = list(tracked)
         last_steps = self._captured.metadata.used[kind]
-        if (
-            kind == "roots" and not self._phases.skipped_loops
-        ):  # the others have not been called yet, and are searched for
+        # Match only the first model. The others have not been called yet, so the restore searches the heap for them.
+        if kind == "roots" and not self._phases.skipped_loops:
             classes = [entry["class"] for entry in self._captured.loaded.meta[kind]]
             recent = next((index for index, step in enumerate(last_steps) if step >= self._captured.step - 1), None)
             if recent is not None and classes[recent] == class_name(live[0]) and len(live) == 1:
@@ -250,7 +260,7 @@ class LegacyWriter(VariableWriter):
         )
 
     def check(self, frame: FrameType, arguments: ForwardArguments | None, *, move_iterators: bool) -> None:
-        reports_settings = self.has_new_settings and not self._from_other_rank  # much follows from the rank
+        reports_settings = self.has_new_settings and not self._from_other_rank  # many values depend on the rank
         self._differences += self.mover.differences
         if reports_settings:
             self._differences += map(str, self._settings)
@@ -275,11 +285,12 @@ class LegacyWriter(VariableWriter):
             self._captured.metadata.set_up.built, self._attempt.contents.setup_metadata.built
         )
         if not reports_settings and not hyperparameter_changes:
-            self._attempt.verifier.allow_lower_level()  # else no job with the policy ``exact`` could upgrade
+            self._attempt.verifier.allow_lower_level()  # otherwise no ``exact`` run could upgrade lmres
 
     # -- loops ---------------------------------------------------------------------------------------------------------
 
     def _scopes_and_generators(self) -> Iterator[tuple[str, Scope]]:
+        """Yield the path and scope of each function and module, and of each generator that has saved variables."""
         yield from self._scopes.items()
         generator_paths = (path[: path.rindex(">.") + 1] for path in self._values if ">." in path)
         for path in dict.fromkeys(generator_paths):
@@ -289,11 +300,12 @@ class LegacyWriter(VariableWriter):
                     yield path, scope
 
     def _choose_counters(self, candidates: list[Counters], moves: bool) -> Counters:
+        """Return the counters of the framework that runs the loop, and infer them for a library without an adapter."""
         in_loops = [path for path, scope in self._scopes.items() if scope.is_in_loop]
         if moves and in_loops and in_library(in_loops[0]) and not any(counters.is_of_loop for counters in candidates):
             function = in_loops[0].partition(":")[2]
             lacks = f"lacks the counters of the loop in {function}"
-            if not all(map(in_library, in_loops)):  # it may only be a launcher
+            if not all(map(in_library, in_loops)):  # the library may only be a launcher
                 candidates.append(Counters(lost=f"the state {lacks}, so the program may run more steps than intended"))
             else:
                 computed = old_loops.library_counters(self._scopes, self._captured, self._attempt.contents.passes)
@@ -305,7 +317,7 @@ class LegacyWriter(VariableWriter):
         return next((counters for counters in candidates if counters.is_of_loop), Counters())
 
     def _move_loops(self, loops: list[ForLoop], values: Mapping[str, Any], counters: Counters) -> dict[str, Any]:
-        """Move all iterators. Return the new values of the loops' targets, by path."""
+        """Move all iterators to their saved positions. Return the new values of the loop variables, by path."""
         moved = self._move_loaders(values, counters)
         targets = dict[str, Any]()
         limit = MAX_ITEMS_PER_STEP * (self._captured.step + 1)
@@ -343,7 +355,7 @@ class LegacyWriter(VariableWriter):
         return targets
 
     def _move_loaders(self, values: Mapping[str, Any], counters: Counters) -> dict[int, int]:
-        """Return by how many batches each iterator has moved, by its id."""
+        """Move the active DataLoader iterators. Return by how many batches each has moved, by the iterator's id."""
         notes = iterator_states(self._captured)
         epoch_values = [
             value for path, value in values.items() if path.lower().endswith("epoch") and type(value) is int
@@ -399,7 +411,10 @@ class LegacyWriter(VariableWriter):
         return moved
 
     def _move_cycle(self, cycle: Iterator[object], length: int) -> int:
-        """An ``itertools.cycle`` has no notes, so a step counts as one batch. Return by how many it has moved."""
+        """Advance an ``itertools.cycle`` over a data loader, and return by how many batches it has moved.
+
+        The snapshot has no position for a cycle, so each step is assumed to take one batch.
+        """
         step = self._captured.step
         count = step
         if length:
@@ -410,7 +425,7 @@ class LegacyWriter(VariableWriter):
         return step
 
     def _has_batch(self, names: list[str], variables: Mapping[str, object]) -> bool:
-        """Return whether the largest tensor in these variables was captured."""
+        """Return whether the largest tensor in the named variables equals a tensor in the snapshot."""
         largest = max(_tensors([variables.get(name) for name in names]), key=torch.numel, default=None)
         if largest is None:
             return False
@@ -423,6 +438,7 @@ class LegacyWriter(VariableWriter):
     # -- variables -----------------------------------------------------------------------------------------------------
 
     def _write_variables(self, values: Mapping[str, object], arguments: ForwardArguments | None) -> None:
+        """Write the plain values, tensors and RNG states, and report the variables that could not be restored."""
         notes = self._notes
         assigned = paths.loop_variable_paths(running_functions(self._scopes))
         scopes = list(self._scopes.values())
@@ -447,7 +463,7 @@ class LegacyWriter(VariableWriter):
 
         unrestored = paths.write_paths(self._scopes, setters, assigned)
         lost = {paths.variable_path(path) for path in unrestored if not in_library(path)}
-        for path, _, frame in running_functions(self._scopes):  # the present values of these are never read
+        for path, _, frame in running_functions(self._scopes):  # ignore variables whose values are never read again
             _, dead = control_flow(frame.f_code).assigned_and_dead(frame.f_lasti)
             lost -= {f"{path}.{name}" for name in dead}
         names = sorted(path.partition(":")[2] or path for path in lost)
@@ -465,8 +481,11 @@ class LegacyWriter(VariableWriter):
         return self._captured.loaded.tensors[self._captured.item_names[path]]
 
     def _restore_tensor(self, path: str, batch_tensor_ids: set[int], live: Any) -> object:
-        """What passes through the loop gets new memory, since its own may be that of a data set. With another rank's
-        state it is this rank's data, and stays."""
+        """Restore the tensor or array at ``path``. Return the value to assign, or ``MISSING``.
+
+        A batch tensor gets new memory, because it may share its memory with a dataset. If the snapshot is from another
+        rank, a batch is this rank's data and is kept.
+        """
         saved = self._saved_tensor(path)
         resharding = self._attempt.resharding
         shape, dtype = self._notes.tensors[path]
@@ -475,7 +494,8 @@ class LegacyWriter(VariableWriter):
             return self._restore_array(path, saved.numpy(), live)
         if not isinstance(live, torch.Tensor):
             can_replace = type(live) in (int, float) or ((live is None or live is MISSING) and not in_library(path))
-            device = next(parameters, torch.empty(0)).device  # the snapshot lacks it, but most are with the model
+            # The snapshot does not record the device, but most tensors are on the model's device.
+            device = next(parameters, torch.empty(0)).device
             if can_replace and list(saved.shape) == shape:
                 return saved.to(device, copy=True)
             return MISSING
@@ -499,7 +519,7 @@ class LegacyWriter(VariableWriter):
 
     def _restore_array(self, path: str, saved: Any, live: Any) -> object:
         setup_digests = json.loads(self._captured.read_blob(upgrade.BASELINE_SAMPLES))
-        if xxhash.xxh3_64_hexdigest(saved.tobytes()) == setup_digests.get(path):  # it is a setting
+        if xxhash.xxh3_64_hexdigest(saved.tobytes()) == setup_digests.get(path):  # unchanged, so it is a setting
             return live
         if live.base is None and live.shape == saved.shape and live.flags.writeable:
             live[...] = saved
@@ -514,7 +534,7 @@ class LegacyWriter(VariableWriter):
         if self._attempt.is_snapshot_shared:
             digests = rng_seeds.state_digests(rng_seeds.collect_states({path: live}))
             if digests[path] != self._notes.first_generators.get(path):
-                return live  # it is seeded by the rank
+                return live  # this RNG has a rank-specific seed
         if isinstance(live, torch.Generator):
             tensor_name = state[1]
             live.set_state(self._captured.loaded.tensors[tensor_name].clone())
@@ -523,7 +543,7 @@ class LegacyWriter(VariableWriter):
         return live
 
     def _override_until_step(self, batch: object, replacement: object) -> None:
-        """Give the tensors of a batch other values until the next step. They may be those of a data set."""
+        """Swap the data of a batch's tensors, but only until the next step, because they may belong to a dataset."""
         for old, new in zip(_tensors(batch), _tensors(replacement), strict=False):
             if type(old) is torch.Tensor and old.dtype == new.dtype:
                 self._overridden.append((old, old.data))
@@ -533,6 +553,7 @@ class LegacyWriter(VariableWriter):
 def _after_step(
     overridden: list[tuple[torch.Tensor, torch.Tensor]], stepped: set[int], optimizer: object, *_: object
 ) -> None:
+    """Record that an optimizer has stepped, and undo ``LegacyWriter._override_until_step``."""
     stepped.add(id(optimizer))
     while overridden:
         tensor, original_data = overridden.pop()
