@@ -25,8 +25,7 @@ from lmres.adapters.program.loaders.mover import READ_BY_OTHER_THREAD, LoaderRes
 from lmres.adapters.program.loaders.passes import LoaderPosition
 from lmres.adapters.program.loaders.sources import SourceCount
 from lmres.adapters.program.outputs import bars, places
-from lmres.adapters.program.source import RANGE_ITERATOR, SourceLoop, function_for_frame
-from lmres.adapters.program.source import assigned_names as stored_names
+from lmres.adapters.program.source import RANGE_ITERATOR, SourceLoop, assigned_names, function_for_frame
 from lmres.adapters.resume import restore
 from lmres.adapters.resume.attempt import MAX_ITEMS_PER_STEP, ResumeAttempt, VariableWriter
 from lmres.adapters.resume.cross_rank import CrossRankRules
@@ -187,7 +186,8 @@ class ProgramWriter(VariableWriter):
         if data_changes and ranks.is_primary():
             step = self._captured.step
             write_log_line(
-                f"lmres: this job uses different data than the job that saved step {step}: {join_findings(data_changes)}"
+                f"lmres: this job uses different data than the job that saved step {step}:"
+                f" {join_findings(data_changes)}"
             )
 
         if not (data_changes or self.has_new_settings):
@@ -286,7 +286,7 @@ class ProgramWriter(VariableWriter):
         scope = scope_of(frame)
         node = self._captured_scope(frame)
         final_values = self.written[ENDED_LOOPS_ROOT][index] if is_deep else {}
-        assigned_names = set(stored_names(loop.statement.node))
+        loop_variables = set(assigned_names(loop.statement.node))
         function = (loop.statement.id.module, loop.statement.id.function)
         call_path = self._captured.call_path
         is_running = node is not None and not any(
@@ -294,7 +294,7 @@ class ProgramWriter(VariableWriter):
             for site in call_path.running
         )
 
-        for name in assigned_names | final_values.keys():
+        for name in loop_variables | final_values.keys():
             variables = scope.variables()
             if name in final_values and (name not in variables or not is_running):
                 scope.assign(name, final_values[name])
@@ -375,7 +375,7 @@ class ProgramWriter(VariableWriter):
         if not is_counted and not has_opaque_source(graph, iterator, counted_nodes):
             return ""  # the iterator can be written, and the opaque source that it wraps is reread
         parts = node.parts()
-        names = [name for name in stored_names(loop.target) if name in parts]
+        names = [name for name in assigned_names(loop.target) if name in parts]
         counters = {name: parts[name] for name in names if type(parts[name]) is int}
         if is_last and not counters and is_counted:
             return ""  # ``reread_sources`` knows how many items to skip

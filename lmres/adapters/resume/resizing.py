@@ -52,8 +52,8 @@ def prepare_resharding(
     resharder = Resharding(source, captured.loaded, rank, world_size, on_progress=reporter.mark_progress)
     if settings.exact_only:
         raise ReshardRefused(
-            f"{resharder.change_text}, so the run would not continue exactly. Set workers.resume: auto, or start it with"
-            f" {pluralize(resharder.old_world_size, 'rank')}"
+            f"{resharder.change_text}, so the run would not continue exactly. Set workers.resume: auto, or start it"
+            f" with {pluralize(resharder.old_world_size, 'rank')}"
         )
     captured.reshard(resharder)
     return resharder
@@ -141,7 +141,8 @@ class ResizeRules(CrossRankRules):
             node_ids = {id(graph[index]) for index in unrestorable}
             names = {path.partition("[")[0] for path, node in nodes.reachable_nodes(graph, [0]) if id(node) in node_ids}
             self._differences.append(
-                f"the tensors in {join_truncated(sorted(names), 20)} cannot be resharded and are not restored: use DTensors"
+                f"the tensors in {join_truncated(sorted(names), 20)} cannot be resharded and are not restored:"
+                " use DTensors"
             )
         return unrestorable | super().rank_local_nodes(matches, live_walk)
 

@@ -192,10 +192,10 @@ class RestorePoint:
         attempt.verifier.findings.faults.extend(faults)
         attempt.hashes.retry_hints.record(other_structure=bool(faults) and has_warmup)
 
-        stretch = WarmupRange(
+        step_range = WarmupRange(
             captured.step, captured.call_path, captured.read_blob(GRAPH), captured.read_blob(BASELINE_GRAPH), changes
         )
-        attempt.contents.structure.continue_from(stretch)
+        attempt.contents.structure.continue_from(step_range)
 
     def _apply_new_settings(self) -> None:
         """Apply changed optimizer and scheduler settings, and a changed epoch length, to the restored state."""
@@ -226,7 +226,7 @@ class RestorePoint:
         attempt = self._attempt
         notes = attempt.captured.metadata
         differences = attempt.verifier.findings.differences
-        excuses = attempt.verifier.findings.environment_changes
+        environment_changes = attempt.verifier.findings.environment_changes
 
         if attempt.resharding is not None:
             differences.insert(
@@ -241,11 +241,12 @@ class RestorePoint:
             differences.append(attempt.engine.refusal_reason)
 
         if attempt.contents.has_edited_source(notes.set_up):
-            excuses.append("source")
+            environment_changes.append("source")
         if notes.set_up.machine != attempt.contents.setup_metadata.machine:
-            excuses.append("machine")
+            environment_changes.append("machine")
 
         if attempt.sandbox.blocked_effects:
             write_log_line(
-                f"lmres: side effects that were not repeated during a resume: {join_findings(attempt.sandbox.blocked_effects)}"
+                "lmres: side effects that were not repeated during a resume:"
+                f" {join_findings(attempt.sandbox.blocked_effects)}"
             )

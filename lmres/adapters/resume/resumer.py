@@ -597,7 +597,8 @@ class Resumer:
             if self._settings.check_identity and (differences := identity.differences()):
                 run_id = shlex.quote(os.environ.get("LMRES_RUN_ID", "RUN"))
                 raise StateMismatch(
-                    f"this job differs from the training run that saved step {self._step}: {join_findings(differences)}. "
+                    f"this job differs from the training run that saved step {self._step}: "
+                    f"{join_findings(differences)}. "
                     f"Give lmres run a new --id to start from the beginning, or --id={run_id} to continue that run"
                 )
             if identity.changed_sources:
