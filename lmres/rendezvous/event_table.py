@@ -1,6 +1,6 @@
-"""The events that agents write, with their fields. ``lmres explain`` and ``docs/reference/events.md`` show this table.
+"""The reference table of agent events and their fields, shown by ``lmres explain`` and ``docs/reference/events.md``.
 
-A field whose name says it all has an empty text. A test compares the table with the calls that emit events.
+Self-explanatory fields have an empty description. A test checks the table against the calls that emit events.
 """
 
 from collections.abc import Mapping

@@ -1,10 +1,7 @@
-"""The rendezvous handler that torch calls: it translates between torch and ``AgentNode``.
+"""The adapter between torchelastic's ``RendezvousHandler`` interface and ``AgentNode``.
 
-- ``next_rendezvous`` blocks until the node is in a formed group.
-- ``num_nodes_waiting`` is positive exactly when a newer committed plan concerns this node and its old workers are gone.
-- ``shutdown`` leaves the run.
-
-The agent exits by SystemExit with a documented code, or by torch's own ChildFailedError if the training failed.
+The agent exits by raising ``SystemExit`` with a documented exit code, or torch's ``ChildFailedError`` if training
+failed.
 """
 
 import logging
@@ -35,13 +32,21 @@ log = logging.getLogger("lmres")
 
 
 class LmresHandler(RendezvousHandler):  # type: ignore[misc]
-    """The rendezvous handler of one agent. Only torch's main thread uses it."""
+    """The rendezvous handler of one agent. Only torch's main thread uses it.
+
+    Args:
+        options: The validated launch options.
+        policy: The policy, or None if the run has none.
+        extensions: Optional components for the agent, such as the notifier.
+    """
 
     has_stopped_itself: ClassVar[bool] = False
-    """``AgentNode.has_stopped_early`` of the last handler that was shut down. torch does not return its handler."""
+    """``AgentNode.has_stopped_early`` of the handler that was shut down last. This is a class attribute because torch
+    does not expose the handler to its caller.
+    """
     _is_started = False
     _leave_code = int(ExitCode.TRAINING_FAILED)
-    """In place of exit code 1, if another agent can continue the run."""
+    """The exit code to use instead of 1 if another agent can continue the run."""
 
     def __init__(self, options: AgentOptions, policy: Policy | None, extensions: Extensions) -> None:
         self._options = options
@@ -57,7 +62,7 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
 
     @property
     def use_agent_store(self) -> bool:
-        # Each generation creates its own store at a new port, so it never finds keys of an older one.
+        # Each generation creates a new store on a new port, so that workers never see an earlier generation's keys.
         return False
 
     def get_run_id(self) -> str:
@@ -67,9 +72,10 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
         return False
 
     def set_closed(self) -> None:
-        """Do nothing: a run ends by its records in the store."""
+        """Do nothing. The records in the store determine when a run ends."""
 
     def next_rendezvous(self) -> RendezvousInfo:
+        """Block until this node is part of a formed worker group. The first call starts the ``AgentNode``."""
         with self._exit_on_error():
             self._leave_code = leave_exit_code()
             if not self._is_started:
@@ -84,6 +90,10 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
         return group
 
     def num_nodes_waiting(self) -> int:
+        """Return 1 to make torch restart the local workers, otherwise 0.
+
+        The result is 1 exactly when a newer plan affects this node and its old workers have exited.
+        """
         if not self._is_started:
             return 0
         with self._exit_on_error():
@@ -94,6 +104,7 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
         return 1 if verdict else 0
 
     def shutdown(self) -> bool:
+        """Leave the run and release the agent's resources."""
         report_dropped()
         LmresHandler.has_stopped_itself = self._node.has_stopped_early
         self._node.close(torch_agent.group_state(self._agent))
@@ -103,10 +114,10 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
 
     @contextmanager
     def _exit_on_error(self) -> Iterator[None]:
-        """End this agent with the code of an error. The training has not failed, so the code must not say so."""
+        """Turn an exception into an exit with that error's code, so that it is not mistaken for a training failure."""
         try:
             yield
-        except SignalException:  # torch ends this agent
+        except SignalException:  # torch shuts this agent down itself
             raise
         except Exception as error:
             lmres_error = as_internal_error(error)
@@ -126,20 +137,22 @@ class LmresHandler(RendezvousHandler):  # type: ignore[misc]
         warn_if_snapshots_disabled(self._policy)
 
         if self._policy is not None:
-            # Sets of texts then have the same order at every start, so the program's set-up makes the same data.
+            # A fixed seed keeps the order of string sets across restarts, so the program's setup builds the same data.
             hash_seed = zlib.crc32(self._options.run_id.encode()) or 1
             os.environ.setdefault("PYTHONHASHSEED", str(hash_seed))
 
         try:
             self._node.start(torch_agent.read_worker_spec(self._agent))
-        except SignalException as error:  # it still waits for the store, so torch has nothing to stop
+        except SignalException as error:  # the agent is still waiting for the store, so there are no workers to stop
             self._exit_with_code(self._leave_code, f"{error.sigval.name} received")
 
     def _on_lines_dropped(self, stream: str, lines: int) -> None:
         self._node.events.emit("output_dropped", self._node.generation, stream=stream, lines=lines)
 
     def _exit(self, agent_exit: AgentExit) -> NoReturn:
-        can_continue = not agent_exit.run_over or agent_exit.by_signal  # another agent can, in this job or in the next
+        """Exit the agent, reporting the root cause of a training failure in torch's ``ChildFailedError`` format."""
+        # Whether another agent can continue the run, in this job or in the next.
+        can_continue = not agent_exit.run_over or agent_exit.by_signal
         has_custom_code = self._leave_code != ExitCode.TRAINING_FAILED
         if agent_exit.exit_code == ExitCode.TRAINING_FAILED and has_custom_code and can_continue:
             self._exit_with_code(self._leave_code, agent_exit.reason)

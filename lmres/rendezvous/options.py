@@ -1,15 +1,15 @@
-"""Check the launch options that torchrun passes to the rendezvous backend, and turn them into one record.
+"""Validate the launch options that torchrun passes to the rendezvous backend, and parse them into ``AgentOptions``.
 
-torchrun passes an endpoint, a run id, the node range and the ``--rdzv-conf`` map, mostly as text. All mistakes in them
-are found here, before a socket is opened, and reported in one message. The rules:
+torchrun passes an endpoint, a run id, the node range and the ``--rdzv-conf`` map, mostly as strings. All errors in them
+are detected here, before any socket is opened, and reported in a single message.
 
-- An unknown key is an error that names the nearest valid key.
-- The endpoint stays as it was written. The agent resolves a host name later.
-- ``store_type=file`` is ``tcp`` on one host: the path in its endpoint stands for a port of the loopback address.
-- Paths and durations are read as in the policy (``lmres.policy.paths``, ``lmres.policy.values``).
-- Run id and node id become parts of store keys, file names and log lines. So both have a maximum length and only safe
-  characters: the run id is encoded (``run_key``), the node id is restricted.
-- torchrun itself always adds ``timeout`` (900 if the user gave none).
+- An unknown key is an error, and the message suggests the closest valid key.
+- The endpoint is kept as written. The agent resolves host names later.
+- ``store_type=file`` means a ``tcp`` store on a single host. The path in the endpoint is hashed to a loopback port.
+- Paths and durations use the same syntax as in the policy (``lmres.policy.paths``, ``lmres.policy.values``).
+- The run id and the node id appear in store keys, file names and log lines, so their length and characters are limited.
+  The run id is encoded (``AgentOptions.run_key``), whereas an unsafe node id is rejected.
+- torchrun always adds ``timeout``, with a default of 900.
 """
 
 import hashlib
@@ -33,15 +33,15 @@ BACKEND = "lm_resiliency"
 DEFAULT_POLICY = "default"
 STORE_TYPES: Final = ("tcp", "etcd", "file")
 FILE_STORE_PORTS: Final = range(10_000, 29_000)
-"""For ``store_type=file``: below torch's ports, and below those that Linux gives to connections."""
+"""The ports for ``store_type=file``, which lie below torch's default ports and Linux's ephemeral port range."""
 
 DEFAULT_PORT: Final = 29400
-"""The port of torch's own ``c10d`` backend."""
+"""The default port of torch's ``c10d`` rendezvous backend."""
 ETCD_PORT: Final = 2379
-"""The port of etcd's documentation."""
+"""The standard client port of etcd."""
 
 LAST_CALL_S: Final = 30.0
-"""The default of torch's own elastic backends."""
+"""The default ``last_call_timeout``, which matches torch's elastic backends."""
 
 MAX_RUN_ID_CHARS: Final = 256
 MAX_RUN_KEY_CHARS: Final = 128
@@ -51,12 +51,12 @@ MAX_REPORTED_PROBLEMS: Final = 20
 MAX_RETENTION_TIMEOUT_S: Final = 1e6
 MAX_PREFIX_CHARS: Final = 256
 MAX_ENDPOINTS: Final = 9
-"""More members would only make each write slower."""
+"""The maximum number of etcd endpoints. More members would only slow down every write."""
 
 _ETCD_FILES: Final = ("etcd_ca_cert", "etcd_cert", "etcd_key", "etcd_password_file")
 ETCD_KEYS: Final = frozenset({*_ETCD_FILES, "etcd_prefix", "etcd_user", "etcd_binary"})
 PATH_KEYS: Final = frozenset({*_ETCD_FILES, "secret_file"})
-"""The keys about the store that are paths."""
+"""The store-related ``--rdzv-conf`` keys whose values are file paths."""
 STORE_KEYS: Final = ETCD_KEYS | {"store_type", "secret_file"}
 POLL_KEY: Final = "lm_resiliency_poll_interval_ms"
 RDZV_CONF_KEYS: Final = {
@@ -130,7 +130,7 @@ _NODE_ID = re.compile(r"[A-Za-z0-9._-]{1,128}")
 _HOST_NAME = re.compile(r"[A-Za-z0-9_](?:[A-Za-z0-9_.-]{0,252})")
 _PORT = re.compile(r"[0-9]{1,5}")
 MIN_PORTS = 4
-"""An agent listens on one, its vault on two, and the store of rank 0 on one."""
+"""The number of ports that a node needs: one for the agent, two for its vault, and one for rank 0's store."""
 _SHORT_BOOLEANS = {"1": True, "t": True, "y": True, "0": False, "f": False, "n": False}
 
 
@@ -139,15 +139,17 @@ Parsed = TypeVar("Parsed")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AgentOptions:
-    """The options of one agent. ``None`` means that the agent finds the value (node id, folders, whether this host
-    has the store)."""
+    """The validated launch options of one agent. ``RDZV_CONF_KEYS`` describes those that come from ``--rdzv-conf``.
+
+    If the node id, a directory or ``is_host`` is None, the agent determines the value itself.
+    """
 
     endpoint: str
     store: StoreAddress
     etcd_binary: str | None
     run_id: str
     run_key: str
-    """The run id as a safe part of a store key or a file name, at most 128 characters."""
+    """The run id, encoded for use in store keys and file names. At most 128 characters."""
     min_nodes: int
     max_nodes: int
     local_addr: str | None
@@ -158,7 +160,7 @@ class AgentOptions:
     failure_domain: str | None
     is_host: bool | None
     ports: tuple[int, int]
-    """The range for the ports of this agent and its helpers, (0, 0) for any."""
+    """The inclusive range of ports that this node may listen on, or (0, 0) for any port."""
     timeout_s: float
     read_timeout_s: float
     join_timeout_s: float
@@ -175,7 +177,7 @@ class AgentOptions:
     same_command: bool = False
 
     def effective_policy(self, policy: Policy | None) -> Policy:
-        """Return the policy, or the default one, with the settings that these options override."""
+        """Return ``policy``, or the default policy if it is None, with the overrides from these options applied."""
         policy = policy or Policy()
         if self.checkpoints is not None:
             durable = replace(policy.checkpoint.durable, directory=escape_dollars(self.checkpoints))
@@ -205,8 +207,20 @@ class AgentOptions:
 def parse_options(
     *, endpoint: str, run_id: str, min_nodes: int, max_nodes: int, local_addr: str | None, config: Mapping[str, object]
 ) -> AgentOptions:
-    """Return the checked options. Raises ConfigError that lists every problem with its key, its value and what is
-    allowed."""
+    """Validate and parse torchrun's rendezvous parameters.
+
+    Args:
+        endpoint: The value of ``--rdzv-endpoint``.
+        run_id: The value of ``--rdzv-id``.
+        min_nodes: MIN of ``--nnodes``.
+        max_nodes: MAX of ``--nnodes``.
+        local_addr: The value of ``--local-addr``, if set.
+        config: The keys and values of ``--rdzv-conf``.
+
+    Raises:
+        ConfigError: If any option is invalid. The message lists each problem with its key, its value and what is
+            allowed.
+    """
     reader = _OptionReader(config=config)
     reader.check_unknown_keys()
     if not 1 <= min_nodes <= max_nodes:
@@ -261,7 +275,7 @@ def parse_options(
 
 
 def policy_file(path: str) -> str | None:
-    """Return the file that the key ``policy`` names, None for all defaults."""
+    """Return the file path in the ``policy`` option, or None if the option selects the default policy."""
     if path == DEFAULT_POLICY and not Path(path).is_file():
         return None
     return path
@@ -274,8 +288,11 @@ def split_conf(text: str) -> dict[str, str]:
 
 
 def parse_store(endpoint: str, run_id: str, config: Mapping[str, object]) -> StoreAddress:
-    """Return where the store of a run is. Of ``config``, only the keys about the store are read. Raises
-    ConfigError."""
+    """Parse the address of a run's store, ignoring the keys of ``config`` that do not concern the store.
+
+    Raises:
+        ConfigError: If the endpoint, the run id or a store option is invalid.
+    """
     reader = _OptionReader(config=config)
     store = reader.store(endpoint, run_id, max_nodes=2)
     reader.raise_problems()
@@ -288,9 +305,12 @@ def is_valid_node_id(text: str) -> bool:
 
 
 def encode_run_id(run_id: str) -> str:
-    """Return the run id as one key-safe part. It is percent-encoded; a long one is cut and ends with a digest.
+    """Percent-encode a run id for use as one segment of a key. A long id is truncated and suffixed with a digest.
 
-    Different run ids give different keys. No key contains ``/`` or is ``.`` or ``..``. Raises ConfigError.
+    Different run ids give different results. The result never contains ``/`` and is never ``.`` or ``..``.
+
+    Raises:
+        ConfigError: If the run id is empty, too long or not printable.
     """
     if not 0 < len(run_id) <= MAX_RUN_ID_CHARS or not run_id.isprintable():
         raise ConfigError(
@@ -307,8 +327,13 @@ def encode_run_id(run_id: str) -> str:
 
 
 def file_store_endpoint(endpoint: str) -> str:
-    """Return ``HOST:PORT`` for the endpoint of ``store_type=file``. The same file gives the same port, and nothing is
-    written to it. Raises ConfigError."""
+    """Map the file path in a ``store_type=file`` endpoint to a loopback ``HOST:PORT``.
+
+    The same file always maps to the same port, and is never written. A ``HOST:PORT`` endpoint is returned unchanged.
+
+    Raises:
+        ConfigError: If the path is invalid or cannot be resolved.
+    """
     if re.fullmatch(r"[^/]+:[0-9]+", endpoint.strip()):
         return endpoint
     if not 0 < len(endpoint) <= MAX_TEXT_CHARS or not endpoint.isprintable():
@@ -329,7 +354,11 @@ def file_store_endpoint(endpoint: str) -> str:
 
 
 def parse_endpoints(endpoint: str, store_type: str, max_nodes: int = 1) -> tuple[tuple[str, int], ...]:
-    """Return host and port of each endpoint. They are separated by ``;``. Raises ConfigError."""
+    """Parse a ``;``-separated list of endpoints into (host, port) pairs. Only etcd accepts more than one endpoint.
+
+    Raises:
+        ConfigError: If an endpoint is invalid or repeated, or if there are too many.
+    """
     texts = [text for text in endpoint.split(";") if text.strip()] or [""]
     if store_type != "etcd":
         if len(texts) > 1:
@@ -348,9 +377,12 @@ def parse_endpoints(endpoint: str, store_type: str, max_nodes: int = 1) -> tuple
 
 
 def parse_endpoint(endpoint: str, max_nodes: int = 1, default_port: int = DEFAULT_PORT) -> tuple[str, int]:
-    """Return host and port of ``HOST_OOM``, ``HOST:PORT``, ``[V6]`` or ``[V6]:PORT``. Raises ConfigError.
+    """Parse ``HOST``, ``HOST:PORT``, ``[V6]`` or ``[V6]:PORT`` into a host and a port.
 
-    An empty endpoint means this host. It is allowed only for a run with one node.
+    An empty endpoint means localhost, and is allowed only for a single-node run.
+
+    Raises:
+        ConfigError: If the endpoint is invalid.
     """
     text = endpoint.strip()
     allowed = "allowed: HOST:PORT, or [ADDRESS]:PORT for IPv6"
@@ -370,7 +402,7 @@ def parse_endpoint(endpoint: str, max_nodes: int = 1, default_port: int = DEFAUL
         if not isinstance(_address_or_none(host), ipaddress.IPv6Address):
             raise ConfigError(f"{prefix}, where {format_value(host)} is not an IPv6 address; allowed: [ADDRESS]:PORT")
     elif ":" in port and "/" not in text:
-        # "::1:29400" is itself a valid address, so a guess where the port starts could give the wrong host.
+        # "::1:29400" is itself a valid address, so guessing where the port starts could give the wrong host.
         raise ConfigError(f"{prefix}; allowed: an IPv6 address in brackets, such as [::1]:{DEFAULT_PORT}")
 
     if not is_valid_host(host):
@@ -411,7 +443,7 @@ def _address_or_none(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address
 
 @dataclass(slots=True, kw_only=True)
 class _OptionReader:
-    """Reads keys of the map by type and collects the problems."""
+    """Reads typed values from the ``--rdzv-conf`` map, collecting errors so that they can be reported together."""
 
     config: Mapping[str, object]
     problems: list[str] = field(default_factory=list)
@@ -421,6 +453,7 @@ class _OptionReader:
         self.problems.append(f"{key}: found {format_value(value)}; allowed: {allowed}")
 
     def try_parse(self, parse: Callable[[], Parsed]) -> Parsed | None:
+        """Return the result of ``parse``, or record its ``ConfigError`` and return None."""
         try:
             return parse()
         except ConfigError as error:
@@ -465,7 +498,14 @@ class _OptionReader:
         return self.try_parse(lambda: path_or_url(text, what="checkpoints"))
 
     def store(self, endpoint: str, run_id: str, max_nodes: int, read_timeout_s: float = 60.0) -> StoreAddress:
-        """Return where the store is. After a problem, the result is incomplete."""
+        """Parse the store's address and access settings. The result is incomplete if a problem was recorded.
+
+        Args:
+            endpoint: The value of ``--rdzv-endpoint``.
+            run_id: The value of ``--rdzv-id``.
+            max_nodes: MAX of ``--nnodes``. The endpoint may be empty only if this is 1.
+            read_timeout_s: How long an agent tolerates an unreachable store. Determines how long etcd retains the keys.
+        """
         store_type = (self.text("store_type") or "tcp").lower()
         if store_type not in STORE_TYPES:
             self.problems.append(
@@ -480,7 +520,8 @@ class _OptionReader:
                 self.problems.append(f"{key}: found {format_value(self.config[key])}; it needs store_type=etcd")
 
         secret_file = self.path("secret_file", to_read=True)
-        if secret_file is not None and not secret_file.startswith("/"):  # other processes have other folders
+        # Other processes read this path from different working directories.
+        if secret_file is not None and not secret_file.startswith("/"):
             self.reject("secret_file", secret_file, "an absolute path")
 
         endpoints = self.try_parse(lambda: parse_endpoints(endpoint, store_type, max_nodes))
@@ -525,7 +566,7 @@ class _OptionReader:
             key=values["etcd_key"],
             user=values["etcd_user"],
             password_file=values["etcd_password_file"],
-            # Longer than an agent lives without its store, so that a long outage does not delete the keys.
+            # Retain the keys for longer than agents tolerate an outage, so that they do not expire during one.
             keep_s=round(2 * min(read_timeout_s, MAX_RETENTION_TIMEOUT_S)) + 60,
         )
 

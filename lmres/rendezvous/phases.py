@@ -1,11 +1,11 @@
-"""Measure how long each phase of a recovery took on this node, for the event ``recovery_completed``.
+"""Measure the duration of each phase of a recovery on this node, for the ``recovery_completed`` event.
 
-The phases follow each other, and each ends with an event (``PHASE_ENDS``).
+The phases are consecutive, and ``PHASE_ENDS`` says where each ends. A phase that the node cannot observe, for example
+because the workers run without the bootstrap, has a duration of None. If the first step is not observed, the total ends
+when the workers start.
 
-A phase that this node can not see is None, for example without the bootstrap in the workers. If the first step is not
-seen, the total ends with the start of the workers.
-
-The last three phases are also split by what the workers were doing: the *parts of the start*.
+The last three phases are also broken down by worker activity, such as imports or compilation. These activities are
+called *start parts*.
 """
 
 from collections.abc import Iterable, Mapping
@@ -53,14 +53,18 @@ START_PART_ADVICE = {
     " LMRES_RESUME_STEP is not 0",
     "other": "this is the program's own setup code; profile it, for example with py-spy",
 }
-"""Each with what would shorten it."""
+"""Advice on how to shorten each start part."""
 _SYNCHRONIZING_PARTS = ("process_group", "computing", "other")
-"""In these parts a rank also waits for slower ones."""
+"""The start parts whose duration includes waiting for slower ranks."""
 
 
 def merge_start_parts(reports: Iterable[Mapping[str, float]]) -> dict[str, float]:
-    """Return the parts of several workers or nodes as one: the longest time of each, but the shortest where ranks wait
-    for each other. Empty if none has reported."""
+    """Merge the startup time breakdowns of several workers or nodes.
+
+    Returns:
+        The maximum duration of each start part, or the minimum for parts in which ranks wait for each other. Empty if
+        no breakdown was reported.
+    """
     nonempty_reports = [report for report in reports if report]
     if not nonempty_reports:
         return {}
@@ -77,7 +81,11 @@ def merge_start_parts(reports: Iterable[Mapping[str, float]]) -> dict[str, float
 
 @dataclass(slots=True)
 class RecoveryTimestamps:
-    """Times of one recovery, in ms of this host's monotonic clock; None until they happen."""
+    """The milestones of one recovery on this host's monotonic clock. A milestone is None until it is reached.
+
+    Attributes:
+        detect_ms: The duration from the failure to its detection at ``detected_ms``, or None if unknown.
+    """
 
     generation: int
     cause: str
@@ -91,27 +99,34 @@ class RecoveryTimestamps:
     restored_ms: int | None = None
     first_step_ms: int | None = None
     start_parts: dict[int, dict[str, float]] = field(default_factory=dict)
-    """In seconds, by rank."""
+    """The seconds spent in each start part, by rank."""
     attempts: int = 1
-    """The plans since training last made a step, including this one."""
+    """The number of plans since training last completed a step, including this recovery's plan."""
     first_failure_ms: int | None = None
-    """If there were earlier attempts, when the failure happened that stopped the training."""
+    """The time of the failure that first interrupted training, if there were earlier attempts."""
 
     @property
     def downtime_start_ms(self) -> int:
-        """When training stopped: at this attempt's failure, or at an earlier one that no step has followed."""
+        """When training stopped: the time of the first failure since the last completed step."""
         if self.first_failure_ms is not None:
             return self.first_failure_ms
         return self.detected_ms - (self.detect_ms or 0)
 
     @property
     def earlier_attempts_s(self) -> float:
-        """The seconds that earlier attempts have taken before ``total_s`` begins."""
+        """The seconds spent on earlier attempts, which ``total_s`` does not include."""
         failure_ms = self.detected_ms - (self.detect_ms or 0)
         return (failure_ms - self.downtime_start_ms) / 1000
 
     def record_start_parts(self, rank: int, parts: Mapping[str, float], began_ms: int) -> None:
-        """Keep a worker's report. Until ``began_ms`` it has started Python and imported torch."""
+        """Record a worker's startup time breakdown.
+
+        Args:
+            rank: The worker's rank.
+            parts: The seconds that the worker spent in each start part.
+            began_ms: When the worker began measuring. The time before that, spent starting Python and importing torch,
+                is added to ``imports``.
+        """
         startup_ms = _duration_ms(self.formed_ms, began_ms) or 0
         imports_s = parts.get("imports", 0.0) + max(0, startup_ms) / 1000
         self.start_parts[rank] = {**parts, "imports": imports_s}

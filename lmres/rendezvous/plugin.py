@@ -1,10 +1,10 @@
-"""The entry point in the group ``torchrun.handlers``.
+"""The ``torchrun.handlers`` entry point, through which torchrun finds the lmres rendezvous backend.
 
-torch loads this module whenever its elastic package is imported, also for runs with another backend, and hides its
-errors. So the module imports nothing else until torch requests a handler.
+torch loads this module whenever its elastic package is imported, even for runs with another backend, and suppresses any
+error from it. The module therefore defers its imports of lmres and torch until torch requests a handler.
 
-Installed packages name this path, so the module stays in this folder, although it is the top of all imports. No module
-imports it.
+This module is the root of the import graph, and no other module imports it. It stays in this package because the
+metadata of installed distributions refers to its path.
 """
 
 from __future__ import annotations
@@ -24,8 +24,12 @@ def get_handler() -> Callable[[RendezvousParameters], RendezvousHandler]:
 
 
 def create_handler(parameters: RendezvousParameters) -> RendezvousHandler:
-    """Create a rendezvous handler from torch's ``RendezvousParameters``. Exits with code 64 if the configuration is
-    wrong or torch does not fit, and with 75 if lmres itself fails."""
+    """Create the rendezvous handler from torch's ``RendezvousParameters``.
+
+    Raises:
+        SystemExit: With code 64 if the configuration is invalid or torch is incompatible, or with code 75 after an
+            internal error in lmres.
+    """
     from lmres.errors import ConfigError
     from lmres.system.internal_errors import as_internal_error
 

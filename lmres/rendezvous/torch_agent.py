@@ -1,10 +1,10 @@
-"""All access to the internals of torch's own agent, except for ``workers.monitor.install``.
+"""Access to the internals of torchelastic's agent. The only other such access is ``workers.monitor.install``.
 
-torch calls the handler from ``SimpleElasticAgent`` but does not pass the agent. It is therefore found on the call
-stack. If it is not found, the run continues without the number of restarts left.
+``SimpleElasticAgent`` calls the rendezvous handler without passing itself, so this module finds the agent on the call
+stack. If that fails, the run continues without knowing the number of remaining restarts.
 
-torchrun does not pass ``--node-rank`` and ``--shutdown-timeout`` either. They are read from the parsed arguments or the
-``LaunchConfig`` of the callers. So call these functions from the rendezvous handler's thread.
+torchrun does not pass ``--node-rank`` or ``--shutdown-timeout`` either. They are read from the parsed arguments or the
+``LaunchConfig`` in the callers' frames, so these functions must be called on the rendezvous handler's thread.
 """
 
 import argparse
@@ -44,9 +44,9 @@ from lmres.system.linux import JOB_SIGNALS
 
 _TORCH_HANDLER_NAME = "_terminate_process_handler"
 _signal_callback: Callable[[str], bool] | None = None
-"""``on_signal`` of the newest agent."""
+"""The callback that was most recently passed to ``install_signal_handlers``."""
 _ignored_signals: set[int] = set()
-"""Signals that were ignored when torchrun started, for example by ``nohup``. torch alone would end on them."""
+"""Signals that were ignored when torchrun started, as under ``nohup``. torch's handler would exit on them."""
 log = logging.getLogger("lmres")
 T = TypeVar("T")
 
@@ -64,17 +64,25 @@ def find_calling_agent() -> ElasticAgent | None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerSpec:
-    """What torch will start: ``--nproc-per-node``, ``--role`` and ``--event-log-handler``."""
+    """The parts of torch's worker spec that lmres needs.
+
+    Attributes:
+        local_world_size: The value of ``--nproc-per-node``.
+        role: The value of ``--role``.
+        event_handler: The value of ``--event-log-handler``.
+        launch: The predicted command and environment of the first worker, which let an agent without workers start a
+            fork server. None if unknown or if the entry point is a function. A wrong prediction is harmless: the first
+            worker starts cold, and later fork servers use its actual launch.
+    """
 
     local_world_size: int
     role: str
     event_handler: str
     launch: WorkerLaunch | None
-    """That of the first worker, so that an agent without workers can have a fork server. None for a function, or if
-    it is not known. A wrong one does no harm: the first worker is then cold, and later fork servers follow it."""
 
 
 def read_worker_spec(agent: ElasticAgent | None) -> WorkerSpec:
+    """Read the worker spec from torch's agent, using defaults for anything that is unavailable."""
     spec = _torch_worker_spec(agent)
     launch = None
     program = getattr(spec, "entrypoint", None)
@@ -109,9 +117,9 @@ def restarts_left(agent: ElasticAgent | None) -> int | None:
 
 
 def preserve_worker_logs(agent: ElasticAgent | None, generation: int) -> None:
-    """Rename the folder with the logs of the last workers. torch would empty it, unless this agent spent a restart.
+    """Rename the log directory of the previous workers, which ran in ``generation``.
 
-    ``generation``: that of the last workers.
+    torch would otherwise clear that directory on a restart that does not count against ``--max-restarts``.
     """
     logs_specs = getattr(agent, "_logs_specs", None)
     log_dir = getattr(logs_specs, "_run_log_dir", None)
@@ -146,7 +154,13 @@ def completed_barrier_store(world_size: int) -> dist.Store:
 
 
 def make_child_failed_error(name: str, cause: Cause, directory: Path) -> ChildFailedError:
-    """Return torch's own error for failed workers, with the first cause of the whole run as its root cause."""
+    """Build a ``ChildFailedError`` that reports the root cause of the whole run's failure.
+
+    Args:
+        name: The name of the program.
+        cause: The root cause, which may be on another node.
+        directory: Where to write the error file from which torch reads the traceback.
+    """
     error_file = directory / "first_cause.json"
     if cause.exception is not None:
         last_lines = cause.exception.last_lines
@@ -169,10 +183,13 @@ def make_child_failed_error(name: str, cause: Cause, directory: Path) -> ChildFa
 
 
 def install_signal_handlers(on_signal: Callable[[str], bool]) -> None:
-    """Call ``on_signal`` before torch acts on a termination signal. Does nothing outside the main thread.
+    """Intercept termination signals before torch acts on them. Does nothing outside the main thread.
 
-    If ``on_signal`` returns True, torch does not see the signal: the agent saves its work and ends by itself. torch
-    installs its own handler each time it starts workers, so that handler is wrapped as well.
+    torch reinstalls its signal handler each time it starts workers, so that handler is wrapped as well.
+
+    Args:
+        on_signal: Called with the signal's name. If it returns True, torch does not see the signal, and the agent saves
+            the training state and exits by itself.
     """
     global _signal_callback
     if threading.current_thread() is not threading.main_thread():
@@ -190,7 +207,8 @@ def install_signal_handlers(on_signal: Callable[[str], bool]) -> None:
         elif not getattr(handler, "lmres", False):
             signal.signal(signum, _wrap_signal_handler(handler))
 
-    for signum in JOB_SIGNALS:  # the others are for the program; a child would inherit SIG_IGN
+    # The remaining job signals are meant for the program. Use a no-op handler, because children would inherit SIG_IGN.
+    for signum in JOB_SIGNALS:
         if signal.getsignal(signum) is signal.SIG_DFL:
             signal.signal(signum, lambda signum, frame: None)
 
@@ -223,7 +241,7 @@ def _wrap_signal_handler(previous: object) -> Callable[[int, FrameType | None], 
 
 
 def _find_caller_local(function: str, name: str, kind: type[T]) -> T | None:
-    """Return the local variable of this name and type in the nearest such caller; None if there is none."""
+    """Return the local variable ``name`` of type ``kind`` from the nearest caller named ``function``, or None."""
     for frame, _ in traceback.walk_stack(sys._getframe()):
         if frame.f_code.co_name == function:
             value = frame.f_locals.get(name)
@@ -233,16 +251,19 @@ def _find_caller_local(function: str, name: str, kind: type[T]) -> T | None:
 
 
 def find_torchrun_args() -> argparse.Namespace | None:
-    """Return torchrun's parsed arguments, None if the launch has not come through its ``run``."""
+    """Return torchrun's parsed arguments, or None if torchrun's ``run`` function is not on the call stack."""
     return _find_caller_local("run", "args", argparse.Namespace)
 
 
 def explicit_shutdown_timeout_s() -> float | None:
-    """Return the seconds from SIGTERM to SIGKILL that the user has given: the option, else the variable, else None.
+    """Return the delay between SIGTERM and SIGKILL that the user configured for torchrun, or None.
 
-    Raises ConfigError if the variable is no number of seconds.
+    ``--shutdown-timeout`` takes precedence over ``TORCH_ELASTIC_SHUTDOWN_TIMEOUT``.
+
+    Raises:
+        ConfigError: If the environment variable is not a whole number of seconds.
     """
-    # Older versions of torch have no such option. Newer ones put their own default into the ``LaunchConfig``.
+    # Older versions of torch lack this option. Newer versions fill in a default, which does not count as explicit.
     launch_config = _find_caller_local("launch_agent", "config", object)
     from_config = getattr(launch_config, "shutdown_timeout", None)
     if from_config == _TORCH_DEFAULT_TIMEOUT_S:
@@ -271,7 +292,10 @@ def explicit_node_rank() -> int | None:
 
 
 def node_rank_from_args(args: argparse.Namespace, argv: Sequence[str], environ: Mapping[str, str]) -> int | None:
-    """Return the node rank of these parsed arguments. Only the command's ``words`` tell a 0 from torchrun's default."""
+    """Return the node rank in torchrun's parsed arguments, or None if the user did not set a valid rank.
+
+    The default is 0, so ``argv`` and ``environ`` are needed to recognize an explicit 0.
+    """
     rank = getattr(args, "node_rank", None)
     if rank is None:
         return None
@@ -282,7 +306,8 @@ def node_rank_from_args(args: argparse.Namespace, argv: Sequence[str], environ: 
     script_args = getattr(args, "training_script_args", None) or ()
     program = [script, *script_args]
     if list(argv[-len(program) :]) != program:
-        return 0  # a launcher has called torchrun with other words; if all nodes have this 0, it does not count
+        # A launcher called torchrun with arguments other than argv. The rank is ignored if all nodes report 0.
+        return 0
 
     torchrun_args = argv[: -len(program)]
     if any(arg.startswith(("--node-", "--node_")) for arg in torchrun_args):

@@ -10,7 +10,7 @@ def versions() -> dict[str, str]:
     """Return the versions that should be the same on all hosts of a run, named as in ``Member``."""
     import torch  # takes seconds, and most commands do not need it
 
-    # The metadata of a package from PyPI has no "+cu128", so it can not be compared with this version.
+    # Use torch.__version__, because the metadata of a PyPI package lacks a suffix such as "+cu128" and would not match.
     return {
         "lmres": __version__,
         "torch": str(torch.__version__),

@@ -1,1 +1,4 @@
-"""The protocol between agents: records, rounds and plans. Pure: no clock, thread, socket or file."""
+"""The protocol between agents: store records, control cycles and plans.
+
+This package uses no clock, thread, socket or file, so the same code runs in a real agent and in the simulator.
+"""

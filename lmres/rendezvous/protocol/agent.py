@@ -1,12 +1,11 @@
-"""One agent's round: read the store, report facts, declare lost members, decide, follow the plan.
+"""The control cycle of one agent: read the store, publish reports, detect lost members, decide, and follow the plan.
 
-A round is a generator that yields one store request at a time and receives the answer. Its driver (a thread with a real
-store, or the simulator) may stop it between any two requests. The agent remembers only what an answer has confirmed,
-and every write is a compare-and-set or harmless when repeated. So an interrupted round is simply run again.
+A control cycle is a generator that yields one store transaction at a time and receives its result. The driver, either a
+thread with a real store or the simulator, may abandon the cycle between any two transactions. The agent remembers only
+what the store has confirmed, and every write is a compare-and-set or idempotent, so an interrupted cycle can simply be
+run again.
 
-The round itself changes nothing on the host: its ``Outcome`` has the orders (``rounds``).
-
-``view`` has the records of the whole run, ``own`` those of this agent's group. In ``mode: restart`` they are the same.
+A cycle has no side effects on the node. It returns commands in a ``CycleOutcome`` (see ``control_cycle.py``).
 """
 
 from collections.abc import Callable, Generator
@@ -51,13 +50,17 @@ from lmres.scout.health.pairs import PairCheck
 from lmres.store.api import Txn, TxnResult
 
 READY_POLL_MS = 100
-"""The reports of others do not wake an agent that is no decider."""
+"""How often slot 0 polls for ``Ready`` records if it is not a decider. Reports wake up only the deciders."""
 _vault_identity = attrgetter("incarnation", "address", "port", "group")
 
 
 @dataclass(slots=True)
 class _CycleState:
-    """What one round has found, for its ``Outcome``. ``due_ms``: the next round must come within this time."""
+    """The results that one control cycle accumulates for its ``CycleOutcome``.
+
+    Attributes:
+        due_ms: An additional upper bound on the delay before the next cycle.
+    """
 
     commands: list[NodeCommand] = field(default_factory=list)
     alert: bool = False
@@ -65,13 +68,13 @@ class _CycleState:
 
 
 class Agent:
-    """The agent's memory between rounds, and the parts that own it. It has one owner and is not thread-safe.
+    """The protocol state machine of one agent, advanced by ``run_cycle``. Not thread-safe.
 
     Args:
-        settings: what does not change while the agent runs.
-        new_incarnation: returns a new unique text.
-        process_is_dead: returns whether a member's process has certainly ended. It can know this only for processes of
-            the same host and boot, and returns False for others.
+        settings: The agent's fixed settings.
+        new_incarnation: Returns a new, unique incarnation id.
+        process_is_dead: Returns whether a member's process has certainly exited. This can be known only for the same
+            host and boot, so it returns False for all other members.
     """
 
     def __init__(
@@ -92,11 +95,13 @@ class Agent:
         self._cycle = _CycleState()
         self._has_left = False
         self._freeze_generation: int | None = None
-        """The generation in which the last round has ordered the vault to freeze."""
+        """The generation for which the latest cycle issued ``FreezeVault``, or None if it unfroze the vault."""
         self._vault_group: int | None = None
         """The group whose snapshots this node's vault keeps."""
         self._charged_generation = 0
-        """The newest generation whose plan has charged this node. That plan may be removed before it trains again."""
+        """The newest generation whose plan charged this node a restart. It is remembered here because that plan may be
+        pruned before the node trains again.
+        """
 
     @property
     def keys(self) -> RunKeys:
@@ -112,8 +117,10 @@ class Agent:
 
     @property
     def group(self) -> int | None:
-        """In ``mode: quorum``, the group of this node. One without a slot stays with its last group, or else with the
-        first, until another group takes it."""
+        """This node's replica group in quorum mode, otherwise None.
+
+        A node without a slot stays with its previous group, or with group 0, until another group claims it.
+        """
         plan = self.view.newest_plan()
         if plan is None or not plan.generations:
             return self._vault_group
@@ -124,6 +131,7 @@ class Agent:
 
     @property
     def group_records(self) -> StoreView:
+        """The records of this node's replica group. In ``mode: restart``, this is the same as ``view``."""
         return group_view(self.view, self.group)
 
     @property
@@ -137,10 +145,20 @@ class Agent:
             return plan.generation
         return plan.generations[group]
 
-    # -- the round ----------------------------------------------------------------------------------------------------
+    # -- control cycle ------------------------------------------------------------------------------------------------
 
     def run_cycle(self, inputs: CycleInputs) -> Generator[Txn, TxnResult, CycleOutcome]:
-        """Run one round. The driver may abandon it between any two requests."""
+        """Run one control cycle. The driver may abandon the generator between any two transactions.
+
+        Args:
+            inputs: The current state of the local node.
+
+        Yields:
+            Store transactions. The driver executes each transaction and sends its result back.
+
+        Returns:
+            The agent's status, the commands for the local node, and the events to emit.
+        """
         self._cycle = _CycleState()
         self.decider.commit_in_ms = None
         self.decider.timing(None).record_start(inputs.now_ms)
@@ -208,10 +226,11 @@ class Agent:
             yield from self.cache.catch_up()
 
     def _on_registration_lost(self) -> None:
+        """Rejoin if the registration was pruned. Exit if the store lost it or another agent took the node id."""
         self.cache.registered = False
         member = self.view.member(self.me.node_id)
         if member is None or member.incarnation == self.me.incarnation:
-            # An agent that was declared lost long ago has no registration any more. It joins again.
+            # The registration of an agent that was declared lost long ago is pruned. Such an agent rejoins.
             if self.view.revision_of(records.RemovedKeys) <= self.view.revision_of(Member, self.me.node_id):
                 self._request_exit(
                     ExitCode.INFRASTRUCTURE_LOST, "the store lost this agent's registration; requeue the job"
@@ -227,7 +246,7 @@ class Agent:
     # -- reporting ----------------------------------------------------------------------------------------------------
 
     def _publish_reports(self, inputs: CycleInputs) -> StoreRequests:
-        """Publish the facts of this host that the store does not have yet, in their order."""
+        """Publish, in order, this node's reports that the store does not have yet."""
         newest_generation = self.group_records.generation
         for report in inputs.reports:
             if self._is_obsolete(report, newest_generation):
@@ -258,9 +277,9 @@ class Agent:
         return not generation or generation not in self.view.active_generations
 
     def _withdraw_pause_report(self, inputs: CycleInputs) -> StoreRequests:
-        """Withdraw the report on paused workers when they run again, or the next plan would not wait for them.
+        """Withdraw the ``Paused`` report once the workers run again, so that the next plan waits for a new pause.
 
-        A report that they can not pause stays, because that holds for the whole generation.
+        A report that the workers cannot pause is kept, because it applies to the whole generation.
         """
         published = self.view.get(records.Paused, self.group_records.generation, self.me.node_id)
         if published is None or published.problem or published.incarnation != self.me.incarnation:
@@ -269,11 +288,13 @@ class Agent:
             yield from self.cache.publish(replace(published, reach=0, step=None))
 
     def _publish_inventory(self, inputs: CycleInputs) -> StoreRequests:
-        """Publish what the vault held when it was frozen in this generation.
+        """Publish the inventory that the vault reported when it was frozen in this generation.
 
-        A report from before the group formed is published again if it is still needed. Otherwise it could be mistaken
-        for what the new workers have captured. While a generation runs, an agent that joins reports only the address of
-        its vault, so that other nodes can store copies there. An agent whose vault was restarted does the same.
+        An inventory that was published before the group formed is republished if it is still needed. The revision
+        distinguishes a current inventory from one that predates the new workers' snapshots.
+
+        An agent that joins a running generation, or whose vault was restarted, publishes only the vault's address, so
+        that other nodes can send peer copies to it.
         """
         generation = self.group_records.generation
         inventory = inputs.inventory
@@ -285,7 +306,7 @@ class Agent:
             published = self.view.get(SnapshotInventory, self.me.node_id)
             if not published or published.incarnation != self.me.incarnation:
                 return
-            # Withdraw a report of this generation that was made before its workers started here.
+            # Withdraw an inventory of this generation that predates the start of the local workers.
             if generation > 0 and published.generation == generation and workers_generation == generation:
                 yield from self.cache.publish(replace(published, generation=0, copies=()))
             return
@@ -312,6 +333,7 @@ class Agent:
         yield from self.cache.write(self.cache.put_op(record), compares=(self.view.compare_unchanged(formed_key),))
 
     def _detect_lost_members(self, inputs: CycleInputs) -> StoreRequests:
+        """Declare each watched member lost whose lease has expired or whose death is confirmed by witnesses."""
         leases = self.cache.leases
         now_ms = inputs.now_ms
         self.peer_losses.observe(self.view, leases, now_ms)
@@ -321,7 +343,7 @@ class Agent:
             elif witnesses := self.peer_losses.witnesses_if_lost(self.view, leases, member, now_ms):
                 yield from self.cache.declare_silent_lost(member, now_ms, witnesses)
 
-    # -- moving on ----------------------------------------------------------------------------------------------------
+    # -- group formation ----------------------------------------------------------------------------------------------
 
     def _slot(self) -> int | None:
         """Return this node's slot within its group."""
@@ -374,7 +396,11 @@ class Agent:
             yield from self.cache.publish(done)
 
     def _clear_epoch(self, group_plan: Plan) -> StoreAttempt:
-        """Remove what the last workers of the groups that this plan starts have left. Return whether that is done."""
+        """Remove the previous workers of the replica groups that the plan starts from the membership epoch.
+
+        Returns:
+            Whether the epoch is now clear. False if a concurrent write made the update fail.
+        """
         view = self.view
         plan = view.get(Plan, group_plan.generation)
         parts = plan.parts if plan is not None else ()
@@ -393,15 +419,15 @@ class Agent:
 
         all_start_together = group_plan.group in starting_groups and (len(parts) > 1 or all_groups_restarting(view))
         if all_start_together and view.get(records.TrainingStarted) == records.TrainingStarted(has_begun=True):
-            changes.append(
-                records.TrainingStarted(has_begun=False)
-            )  # all wait for each other, so the newest stored state counts
+            # Make all replicas wait for each other again, so that they resume from the newest saved state.
+            changes.append(records.TrainingStarted(has_begun=False))
 
         if not changes:
             return True
         return (yield from self.cache.compare_and_set(*changes))
 
     def _publish_formed(self, plan: Plan) -> StoreRequests:
+        """Publish the master address once all active nodes of ``plan`` are ready. Only slot 0 calls this."""
         if not self.cache.reads_reports:  # slot 0 of a replica need not be a decider
             ready_keys = [self.keys.key(records.Ready, plan.generation, node.node_id) for node in plan.active[1:]]
             yield from self.cache.fetch(ready_keys)
@@ -419,7 +445,7 @@ class Agent:
     # -- deciding -----------------------------------------------------------------------------------------------------
 
     def _decide(self, inputs: CycleInputs) -> StoreRequests:
-        """Compute the decisions and act on them. An agent that is no decider does what the deciders ask for."""
+        """Run the planner and act on its decisions, or follow the deciders if this agent is not one of them."""
         now_ms = inputs.now_ms
         decider = self.decider
         for timing in decider.timings():
@@ -456,7 +482,7 @@ class Agent:
         self._issue_commands(inspect=should_inspect, list_all_ranks=False)
 
     def _update_status(self, decisions: Decisions) -> None:
-        """Note what a person must know first: that training has stopped, else that a group has trouble."""
+        """Set the status text from the most urgent decision: an alert, then this node's group, then the whole run."""
         waits = [decision for decision in decisions.values() if isinstance(decision, Wait)]
         alerts = [wait for wait in waits if wait.for_standby or wait.for_state]
         alerts += [wait for wait in waits if wait.needs_operator]
@@ -483,7 +509,7 @@ class Agent:
                 self.reason = f"deciding: {plan.reason}"
 
     def _select_group_request(self) -> DeciderRequest:
-        """Return what is asked of this node's group. A node without a slot turns to the group that takes it."""
+        """Return the deciders' request for this node's group, after switching to any group that claims the node."""
         if self.settings.quorum is None:
             return self.decider.request
 
@@ -502,8 +528,12 @@ class Agent:
         return DeciderRequest(generation=generation)
 
     def _issue_commands(self, *, inspect: bool, list_all_ranks: bool) -> None:
-        """Turn the call into orders for this host. ``inspect``: it owes a report on its workers. ``is_lister``: its
-        vault must read the files of all ranks, even in a large run."""
+        """Translate the deciders' request into commands for the local node.
+
+        Args:
+            inspect: Whether this node must report on its workers.
+            list_all_ranks: Whether the vault must scan the checkpoint files of all ranks, even in a large run.
+        """
         run_request = self.decider.request
         group_request = self._select_group_request()
         quorum = self.settings.quorum
@@ -512,7 +542,7 @@ class Agent:
 
         if quorum is None:
             lists_all = list_all_ranks or not self.settings.config.is_large
-        else:  # each replica has files of its own
+        else:  # each replica group has separate checkpoint files
             node_ids = (*group_request.takes, *self.group_records.decider_order())
             first_node_id = next(iter(node_ids), "")
             lists_all = quorum.replica_nodes <= MAX_SMALL_RUN_AGENTS or first_node_id == self.me.node_id
@@ -536,14 +566,14 @@ class Agent:
                 )
             )
 
-    # -- following ----------------------------------------------------------------------------------------------------
+    # -- exiting ------------------------------------------------------------------------------------------------------
 
     def _request_exit(self, code: ExitCode, reason: str) -> None:
         if self.pending_exit is None:
             self.pending_exit = AgentExit(exit_code=int(code), reason=reason)
 
     def _exit_if_required(self, inputs: CycleInputs) -> None:
-        """End this agent if the newest records require it."""
+        """Request an exit if the run has ended, or if a preemption, dismissal or quarantine requires it."""
         node_id = self.me.node_id
         quarantine_reason = self._quarantine_reason()
         slot = self._slot()
@@ -568,14 +598,18 @@ class Agent:
         else:
             return
 
-        # If the store would end too, the run must save its state first. Replicas train on instead, so the agent stays.
+        # If the store would exit with this agent, the run must save its state first. In quorum mode, the agent
+        # stays instead, so that the other replicas can keep training.
         if not self.settings.store_exits_with_agent:
             self.pending_exit = end
         elif self.settings.quorum is None and not self.preemption.dismissal_reason:
             self.preemption.dismissal_reason = end.reason
 
     def _plans_since_worker_start(self, inputs: CycleInputs) -> tuple[Plan, ...]:
-        """Return the plans since the local workers started, if any have. A round may have missed one."""
+        """Return the plans that are newer than the local workers, or nothing if no workers were started.
+
+        The newest plan alone is not enough, because several plans may be committed between two cycles.
+        """
         if not inputs.workers_generation:
             return ()
         return self.view.plans_after(inputs.workers_generation)
@@ -616,7 +650,7 @@ class Agent:
         commands = list(self._cycle.commands)
         if self.preemption.save_command is not None:
             commands.append(self.preemption.save_command)
-        if self.pending_exit is not None:  # an agent that ends only lets paused workers continue
+        if self.pending_exit is not None:  # an exiting agent keeps only the command that unpauses its workers
             commands = [
                 replace(command, step=None) for command in commands if isinstance(command, control_cycle.PauseWorkers)
             ]
@@ -637,8 +671,9 @@ class Agent:
         )
 
     def _worker_commands(self, inputs: CycleInputs) -> tuple[NodeCommand, ...]:
+        """Return the command that stops the local workers or reports their success, if either is due."""
         if self.pending_exit is not None and self.pending_exit.run_over and self.pending_exit.exit_code == 0:
-            if inputs.succeeded != inputs.workers_generation and not inputs.waiting:  # a broken replica
+            if inputs.succeeded != inputs.workers_generation and not inputs.waiting:  # this replica did not finish
                 return (control_cycle.StopWorkers(generation=inputs.workers_generation),)
             return (control_cycle.ReportSuccess(),)
 
@@ -653,7 +688,7 @@ class Agent:
 
         plan = self.group_records.newest_plan()
         blocks_other_replicas = False
-        if plan is not None and plan.group is not None:  # other replicas wait as long as a hung one lives
+        if plan is not None and plan.group is not None:  # a hung replica blocks the other replicas until it exits
             blocks_other_replicas = failure_traits(plan.failure_class).worker_state == "stuck"
         skip_grace = is_replaced or (blocks_other_replicas and self.pending_exit is None)
         return (control_cycle.StopWorkers(generation=inputs.workers_generation, skip_grace=skip_grace),)
@@ -670,7 +705,7 @@ class Agent:
         return "standby"
 
     def _next_cycle_ms(self, now_ms: int) -> int:
-        """Return the time until the next heartbeat, expiry of a lease or end of a wait, whichever is first."""
+        """Return the time until the next heartbeat, lease expiry or other deadline, whichever comes first."""
         leases = self.cache.leases
         members = self.cache.watched_members()
         delays_ms = (
@@ -684,6 +719,14 @@ class Agent:
 
 
 def _make_formed_record(group: int | None, generation: int, address: str = "", port: int = 0) -> Formed:
+    """Build the ``Formed`` record of a generation, or a ``GroupFormed`` record in quorum mode.
+
+    Args:
+        group: The replica group, or None in ``mode: restart``.
+        generation: The generation whose worker group has formed.
+        address: The master address. May be omitted if only the record's key is needed.
+        port: The master port. May be omitted likewise.
+    """
     if group is None:
         return Formed(generation=generation, master_address=address, master_port=port)
     return records.GroupFormed(generation=generation, group=group, master_address=address, master_port=port)

@@ -1,10 +1,11 @@
-"""Convert records to JSON text and back, with strict checks.
+"""Serialize store records to JSON, and deserialize them with strict validation.
 
-A record is a frozen dataclass. Its text is one JSON object that names its class as ``record`` (``tag_of``).
-Unknown fields are ignored, so that a newer version can add fields. A missing field without a default, a wrong type or
-another class raises RecordError. Nothing is unpickled or evaluated.
+A record is a frozen dataclass. It is encoded as one JSON object whose ``record`` field names its type (see ``tag_of``).
+Decoding ignores unknown fields, so that newer releases can add fields. A missing required field, a wrong field type or
+a wrong record type raises ``RecordError``. Nothing is unpickled or evaluated.
 
-A long text is *packed*: the object then has only the class and ``zlib``, the compressed text in base64.
+A long record may be compressed. Its JSON object then contains only the type and a ``zlib`` field, which holds the
+compressed JSON in base64.
 """
 
 import base64
@@ -32,7 +33,7 @@ def tag_of(cls: type) -> str:
 
 
 def encode(record: object) -> str:
-    """Return one line of JSON with sorted keys, so that equal records give equal text. Unset fields are left out."""
+    """Encode a record as one line of JSON. Keys are sorted to make it deterministic, and unset fields are omitted."""
     assert is_dataclass(record)
     cls: type = type(record)
     body = to_plain(record)
@@ -46,11 +47,12 @@ def encode(record: object) -> str:
 
 @functools.cache
 def _optional_fields(cls: type) -> list[tuple[str, object]]:
+    """Return the name and default of each field that defaults to None or an empty tuple."""
     return [(field.name, field.default) for field in fields(cls) if field.default in (None, ())]
 
 
 def encode_compressed(record: object) -> str:
-    """Return the text of a record, compressed if it is long."""
+    """Encode a record, compressing the result if it is long."""
     text = encode(record)
     if len(text) < _COMPRESSION_THRESHOLD:
         return text
@@ -60,7 +62,11 @@ def encode_compressed(record: object) -> str:
 
 
 def decode(cls: type[T], text: str) -> T:
-    """Return the record. Raises RecordError if the text is not a complete record of this class."""
+    """Decode a record of type ``cls`` from plain or compressed JSON.
+
+    Raises:
+        RecordError: If ``text`` is not a complete, valid record of that type.
+    """
     expected = f"expected a {tag_of(cls)} record"
     try:
         body = _JSON_DECODER.decode(text)

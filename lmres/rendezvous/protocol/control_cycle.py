@@ -1,8 +1,8 @@
-"""Define the input and the output of an agent's round: facts go in, orders come out.
+"""The inputs and outputs of an agent's control cycle (``Agent.run_cycle``): reports go in, and commands come out.
 
-A *fact* is a record (``records``) that this host reports. The agent publishes every fact that the store does not have
-yet, and the rules that read the record decide what it means. An *order* is carried out by the part of the agent that
-owns its class. So a new detector needs one record, one rule and one handler.
+A *report* is a record from ``records.py`` about the local node. The agent publishes each report that the store does not
+have yet, and the planner's rules interpret it. A *command* is executed by the agent component that handles its type.
+Adding a detector therefore takes one record, one planner rule and one command handler.
 """
 
 from collections.abc import Generator
@@ -18,7 +18,9 @@ from lmres.rendezvous.protocol.records import Formed, Lease, Member, RunConfig, 
 from lmres.store.api import Txn, TxnResult
 
 StoreRequests: TypeAlias = Generator[Txn, TxnResult, None]
+"""A generator that yields store transactions and receives their results."""
 StoreAttempt: TypeAlias = Generator[Txn, TxnResult, bool]
+"""Like ``StoreRequests``, but the generator returns whether the operation succeeded."""
 AgentStatus = Literal["joining", "standby", "quarantined", "active", "ended"]
 """The state of an agent in its run. ``README.md`` has the transitions."""
 T = TypeVar("T")
@@ -26,13 +28,20 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AgentSettings:
-    """Settings that do not change while an agent runs, except that ``me.incarnation`` is only the first one.
+    """The settings that stay fixed while an agent runs.
 
-    ``watched``: agents can report what their workers are doing. ``files_timeout_ms``: how long a job waits to learn
-    what is in the durable directory. ``store_exits_with_agent``: the store ends with this agent. ``order_wait_ms``: how long the
-    first start waits for nodes that may come first in the scheduler's order. ``quorum``: None in ``mode: restart``.
-    ``may_overlap_previous_run``: a script may start this agent while the agents of its previous launch are still ending.
-    In an elastic run, ``order_wait_ms`` is the last call for more nodes.
+    Attributes:
+        me: The agent's initial registration. An agent that rejoins uses a new incarnation.
+        join_timeout_ms: How long the agent waits for enough nodes, or for a standby.
+        form_timeout_ms: How long the active nodes of a plan may take to become ready.
+        files_timeout_ms: How long a job waits for the scan of the durable directory.
+        can_inspect_workers: Whether agents can report what their workers are doing (``HangReport``).
+        store_exits_with_agent: Whether the store exits when this agent does.
+        order_wait_ms: How long the first plan waits for nodes that may come earlier in the scheduler's order. In an
+            elastic run, this is the last-call timeout for additional nodes.
+        may_overlap_previous_run: Whether a script may start this agent while the agents of its previous launch are
+            still exiting.
+        quorum: The quorum settings, or None in ``mode: restart``.
     """
 
     keys: RunKeys
@@ -50,12 +59,16 @@ class AgentSettings:
     quorum: Quorum | None = None
 
 
-# -- in ---------------------------------------------------------------------------------------------------------------
+# -- inputs -----------------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LeaveRun:
-    """This agent leaves the run. ``planned``: it was told to leave."""
+    """Tells the control cycle to deregister this agent.
+
+    Attributes:
+        planned: Whether the agent was asked to leave.
+    """
 
     reason: str
     planned: bool
@@ -63,9 +76,12 @@ class LeaveRun:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HostCheckStatus:
-    """What the checks between hosts allow. ``is_trusted``: this host needs none, unless a plan asks for one.
+    """This host's progress in the pairwise host checks.
 
-    ``generation``: the newest for which it has passed. ``wanted``: the keys of the ``PairCheck`` records that it needs.
+    Attributes:
+        is_trusted: Whether the host may skip the check unless a plan requests it.
+        generation: The newest generation for which the host has passed the check.
+        needed_pairs: The key parts of the ``PairCheck`` records that the host needs to read.
     """
 
     is_trusted: bool
@@ -73,26 +89,30 @@ class HostCheckStatus:
     needed_pairs: tuple[tuple[str, str], ...] = ()
 
     def allows(self, plan: Plan) -> bool:
+        """Return whether this host may start workers for ``plan``, because it passed the check or needs none."""
         needs_check = plan.checks_hosts or (plan.from_generation and not self.is_trusted)
         return self.generation == plan.generation or not needs_check
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CycleInputs:
-    """The state of this host at the start of a round.
+    """The state of the local node at the start of a control cycle.
 
-    ``facts``: records to publish, in this order. A fact stays here as long as it is true; the agent fills in its own
-    node id and incarnation. ``lease``: sent with the next heartbeat.
-
-    - ``waiting``: torch's agent is inside ``next_rendezvous``.
-    - ``workers_generation``: the generation whose workers were last started here, 0 for none.
-    - ``workers_alive``: at least one process of these workers still exists.
-    - ``succeeded``: the generation in which all local workers ended with exit code 0. ``has_stopped_itself``: see
-      ``Done``.
-    - ``holdings``: what the vault held when ``FreezeVault`` stopped it; None again after workers of that generation start.
-    - ``saved``: the result of the last ``SaveStep``, None until it is known.
-    - ``checked``: None if hosts are not checked with each other.
-    - ``notice``: a signal told this agent to end.
+    Attributes:
+        now_ms: The time on the agent's monotonic clock.
+        waiting: Whether torch's agent is blocked in ``next_rendezvous``.
+        workers_generation: The generation of the most recently started local workers, or 0 if none were started.
+        workers_alive: Whether any process of those workers still exists.
+        succeeded: The generation in which all local workers exited with code 0.
+        has_stopped_itself: See ``Done``.
+        lease: The status data to send with the next heartbeat.
+        reports: The records to publish, in order. The caller repeats a report for as long as it applies. The agent
+            fills in its node id and incarnation.
+        inventory: The vault's inventory as of ``FreezeVault``. Reset to None once the workers of that generation start.
+        saved: The result of the latest ``SaveStep``, or None until it is known.
+        host_check: The status of the pairwise host checks, or None if they are disabled.
+        notice: The preemption notice, if the agent received a termination signal.
+        leave: If set, the cycle only leaves the run.
     """
 
     now_ms: int
@@ -112,14 +132,16 @@ class CycleInputs:
     leave: LeaveRun | None = None
 
 
-# -- out --------------------------------------------------------------------------------------------------------------
+# -- outputs ----------------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StopWorkers:
-    """Stop the workers of this generation, but not newer ones that were started during the round.
+    """Stop the workers of ``generation``, but not newer workers that were started during the control cycle.
 
-    ``skip_grace``: other nodes may train in their place by now, so they get no time to save anything.
+    Attributes:
+        skip_grace: Whether the workers get no time to save anything, for example because other nodes may already be
+            training in their place.
     """
 
     generation: int
@@ -128,14 +150,15 @@ class StopWorkers:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReportSuccess:
-    """Let torch see that the workers ended with exit code 0, because the whole run has succeeded."""
+    """Let torch see that the workers exited with code 0, because the whole run has succeeded."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FreezeVault:
-    """Let the vault report what it holds in this generation and keep that unchanged, because a plan is coming.
+    """Freeze the vault and have it report its inventory, because a new plan is being prepared.
 
-    ``list_all_ranks``: it reports the files of all ranks, not only those of its own.
+    Attributes:
+        list_all_ranks: Whether the inventory covers the checkpoint files of all ranks, not only the local ranks.
     """
 
     generation: int
@@ -144,21 +167,25 @@ class FreezeVault:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UnfreezeVault:
-    """Let the vault store new states again, because no plan is coming."""
+    """Let the vault accept new snapshots again, because no plan is being prepared."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class InspectWorkers:
-    """Report what the workers of this generation are doing, because an agent has raised an alarm."""
+    """Produce a ``HangReport`` on the workers of ``generation``, because an agent has raised an alarm."""
 
     generation: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PauseWorkers:
-    """Stop the workers of this generation at the boundary of ``step`` (1: the next boundary). None: let them
-    continue. ``ahead``: the step may be far away, so nothing is reported until a worker is there.
-    ``beyond``: they save that step, and stop so many steps later."""
+    """Pause the workers of ``generation`` at a step boundary, or let them continue.
+
+    Attributes:
+        step: The step to pause at. 1 means the next step boundary, and None lets the workers continue.
+        is_scheduled: Whether the step may be far in the future. Nothing is then reported until a worker reaches it.
+        extra_steps: The number of steps that workers run between taking the snapshot of ``step`` and pausing.
+    """
 
     generation: int
     step: int | None
@@ -168,9 +195,9 @@ class PauseWorkers:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SaveStep:
-    """Let the vault save the state of one step and these ranks outside this host, before the agent ends.
+    """Have the vault save a snapshot of ``ranks`` outside this host before the agent exits.
 
-    ``sharing``: ranks whose shared part is in the file of another rank. ``shared_by``, ``is_finished``: see ``Plan``.
+    ``sharing``, ``shared_by`` and ``is_finished`` have the same meaning as in ``Plan``.
     """
 
     step: int
@@ -188,9 +215,12 @@ NodeCommand: TypeAlias = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AgentExit:
-    """The exit code and the reason with which this agent ends. ``cause``: the first cause of a failed run.
+    """The exit code and the reason with which this agent exits.
 
-    ``by_signal``: the run is over only because agents were told to end.
+    Attributes:
+        cause: The root cause, if the exit is due to a failure.
+        run_over: Whether the whole run has ended, not just this agent.
+        by_signal: Whether the run ended only because agents were preempted.
     """
 
     exit_code: int
@@ -202,7 +232,12 @@ class AgentExit:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PendingEvent:
-    """An event to report, with its name and its fields. ``is_report_only``: a finding that causes no action."""
+    """An event that the agent has yet to emit.
+
+    Attributes:
+        event: The event name (see ``event_table.py``).
+        is_report_only: Whether the event describes a fault that triggers no action.
+    """
 
     event: str
     fields: dict[str, Any]
@@ -211,13 +246,19 @@ class PendingEvent:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CycleOutcome:
-    """The result of a round: the state of this agent, and the orders for its host.
+    """The result of a control cycle: the agent's status and the commands for its node.
 
-    ``orders`` are repeated in each round as long as they apply. ``next_cycle_ms``: the longest time until the next round.
-    ``charged``: torch's agent here spends a restart. ``alert``: tell a person about ``waiting_for``.
-
-    In ``mode: quorum`` all is about one ``group``: that of this node, or else the one whose states its vault keeps.
-    ``plan`` is then the group's part, and ``slot`` counts within it.
+    Attributes:
+        waiting_for: A human-readable description of what the agent is waiting for.
+        next_cycle_ms: The maximum delay before the next cycle.
+        plan: The newest plan. In quorum mode, the sub-plan of ``group``.
+        slot: This node's slot in ``plan``, if any.
+        group: In quorum mode, this node's replica group. For a node without a slot, the group whose snapshots its vault
+            holds.
+        uses_restart: Whether restarting the local workers uses up one of ``--max-restarts``.
+        alert: Whether ``waiting_for`` needs the operator's attention.
+        end: Set if the agent must exit.
+        commands: The commands to execute. Each cycle repeats a command for as long as it applies.
     """
 
     status: AgentStatus
@@ -234,5 +275,5 @@ class CycleOutcome:
     events: tuple[PendingEvent, ...] = ()
 
     def find_command(self, kind: type[T]) -> T | None:
-        """Return the order of this class, or None."""
+        """Return the command of the given type, or None."""
         return next((command for command in self.commands if isinstance(command, kind)), None)

@@ -1,8 +1,9 @@
-"""Compute the decisions of one agent, commit them, and pass on what they ask of every host.
+"""Run the planner, commit its decisions, and tell the other agents what those decisions require.
 
-Only the deciders read the reports of all agents (``store_cache.py``), so only they know that a plan is coming. Each
-publishes what its decision needs (``DeciderRequest``). Any other agent does what at least one decider asks for, so a decider that
-has just died delays nothing. A call counts only in its generation, and only while its writer is a decider.
+Only the deciders read the reports of all agents (see ``store_cache.py``), so only they know that a new plan is being
+prepared. Each decider publishes what it needs from the nodes as a ``DeciderRequest``. The other agents follow the union
+of these requests, so the death of one decider causes no delay. A request is valid only in its generation, and only
+while its writer is a decider.
 """
 
 from collections.abc import Sequence
@@ -26,12 +27,12 @@ from lmres.scout.hangs.report import HangReport
 
 
 class Decider:
-    """The part of an agent that decides, or else follows the calls of those that do.
+    """Makes and commits decisions while the agent is a decider, and otherwise tracks the deciders' requests.
 
     Attributes:
-        call: what the decisions of this round ask of every host.
-        commit_in_ms: the time until a proposed plan may be committed, None if this round has proposed none.
-        gave_up: why the first plan has not come within ``join_timeout``, or an empty text.
+        request: What the current cycle's decisions require from every node.
+        commit_in_ms: The time until a proposed plan may be committed, or None if this cycle proposed no plan.
+        join_failure: Why no first plan was committed within ``join_timeout``, or an empty string.
     """
 
     def __init__(self, settings: AgentSettings, cache: StoreCache) -> None:
@@ -43,16 +44,16 @@ class Decider:
         self._notices = PreemptionTimer()
         self._timings: dict[int | None, DecisionTimers] = {}
         self._cached_decisions: dict[object, Decisions] = {}
-        """The last decisions by the version of the view, if only a change of the records can change them."""
+        """The latest decisions, keyed by ``StoreView.version``. Cached only if they do not depend on any timer."""
 
     def timing(self, group: int | None) -> DecisionTimers:
-        """Return the timing of a group, or of the whole run for None."""
+        """Return the timers of a replica group, or of the whole run if ``group`` is None."""
         if group not in self._timings:
             self._timings[group] = DecisionTimers(settings=self._settings, cache=self._cache, group=group)
         return self._timings[group]
 
     def timings(self) -> list[DecisionTimers]:
-        """Return the timing of the run, and that of each group if this agent decides."""
+        """Return the run's timers and, if this agent is a decider, the timers of each replica group."""
         plan = self._cache.view.newest_plan()
         if plan is not None and self._cache.decider_index() is not None:
             group_count = len(plan.generations)
@@ -61,7 +62,7 @@ class Decider:
         return [self.timing(group) for group in (None, *range(group_count))]
 
     def follow_deciders(self, now_ms: int) -> None:
-        """Take over what the deciders ask for."""
+        """Set ``request`` to the union of the deciders' requests, and keep the pause and preemption timers current."""
         view = self._cache.view
         plan = view.newest_plan()
         requests = (current_request(view, node_id) for node_id in self._cache.deciders())
@@ -71,10 +72,10 @@ class Decider:
         if plan is None:
             return
         if view.stop_request() or view.memoize("leaving", lambda: preempted_nodes(view, plan)):
-            self._notices.phase(view, plan, now_ms)  # the grace runs already if the deciders go first
+            self._notices.phase(view, plan, now_ms)  # start the grace timer now, in case the deciders exit first
 
     def decide(self, now_ms: int) -> Decisions:
-        """Return the decisions for the run and its groups, and set ``call``."""
+        """Run the planner, update ``request``, and return the decisions for the run and each replica group."""
         view = self._cache.view
         settings = self._settings
         decisions = self._cached_decisions.get(view.version)
@@ -102,7 +103,7 @@ class Decider:
         return self.timing(group).clock_readings(now_ms, preemption_phase)
 
     def _build_run_request(self, decisions: Decisions, now_ms: int) -> DeciderRequest:
-        """Return what the decisions need from the hosts, also if another agent commits the plan."""
+        """Build the request for what the decisions need from the nodes, regardless of which agent commits the plan."""
         view = self._cache.view
         plan = view.newest_plan()
         me = self._cache.me
@@ -155,13 +156,18 @@ class Decider:
         )
 
     def execute(self, decisions: Decisions, now_ms: int, clock_s: float | None) -> StoreRequests:
-        """Write what this round's decisions say, and publish the call if any agent needs it. ``clock_s``: the host's
-        Unix time, which a plan keeps for display."""
+        """Write the decisions to the store, and publish ``request`` if some agents are not deciders.
+
+        Args:
+            decisions: The result of ``decide`` in this cycle.
+            now_ms: The time on the agent's monotonic clock.
+            clock_s: The host's Unix time, which is stored in a committed plan for display.
+        """
         cache = self._cache
         version = cache.view.version
         for group, decision in decisions.items():
             if cache.view.version is not version:
-                break  # a write has brought news, which the other decisions do not know
+                break  # a write changed the view, so the remaining decisions are stale
             conflicting_keys = (cache.keys.key(Plan, cache.view.generation + 1),)
             match decision:
                 case Wait():
@@ -182,7 +188,7 @@ class Decider:
             yield from cache.publish(self.request)
 
     def _write_wait_records(self, wait: Wait, *, unless_changed: tuple[str, ...]) -> StoreRequests:
-        """Write the records that a decision to wait carries."""
+        """Write any records that are attached to a ``Wait`` decision."""
         cache = self._cache
         if wait.record is not None:
             yield from cache.compare_and_set(wait.record, unless_changed=unless_changed)
@@ -194,7 +200,7 @@ class Decider:
                 yield from cache.compare_and_set(next_epoch, wait.leave_request, unless_changed=unless_changed)
 
     def _schedule_commit(self, timing: DecisionTimers, decision: Commit, now_ms: int) -> bool:
-        """Schedule a round for the time at which the plan may be committed. Return whether that time has come."""
+        """Schedule a control cycle for when the plan may be committed, and return whether it may be committed now."""
         delay_ms = timing.commit_delay_ms(decision, now_ms)
         self.commit_in_ms = max(1, min(delay_ms, self.commit_in_ms or delay_ms))
         return delay_ms <= 0
@@ -214,7 +220,7 @@ class Decider:
 
 
 def current_request(view: StoreView, node_id: str) -> DeciderRequest:
-    """Return what this decider asks for now. Without a valid record, that is nothing."""
+    """Return a decider's request, or an empty request if its record is missing or stale."""
     request = view.get(DeciderRequest, node_id)
     member = view.member(node_id)
     incarnation = member.incarnation if member is not None else ""
@@ -224,6 +230,7 @@ def current_request(view: StoreView, node_id: str) -> DeciderRequest:
 
 
 def _merge_requests(requests: Sequence[DeciderRequest], generation: int, group: int | None = None) -> DeciderRequest:
+    """Combine several deciders' requests into one that contains everything that any of them asks for."""
     parts: dict[tuple[int, int | None], list[DeciderRequest]] = {}
     for request in requests:
         for part in request.parts:
@@ -249,7 +256,14 @@ def _merge_requests(requests: Sequence[DeciderRequest], generation: int, group: 
 
 
 def must_inspect(view: StoreView, plan: Plan, me: Member, request: DeciderRequest) -> bool:
-    """Return whether this active node still owes the report on its workers."""
+    """Return whether this active node still has to publish a ``HangReport`` for the deciders.
+
+    Args:
+        view: The records of the node's group.
+        plan: The group's newest plan.
+        me: This agent's registration.
+        request: The deciders' request for the group.
+    """
     report = view.get(HangReport, plan.generation, me.node_id)
     is_current = report is not None and report.incarnation == me.incarnation
     has_reported = is_current and view.revision_of(HangReport, plan.generation, me.node_id) >= request.look_since

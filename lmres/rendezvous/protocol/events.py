@@ -1,4 +1,4 @@
-"""Turn records into the events that an agent reports."""
+"""Derive an agent's events from changes to the store's records. ``event_table.py`` documents the events."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
@@ -26,9 +26,17 @@ def make_fault_event(
     reports: Iterable[HangReport] = (),
     reaction: str = "recover",
 ) -> PendingEvent:
-    """Return a ``fault_detected`` event. A broken connection alone names no suspect.
+    """Build a ``fault_detected`` event.
 
-    ``seen``: the reports on all workers, with their stacks, if the cause was found in them.
+    Args:
+        cause: The fault.
+        weight: The ``Evidence.weight``. Secondary evidence, such as a broken connection, does not identify a suspect by
+            itself.
+        reporter: The node that observed the fault, or an empty string.
+        generation: The generation in which the fault occurred.
+        attributed: Whether the node at fault is known.
+        reports: The hang reports, with all workers' stacks, if the cause was diagnosed from them.
+        reaction: The ``Evidence.reaction``.
     """
     is_inconclusive = weight == "secondary" or not attributed
     if cause.suspects:
@@ -76,7 +84,10 @@ def evidence_fields(cause: Cause, weight: str, reporter: str) -> dict[str, objec
 
 
 def make_plan_event(plan: Plan) -> PendingEvent:
-    """Return a ``plan_committed`` event. A plan for one replica follows the last plan for that replica."""
+    """Build a ``plan_committed`` event.
+
+    If the plan affects a single replica group, the event's ``from_generation`` is that group's previous generation.
+    """
     numerical_fault_step = None
     if plan.cause and plan.cause.trouble:
         numerical_fault_step = plan.cause.trouble.step
@@ -126,10 +137,13 @@ def make_plan_event(plan: Plan) -> PendingEvent:
 
 @dataclass(slots=True)
 class EventDeriver:
-    """Reports each new fact in the records once, and each plan after the faults that led to it.
+    """Queues one event for each new fault, plan or membership change. A plan follows the faults that caused it.
 
-    An agent that joins late reports the earlier plans that are kept, but not their faults: its events have the present
-    time. ``watched``: agents can report what their workers are doing.
+    An agent that joins late reports the earlier plans that are still retained. It omits their faults, because events
+    are stamped with the current time.
+
+    Attributes:
+        can_inspect_workers: Whether agents can report what their workers are doing (``HangReport``).
     """
 
     can_inspect_workers: bool
@@ -146,13 +160,19 @@ class EventDeriver:
         self._pending.append(event)
 
     def pop_events(self) -> tuple[PendingEvent, ...]:
-        """Return the new events and forget them."""
+        """Return the queued events and clear the queue."""
         events = tuple(self._pending)
         self._pending = []
         return events
 
     def collect(self, view: StoreView, *, has_reports: bool = True) -> None:
-        """Collect events from records that are new. Without the reports of all, a fault is known only by its plan."""
+        """Queue the events for records that have not been reported yet.
+
+        Args:
+            view: The records of the whole run.
+            has_reports: Whether the view has the reports of all agents. Otherwise, faults are derived only from the
+                cause in each plan.
+        """
         if self._version is view.version:
             return
         self._version = view.version
@@ -196,6 +216,7 @@ class EventDeriver:
                 self._collect_current_faults(subview, current_plan)
 
     def _collect_causes(self, view: StoreView, plan: Plan, *, has_reports: bool) -> None:
+        """Queue events for the faults that led to ``plan``."""
         cause = plan.cause
         failed_generation = plan.from_generation
         if has_reports:
@@ -209,11 +230,12 @@ class EventDeriver:
             return
 
         is_gone = cause.rank is None and cause.incarnation and not failure_traits(cause.failure_class).has_evidence
-        # Evidence is reported by itself.
+        # A cause that has an Evidence record was already reported above.
         if is_gone and all(evidence.cause != cause for evidence in view.evidence(failed_generation)):
             self._add_once(view, f"gone {cause.incarnation}", make_fault_event(cause, "primary", "", failed_generation))
 
     def _collect_current_faults(self, view: StoreView, plan: Plan) -> None:
+        """Queue events for the evidence, unhealthy hosts and lost nodes in the generation of ``plan``."""
         self._collect_faults(view, plan.generation)
         if plan.action == "stop":
             return
@@ -233,7 +255,7 @@ class EventDeriver:
                 self._add_once(view, f"gone {node.incarnation}", event)
 
     def _collect_quorum_change(self, view: StoreView) -> None:
-        """Report which replicas take part."""
+        """Queue a ``quorum_changed`` event if there is a new membership epoch."""
         previous_epoch = self._epoch
         epoch = view.get(Epoch)
         if epoch is None or epoch.number <= previous_epoch.number:
@@ -253,10 +275,10 @@ class EventDeriver:
         self._pending.append(PendingEvent(event="quorum_changed", fields=fields))
 
     def _collect_faults(self, view: StoreView, generation: int) -> None:
-        """Report the evidence, and what the reports on the workers show.
+        """Queue events for a generation's evidence and for the diagnosis of its hang reports.
 
-        These count when all agents have sent theirs, or when a plan was made. An abort without a known reason waits for
-        them, because NCCL's watchdog aborts healthy ranks.
+        Hang reports are evaluated once all nodes have published one, or once the next plan is committed. The event for
+        an unexplained abort is deferred until then, because NCCL's watchdog also aborts healthy ranks.
         """
         plan = view.get(Plan, generation) if self.can_inspect_workers else None
         if plan is not None and (plan.action == "stop" or not hang_reports.min_report_revision(view, plan)):
@@ -274,7 +296,7 @@ class EventDeriver:
             if awaits_reports and evidence.weight == "ambiguous" and cause.exit_status in hang_reports.ABORT_STATUSES:
                 continue
 
-            if cause.trouble:  # every node may find the same
+            if cause.trouble:  # several nodes may report the same numerical fault
                 key = f"{cause.trouble.kind} {generation} {cause.trouble.step} {evidence.reaction}"
             else:
                 key = f"evidence {generation} {evidence.reporter} {cause.pid} {cause.node_id} {evidence.at_ms}"
@@ -288,7 +310,7 @@ class EventDeriver:
             self._collect_hang_reports(view, plan, timeout)
 
     def _collect_hang_reports(self, view: StoreView, plan: Plan, timeout: HangDiagnosis | None) -> None:
-        """Report the result of an alarm, or why ranks failed: for a desync, or for the ``timeout`` of their backend."""
+        """Queue an event for the diagnosis of a hang alarm, a collective desync or a backend ``timeout``."""
         diagnosis = hang_reports.diagnose(view, plan)
         is_desync = diagnosis.failure_class == "collective_desync" and not diagnosis.tolerated
         if timeout is not None and not is_desync:
@@ -304,6 +326,7 @@ class EventDeriver:
         self._add_once(view, f"seen {plan.generation}", event)
 
     def _add_once(self, view: StoreView, key: str, event: PendingEvent) -> None:
+        """Queue an event, unless ``key`` was already reported or its generation ended before this agent joined."""
         if view.group is not None:
             key = f"{view.group} {key}"
         if key in self._reported_keys or event.fields["generation"] < self._join_generations.get(view.group, 0):

@@ -1,10 +1,13 @@
-"""The groups of a run in ``mode: quorum``. A *group* is the slots of one replica; its workers start and stop together.
+"""Views of the store's records for individual replica groups in quorum mode.
 
-A plan of the run has a *part* for each group that it starts or stops, and leaves the others as they are. ``group_view``
-shows the records of one group as if it were a run in ``mode: restart``: its parts are the plans, its slots count
-from 0, and it sees its own nodes and those without a slot. So each rule about one group of workers exists once.
+A *group* consists of the slots of one replica, whose workers start and stop together. A plan has a sub-plan in
+``Plan.parts`` for each group that it starts or stops, and does not affect the other groups.
 
-The workers commit their ``Epoch`` themselves. For the agents it is one more fact.
+``group_view`` presents one group as if it were a run in ``mode: restart``: its sub-plans are the plans, its slots start
+at 0, and its members are the group's nodes plus the nodes without a slot. Both modes can therefore share the planner's
+rules.
+
+The workers commit the membership ``Epoch`` themselves. Agents read it like any other report.
 """
 
 from collections.abc import Collection
@@ -28,7 +31,7 @@ _Entries = list[tuple[str, StoredRecord]]
 
 
 def group_of(view: StoreView, node_id: str) -> int | None:
-    """Return the group in which the newest plan gives this node a slot, whether or not its agent still lives."""
+    """Return the group in which the node has a slot in the newest plan, even if its agent is gone, or None."""
     plan = view.newest_plan()
     if plan is None or not plan.generations:
         return None
@@ -40,7 +43,10 @@ def group_of(view: StoreView, node_id: str) -> int | None:
 
 
 def group_view(view: StoreView, group: int | None) -> StoreView:
-    """Return the records of one group. None stands for the whole run. It is the same object until they change."""
+    """Return the view of one replica group, or ``view`` itself if ``group`` is None.
+
+    The same object is returned until the group's records change.
+    """
     if group is None:
         return view
     subview = view.memoize(("group", group), lambda: _build_group_view(view, group))
@@ -49,7 +55,7 @@ def group_view(view: StoreView, group: int | None) -> StoreView:
 
 
 def group_views(view: StoreView) -> list[StoreView]:
-    """Return the view of each group. A run in ``mode: restart`` is its own only group."""
+    """Return the view of each replica group. In ``mode: restart``, the whole run is the only group."""
     plan = view.newest_plan()
     if plan and plan.generations:
         return [group_view(view, group) for group in range(len(plan.generations))]
@@ -80,7 +86,7 @@ def _build_group_view(view: StoreView, group: int) -> StoreView:
             subview.insert(records.Banned, key, stored)
         elif not isinstance(record, Plan):
             subview.insert(type(record), key, stored)
-        elif view.get(Plan, newest_generation) is not None:  # else an older part would seem to be in force
+        elif view.get(Plan, newest_generation) is not None:  # otherwise an older sub-plan would appear current
             part = next(part for part in record.parts if part.group == group)
             if part.generation == newest_generation:
                 quarantines = current_quarantines
@@ -94,7 +100,7 @@ def _build_group_view(view: StoreView, group: int) -> StoreView:
 
 
 def _partition_by_group(view: StoreView) -> dict[int | None, _Entries]:
-    """Return the records by their group. Those under None concern each group."""
+    """Partition the records by replica group. The records under the key None apply to every group."""
     owners: dict[int, dict[str, int | None]] = {}
     for plan in view.plans_after(0):
         owners[plan.generation] = {
@@ -114,6 +120,13 @@ def _partition_by_group(view: StoreView) -> dict[int | None, _Entries]:
 def _groups_for_record(
     view: StoreView, record: object, owners: dict[int, dict[str, int | None]]
 ) -> Collection[int | None]:
+    """Return the groups whose views include a record. An element of None stands for every group.
+
+    Args:
+        view: The records of the whole run.
+        record: The record to assign.
+        owners: For each generation, the group of each node in that plan's sub-plans.
+    """
     if isinstance(record, _RUN_RECORD_TYPES):
         return (None,)
     if isinstance(record, _NODE_RECORD_TYPES) and view.newest_plan() is None:  # else each group would have all nodes
@@ -130,7 +143,8 @@ def _groups_for_record(
         return ()
 
     node_ids: tuple[str, ...] = (getattr(record, "node_id", ""),)
-    if isinstance(record, Evidence):  # it counts for the group of its suspect, but bad numbers spread to the witness
+    if isinstance(record, Evidence):
+        # Evidence belongs to the suspect's group, except that a numerical fault spreads to the reporter's group.
         if record.cause.trouble:
             node_ids = (record.reporter,)
         else:
@@ -143,7 +157,7 @@ def _groups_for_record(
     return ()
 
 
-# -- what a group is doing --------------------------------------------------------------------------------------------
+# -- group status -----------------------------------------------------------------------------------------------------
 
 
 def all_slots_live(view: StoreView) -> bool:
@@ -155,7 +169,7 @@ def all_slots_live(view: StoreView) -> bool:
 
 
 def all_nodes_reported(view: StoreView, kind: type[Done] | type[Stepped]) -> bool:
-    """Return whether each node of this group has written this record since its workers were started."""
+    """Return whether every active node of the group has published a ``kind`` record in the current generation."""
     plan = view.newest_plan()
     if plan is None:
         return False
@@ -163,7 +177,10 @@ def all_nodes_reported(view: StoreView, kind: type[Done] | type[Stepped]) -> boo
 
 
 def training_groups(view: StoreView) -> tuple[int, ...]:
-    """Return the groups that have the training state now: they take part, have made a step, and nothing has failed."""
+    """Return the groups that have the live training state.
+
+    Such a group is in the quorum, has completed a step, and has neither failed nor finished.
+    """
 
     def is_training(subview: StoreView) -> bool:
         if subview.by_node(Done, subview.generation) or subview.has_failed():
@@ -180,25 +197,26 @@ def training_groups(view: StoreView) -> tuple[int, ...]:
 
 
 def all_groups_restarting(view: StoreView) -> bool:
-    """Return whether there are several groups, the workers of each are lost, and each has the nodes to start again."""
+    """Return whether the run has several groups that have all lost their workers but have the nodes to restart."""
     views = group_views(view)
     all_workers_lost = all(subview.has_failed() or subview.formed(subview.generation) is None for subview in views)
     return len(views) > 1 and all_workers_lost and all(map(all_slots_live, views))
 
 
-# -- what agents change in the epoch ----------------------------------------------------------------------------------
+# -- epoch updates by agents ------------------------------------------------------------------------------------------
 
 
 def with_leave_request(epoch: Epoch, group: int) -> Epoch:
-    """Return the epoch in which all members meet once more, and then this one leaves."""
+    """Return the next epoch, in which all members reconcile once more before ``group`` leaves the quorum."""
     members = tuple(replace(member, leaves=member.leaves or member.slot == group) for member in epoch.members)
     return replace(epoch, number=epoch.number + 1, members=members)
 
 
 def without_groups(epoch: Epoch, groups: Collection[int | None]) -> Epoch | None:
-    """Return the epoch without the last workers of these groups, which start again. None if nothing changes.
+    """Return the next epoch without the restarting ``groups``, or None if that would change nothing.
 
-    They have not finished either, even if they thought so: a process can not see its own exit code.
+    The groups are also removed from ``Epoch.finished``. Workers mark themselves as finished before they can know their
+    exit code, so they may have failed afterwards.
     """
     members = tuple(member for member in epoch.members if member.slot not in groups)
     finished = tuple(slot for slot in epoch.finished if slot not in groups)

@@ -1,13 +1,13 @@
-"""Let an agent join the run: compare the configuration, register the node id, respect the maximum number of nodes.
+"""Register an agent with a run: check its configuration, claim its node id, and enforce the maximum number of nodes.
 
-Each round makes one attempt.
+Each control cycle makes one attempt, under these rules:
 
 - A node id is free if it is not registered, if the registered process is certainly dead, or if its lease has expired.
-  If that lease changes instead, the new agent is refused.
-- If there are more live agents than the maximum, the latest is refused, but only after the earlier ones have sent a
-  heartbeat. Until then it may still be needed.
-- Records of a run that is over, or that has another configuration, are deleted if none of its agents is alive.
-- An agent that was declared lost joins again under a new incarnation, but only the run that it was in.
+  If the current owner sends a heartbeat instead, the new agent is refused.
+- If there are more live agents than the maximum, the latest agent is refused, but only after the earlier agents have
+  each sent a heartbeat. Until then, it may still be needed.
+- The records of a run that has ended or has a different configuration are deleted if none of its agents is alive.
+- An agent that was declared lost rejoins under a new incarnation, but never joins a different run with the same id.
 """
 
 import json
@@ -27,10 +27,18 @@ from lmres.system.formatting import pluralize
 
 @dataclass(slots=True)
 class RunJoiner:
-    """The memory of an agent that joins. ``end`` is set if it is refused; ``reason`` says what it waits for.
+    """Registers an agent with a run, over as many control cycles as necessary.
 
-    ``run``: the revision at which the run's configuration was created, set once this agent has been a member.
-    ``tried``: the agent has sent a registration. ``may_overlap_previous_run``: see ``AgentSettings``.
+    Attributes:
+        config: The run configuration that this agent was launched with.
+        new_incarnation: See ``Agent``.
+        process_is_dead: See ``Agent``.
+        may_overlap_previous_run: See ``AgentSettings``.
+        reason: A description of what the agent is waiting for.
+        pending_exit: Set if the agent cannot join and must exit.
+        run_revision: The revision at which the joined run's ``RunConfig`` was created, or 0 before the agent first
+            joins.
+        registration_sent: Whether the agent has ever sent a registration, confirmed or not.
     """
 
     cache: StoreCache
@@ -52,14 +60,15 @@ class RunJoiner:
         return self._admitted or not self.cache.knows_all_members
 
     def try_join(self, inputs: CycleInputs) -> StoreRequests:
-        """Try once to register."""
+        """Make one attempt to register, and publish ``Refused`` if a configuration error prevents it."""
         cache = self.cache
         was_empty = not cache.view.stored
         yield from self._try_register(inputs)
 
         has_lost_race = was_empty and cache.view.config and not cache.view.revision_of(Member, cache.me.node_id)
         if has_lost_race and self.pending_exit is None:
-            yield from self._try_register(inputs)  # another agent has begun the run, and no watch wakes this one
+            # Another agent created the run first. Retry now, because no store watch would wake this agent.
+            yield from self._try_register(inputs)
         if cache.needs_all_leases and not cache.has_all_leases and self.pending_exit is None:
             yield from cache.refresh(inputs)
             yield from self._try_register(inputs)
@@ -100,7 +109,7 @@ class RunJoiner:
                 yield from self._register(inputs)
 
     def _is_next_launch(self) -> bool:
-        """Return whether this agent belongs to the launch after the run that is over, and is no late standby of it."""
+        """Return whether this agent belongs to a new launch, rather than being a late standby of the ended run."""
         if not self.may_overlap_previous_run:
             return False
         allows_no_standbys = self.config.min_nodes == self.config.max_nodes and self.config.elastic is None
@@ -114,8 +123,13 @@ class RunJoiner:
         self.pending_exit = AgentExit(exit_code=int(code), reason=reason)
 
     def _delete_run_if_dead(self, inputs: CycleInputs, reason: str, refusal: AgentExit | None) -> StoreRequests:
-        """Delete the records of a run that this agent can not join. While an agent of that run is alive, this agent
-        ends with ``refusal``, or waits if that is None."""
+        """Delete the records of a run that this agent cannot join, once none of that run's agents is alive.
+
+        Args:
+            inputs: The current cycle's inputs.
+            reason: Why this agent cannot join the run.
+            refusal: How this agent exits if an agent of that run is alive. If None, it waits instead.
+        """
         self.cache.needs_all_leases = True
         if not self.cache.has_all_leases:
             self.reason = f"{reason}; waiting to see whether its nodes are alive"
@@ -141,6 +155,7 @@ class RunJoiner:
         self.reason = "cleared the records of an earlier run with this id"
 
     def _claim_node_id(self, inputs: CycleInputs) -> StoreAttempt:
+        """Return whether this agent's node id is free, declaring a dead owner lost. Request an exit if it is in use."""
         cache = self.cache
         member = cache.view.member(cache.me.node_id)
         if cache.me.node_id in cache.view.unreadable_members():
@@ -148,7 +163,7 @@ class RunJoiner:
         if member is None or cache.view.gone(member.node_id) is not None:
             return True
         if member.incarnation == cache.me.incarnation:
-            return True  # an earlier write succeeded, but its answer was lost
+            return True  # an earlier write succeeded, but its response was lost
         expired = yield from self._expire_if_dead(member, inputs)
         if expired:
             return True
@@ -164,13 +179,15 @@ class RunJoiner:
         return False
 
     def _check_unreadable_expired(self, node_id: str, inputs: CycleInputs) -> bool:
-        """Wait for an unreadable registration, which a live agent would repair with its next heartbeat. Return whether
-        no live agent belongs to it."""
+        """Return whether a node with an unreadable registration has no live lease, and update the status text.
+
+        A live agent would repair its registration with its next heartbeat.
+        """
         self.reason = f"the registration of {node_id} cannot be read; waiting to see whether it is alive"
         return not self.cache.leases.may_be_alive(node_id, inputs.now_ms)
 
     def _poll_heartbeat(self, member: Member) -> bool:
-        """Watch the member's lease. Return whether it has sent a heartbeat since the first call."""
+        """Return whether the member has sent a heartbeat since this method was first called for it."""
         if not self.cache.has_lease_of(member.node_id):
             return False
         counter = self.cache.leases.last_seen(member.node_id).lease.counter
@@ -178,7 +195,7 @@ class RunJoiner:
         return counter > first_counter
 
     def _expire_if_dead(self, member: Member, inputs: CycleInputs) -> StoreAttempt:
-        """Declare a member lost if its process has certainly ended or its lease has expired. Return whether it was."""
+        """Declare a member lost if its process has exited or its lease has expired. Return True if it was declared."""
         cache = self.cache
         if self.process_is_dead(member):
             return (yield from cache.declare_lost(member, "its agent process exited"))
@@ -224,10 +241,10 @@ class RunJoiner:
             self._admitted = False
 
     def leave_if_too_many(self) -> StoreRequests:
-        """Refuse this agent if it is a standby and the run had its maximum number of live agents before it.
+        """Deregister and refuse this agent if it has no slot and ``max_nodes`` live agents registered before it.
 
-        Once there was room for an agent it stays, even if a quarantined node is readmitted and counts again. An
-        agent that does not decide can count the others only when the first plan is there.
+        An admitted agent stays, even if a quarantined node is later readmitted and counts toward the limit again. An
+        agent that is not a decider can count the members only after the first plan.
         """
         if self.is_admitted:
             return
@@ -256,7 +273,7 @@ class RunJoiner:
 
 
 def exit_for_ended_run(view: StoreView) -> AgentExit:
-    """Return how every agent of a finished or stopped run ends."""
+    """Return the exit code and reason for the agents of a finished or stopped run."""
     finished = view.finished
     plan = view.newest_plan()
     if finished is not None:
@@ -277,9 +294,9 @@ def exit_for_ended_run(view: StoreView) -> AgentExit:
 
 
 def describe_config_mismatch(node_config: RunConfig, run_config: RunConfig | None) -> str:
-    """Return a text that names each different field with both values, or "" if the agents agree.
+    """Describe each setting that differs between a node and the run, or return an empty string if none does.
 
-    The agents of the run show it too, so it must be clear on every host.
+    The run's other agents display the message too, so it must make sense on any host.
     """
     if run_config is None:
         return ""

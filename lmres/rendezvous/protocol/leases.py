@@ -1,9 +1,9 @@
-"""Judge which agents are alive, by this agent's own clock.
+"""Track the liveness of other agents through their leases, and maintain the chart data that a lease carries.
 
-A lease is a counter that its owner increases with each heartbeat. An agent remembers when it last saw the counter
-change, on its own monotonic clock, so clocks of different hosts are never compared. The time in which this agent
-could not read the store (it was stopped, or the store did not answer) does not count against other agents.
-``online_ms`` is the clock without that time; all waits for other agents use it.
+A lease is a counter that its owner increments with each heartbeat. An observer records on its monotonic clock when it
+last saw the lease change, so the clocks of different hosts are never compared. Time during which the observer could not
+read the store, because it was suspended or the store did not respond, does not count against other agents. All timeouts
+for other agents use ``LeaseTable.online_ms``, which excludes that time.
 """
 
 import math
@@ -17,19 +17,22 @@ from lmres.rendezvous.protocol.records import Lease, LossCurve, LossPoint, Progr
 from lmres.store.api import StoreEntry
 
 MAX_PROGRESS_POINTS = 40
-"""The length of the trail in a lease."""
+"""The maximum number of points in ``Lease.trail``."""
 MAX_FINITE_LOSSES = 40
 MAX_MISSING_LOSSES = 4
 MAX_ABANDONED_LOSSES = 10
-"""The points of the losses in a lease. Together they are about as long as the trail."""
+"""Together, the three limits on loss points keep ``Lease.losses`` about as large as ``Lease.trail``."""
 
 
 @dataclass(slots=True)
 class ObservedLease:
-    """The last lease read from a node, empty before the first. ``revision``: of its last change.
+    """A node's lease as this agent last read it.
 
-    ``heartbeat_ms``: when it was last seen to change. ``timeout_start_ms``: the same, without the time in which this agent could
-    not read.
+    Attributes:
+        lease: The latest lease, or an empty lease if none has been read.
+        revision: The store revision of the lease's last change.
+        timeout_start_ms: ``heartbeat_ms``, moved forward by the time during which this agent could not read the store.
+        heartbeat_ms: When this agent last saw the lease change.
     """
 
     lease: Lease = field(default_factory=lambda: Lease(incarnation="", counter=0))
@@ -43,7 +46,12 @@ _NO_LEASE = ObservedLease()
 
 @dataclass(slots=True)
 class LeaseTable:
-    """``interval_ms``: how often this agent reads. ``timeout_ms``: a lease expires if it is unchanged so long."""
+    """The leases that an agent watches, and how long each has been unchanged.
+
+    Attributes:
+        interval_ms: The heartbeat interval, which is also how often this agent reads the leases.
+        timeout_ms: The time without a change after which a lease expires.
+    """
 
     interval_ms: int
     timeout_ms: int
@@ -53,7 +61,7 @@ class LeaseTable:
     _resumed_ms: int = 0
 
     def observe(self, entries: Iterable[tuple[str, StoreEntry]], now_ms: int) -> None:
-        """Take in leases that were read together, each with its node id."""
+        """Update the table with the (node id, lease entry) pairs from one read of the store."""
         self._discount_read_gap(now_ms)
         for node_id, entry in entries:
             previous = self._leases.get(node_id)
@@ -63,7 +71,8 @@ class LeaseTable:
                 lease = decode(Lease, entry.value)
             except RecordError:
                 if previous is not None:
-                    previous.revision = entry.mod_revision  # a damaged lease is no heartbeat, but compares need this
+                    # A corrupt lease does not count as a heartbeat, but transactions must compare its revision.
+                    previous.revision = entry.mod_revision
                     continue
                 lease = _NO_LEASE.lease
             self._leases[node_id] = ObservedLease(
@@ -76,9 +85,9 @@ class LeaseTable:
             self._leases.setdefault(node_id, ObservedLease(timeout_start_ms=now_ms, heartbeat_ms=now_ms))
 
     def _discount_read_gap(self, now_ms: int) -> None:
-        """Count only one interval of a longer time without reads.
+        """Count a long gap between two reads as a single heartbeat interval, and the remainder as offline time.
 
-        An outage ends with a slow answer, so it appears as two such times.
+        A store outage ends with a slow response, so it shows up as two such gaps.
         """
         if self._last_read_ms is None:
             gap_ms = 0
@@ -95,21 +104,21 @@ class LeaseTable:
         self._last_read_ms = now_ms
 
     def online_ms(self, now_ms: int) -> int:
-        """Return the local time without the time in which this agent could not read."""
+        """Return ``now_ms`` minus the total time during which this agent could not read the store."""
         return now_ms - self._offline_ms
 
     def last_seen(self, node_id: str) -> ObservedLease:
         return self._leases.get(node_id, _NO_LEASE)
 
     def vault_summaries(self, node_ids: Iterable[str]) -> list[VaultSummary]:
-        """Return what the vaults of these nodes keep, as far as their leases say it."""
+        """Return the vault summaries from the leases of these nodes, skipping leases that have none."""
         summaries = (self.last_seen(node_id).lease.keeping for node_id in node_ids)
         return [summary for summary in summaries if summary is not None]
 
     def has_heartbeat_since_gap(self, node_id: str) -> bool:
-        """Return whether the node has sent a heartbeat since this agent could read again.
+        """Return whether the node has sent a heartbeat since this agent last regained access to the store.
 
-        The outage that stopped this agent may delay the heartbeats of others a little longer.
+        An outage that affected this agent may delay the heartbeats of other agents for a little longer.
         """
         return node_id in self._leases and self._leases[node_id].heartbeat_ms > self._resumed_ms
 
@@ -142,10 +151,11 @@ class LeaseTable:
 
 
 def with_progress_point(history: tuple[ProgressPoint, ...], time: float, step: int | None) -> tuple[ProgressPoint, ...]:
-    """Return the trail with this step, if it is a new one. So a chart that is opened late can show the whole run.
+    """Return the progress history with ``step`` appended, unless the step is unknown or unchanged.
 
-    A full trail loses the point that makes the smallest triangle with its neighbours (the rule of Visvalingam and
-    Whyatt). So both ends stay, and so do the largest pauses, changes of speed and steps back.
+    The history lets a chart that is opened late show the whole run. When it is full, the point that forms the smallest
+    triangle with its neighbours is dropped (the Visvalingam-Whyatt algorithm). This preserves both endpoints and the
+    largest stalls, speed changes and rollbacks.
     """
     if not step:
         return history
@@ -167,7 +177,7 @@ def with_progress_point(history: tuple[ProgressPoint, ...], time: float, step: i
 
 
 def with_losses(curve: LossCurve | None, generation: int, message: Losses) -> LossCurve:
-    """Return the curve with what a worker of this generation has sent."""
+    """Return the loss curve, extended by the losses in a worker's message and downsampled to fit in a lease."""
     curve = curve or LossCurve()
     first_step = message.step - len(message.losses) + 1
     new_points = [
@@ -183,7 +193,7 @@ def with_losses(curve: LossCurve | None, generation: int, message: Losses) -> Lo
 
 
 def split_abandoned(points: Sequence[LossPoint]) -> tuple[list[LossPoint], list[LossPoint]]:
-    """Return the points that count, and those from which the run has gone back. ``points``: the oldest first."""
+    """Split chronologically ordered points into those that remain valid and those whose steps were rolled back."""
     valid: list[LossPoint] = []
     abandoned: list[LossPoint] = []
     for point in reversed(points):
@@ -195,6 +205,7 @@ def split_abandoned(points: Sequence[LossPoint]) -> tuple[list[LossPoint], list[
 
 
 def _round_finite(number: float | None) -> float | None:
+    """Round to four significant digits, or return None if the number is missing or not finite."""
     if number is None:
         return None
     rounded = float(f"{number:.4g}")
@@ -202,7 +213,7 @@ def _round_finite(number: float | None) -> float | None:
 
 
 def _downsample(points: Sequence[LossPoint], max_finite: int) -> tuple[LossPoint, ...]:
-    """Points without a loss have a limit of their own, so that neither kind can displace the other."""
+    """Downsample a loss curve. Finite and missing losses have separate limits, so neither displaces the other."""
     finite = [point for point in points if point.loss is not None]
     gaps = [point for point in points if point.loss is None]
     selected = _simplify_curve(finite, max_finite) + _simplify_curve(gaps, MAX_MISSING_LOSSES)
@@ -210,8 +221,10 @@ def _downsample(points: Sequence[LossPoint], max_finite: int) -> tuple[LossPoint
 
 
 def _simplify_curve(points: list[LossPoint], max_points: int) -> list[LossPoint]:
-    """Drop points by the rule of the trail (``extended``), until ``most`` are left. Each triangle counts as at
-    least as wide as an average one, so a spike of a single step stays in a run of any length."""
+    """Drop points in place until at most ``max_points`` remain, using the algorithm of ``with_progress_point``.
+
+    The average width is added to each triangle's width, so that a single-step spike survives in a run of any length.
+    """
 
     def area(index: int) -> float:
         if not 0 < index < len(points) - 1:

@@ -1,15 +1,16 @@
-"""Say how training went on in a generation, from what its workers have reported. A plan is only an intention.
+"""Determine the resume level that a generation reached. The plan states only the intent, so workers report the result.
 
 ============== =========================================================================
 level          the workers
 ============== =========================================================================
-exact          restored the captured state, and compute what a run without failures does
-state          restored the captured state, but the run may differ from here on
-own_checkpoint continue from a checkpoint that the program has loaded by itself
-start          begin again
+exact          restored a snapshot, and compute the same results as a failure-free run
+state          restored a snapshot, but may diverge from a failure-free run
+own_checkpoint continue from a user checkpoint
+start          train from the beginning
 ============== =========================================================================
 
-Steps are lost once, in the generation in which training goes on. Attempts that made no step lose none by themselves.
+Lost steps are counted once, in the generation in which training continues. An attempt that completes no step does not
+add to the count.
 """
 
 from collections.abc import Iterable, Sequence
@@ -22,7 +23,13 @@ from lmres.rendezvous.protocol.plan import Plan, sanitize_text
 
 @dataclass(frozen=True, slots=True)
 class ResumeLevelInfo:
-    """``is_restored``: it counts as "recovered". ``source_text``, ``done``: its words in the log."""
+    """How a resume level is presented to the user.
+
+    Attributes:
+        is_restored: Whether a snapshot was restored, so that the restart counts as "recovered".
+        source_text: The log phrase for what training resumed from. ``{}`` stands for the step.
+        completion_text: The log phrase that precedes the duration of the recovery.
+    """
 
     is_restored: bool
     source_text: str
@@ -45,20 +52,29 @@ LEVELS = {
         is_restored=False, source_text="the beginning", completion_text="restarted from the beginning in"
     ),
 }
-"""The best comes first."""
+"""The resume levels, from best to worst."""
 RESTORED_LEVELS = tuple(name for name, level in LEVELS.items() if level.is_restored)
 VERIFICATION_KINDS = ("weights", "batches", "none")
-"""What the workers have compared with the run before the failure. The strongest evidence comes first."""
+"""What workers can compare between repeated steps and their first execution, from strongest to weakest."""
 MAX_REASON_CHARS = 2000
-"""Characters of a text that another process wrote."""
+"""The length to which text from another process is truncated."""
 ResumeMessage = FirstStep | LevelReached | VerificationEnded | ProgramBegan
 NOT_REPORTED_REASON = "the workers did not report which step they resumed from"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReportedResume:
-    """Where training went on. ``level`` is empty if that is not known. ``reason``: why it is not ``exact``.
-    ``proved_by``: the way of the resume, if repeated steps have proved it, or empty. None while they are compared."""
+    """The result of a resume, as reported by the workers.
+
+    Attributes:
+        level: The resume level. Empty if unknown.
+        step: The step from which training continued.
+        reason: Why the level is not ``exact``.
+        steps_lost: The number of steps that must be repeated, or None if unknown.
+        verified: One of ``VERIFICATION_KINDS``.
+        proved_by: The resume strategy if the repeated steps verified it, otherwise an empty string. None while
+            verification is in progress.
+    """
 
     level: str
     step: int = 0
@@ -69,6 +85,8 @@ class ReportedResume:
 
 
 class HasLevel(Protocol):
+    """Any report that carries a resume level."""
+
     @property
     def level(self) -> str: ...
 
@@ -77,7 +95,7 @@ T = TypeVar("T", bound=HasLevel)
 
 
 def level_severity(level: str) -> int:
-    """Return how far a level is below ``exact``. A level that is not known counts as worse than ``exact`` only."""
+    """Return a sort key that is higher for worse levels. An unknown level sorts between ``exact`` and ``state``."""
     if level in LEVELS:
         return 2 * list(LEVELS).index(level)
     return 1
@@ -89,9 +107,12 @@ def least_exact(reports: Iterable[T]) -> T | None:
 
 
 def steps_before_failure(plans: Sequence[Plan]) -> int:
-    """Return the steps that were made before the failure from which the last of these plans recovers.
+    """Return the number of steps that were completed before the failure that interrupted training.
 
-    That failure is an earlier one if the attempts since then have made no step. ``plans``: oldest first.
+    Recovery attempts that completed no step are skipped, so the failure may be several plans back.
+
+    Args:
+        plans: The plans up to and including the current recovery, oldest first.
     """
     completed_steps = 0
     next_plan = None
@@ -107,9 +128,12 @@ def steps_before_failure(plans: Sequence[Plan]) -> int:
 
 
 class ResumeLevelTracker:
-    """Collects what the workers of one node report in the generation of the last of ``plans``.
+    """Derives a node's resume level in one generation from the messages of its workers.
 
-    ``is_replica``: in ``mode: quorum`` a plan does not show a loss, because other replicas may have the state.
+    Args:
+        plans: The plans up to and including the tracked generation, oldest first.
+        is_replica: Whether the run is in quorum mode. A plan that restores nothing then does not imply lost steps,
+            because other replicas may have the training state.
     """
 
     def __init__(self, plans: Sequence[Plan], *, is_replica: bool = False) -> None:
@@ -127,13 +151,13 @@ class ResumeLevelTracker:
         self._verified_strategy: str | None = None
 
     def on_message(self, rank: int, message: ResumeMessage) -> None:
-        """Take in a message of a worker."""
+        """Update the result with a message from the worker of ``rank``."""
         match message:
             case FirstStep():
                 self.stepped_ranks.add(rank)
             case LevelReached() if message.level in LEVELS:
                 self._lower_level(message.level, message.step, sanitize_text(message.reason[:MAX_REASON_CHARS]))
-                if message.verified in VERIFICATION_KINDS:  # the ranks have agreed on it, so the newest message counts
+                if message.verified in VERIFICATION_KINDS:  # all ranks agree on this value, so the latest wins
                     self._verified = message.verified
             case VerificationEnded():
                 self._verified_strategy = sanitize_text(message.way[:MAX_REASON_CHARS])
@@ -142,11 +166,12 @@ class ResumeLevelTracker:
                 self._lower_level(level, message.step, self._no_restore_reason)
 
     def record_exit_without_step(self) -> None:
-        """Note that the restored workers have only run the part after the loop."""
+        """Record that the restored workers ran only the code after the training loop."""
         step = max(self.completed_steps, self.plan.recovery_step)
         self._lower_level("state", step, "no step was left to run, so the resume could not be verified")
 
     def _lower_level(self, level: str, step: int, reason: str) -> None:
+        """Record a reported level, unless an equal or worse level was already reported."""
         previous = self._reported
         if previous is not None:
             if level_severity(level) <= level_severity(previous.level):
@@ -158,7 +183,7 @@ class ResumeLevelTracker:
 
     @property
     def result(self) -> ReportedResume:
-        """Where training goes on, as far as is known now."""
+        """The result of the resume, based on the messages received so far."""
         result = self._reported
         if result is not None:
             if result.level == "exact":

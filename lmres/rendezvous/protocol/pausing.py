@@ -1,17 +1,19 @@
-"""Pause all workers at one step, with their states captured, before an optional plan.
+"""Pause all workers at a common step boundary, with a snapshot of that step, before a planned restart.
 
-When a node is replaced although nothing has failed (an operator drains it, or its host is unhealthy), stopping the
-group at once would lose the current step, or more if states are captured seldom. So all workers first pause at the same
-boundary. This takes two moves and needs no leader:
+A node may be replaced although nothing has failed, for example because it is drained or its host is unhealthy. Stopping
+the workers immediately would lose the current step, or more if snapshots are infrequent. The agents therefore agree on
+a step to pause at, in two phases and without a leader:
 
-1. Each agent asks its workers to pause at their next boundary, and *then* reads how many steps they have completed. A
-   worker can go at most one step beyond that before it sees the request. The agent publishes this limit (``reach``).
-2. When all agents have published it, the highest limit is a step at which every worker can still stop. Workers that are
-   paused before it continue to it. There all workers capture their state and pause until the plan stops them.
+1. Each agent asks its workers to pause at their next step boundary, and *then* reads how many steps they have
+   completed. A worker can advance at most one more step before it sees the request. The agent publishes this step limit
+   as ``Paused.reach``.
+2. Once all agents have published their limits, the highest limit is a step at which every worker can still stop.
+   Workers that paused earlier continue to that step. There, all workers take a snapshot and wait until the plan stops
+   them.
 
-The wait has a limit, which grows with the time that a state needs to become safe. It ends at once if a worker can not
-take part. The plan is then committed without the pause. If the reason for the plan is withdrawn, the workers continue,
-and each agent withdraws its report.
+The pause has a timeout, which grows with the time that a snapshot takes to become safe. After the timeout, or as soon
+as a worker reports that it cannot pause, the plan is committed without the pause. If the reason for the plan is
+withdrawn, the workers continue and each agent withdraws its report.
 """
 
 from collections.abc import Iterable
@@ -24,22 +26,27 @@ from lmres.rendezvous.protocol.view import StoreView
 
 NEXT_BOUNDARY = 1
 MIN_PAUSE_TIMEOUT_MS = 5_000
-"""The time limit for a group with short steps. With long steps it is ``PAUSE_TIMEOUT_STEPS`` of them, at most
-``MAX_PAUSE_TIMEOUT_MS``."""
+"""The minimum time that workers get to reach the pause. With slow steps they get the duration of
+``PAUSE_TIMEOUT_STEPS`` steps, up to ``MAX_PAUSE_TIMEOUT_MS``.
+"""
 PAUSE_TIMEOUT_STEPS = 3
 MAX_PAUSE_TIMEOUT_MS = 120_000
 REHEARSED_STEPS = 3
-"""For a rehearsal the workers go on for so many steps after they have saved their state. These are compared later."""
+"""The number of steps that workers run after a rehearsal's snapshot. The resume repeats and verifies these steps."""
 REPLICATIONS_PER_PAUSE = 2
-"""A paused worker waits until the last capture is safe and frees a buffer, and then for the copies of its own."""
+"""A pause waits for two replications: the previous snapshot's, which frees a buffer, and the new snapshot's."""
 
 
 def pause_timeout_ms(
     generation_ms: int, steps: int, summaries: Iterable[VaultSummary] = (), extra_steps: int = 0
 ) -> int:
-    """Return how long to wait until the workers are paused. ``steps``: those completed in ``generation_ms``.
+    """Return how long to wait for all workers to pause.
 
-    ``kept``: what the vaults of the active nodes report. ``beyond``: the steps that follow the saved one.
+    Args:
+        generation_ms: How long the workers have trained in this generation.
+        steps: The number of steps completed in that time.
+        summaries: The vault summaries of the active nodes, used to estimate the replication time.
+        extra_steps: The number of steps that workers run between taking the snapshot and pausing.
     """
     replication_s = max(
         (replication_timeout_s(summary.state_bytes, summary.safe_after_s) for summary in summaries), default=0.0
@@ -51,7 +58,7 @@ def pause_timeout_ms(
 
 
 def target_step(view: StoreView, plan: Plan) -> int:
-    """Return the step at whose boundary all workers pause. It is the next boundary until all limits are published."""
+    """Return the step at which all workers pause, or ``NEXT_BOUNDARY`` until every node has published its limit."""
     reports = _pause_reports(view, plan).values()
     step_limits = [report.reach for report in reports if report is not None]
     if step_limits and len(step_limits) == len(reports):
@@ -60,13 +67,13 @@ def target_step(view: StoreView, plan: Plan) -> int:
 
 
 def can_pause(view: StoreView, plan: Plan) -> bool:
-    """Return whether the group has workers and no agent has reported that its workers can not pause."""
+    """Return whether the group has workers and no agent has reported that its workers cannot pause."""
     has_workers = bool(plan.parts or view.formed(plan.generation))
     return has_workers and not failure_reason(view, plan)
 
 
 def failure_reason(view: StoreView, plan: Plan) -> str:
-    """Return why the workers of some node can not pause, or ""."""
+    """Return why some node's workers cannot pause, or an empty string."""
     for report in _pause_reports(view, plan).values():
         if report is not None and report.problem:
             return report.problem
@@ -74,7 +81,7 @@ def failure_reason(view: StoreView, plan: Plan) -> str:
 
 
 def max_step_limit(view: StoreView, plan: Plan) -> int:
-    """Return the highest limit that an agent has published, 0 if none has."""
+    """Return the highest step limit (``Paused.reach``) published in the plan's generation, or 0 if there is none."""
     return max((report.reach for _, report in view.scan(Paused, plan.generation)), default=0)
 
 
@@ -87,7 +94,11 @@ def unpaused_nodes(view: StoreView, plan: Plan) -> tuple[str, ...]:
 
 
 def _pause_reports(view: StoreView, plan: Plan) -> dict[str, Paused | None]:
-    """Return the report of each live node whose workers have not finished. Of replicas only those that train count."""
+    """Map each node that must pause to its ``Paused`` report, or to None if the report is missing or withdrawn.
+
+    These are the live, active nodes whose workers have not finished. In quorum mode, only replica groups that are
+    training take part.
+    """
     if plan.parts:
         groups = set(training_groups(view))
         node_ids = [node.node_id for node in plan.active if group_of(view, node.node_id) in groups]

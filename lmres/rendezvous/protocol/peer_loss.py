@@ -1,7 +1,7 @@
-"""Find dead agents by their closed connections: who connects to whom, what a break means, and when an agent is lost.
+"""Detect dead agents from their closed connections, without waiting for their leases to expire.
 
-When an agent dies, the kernel of its host closes its connections at once, long before its lease expires. So each agent
-keeps a connection to the next two members of a ring, and the two members before it keep one to it:
+When an agent dies, its host's kernel closes the agent's connections immediately. The agents therefore form a ring in
+which each agent connects to the next two members. An agent that reports a broken connection is called a *witness*:
 
     connection ends ── with a goodbye ─────────────────────────────▶ nothing
            │
@@ -9,19 +9,22 @@ keeps a connection to the next two members of a ring, and the two members before
                               │
                               └─ refused, or closed and no answer ─▶ publish ``PeerLoss``
 
-1. *Only a closed connection counts, never silence.* A pulled cable or a stopped process is left to the lease, so that
-   ``heartbeat.timeout_s`` keeps its meaning. ``indicates_peer_death`` says which breaks count.
-2. *Two witnesses are needed*, because one may have lost its own network. If only one other agent lives, it is enough.
-3. *A heartbeat always wins.* A report counts only if the agent's lease has not changed after it. The revisions of the
-   store give the order, so no clocks are compared. The lease must then stay unchanged for one more interval, and be
-   late: by one missed heartbeat, or by two if there is only one witness.
-4. *An outage of the store is not silence.* It delays all heartbeats, and they may arrive late for a while after it. An
-   agent that has sent none since the decider could read again is left to its lease, unless its port refuses the
-   witnesses. With etcd both often come together: the lost host had the leader of its members.
+1. *Only a closed connection counts, never silence.* An unplugged cable or a suspended process is detected by lease
+   expiry, so that ``heartbeat.timeout_s`` keeps its meaning. ``indicates_peer_death`` selects the disconnects to
+   report.
+2. *Two witnesses are required*, because a single witness may itself have lost the network. One witness is enough if it
+   is the only other live agent.
+3. *A heartbeat overrides a report.* A report is valid only if the suspect's lease has not changed since. Store
+   revisions define the order, so no clocks are compared. The lease must then stay unchanged for one more interval, and
+   the suspect must have missed one heartbeat, or two if there is only one witness.
+4. *A store outage does not count as silence.* An outage delays all heartbeats, even for a while after it ends. If the
+   suspect has sent no heartbeat since the decider regained access to the store, only lease expiry applies, unless the
+   suspect's port refuses the witnesses' connections. With etcd, an outage and a loss often coincide, because the lost
+   host ran the etcd leader.
 5. A witness withdraws its report when the connection works again.
 
-The ring is ordered by incarnation, which is random, so neighbours in the ring are seldom in the same rack. Greetings
-are not signed. A forged one can cause a report, but the next heartbeat makes that void.
+The ring is ordered by incarnation, which is random, so ring neighbours are rarely in the same rack. The greetings on
+these connections are not signed. A forged greeting can trigger a report, but the next heartbeat invalidates the report.
 """
 
 from collections.abc import Sequence
@@ -38,18 +41,24 @@ REQUIRED_WITNESSES = 2
 
 
 class DisconnectKind(Enum):
-    """How a connection ended without a goodbye. SILENT: this host closed it because the peer did not answer."""
+    """How a connection ended without a goodbye message.
+
+    Attributes:
+        CLOSED: The remote side closed the connection.
+        SILENT: This host closed the connection because the peer did not respond.
+    """
 
     CLOSED = "closed"
     SILENT = "silent"
 
 
 class ReconnectResult(Enum):
-    """The result of a new connection to the peer's address.
+    """The result of an attempt to reconnect to a peer.
 
-    - THERE: the process still has the port open, though it may not answer (it may be stopped).
-    - REFUSED: the port is closed, or another process has it.
-    - NONE: no answer, or no address is known.
+    Attributes:
+        LISTENING: The peer's process still has the port open, although it may be suspended and not respond.
+        REFUSED: The port is closed or belongs to another process.
+        NO_RESPONSE: There was no response, or the peer's address is unknown.
     """
 
     LISTENING = "there"
@@ -58,14 +67,14 @@ class ReconnectResult(Enum):
 
 
 def indicates_peer_death(disconnect: DisconnectKind, result: ReconnectResult) -> bool:
-    """Return whether a witness may report this break."""
+    """Return whether a disconnect, given the result of reconnecting, justifies a ``PeerLoss`` report."""
     if result is ReconnectResult.NO_RESPONSE:
         return disconnect is DisconnectKind.CLOSED
     return result is ReconnectResult.REFUSED
 
 
 def ring_neighbours(members: Sequence[Member], me: Member) -> tuple[Member, ...]:
-    """Return the next members in the ring that listen, to which this one connects. Empty if it is no member."""
+    """Return the next listening members in the ring, which ``me`` connects to. Empty if ``me`` is not a member."""
     if not any(member.incarnation == me.incarnation for member in members):
         return ()
     ring = sorted((member for member in members if member.pulse_port), key=lambda member: member.incarnation)
@@ -83,12 +92,13 @@ def loss_reason(quiet_ms: int, witnesses: Sequence[str]) -> str:
 
 @dataclass(slots=True)
 class PeerLossTracker:
-    """A decider's memory of when it first saw each valid report of a witness, by the revision of the report."""
+    """Decides when ``PeerLoss`` reports justify declaring a member lost."""
 
     _first_seen_ms: dict[int, int] = field(default_factory=dict)
+    """When this agent first saw each valid report, keyed by the report's revision."""
 
     def observe(self, view: StoreView, leases: LeaseTable, now_ms: int) -> None:
-        """Remember when each report was first seen, without the time in which this agent could not read the store."""
+        """Record when each valid report was first seen, in ``LeaseTable.online_ms`` time, and drop stale reports."""
         online_ms = leases.online_ms(now_ms)
         revisions = [
             revision for node_id in view.peer_losses() for revision in _reports_since_heartbeat(view, leases, node_id)
@@ -96,19 +106,44 @@ class PeerLossTracker:
         self._first_seen_ms = {revision: self._first_seen_ms.get(revision, online_ms) for revision in revisions}
 
     def witnesses_if_lost(self, view: StoreView, leases: LeaseTable, member: Member, now_ms: int) -> tuple[str, ...]:
-        """Return the witnesses if this member is lost, else none."""
+        """Return the witnesses' node ids if a member may be declared lost now, otherwise an empty tuple.
+
+        Args:
+            view: The records of the run.
+            leases: The leases that this agent watches.
+            member: The member to check.
+            now_ms: The time on the agent's monotonic clock.
+        """
         if self._time_until_lost_ms(view, leases, member, now_ms) != 0:
             return ()
         return tuple(report.by for report in _reports_since_heartbeat(view, leases, member.node_id).values())
 
     def next_check_ms(self, view: StoreView, leases: LeaseTable, members: Sequence[Member], now_ms: int) -> int | None:
-        """Return the time until one of these members may be found lost, None if there is no report on any."""
+        """Return the time until any of the members may be declared lost, or None if none has sufficient reports.
+
+        Args:
+            view: The records of the run.
+            leases: The leases that this agent watches.
+            members: The members to check.
+            now_ms: The time on the agent's monotonic clock.
+        """
         if not self._first_seen_ms:
             return None
         delays_ms = [self._time_until_lost_ms(view, leases, member, now_ms) for member in members]
         return min((delay_ms for delay_ms in delays_ms if delay_ms is not None), default=None)
 
     def _time_until_lost_ms(self, view: StoreView, leases: LeaseTable, member: Member, now_ms: int) -> int | None:
+        """Return how much longer a member must stay silent to be declared lost.
+
+        Args:
+            view: The records of the run.
+            leases: The leases that this agent watches.
+            member: The member to check.
+            now_ms: The time on the agent's monotonic clock.
+
+        Returns:
+            The remaining time, 0 if the member may be declared lost now, or None if the reports are insufficient.
+        """
         reports = _reports_since_heartbeat(view, leases, member.node_id)
         needed = needed_witnesses(view)
         if len(reports) < needed:
@@ -122,7 +157,7 @@ class PeerLossTracker:
         report_wait_ms = leases.interval_ms - (online_ms - first_report_ms)
 
         missed_heartbeats = 2 if needed < REQUIRED_WITNESSES else 1
-        # Half an interval is added, because heartbeats arrive late by the time of a request.
+        # Allow half an interval for the latency of the heartbeat request.
         required_silence_ms = missed_heartbeats * leases.interval_ms + leases.interval_ms // 2
         silence_wait_ms = required_silence_ms - leases.silence_ms(member.node_id, now_ms)
         return max(report_wait_ms, silence_wait_ms, 0)

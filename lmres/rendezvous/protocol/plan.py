@@ -1,7 +1,8 @@
-"""The recovery plan: the one record that says what each node does in a generation.
+"""The plan: the store record that specifies what each node does in a generation.
 
-A generation has exactly one plan, committed once with a compare-and-set. Generations count up by one. Slots are the
-group ranks; they are stable, and a replacement inherits the slot of the node that it replaces.
+Each generation has exactly one plan, which is committed with a compare-and-set. Generations are numbered consecutively.
+A slot corresponds to torchelastic's group rank. Slots are stable: a replacement node inherits the slot of the node that
+it replaces.
 """
 
 from __future__ import annotations
@@ -23,17 +24,19 @@ Action = Literal["start", "restart", "replace", "shrink", "stop"]
 
 
 def sanitize_text(text: str) -> str:
-    """Replace control characters, so that a program's text can not control the reader's terminal or forge log lines."""
+    """Replace control characters, so that text from a program cannot control a terminal or forge log lines."""
     return _CONTROL_CHARS.sub(" ", text)
 
 
 def format_names(names: Sequence[object]) -> str:
-    """Return a list for a message. Of thousands of nodes it names only the first."""
+    """Join names for use in a message, truncating a long list."""
     return join_truncated(names, 32) if names else ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExceptionInfo:
+    """A serializable summary of an exception that a worker raised."""
+
     type_name: str
     message: str
     last_lines: tuple[str, ...] = ()
@@ -41,22 +44,25 @@ class ExceptionInfo:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cause:
-    """The first cause of a failure.
+    """The root cause of a failure.
 
-    - ``exit_status``: as in ``Popen.returncode``, negative for a signal. 0: a signal has interrupted the training.
-    - ``step``: optimizer steps completed by that rank, None if not known.
-    - ``least_step``: after a hang of workers with GPUs, the lowest step of their hosts. A host that is further has only
-      queued its steps.
-    - ``rank``: None if the cause is a whole node. ``node_id``: empty if no node is named.
-    - ``detect_ms``: the time from the failure to its detection, as far as the witness knows.
-    - ``suspects``: the ranks that ``detail`` names, where all ranks were compared.
-    - ``on_way_back``: the worker had restored a captured state and had not yet completed a new step.
-    - ``in_set_up``: the program has raised an exception or exited before its first forward.
-    - ``after_loop``: it had left its training loop, and the state at that moment is captured.
-    - ``output``: the last lines that it printed, if torchrun writes them to a file.
-    - ``has_leaked``: its memory has grown with its steps until it was killed or got no more.
-    - ``cold_start_ms``: how long the first workers of its node took until their first step or failure.
-    - ``trouble``: for ``bad_numbers``, what was found. ``step`` is then the one at which it began.
+    Attributes:
+        node_id: The node at fault. Empty if no node is identified.
+        rank: The rank at fault, or None if the cause is a whole node.
+        exit_status: As in ``Popen.returncode``, so negative for a signal. 0 means that a signal interrupted training.
+        step: The number of steps that the rank had completed, or None if unknown. For a numerical fault, the step at
+            which the fault began.
+        least_step: After a hang of GPU workers, the lowest step among their hosts. A host that appears to be ahead has
+            only enqueued its later steps.
+        detect_ms: The time from the failure to its detection, as far as the reporter knows.
+        suspects: The ranks that ``detail`` names, if the cause was found by comparing all ranks.
+        on_way_back: Whether the worker had restored a snapshot but not yet completed a new step.
+        in_set_up: Whether the program raised an exception or exited before its first forward pass.
+        after_loop: Whether the program had left its training loop, with a snapshot taken at that point.
+        output: The worker's last lines of output, if torchrun redirects them to a file.
+        has_leaked: Whether the worker's memory grew with its steps until it was killed or an allocation failed.
+        cold_start_ms: How long the node's first workers took to reach their first step or failure.
+        trouble: The numerical fault, if the failure class is ``bad_numbers``.
     """
 
     failure_class: RecordedFailureClass
@@ -83,7 +89,7 @@ class Cause:
 
     def headline(self) -> str:
         """Return the rank or node and what happened to it, in one line."""
-        if not self.node_id or self.suspects or self.trouble:  # the detail names them
+        if not self.node_id or self.suspects or self.trouble:  # the detail already names any suspects
             return sanitize_text(self.detail)
 
         if self.rank is not None:
@@ -94,7 +100,7 @@ class Cause:
         is_lmres_error = self.exception is not None and self.exception.type_name.startswith("lmres.errors.")
         if self.step is None or is_lmres_error:
             step_suffix = ""
-        elif self.failure_class == "node_lost":  # it may have gone further
+        elif self.failure_class == "node_lost":  # the node may have advanced after its last heartbeat
             step_suffix = f"; last seen at step {self.step}"
         else:
             step_suffix = f" after step {self.step}"
@@ -103,7 +109,7 @@ class Cause:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ActiveNode:
-    """The holder of a slot. In ``mode: quorum`` a slot may be empty, and has no names then."""
+    """The node that holds a slot. For an empty slot in quorum mode, ``node_id`` and ``incarnation`` are empty."""
 
     slot: int
     node_id: str
@@ -112,9 +118,12 @@ class ActiveNode:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Quarantined:
-    """A node that is out of use until it is readmitted. ``generation``: that of the plan that quarantined it.
+    """A node that is excluded from training until it is readmitted.
 
-    ``is_reserve``: only crashes and hangs speak against the node, so it still takes a slot that would stay empty.
+    Attributes:
+        generation: The generation of the plan that quarantined the node.
+        is_reserve: Whether the node was quarantined only for crashes and hangs. Such a node may still take a slot that
+            would otherwise stay empty.
     """
 
     node_id: str
@@ -125,9 +134,11 @@ class Quarantined:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Strike:
-    """A process fault that counts against a node. ``at_run_ms``: the run's time in generations until then.
+    """A process fault that is attributed to a node.
 
-    ``is_hardware``: the fault is evidence of bad hardware, such as an uncorrectable ECC error.
+    Attributes:
+        at_run_ms: The run's accumulated running time (``Plan.run_ms``) at the fault.
+        is_hardware: Whether the fault indicates bad hardware, such as an uncorrectable ECC error.
     """
 
     node_id: str
@@ -137,11 +148,14 @@ class Strike:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FailureStreak:
-    """How often the same failure has come back at the same step, in consecutive generations.
+    """Counts how often the same failure has recurred at the same step in consecutive generations.
 
-    The count starts again when the run has made progress, that is when a plan restores a later step than the plan
-    before. ``after_restore``: a restore may be the cause, because the program has had this failure only after one.
-    ``is_late``: it has come after a new step, so the resume itself had ended.
+    The count resets when the run makes progress, that is, when a plan restores a later step than the previous plan.
+
+    Attributes:
+        signature: Identifies the failure across generations.
+        after_restore: Whether the failure has occurred only after a restore, so that the restore may be its cause.
+        is_late: Whether the failure occurred after a new step, so that the resume itself had completed.
     """
 
     signature: str = ""
@@ -152,16 +166,19 @@ class FailureStreak:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fallback:
-    """What a generation gives up so that the run can continue (``planner/fallback.py``).
+    """How a generation degrades its resume strategy so that the run can continue (see ``planner/fallback.py``).
 
-    - ``reason``: why no captured state is restored. The program then starts by itself, from its own newest checkpoint
-      if it loads one. Empty: no state was given up.
-    - ``begins_again``: nothing is restored although the run had made ``steps_made`` steps (0 if not known). Unlike
-      ``Plan.steps_made``, this count is 0 in a plan that restores a state: it is the count of steps made again.
-    - ``direct``: the loop could not be found, so the workers restore the state at the first training forward.
-    - ``hands_off``: nothing is captured or watched in the workers, because that may be the cause of the failure.
-    - ``failures``: how often the resume has failed in a row. After one failure, call sites are matched loosely.
-    - ``own_failure``: the signature (``FailureStreak``) of the last failure for which no restore is to blame.
+    Attributes:
+        reason: Why no snapshot is restored. The program then starts normally, from its newest user checkpoint if it
+            loads one. Empty if no snapshot was abandoned.
+        begins_again: Whether nothing is restored although the run had already completed steps.
+        steps_made: With ``begins_again``, the number of steps to repeat, or 0 if unknown. Unlike ``Plan.steps_made``,
+            this is 0 in a plan that restores a snapshot.
+        direct: Whether workers restore the snapshot at the first training forward pass, because seeking failed to find
+            the loop.
+        hands_off: Whether snapshots and monitoring are disabled in the workers, because they may cause the failure.
+        failures: The number of consecutive failed resumes. After the first, call sites are matched loosely.
+        own_failure: The ``FailureStreak.signature`` of the latest failure that is not attributed to a restore.
     """
 
     reason: str = ""
@@ -175,9 +192,14 @@ class Fallback:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Outage:
-    """The failures of the network since the last progress (``planner/network.py``). ``lasted_ms``: the attempts and
-    pauses since the first. ``pause_ms``: the plan's pause, if the outage is its reason. ``is_outside``: the last
-    failure was of a server or a file system that the program uses."""
+    """The network failures since the run last made progress (see ``planner/network.py``).
+
+    Attributes:
+        failures: The number of failures.
+        lasted_ms: The total time of the attempts and delays since the first failure.
+        pause_ms: The plan's start delay, if the outage is the reason for that delay.
+        is_outside: Whether the latest failure involved an external server or file system that the program uses.
+    """
 
     failures: int
     lasted_ms: int = 0
@@ -187,45 +209,58 @@ class Outage:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """What every agent does in ``generation``.
+    """The committed decision for one generation: which node holds each slot, what is restored, and why.
 
-    - ``charged``: nodes whose agents spend one of torch's restarts, because one of their workers was at fault.
-    - ``dismissed``: node id to reason; these agents end with exit code 1.
-    - ``exit_code``: set for ``stop``. ``cause``: set for ``stop`` after a failure, and for recoveries.
-    - ``recovery_step``, ``recovery_origin``: the state that all ranks restore (0, 0: none), each slot from its
-      ``recovery_source``.
-    - ``recovery_topology``: the shape of the group that has captured this state, if this plan's is another.
-    - ``reshard_refused``: the workers of this run have reported that their state fits only its own number of ranks.
-      ``growth_refused``: they have done so in a group that had grown. Fewer ranks may still work.
-    - ``origin``: marks the states that are captured from now on. It rises with each generation. It is higher if states
-      of an earlier run with this id were found, so that the two can never be confused.
-    - ``doubts``: states that neither this plan nor a later one may restore, though files of them may still exist.
-    - ``steps_made``: the steps that the run had completed before this plan, 0 if not known.
-    - ``set_aside``: a state (step, origin) that every vault writes to files, because it would be lost otherwise.
-    - ``is_new_job``: the state to restore is from an earlier job, and this one has not made a step yet.
-    - ``rehearsal``: nothing has failed; the workers restart to test the resume.
-    - ``newcomers``: nothing has failed; the workers restart because the group grows by these nodes.
-    - ``pause_ms``: how long the nodes wait before they start workers. ``checks_hosts``: they check each other first.
-    - ``crawls``: the failures in a row that each came only a step or two after the one before.
-    - ``run_failures``: the failures of the run so far, within ``run_ms``. The interval of snapshots follows them.
-    - ``restarts_without_state``: how many restarts have counted against that limit of ``RunConfig``.
-    - ``has_stopped_itself``: the program has ended well before its last step, and the next job continues it.
-    - ``rollback``: nothing has failed; the operator has asked for ``recovery_step``.
-    - ``skipped``: the first and the last step of each stretch whose updates are left out, from all plans and jobs.
-    - ``troubles``: the recent bad numbers for which the run has gone back (``planner/numerical_faults.py``).
-    - ``time``: what the clock of the committing agent showed (Unix seconds). It is only for display.
-    - ``is_finished``: a job has ended well at ``recovery_step``. With ``writers``, the files get a mark that says so.
-    - ``writers``: with ``stop``, rank to the node that writes the state of ``recovery_step`` to files before it ends.
-    - ``sharing``: those of these ranks whose shared part is in the files of another rank. ``shared_by``: that rank for
-      each of them, if readers need to be told (``inventory.writer_hints``).
-    - ``holders``: slot to the other nodes whose reports and vaults its node needs for the restore. If
-      the state is of another number of ranks: slot of the old group to the nodes that have its snapshots.
+    In quorum mode, a plan affects only some replica groups and has a sub-plan for each of them in ``parts`` (see
+    ``groups.py``).
 
-    In ``mode: quorum`` a plan concerns only some groups (``groups.py``):
-
-    - ``parts``: a plan for each of them, in which slots and ranks count from 0. It has the ``group``, the number of its
-      ``starts`` so far, and as ``from_generation`` the last plan that concerned it.
-    - ``generations``: for each group of the run, the newest plan that concerns it.
+    Attributes:
+        from_generation: The previous generation. In a sub-plan, the last generation that affected the group.
+        recovery_step: The step of the snapshot that all ranks restore, or 0 if nothing is restored.
+        recovery_origin: The origin of that snapshot, or 0 if nothing is restored.
+        recovery_source: Where each slot restores the snapshot from.
+        cause: The root cause. Set for a recovery, and for a ``stop`` after a failure.
+        charged: The nodes that use up one of their ``--max-restarts``, because a local worker was at fault.
+        dismissed: The nodes whose agents must exit, each with the reason. Their exit code defaults to 1.
+        run_ms: The total running time of all earlier generations.
+        origin: The origin of the snapshots captured under this plan. It increases with each generation, and is raised
+            further if snapshots of an earlier run with this id were found, so that keys never collide.
+        exit_code: The agents' exit code. Set for ``stop``.
+        doubts: The suspect steps, which neither this plan nor a later plan may restore, even if their checkpoints still
+            exist.
+        steps_made: The number of steps that the run had completed before this plan, or 0 if unknown.
+        set_aside: The key (step, origin) of a snapshot that the vaults persist because it would otherwise be lost.
+        is_new_job: Whether the restored state comes from an earlier job and this job has not yet completed a step.
+        rehearsal: Whether the workers restart only to test the resume.
+        rollback: Whether the workers restart only because the operator requested ``recovery_step``.
+        is_finished: Whether a job finished successfully at ``recovery_step``. The ``writers`` mark the checkpoint
+            accordingly.
+        writers: For ``stop``, maps each rank to the node that persists its snapshot of ``recovery_step`` before
+            exiting.
+        sharing: The ranks in ``writers`` whose shared part is stored in another rank's files.
+        shared_by: That other rank for each entry of ``sharing``, if readers need the hint (see
+            ``inventory.writer_hints``).
+        holders: Maps each slot to the other nodes whose inventories and vaults it needs for the restore. If the
+            snapshot has a different world size, maps each slot of the old group to the nodes that hold its snapshots.
+        parts: The sub-plans of the affected replica groups. Slots and ranks start at 0 in each sub-plan.
+        generations: For each replica group of the run, the newest generation that affects it.
+        group: In a sub-plan, the index of the replica group.
+        starts: In a sub-plan, how many times the group's workers have been started.
+        recovery_topology: The topology of the group that captured the restored snapshot, if it differs from this plan's
+            topology.
+        reshard_refused: Whether workers have reported that their state cannot be resharded to another world size.
+        growth_refused: Whether workers refused to reshard in a group that had grown. Shrinking may still work.
+        newcomers: The nodes that are added, if the workers restart only because the group grows.
+        pause_ms: How long nodes wait before they start their workers.
+        checks_hosts: Whether nodes run pairwise host checks before they start their workers.
+        crawls: The number of consecutive failures that each occurred only a step or two after the previous failure.
+        run_failures: The number of failures within ``run_ms``. The snapshot interval adapts to this failure rate.
+        restarts_without_state: The number of restarts counted against ``RunConfig.restarts_without_state``.
+        has_stopped_itself: Whether the program exited successfully before its last step, so that the next job continues
+            the training.
+        skipped: The first and last step of each range whose optimizer updates are skipped, across all plans and jobs.
+        troubles: The recent numerical faults for which the run rolled back (see ``planner/numerical_faults.py``).
+        time: The Unix time on the committing agent's host, for display only.
     """
 
     generation: int
@@ -305,12 +340,12 @@ class Plan:
 
     @property
     def first_slot(self) -> int:
-        """The number that slot 0 of this plan has in the whole run."""
+        """The run-wide number of this plan's slot 0. Nonzero only in a replica group's sub-plan."""
         return (self.group or 0) * len(self.active)
 
     @property
     def repeats_abandoned_steps(self) -> bool:
-        """Whether steps after the restored one were made before, in a way that the run has gone back from."""
+        """Whether the steps after the restored snapshot were executed before and then abandoned as suspect."""
         restored = (self.recovery_step, self.recovery_origin)
         return self.recovery_step > 0 and any(restored <= (suspect.step, suspect.origin) for suspect in self.doubts)
 
@@ -321,4 +356,5 @@ class Plan:
         return None
 
     def active_map(self) -> dict[str, str]:
+        """Return the node id in each occupied slot, keyed by the slot number as a string."""
         return {str(node.slot): node.node_id for node in self.active if node.node_id}

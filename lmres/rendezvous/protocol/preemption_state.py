@@ -1,8 +1,9 @@
-"""One agent's part in leaving the run after a signal: report the signal, save the state, and end at the right time.
+"""One agent's side of a preemption: announce the signal, save the training state, and exit at the right time.
 
-``planner.preemption`` describes the whole sequence. An agent without a slot has nothing to save and ends at once. Any
-other agent stays until the run's last plan is carried out, a standby has its slot, or its time is over. An agent whose
-store ends with it never leaves alone: it asks the run to stop, and stays until the last plan is carried out.
+``planner/preemption.py`` describes the whole sequence. An agent without a slot has nothing to save and exits
+immediately. Any other agent stays until the run's final plan is executed, a standby has taken its slot, or its grace
+period expires. If the store exits with the agent, the agent never leaves alone: it asks the whole run to stop, and
+stays until the final plan is executed.
 """
 
 from dataclasses import dataclass, replace
@@ -21,9 +22,13 @@ from lmres.rendezvous.protocol.store_cache import StoreCache
 
 @dataclass(slots=True)
 class PreemptionState:
-    """``save``: the state that this agent's vault must save first. ``reason``: what the agent waits for, or "".
+    """Decides what an agent must save and when it may exit, after a preemption or at the end of the run.
 
-    ``store_exits_with_agent``: the store ends with this agent. ``dismissal``: why it would have ended otherwise, without a signal.
+    Attributes:
+        store_exits_with_agent: Whether the store exits when this agent does.
+        dismissal_reason: Why this agent would have exited, without any signal, if it did not host the store.
+        save_command: The snapshot that the local vault must save before the agent exits.
+        reason: What the agent is waiting for before it exits, or an empty string.
     """
 
     cache: StoreCache
@@ -34,9 +39,15 @@ class PreemptionState:
     _run_ended_ms: int | None = None
 
     def publish(self, inputs: CycleInputs, slot: int | None, plan: Plan | None) -> StoreRequests:
-        """Publish the signal's notice and the result of saving. ``plan``: the newest plan of this node's group.
+        """Publish the preemption notice, the stop request and the ``SaveResult``, where applicable.
 
-        The notice comes before any evidence: the workers may have got the signal too, and then their end is no failure.
+        Call this before publishing evidence. The workers may have received the signal too, in which case their exit is
+        not a failure.
+
+        Args:
+            inputs: The current cycle's inputs.
+            slot: This node's slot, if any.
+            plan: The newest plan of this node's group.
         """
         cache = self.cache
         node_id = cache.me.node_id
@@ -70,7 +81,7 @@ class PreemptionState:
             yield from self.cache.compare_and_set(request)
 
     def _save_plan(self, plan: Plan | None) -> Plan | None:
-        """Return the plan that may order this node to write. ``plan``: the newest plan of its group."""
+        """Return the plan that assigns this group's checkpoint writers: from ``Finished.files``, or else ``plan``."""
         finished = self.cache.view.finished
         if finished is None or finished.files is None or plan is None:
             return plan
@@ -79,7 +90,17 @@ class PreemptionState:
     def check_exit(
         self, inputs: CycleInputs, slot: int | None, request: DeciderRequest, plan: Plan | None
     ) -> AgentExit | None:
-        """Return how this agent ends, or None if it must stay. ``call`` names the nodes that may leave a run."""
+        """Decide whether this agent exits now, and update ``save_command`` and ``reason``.
+
+        Args:
+            inputs: The current cycle's inputs.
+            slot: This node's slot, if any.
+            request: The deciders' request, which names the preempted nodes that may exit.
+            plan: The newest plan of this node's group.
+
+        Returns:
+            How the agent exits, or None if it must stay.
+        """
         view = self.cache.view
         notice = inputs.notice
         self.save_command = None
@@ -120,6 +141,19 @@ class PreemptionState:
     def _await_final_checkpoint(
         self, plan: Plan | None, group_plan: Plan | None, inputs: CycleInputs, *, grace_expired: bool
     ) -> AgentExit | None:
+        """Delay the exit from an ended run until the final checkpoint is written or the wait times out.
+
+        Sets ``save_command`` if this node still has ranks to write.
+
+        Args:
+            plan: The run-wide plan that assigns the writers of the final checkpoint, if any.
+            group_plan: The corresponding plan of this node's group.
+            inputs: The current cycle's inputs.
+            grace_expired: Whether this agent's grace period has expired.
+
+        Returns:
+            How the agent exits, or None if it must keep waiting.
+        """
         view = self.cache.view
         node_id = self.cache.me.node_id
         if self._run_ended_ms is None:
@@ -128,7 +162,7 @@ class PreemptionState:
             return exit_for_ended_run(view)
 
         pending_writers = unsaved(view, plan)
-        # An agent that does not decide sees only some leases, and perhaps none of those that still write.
+        # An agent that is not a decider sees only some leases, which may not include any pending writer's.
         summaries = self.cache.leases.vault_summaries(node.node_id for node in plan.active)
         state_bytes = max((summary.state_bytes for summary in summaries), default=0)
         timeout_ms = max(EXTENDED_GRACE_MS, 1000 * write_timeout_s(state_bytes))

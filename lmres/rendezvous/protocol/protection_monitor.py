@@ -1,11 +1,11 @@
-"""Find out, before a failure does, that a node trains without protection.
+"""Detect that a node is training without restorable snapshots, before a failure reveals it.
 
-There is one rule: **while steps advance, the newest restorable step must advance too.** It is broken when several
-capture intervals have passed without a new restorable step, and training has then gone on for a while. Only time in
-which steps are completed counts. So set-up, evaluations, pauses and the resume raise no alarm.
+The monitor checks one invariant: **while training advances, the newest safe step must advance too.** It raises an alarm
+when several snapshot intervals have passed without a new safe step and training has then continued for a grace period.
+Only time in which steps complete is counted, so setup, evaluation, pauses and the resume raise no alarm.
 
-The rule needs no cause. What is known about the cause only does two things: it words the reason, and it ends the wait
-if it is certain that no capture will come.
+The check does not depend on knowing the cause. A known cause only improves the message, or skips the wait if it is
+certain that no snapshot will be taken.
 """
 
 from collections.abc import Iterable
@@ -18,17 +18,21 @@ from lmres.scout.consensus import format_ranks
 MAX_MISSED_INTERVALS = 3
 LONG_INTERVAL_S = 120.0
 MAX_MISSED_LONG_INTERVALS = 1.25
-"""In a long interval a missed snapshot is replaced well before the next one."""
+"""The limit for intervals above ``LONG_INTERVAL_S``, where a missed snapshot is retaken well before the next is due."""
 GRACE_MS = 15_000
-"""Training time after the missed intervals. The agent asks its vault only every 5 s."""
+"""The additional training time before an alarm. It allows for the agent polling its vault only every 5 s."""
 MAX_GRACE_MS = 600_000
 MAX_COUNTED_STEP_MS = 5_000
-"""The most that one step counts, because its time may include an evaluation."""
+"""The most that a single step counts toward the grace period, because its duration may include an evaluation."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProtectionChange:
-    """Protection has ended or is back. ``step``: where it ended, or the first restorable step since."""
+    """A node's loss or recovery of protection.
+
+    Attributes:
+        step: The step at which protection was lost, or the first safe step after it was regained.
+    """
 
     is_protected: bool
     step: int
@@ -36,10 +40,15 @@ class ProtectionChange:
 
 
 class ProtectionMonitor:
-    """Follows the protection of one node in one generation. ``reason``: why there is none, empty if there is.
+    """Monitors whether one node keeps producing safe snapshots during one generation.
 
-    ``restored_step``: where the generation begins. ``interval_steps``: the capture interval until the vault reports a
-    longer one. ``keeping``: the last status of the vault, which may be from the generation before.
+    Args:
+        restored_step: The step from which the generation starts.
+        interval_steps: The snapshot interval to assume unless the vault reports a longer interval.
+        summary: The vault's latest status, which may be from the previous generation.
+
+    Attributes:
+        reason: Why the node is unprotected. Empty while it is protected.
     """
 
     def __init__(self, *, restored_step: int, interval_steps: int, summary: VaultSummary | None) -> None:
@@ -47,8 +56,8 @@ class ProtectionMonitor:
         self._interval_steps = interval_steps
         self._safe_step = summary.safe_step if summary is not None else None
         self._step = restored_step
-        self._unprotected_step: int | None = None  # only a later state shows that captures are back
-        self._last_advance_step: int | None = None  # the step at which the restorable step was last seen to move
+        self._unprotected_step: int | None = None  # only a later safe step shows that snapshots work again
+        self._last_advance_step: int | None = None  # the training step at which the safe step last changed
         self._last_step_ms = 0
         self._overdue_ms = 0
         self._grace_ms = GRACE_MS
@@ -63,7 +72,7 @@ class ProtectionMonitor:
         self._problem = problem
 
     def mark_unprotected(self, reason: str, step: int = 0) -> ProtectionChange | None:
-        """Note that no capture will come for now. Returns None if the node is known to be unprotected already."""
+        """Mark the node as unprotected and return the change, or None if it was already unprotected."""
         if self.reason:
             return None
         self.reason = reason
@@ -71,7 +80,7 @@ class ProtectionMonitor:
         return ProtectionChange(is_protected=False, step=step or self._step, reason=reason)
 
     def mark_protected(self) -> None:
-        """Note that captures are back, and that this was reported."""
+        """Mark the node as protected again. The caller is responsible for reporting the change."""
         self.reason = ""
         self._last_advance_step = None
         self._overdue_ms = 0
@@ -85,11 +94,20 @@ class ProtectionMonitor:
         *,
         peer_unprotected: bool = False,
     ) -> ProtectionChange | None:
-        """Apply the rule. ``step``: the newest completed one, None before the first. ``own``: the ranks of this node.
+        """Check whether the newest safe step is keeping up with training.
 
-        ``is_explained``: another node has reported that it is not protected, which holds up all others too.
+        Args:
+            now_ms: The time on the agent's monotonic clock.
+            step: The newest completed step, or None before the first step.
+            summary: The vault's latest status.
+            local_ranks: The ranks that run on this node.
+            peer_unprotected: Whether another node has reported that it is unprotected. That stalls the safe step on all
+                nodes, so this node raises no alarm.
+
+        Returns:
+            The change if the node has just lost or regained protection, otherwise None.
         """
-        if self._unprotected_step is None:  # steps may have been made between the last look and the end of protection
+        if self._unprotected_step is None:  # training may have advanced between the last check and losing protection
             self._unprotected_step = max(self._step, step or 0)
 
         safe_step = summary.safe_step if summary is not None else None
@@ -124,7 +142,7 @@ class ProtectionMonitor:
         if self._overdue_ms < self._grace_ms + 1000 * _replication_allowance_s(summary) or peer_unprotected:
             return None
 
-        self._grace_ms = min(2 * self._grace_ms, MAX_GRACE_MS)  # captures that are only slow are named rarely
+        self._grace_ms = min(2 * self._grace_ms, MAX_GRACE_MS)  # back off, in case snapshots are merely slow
         stalled_ranks = [rank for rank in local_ranks if self._captured_steps.get(rank, -1) <= since_step + interval]
         return self.mark_unprotected(self._describe_stall(step, summary, stalled_ranks))
 

@@ -1,15 +1,17 @@
-"""The records that agents write to the store. Each is declared once, with its key, its fields and its meaning.
+"""The schema of the records that agents exchange through the store.
 
-``stored`` gives the key of a class below the run's folder, for example ``rep/ready/{generation}/{node_id}``. No other
-module needs to know it: ``RunKeys.key`` builds the key, the view reads every declared class, and ``StoreCache.publish``
-writes the facts of a host. There are three areas:
+``store_record`` declares each record type together with its key relative to the run's prefix, for example
+``rep/ready/{generation}/{node_id}``. No other module needs to know the key layout: ``RunKeys.key`` builds keys,
+``StoreView`` decodes every declared type, and ``StoreCache.publish`` writes a node's reports.
 
-- ``ctl``: what every agent follows (plans, formations, the end of the run);
-- ``reg``: what only the deciding agents must react to;
-- ``rep``: the reports that every agent writes in each generation. Only the deciding agents read them.
+The first segment of a key is its *area*:
 
-Leases have their own area, and no agent waits for changes there. So the number of wake-ups grows only linearly with the
-number of agents.
+- ``ctl``: records that every agent follows, such as plans, group formations and the result of the run.
+- ``reg``: registrations and other records that only the deciders must react to.
+- ``rep``: the reports that every agent writes in each generation. Only the deciders read all of them.
+
+Leases are in a separate area in which no agent waits for changes, so the number of wake-ups grows only linearly with
+the number of agents.
 """
 
 from __future__ import annotations
@@ -35,18 +37,23 @@ ProgressPoint = tuple[float, int]
 """A time in Unix seconds, and the step at that time."""
 
 MAX_SMALL_RUN_AGENTS = 32
-"""Up to this many agents all decide, and each vault reads the files of all ranks."""
+"""In a run with at most this many agents, every agent is a decider and every vault scans all ranks' checkpoints."""
 MAX_SLOT = 1 << 16
-"""A higher number in a record is damage: readers make lists of the slots."""
+"""The highest valid slot. Readers allocate lists by slot, so a record with a higher slot is treated as corrupt."""
 
 
-# -- where records are ------------------------------------------------------------------------------------------------
+# -- key layout -------------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class KeyPattern:
-    """The key of a record class. ``path``: area and name, such as ``rep/ready``. ``parts``: the fields that complete
-    the key. ``outlives_generation``: the record is still useful after its generation."""
+    """The layout of the store keys of one record type.
+
+    Attributes:
+        path: The area and the record's name, such as ``rep/ready``.
+        parts: The names of the record fields whose values complete the key.
+        outlives_generation: Whether the record is still worth publishing after its generation has ended.
+    """
 
     path: str
     parts: tuple[str, ...]
@@ -63,7 +70,13 @@ RECORD_TYPES: dict[str, type] = {}
 
 
 def register_record(key: str, kind: type, *, outlives_generation: bool = False) -> None:
-    """Declare the key of a record class, with the names of its fields in braces."""
+    """Declare the store key of a record type.
+
+    Args:
+        key: The key template, with field names in braces, such as ``ctl/plan/{generation}``.
+        kind: The record class.
+        outlives_generation: Whether the record is still worth publishing after its generation has ended.
+    """
     path = key.partition("/{")[0]
     parts = tuple(re.findall(r"\{(\w+)\}", key))
     KEY_PATTERNS[kind] = KeyPattern(path=path, parts=parts, outlives_generation=outlives_generation)
@@ -72,7 +85,7 @@ def register_record(key: str, kind: type, *, outlives_generation: bool = False) 
 
 @dataclass_transform(frozen_default=True, kw_only_default=True)
 def store_record(key: str, *, outlives_generation: bool = False) -> Callable[[type[T]], type[T]]:
-    """Make a class a frozen dataclass, and declare its key."""
+    """Return a decorator that turns a class into a frozen dataclass and passes it to ``register_record``."""
 
     def decorate(cls: type[T]) -> type[T]:
         kind = dataclass(frozen=True, slots=True, kw_only=True)(cls)
@@ -82,9 +95,9 @@ def store_record(key: str, *, outlives_generation: bool = False) -> Callable[[ty
     return decorate
 
 
-@lru_cache(maxsize=32_768)  # a decision asks for several keys of each node, again and again
+@lru_cache(maxsize=32_768)  # the planner looks up several keys per node for every decision
 def _relative_key(kind: type, parts: tuple[str | int, ...]) -> str:
-    """Return the key below the run's folder."""
+    """Return a record's key, or a key prefix if ``parts`` is incomplete, relative to the run's prefix."""
     pattern = KEY_PATTERNS[kind]
     segments = (part if isinstance(part, str) else f"{part:08d}" for part in parts)
     path = "/".join((pattern.path, *segments))
@@ -95,7 +108,12 @@ def _relative_key(kind: type, parts: tuple[str | int, ...]) -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunKeys:
-    """The keys of one run. ``run``: the run id as key-safe text."""
+    """Builds the store keys of one run.
+
+    Attributes:
+        run: The run id, encoded so that it is safe to use in a key.
+        root: The prefix shared by all runs.
+    """
 
     run: str
     root: str = ROOT
@@ -122,23 +140,23 @@ class RunKeys:
 
     @property
     def webhook_claims(self) -> str:
-        """The folder in which agents claim the messages to the webhook."""
+        """The prefix under which agents claim the webhook messages that they post."""
         return f"{self.base}posted/"
 
     @property
     def quorum(self) -> str:
-        """The folder in which the replicas of ``mode: quorum`` meet."""
+        """The prefix that replica groups use to rendezvous in quorum mode."""
         return f"{self.base}quorum/"
 
     def replica_start_prefix(self, generation: int) -> str:
-        """Return the folder in which the ranks of each replica that this plan starts find each other."""
+        """Return the prefix under which the ranks of the replica groups started in ``generation`` rendezvous."""
         return f"{self.quorum}starts/{generation}/"
 
     def lease(self, node_id: str) -> str:
         return f"{self.leases}{node_id}"
 
     def key(self, kind: type, *parts: str | int) -> str:
-        """Return the key of a record. With only its first parts, return the prefix of all keys that have them."""
+        """Return the key of a record, or the common key prefix if only the leading ``parts`` are given."""
         return self.base + _relative_key(kind, parts)
 
     def record_key(self, record: object) -> str:
@@ -157,7 +175,7 @@ class AgentRecord:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GenerationRecord(AgentRecord):
-    """A record about its workers in one generation."""
+    """A record about an agent's workers in one generation."""
 
     generation: int
 
@@ -167,7 +185,12 @@ class GenerationRecord(AgentRecord):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ElasticRange:
-    """The limits of a run in which every node trains, except for ``standbys`` (``planner/elastic.py``)."""
+    """The size limits of an elastic run (see ``planner/elastic.py``).
+
+    Attributes:
+        min_nodes: The smallest number of nodes that the run may train with.
+        standbys: The number of nodes reserved as standbys. All other nodes train.
+    """
 
     min_nodes: int
     standbys: int
@@ -175,12 +198,17 @@ class ElasticRange:
 
 @store_record("reg/config")
 class RunConfig:
-    """The settings that all agents of the run must share. The first agent writes them; they never change.
+    """The settings that all agents of a run must share. The first agent writes them, and they never change.
 
-    ``policy`` is the canonical policy as JSON text, or None. ``token`` is unique to this set of records, also among
-    runs with the same id. A vault may still hold snapshots of an earlier run; their token shows that they are not from
-    this one. ``role`` is that of the first agent; other agents may have their own. ``restarts_without_state``: see
-    ``planner/restart_budget.py``.
+    Attributes:
+        role: The first agent's ``--role``. Other agents may use a different role.
+        policy: The policy as canonical JSON, or None if the run has no policy file.
+        written_by: The node id of the first agent.
+        token: Identifies this set of records, even among runs with the same run id. It distinguishes this run's
+            snapshots from those that a vault still holds from an earlier run.
+        elastic: The size limits, or None if the run is not elastic.
+        restarts_without_state: The maximum number of restarts that restore no snapshot, or None for no limit (see
+            ``planner/restart_budget.py``).
     """
 
     min_nodes: int
@@ -198,12 +226,12 @@ class RunConfig:
 
     @property
     def is_from_lmres_run(self) -> bool:
-        """Whether ``lmres run`` has started the run. It always limits the restarts without a state."""
+        """Whether the run was started by ``lmres run``, which always sets ``restarts_without_state``."""
         return self.restarts_without_state is not None
 
     @property
     def is_large(self) -> bool:
-        """Whether the run takes so many agents that they must spare the store and the file system."""
+        """Whether the run is large enough that agents must limit their load on the store and the file system."""
         return self.max_nodes > MAX_SMALL_RUN_AGENTS
 
 
@@ -212,7 +240,7 @@ register_record("ctl/plan/{generation}", Plan)
 
 @store_record("ctl/formed/{generation}")
 class Formed:
-    """The address where the group meets. Slot 0 writes it when all nodes of the plan are ready; it never changes."""
+    """The master address of a generation's worker group. Slot 0 writes it once, when all active nodes are ready."""
 
     generation: int
     master_address: str
@@ -221,22 +249,27 @@ class Formed:
 
 @store_record("ctl/group/{generation}/{group}")
 class GroupFormed(Formed):
-    """The same for one group of ``mode: quorum``."""
+    """The ``Formed`` record of one replica group in quorum mode."""
 
     group: int
 
 
 @store_record("ctl/call/{node_id}")
 class DeciderRequest:
-    """What the decision of a decider asks of the agents that do not decide (``decider.py``).
+    """The actions that a decider requests from the agents that are not deciders (see ``decider.py``).
 
-    - ``freeze``: vaults must report what they hold.
-    - ``look_since``: active nodes must report on their workers, unless they have since this revision. 0: they need not.
-    - ``pause``: workers must pause at the step ``target``. ``pause_at``: they must pause when they come to this step.
-      ``beyond``: they save that step, and pause so many steps later.
-    - ``going``: nodes that were told to end, and may end when they have saved the step ``target``.
-    - ``parts``: in ``mode: quorum``, what it asks of single groups. Each names its ``group``, and the nodes without a
-      slot that it ``takes``: their vaults must turn to that group.
+    Attributes:
+        freeze: Whether vaults must freeze and report their inventories.
+        look_since: If nonzero, each active node must publish a ``HangReport`` with at least this store revision.
+        pause: Whether workers must pause at step ``target``.
+        target: The common step at which workers pause, and which preempted nodes save.
+        pause_at: A future step at which workers must pause once they reach it.
+        beyond: The number of steps that workers run between taking the snapshot and pausing.
+        going: The preempted nodes that may exit once they have saved step ``target``.
+        parts: In quorum mode, the requests for individual replica groups.
+        group: In an element of ``parts``, the replica group that it addresses.
+        takes: In an element of ``parts``, the nodes without a slot that the group claims. Their vaults must switch to
+            that group.
     """
 
     TAG = "Call"
@@ -260,7 +293,9 @@ class DeciderRequest:
 class Finished:
     """The result of the run. Written once, by one agent.
 
-    ``files``: a last plan, of which only the orders to write the final state count. Agents end when that is done.
+    Attributes:
+        files: A plan that is used only to assign the writers of the final checkpoint. Agents exit once that checkpoint
+            is written.
     """
 
     outcome: Literal["succeeded", "failed"]
@@ -272,8 +307,13 @@ class Finished:
 
 @store_record("ctl/removed")
 class RemovedKeys:
-    """The last removal of old records (``removal.py``). ``number`` counts from 1. ``generation``: the newest whose
-    details are not kept. ``paths``: the deleted keys below the run's folder; one that ends with "/" is a folder."""
+    """Announces the latest removal of old records (see ``removal.py``).
+
+    Attributes:
+        number: The sequence number of the removal, starting at 1.
+        generation: The newest generation whose per-generation records are no longer retained.
+        paths: The deleted keys, relative to the run's prefix. A path that ends with "/" is a key prefix.
+    """
 
     TAG = "Removed"
 
@@ -284,9 +324,12 @@ class RemovedKeys:
 
 @store_record("reg/stop")
 class StopRequest:
-    """A request to stop the run: the operator's, or that of the node ``store_host``, whose store ends ``within_ms``.
+    """A request to stop the run, from the operator or from an agent whose store is about to exit.
 
-    ``discard``: without a durable directory, the state is dropped instead of set aside.
+    Attributes:
+        store_host: The node that hosts the exiting store. Empty in the operator's request.
+        within_ms: The time until that store exits.
+        discard: Whether a run without a durable directory drops its training state instead of setting it aside.
     """
 
     reason: str
@@ -297,7 +340,11 @@ class StopRequest:
 
 @store_record("reg/own-checkpoint/{use}")
 class UserCheckpointUse:
-    """The program has ``saved`` a file of its own after a step of this job, or its set-up has ``loaded`` one."""
+    """Records that the program uses user checkpoints.
+
+    Attributes:
+        use: ``saved`` if the program wrote a checkpoint after a step of this job, ``loaded`` if its setup loaded one.
+    """
 
     TAG = "OwnCheckpoint"
 
@@ -306,7 +353,11 @@ class UserCheckpointUse:
 
 @store_record("reg/rehearsal")
 class Rehearsal:
-    """The operator's request to restart the workers of ``generation`` without a loss. ``number`` counts from 1."""
+    """The operator's request to test the resume by restarting the workers of ``generation`` without losing a step.
+
+    Attributes:
+        number: The sequence number of the request, starting at 1.
+    """
 
     number: int
     generation: int
@@ -318,7 +369,7 @@ class Rehearsal:
 
 @store_record("reg/declined/{number}")
 class RehearsalDeclined:
-    """The rehearsal with this number does not take place, and why."""
+    """Declines the ``Rehearsal`` with the same ``number``."""
 
     TAG = "Declined"
 
@@ -328,8 +379,12 @@ class RehearsalDeclined:
 
 @store_record("reg/rollback")
 class Rollback:
-    """The operator's request to take the workers of ``generation`` back to ``step``, and to leave out the next
-    ``skip`` updates. ``number`` counts from 1."""
+    """The operator's request to roll the workers of ``generation`` back to ``step``.
+
+    Attributes:
+        number: The sequence number of the request, starting at 1.
+        skip: The number of optimizer updates to skip after ``step``.
+    """
 
     number: int
     generation: int
@@ -343,7 +398,7 @@ class Rollback:
 
 @store_record("reg/no-rollback/{number}")
 class RollbackDeclined:
-    """The rollback with this number does not take place, and why."""
+    """Declines the ``Rollback`` with the same ``number``."""
 
     number: int
     reason: str
@@ -356,11 +411,16 @@ class RollbackDeclined:
 class Member(AgentRecord):
     """The registration of an agent, written by the agent itself. A new incarnation replaces it.
 
-    ``boot_id``, ``pid`` and ``pid_start`` (clock ticks since boot) identify the process exactly. ``pulse_port``: the
-    port at ``address`` to which neighbours connect, 0 if there is none. ``kernel``, ``lmres``, ``torch``, ``python``:
-    versions, which should be the same on all hosts. ``join_timeout_s``: how long the agent waits for missing nodes,
-    0 if not known. ``node_rank``, ``host_index``: its number from the user and from the scheduler, if it has one.
-    ``worker_role``: torchrun's ``--role``, unless it is the default.
+    ``boot_id``, ``pid`` and ``pid_start`` together identify the agent's process. ``kernel``, ``lmres``, ``torch`` and
+    ``python`` are versions, which should match on all hosts.
+
+    Attributes:
+        pid_start: The start time of the process, in clock ticks since boot.
+        pulse_port: The port at ``address`` that ring neighbours connect to (see ``peer_loss.py``), or 0 if none.
+        join_timeout_s: How long the agent waits for missing nodes, or 0 if unknown.
+        node_rank: torchrun's ``--node-rank``, if the user set it.
+        host_index: The scheduler's index of the host, if there is one.
+        worker_role: torchrun's ``--role``, or None for the default role.
     """
 
     address: str
@@ -383,7 +443,7 @@ class Member(AgentRecord):
 
 @store_record("ctl/observers")
 class FirstDeciders:
-    """The deciding agents until the first plan. The other agents read no registrations but theirs."""
+    """Names the deciders before the first plan, so that the other agents need not read all registrations."""
 
     TAG = "FirstObservers"
 
@@ -391,8 +451,13 @@ class FirstDeciders:
 
 
 class RosterRow(NamedTuple):
-    """``registered``: the revision of the node's ``Member``. ``vault``: address, port and group. The domain is empty
-    if it is the node id, and the vault's address if it is the node's."""
+    """One member's entry in the ``Roster``.
+
+    Attributes:
+        registered: The store revision of the node's ``Member`` record.
+        failure_domain: The node's failure domain. Empty if it equals the node id.
+        vault: The vault's address, port and replica group, if known. The address is empty if it equals the node's.
+    """
 
     registered: int
     address: str
@@ -403,9 +468,12 @@ class RosterRow(NamedTuple):
 
 @store_record("ctl/roster")
 class Roster:
-    """The members of the run at ``revision``, written with the first plan (``roster.py``).
+    """A compact list of the run's members, committed together with the first plan (see ``roster.py``).
 
-    ``rows``: one for each active node of that plan, then one for each of ``others`` (node id and incarnation).
+    Attributes:
+        revision: The store revision that the list reflects.
+        others: The node id and incarnation of each member that has no slot in the first plan.
+        rows: One row per active node of the first plan, followed by one row per entry of ``others``.
     """
 
     revision: int
@@ -415,31 +483,42 @@ class Roster:
 
 @store_record("reg/door")
 class RegistrationFence(AgentRecord):
-    """The agent that registered last. A deletion of records compares it, so that no new registration is lost."""
+    """Names the agent that registered most recently.
+
+    Every transaction that deletes records requires this record to be unchanged, so it cannot delete a concurrent
+    registration.
+    """
 
     TAG = "Door"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VaultSummary:
-    """What a node's vault keeps, for display. ``copies`` and ``copies_wanted`` include the node's own copy.
+    """The status of a node's vault, sent with each heartbeat, mainly for display.
 
-    ``interval_steps``: steps between two captures, 0 if not known. ``interval_choice``: of the rank that asks for the
-    longest. ``overhead``: ``IntervalTuner.overhead`` of the rank that waits longest. ``bytes_per_s``: how fast a copy
-    from another vault has arrived, 0 if not known.
-    ``least_copy_s``: how long the limit on their rate lets the copies of a snapshot take. ``detour``: why they do not
-    use their own network. ``write_s``: how long this node takes to write a checkpoint, None before the first one.
+    ``safe_after_s``, ``lag_s`` and ``lag_steps`` are None until a snapshot is safe (see ``gemini.protocol.lag``).
 
-    The memory budget: ``state_bytes`` and ``copies_bytes`` are one buffer of the distinct local state and of the copies
-    for other nodes. ``buffers``: how many of them fit, None if not known yet. ``lacks``: the first of "state", "copies"
-    and "replay" that does not fit. ``shortage``: the numbers for that, and what to do.
-
-    The lag (``gemini.protocol.lag``), None until a captured step is safe. ``safe_after_s``: from a capture until its
-    step is safe. ``lag_s``, ``lag_steps``: the most that a fault would have cost lately.
-
-    ``replayed_share``: the fraction of its parameters whose modules replay has compared with another rank, on the rank
-    of the group where it is least. None if the vaults compare no replays. ``certified_step``: the newest kept step
-    after which all these modules have passed.
+    Attributes:
+        copies: The number of copies of the node's snapshot, including the local copy.
+        copies_wanted: The target for ``copies``.
+        interval_steps: The snapshot interval, or 0 if unknown.
+        interval_choice: The choice of the rank that requests the longest snapshot interval.
+        overhead: ``IntervalTuner.overhead`` of the rank that is blocked longest.
+        bytes_per_s: The measured transfer rate of an incoming peer copy, or 0 if unknown.
+        least_copy_s: The minimum time to replicate a snapshot under the rate limit for peer copies.
+        detour: Why peer copies do not use ``checkpoint.copy_network``, or an empty string.
+        write_s: How long this node takes to write a checkpoint, or None before the first checkpoint.
+        state_bytes: The size of one buffer for the node's deduplicated training state.
+        copies_bytes: The size of one buffer for the peer copies that the vault holds.
+        buffers: How many such buffers fit in the memory budget, or None if not known yet.
+        lacks: The first of "state", "copies" and "replay" that does not fit in the memory budget.
+        shortage: A message that quantifies the memory shortage and says what to do about it.
+        safe_after_s: The time from capturing a snapshot until it is safe.
+        lag_s: The most training time that a fault would recently have cost.
+        lag_steps: The most steps that a fault would recently have cost.
+        replayed_share: The fraction of a rank's parameters whose modules replay has compared with another rank, as the
+            minimum over the group's ranks. None if the vaults do not compare replay results.
+        certified_step: The newest retained step after which all of those modules have passed replay.
     """
 
     memory_bytes: int
@@ -470,7 +549,11 @@ class VaultSummary:
 
 
 class LossPoint(NamedTuple):
-    """The loss of one step, not a mean, so that a curve can be cut at any step. None: not finite, or absent."""
+    """The loss of a single step. Losses are not averaged, so that a curve can be truncated at any step.
+
+    Attributes:
+        loss: The loss, or None if it is missing or not finite.
+    """
 
     generation: int
     step: int
@@ -479,8 +562,13 @@ class LossPoint(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LossCurve:
-    """``points``: of the steps that count, in order. ``abandoned``: the newest ones from which the run has gone back.
-    ``update``: the size of the newest update (``Losses.update``)."""
+    """A downsampled history of the training loss.
+
+    Attributes:
+        points: The losses of the steps that were not rolled back, in step order.
+        abandoned: The most recent losses of steps that were rolled back.
+        update: The magnitude of the latest optimizer update (``Losses.update``).
+    """
 
     points: tuple[LossPoint, ...] = ()
     abandoned: tuple[LossPoint, ...] = ()
@@ -489,12 +577,17 @@ class LossCurve:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Lease:
-    """A counter that an agent increases with each heartbeat, and data that may be slightly old.
+    """An agent's heartbeat counter, together with status data that may be slightly stale.
 
-    ``step``: the newest step that a worker has completed. ``warm``: the number of warm workers that are ready, None if
-    the node keeps none. ``paces``: the speed of the local ranks. ``clock_s``: what the host's clock showed (Unix
-    seconds), to find clocks that differ. ``round_trips_us``: to some other nodes, by their ids. ``trail``: the
-    steps over time, while the node has held the first slot. No decision uses it.
+    Attributes:
+        counter: Incremented by each heartbeat.
+        step: The newest step that a local worker has completed.
+        warm: The number of warm workers that are ready, or None if the node does not use warm starts.
+        keeping: The status of the node's vault.
+        paces: The timings of the local ranks.
+        clock_s: The host's Unix time, used to detect clock skew.
+        round_trips_us: The round-trip times to some other nodes, by node id.
+        trail: The step over time, recorded while the node holds the first slot. The planner does not use it.
     """
 
     incarnation: str
@@ -508,18 +601,23 @@ class Lease:
     round_trips_us: dict[str, int] | None = None
     trail: tuple[ProgressPoint, ...] = ()
     facts: dict[str, str] | None = None
-    """What the workers report for ``lmres status`` (``lmres.link.messages.WorkerStatusEntry``)."""
+    """The workers' entries for ``lmres status`` (see ``lmres.link.messages.WorkerStatusEntry``)."""
     worker_pids: tuple[int, ...] | None = None
     losses: LossCurve | None = None
 
 
 @store_record("reg/gone/{node_id}")
 class Gone(AgentRecord):
-    """The final record of an incarnation that left or was declared lost. Written by its own agent or by a decider.
+    """Permanently marks an incarnation as no longer part of the run.
 
-    ``how``: ``left`` by itself, declared ``lost`` by another agent, or ``refused`` when it joined. ``planned``: it was
-    told to leave. ``quiet_ms``: how long its lease had not changed when it was declared lost. ``step``: the last step
-    in its lease. ``witnesses``: the nodes whose closed connections led to the declaration.
+    Attributes:
+        how: ``left`` if the agent deregistered, ``lost`` if another agent declared it lost, or ``refused`` if it was
+            not admitted.
+        by: The node whose agent wrote this record.
+        planned: Whether the agent was asked to leave.
+        quiet_ms: How long the lease had been unchanged when the agent was declared lost.
+        step: The step in the agent's last lease.
+        witnesses: The nodes whose ``PeerLoss`` reports caused the agent to be declared lost.
     """
 
     how: Literal["left", "lost", "refused"]
@@ -533,7 +631,7 @@ class Gone(AgentRecord):
 
 @store_record("reg/refused/{node_id}")
 class Refused:
-    """An agent that could not join, and why. It writes this itself, so that the others can say why it is missing."""
+    """Written by an agent that could not join, so that the run's agents can report why the node is missing."""
 
     node_id: str
     host: str
@@ -542,11 +640,15 @@ class Refused:
 
 @store_record("reg/parted/{node_id}/{by}")
 class PeerLoss(AgentRecord):
-    """A witness (``by``) reports that its connections to this incarnation broke (``peer_loss.py``). ``back``: they
-    work again.
+    """A witness's report that its connections to another agent broke (see ``peer_loss.py``).
 
-    ``number`` counts the breaks that this witness has seen, so each break gives a new record. ``refused``: nothing
-    listens at the member's port any more, so its process has ended.
+    ``node_id`` and ``incarnation`` identify the unreachable agent.
+
+    Attributes:
+        by: The node id of the witness.
+        number: Counts the disconnects that the witness has seen, so that each disconnect changes the record.
+        refused: Whether the agent's port refuses connections, which means that its process has exited.
+        back: Whether the connections work again. This withdraws the report.
     """
 
     TAG = "Parted"
@@ -560,7 +662,11 @@ class PeerLoss(AgentRecord):
 
 @store_record("reg/hold/{node_id}")
 class NodeOverride:
-    """The operator drains or readmits a node; the latest record counts. ``generation``: the newest one at that time."""
+    """The operator's request to drain or readmit a node. A later request replaces an earlier one.
+
+    Attributes:
+        generation: The newest generation at the time of the request.
+    """
 
     TAG = "Hold"
 
@@ -572,9 +678,12 @@ class NodeOverride:
 
 @store_record("reg/leaving/{node_id}")
 class PreemptionNotice(AgentRecord):
-    """A signal told this agent to end. ``within_ms``: its time limit, counted from this record.
+    """Announces that an agent received a termination signal.
 
-    Only an agent that holds a slot writes it, or one whose store ends with it.
+    An agent writes this record only if it holds a slot or if the store exits with it.
+
+    Attributes:
+        within_ms: The agent's grace period, counted from the time of this record.
     """
 
     TAG = "Leaving"
@@ -585,7 +694,12 @@ class PreemptionNotice(AgentRecord):
 
 @store_record("reg/health/{node_id}")
 class HostHealth(AgentRecord):
-    """Whether the host of this incarnation is healthy enough to train. ``reason``: one line, empty if it is."""
+    """The result of the health checks on an agent's host.
+
+    Attributes:
+        fit: Whether the host is healthy enough to train.
+        reason: A one-line description of the problem. Empty if the host is healthy.
+    """
 
     fit: bool
     reason: str = ""
@@ -599,9 +713,10 @@ register_record("rep/pair-check/{node_id}/{by}", PairCheck)
 
 @store_record("rep/ready/{generation}/{node_id}")
 class Ready(GenerationRecord):
-    """The node has stopped its old workers and waits for the new group.
+    """Reports that a node has stopped its old workers and is waiting for the new worker group to form.
 
-    ``restarts_left``: torch's remaining restarts on this agent, None if not known.
+    Attributes:
+        restarts_left: How many of its ``--max-restarts`` the agent has left, or None if unknown.
     """
 
     address: str
@@ -611,8 +726,12 @@ class Ready(GenerationRecord):
 
 @store_record("rep/done/{generation}/{node_id}")
 class Done(GenerationRecord):
-    """All workers of the node ended with exit code 0, and no signal has made them. ``step``: their last, if known.
-    ``has_stopped_itself``: the program has left its loop by a clock, so its training is not over."""
+    """Reports that all workers of a node exited with code 0, and not in response to a signal.
+
+    Attributes:
+        step: The last step that the workers completed, if known.
+        has_stopped_itself: Whether the program left its loop because of a time limit, so that training is incomplete.
+    """
 
     step: int | None = None
     has_stopped_itself: bool | None = None
@@ -620,12 +739,17 @@ class Done(GenerationRecord):
 
 @store_record("rep/recovered/{generation}/{node_id}", outlives_generation=True)
 class Recovered:
-    """How a recovery went on one node. ``phases``: the duration of each in seconds, None where not known.
+    """The outcome of a recovery on one node.
 
-    ``level``: the lowest that a worker here has reported (``exact``, ``state``, ``own_checkpoint``, ``start``), empty
-    if not known. ``reason``: why it is not ``exact``. ``steps_lost``: None if not known. ``healed_from``: the
-    replica that gave its state. ``verified``: what the workers have compared with the earlier run.
-    ``start_parts``: the seconds of each of ``phases.START_PART_ADVICE``. ``proved_by``: as in ``ReportedResume``.
+    Attributes:
+        phases: The duration of each recovery phase in seconds, or None where unknown.
+        level: The lowest resume level that a local worker reported. Empty if unknown.
+        reason: Why the level is not ``exact``.
+        steps_lost: The number of steps that must be repeated, or None if unknown.
+        healed_from: In quorum mode, the replica group that donated the training state.
+        verified: What the workers compared with the first execution of the repeated steps.
+        start_parts: The seconds spent on each startup activity in ``phases.START_PART_DESCRIPTIONS``.
+        proved_by: See ``ReportedResume.proved_by``.
     """
 
     generation: int
@@ -643,7 +767,7 @@ class Recovered:
 
 @store_record("reg/unprotected/{generation}/{node_id}")
 class Unprotected:
-    """Why the workers of a node train without captures that can be restored. Empty: they are protected again."""
+    """Reports that a node's workers are training without restorable snapshots. An empty ``reason`` withdraws it."""
 
     generation: int
     node_id: str
@@ -652,7 +776,11 @@ class Unprotected:
 
 @store_record("reg/unsought/{generation}/{node_id}")
 class ResumeWarning:
-    """Which loop or object the workers of a node can not restore, and what a failure then costs. Empty: none now."""
+    """Warns that a node's workers cannot restore some loop or object.
+
+    Attributes:
+        warning: Names the loop or object, and what a failure would cost. An empty string withdraws the warning.
+    """
 
     TAG = "Unsought"
 
@@ -663,10 +791,11 @@ class ResumeWarning:
 
 @store_record("reg/imports/{node_id}")
 class ProgramImports(AgentRecord):
-    """What the program imports, so that fork servers of standbys can import it in advance. Slot 0 writes it.
+    """The program's imports, published by slot 0 so that the fork servers of standbys can preload them.
 
-    ``names``: as packed by ``lmres.link.modules``; empty without warm workers. ``packages``: the installed
-    packages that these modules belong to.
+    Attributes:
+        names: The module names, encoded by ``lmres.link.modules``. Empty if warm starts are not used.
+        packages: The installed packages that the modules belong to.
     """
 
     names: str
@@ -675,7 +804,11 @@ class ProgramImports(AgentRecord):
 
 @store_record("rep/equipment/{node_id}")
 class HostFingerprint(AgentRecord):
-    """What should be the same on all hosts, by name: the program's packages, the GPU driver, the active RDMA ports."""
+    """The properties of a host that should match across the run.
+
+    Attributes:
+        parts: The program's package versions, the GPU driver and the active RDMA ports, by name.
+    """
 
     TAG = "Equipment"
 
@@ -687,20 +820,19 @@ class HostFingerprint(AgentRecord):
 
 @store_record("rep/evidence/{generation}/{reporter}/{number}", outlives_generation=True)
 class Evidence:
-    """One failure as a witness saw it. ``number`` counts the evidence of this witness.
+    """One agent's report of a fault.
 
-    ``reaction`` says what follows:
-
-    - ``recover``: a new plan;
-    - ``replace``: nothing has failed yet, but the suspect's node is replaced as soon as there is a standby;
-    - ``report``: only an event.
-
-    With ``recover``, ``evict`` quarantines the node if there is a standby, and ``trusted`` is the newest state (step,
-    origin) that may be restored. If ``attributed`` is False, the guilty node is not known: no node gets a strike or is
-    quarantined. If ``fit`` is False, the suspect's node can not continue at all.
-
-    ``cause`` names node, rank, exit code or exception. ``at_ms`` is the witness's CLOCK_MONOTONIC; compare it only
-    between records with the same ``boot_id``.
+    Attributes:
+        reporter: The node whose agent observed the fault.
+        cause: The suspected node and rank, with the exit code or exception.
+        at_ms: The time on the reporter's CLOCK_MONOTONIC. Comparable only between records with the same ``boot_id``.
+        fit: False if the suspected node cannot continue at all.
+        reaction: ``recover`` requires a new plan. ``replace`` means that nothing has failed yet, but the suspected node
+            is replaced as soon as a standby is available. ``report`` only emits an event.
+        evict: With ``recover``, whether to quarantine the suspected node if a standby is available.
+        trusted: With ``recover``, the key (step, origin) of the newest snapshot that may be restored.
+        attributed: False if the node at fault is unknown. No node then gets a strike or is quarantined.
+        number: The sequence number among the reporter's evidence.
     """
 
     generation: int
@@ -730,10 +862,12 @@ register_record("rep/sighting/{generation}/{node_id}", HangReport)
 
 @store_record("rep/paused/{generation}/{node_id}")
 class Paused(GenerationRecord):
-    """Where the workers of a node are paused, or how far they may still run (``pausing.py``).
+    """A node's progress in pausing its workers (see ``pausing.py``).
 
-    ``reach``: the step that no worker here passes without a pause, 0 if they run again. ``step``: the boundary at which
-    all of them are paused with their states captured, None before that. ``problem``: why they can not pause.
+    Attributes:
+        reach: The step limit: no local worker passes this step without pausing. 0 once the workers run again.
+        step: The step boundary at which all local workers have taken a snapshot and paused. None until then.
+        problem: Why the workers cannot pause, or an empty string.
     """
 
     reach: int
@@ -743,8 +877,12 @@ class Paused(GenerationRecord):
 
 @store_record("rep/signalled/{generation}/{node_id}")
 class Signalled(GenerationRecord):
-    """A worker of this node holds a signal back until the step is captured (``planner/signals.py``). ``number`` counts
-    such signals from 1."""
+    """Reports that a local worker is deferring a signal until a snapshot is taken (see ``planner/signals.py``).
+
+    Attributes:
+        number: The sequence number of the deferred signal, starting at 1.
+        name: The name of the signal.
+    """
 
     number: int
     name: str
@@ -752,7 +890,7 @@ class Signalled(GenerationRecord):
 
 @store_record("ctl/delivery")
 class SignalDelivery:
-    """The programs may get the signals that were reported up to this revision."""
+    """Allows workers to deliver to the program all deferred signals that were reported up to ``revision``."""
 
     TAG = "Delivery"
 
@@ -761,7 +899,12 @@ class SignalDelivery:
 
 @store_record("reg/growth/{generation}/{number}")
 class Growth:
-    """The workers must pause, so that these standbys get slots (``planner/growth.py``). ``number`` counts from 1."""
+    """A request to pause the workers and add standbys to the worker group (see ``planner/growth.py``).
+
+    Attributes:
+        number: The sequence number of the request, starting at 1.
+        nodes: The standbys to add, with their future slots.
+    """
 
     generation: int
     number: int
@@ -773,7 +916,7 @@ class Growth:
 
 @store_record("reg/no-growth/{generation}/{number}")
 class GrowthDeclined:
-    """The growth with this number does not take place, and why."""
+    """Declines the ``Growth`` with the same ``generation`` and ``number``."""
 
     generation: int
     number: int
@@ -784,14 +927,14 @@ RestartRequest = Rehearsal | Rollback | Growth
 """A request to restart the workers although nothing has failed (``planner/restarts.py``)."""
 
 
-# -- states -----------------------------------------------------------------------------------------------------------
+# -- snapshots --------------------------------------------------------------------------------------------------------
 
 register_record("rep/holdings/{node_id}", SnapshotInventory)
 
 
 @store_record("reg/vault/{node_id}")
 class VaultAddress(AgentRecord):
-    """Where the vault of a node listens, for the agents that do not read all ``SnapshotInventory``."""
+    """The address of a node's vault, for agents that do not read every ``SnapshotInventory``."""
 
     address: str
     port: int
@@ -800,7 +943,11 @@ class VaultAddress(AgentRecord):
 
 @store_record("reg/saved/{generation}/{node_id}")
 class SaveResult(GenerationRecord):
-    """Whether this node wrote the states that it had to write to files. ``problem``: why not."""
+    """The result of persisting the snapshot that a node was asked to write.
+
+    Attributes:
+        problem: Why the write failed. Empty on success.
+    """
 
     TAG = "Saved"
 
@@ -811,7 +958,7 @@ class SaveResult(GenerationRecord):
 
 @store_record("reg/banned/{step}/{origin}")
 class Banned:
-    """A state that led to a failure or can not be restored. It is never restored again."""
+    """Excludes a snapshot from all future restores, because it caused a failure or cannot be restored."""
 
     step: int
     origin: int
@@ -820,7 +967,7 @@ class Banned:
 
 @store_record("reg/group-banned/{group}/{step}/{origin}")
 class GroupBanned(Banned):
-    """The same for one group of ``mode: quorum``. The others have states of their own with these numbers."""
+    """Bans a snapshot of one replica group in quorum mode. Other groups' snapshots with this key are unaffected."""
 
     group: int
 
@@ -830,9 +977,13 @@ class GroupBanned(Banned):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EpochMember:
-    """A replica. ``slot``: the number of its group. ``life``: unique to one start of its processes. ``pulses``: for
-    each of its ranks, the address (``host port``) at which the rank shows that it is alive. ``leaves``: it must leave
-    between two steps.
+    """One replica group in a membership epoch.
+
+    Attributes:
+        slot: The index of the replica group.
+        life: The incarnation, which is unique to one start of the group's processes.
+        pulses: The heartbeat address (``host port``) of each rank.
+        leaves: Whether the replica must leave the quorum at a step boundary.
     """
 
     slot: int
@@ -845,14 +996,17 @@ class EpochMember:
             raise ValueError(f"a slot must be a number from 0 to {MAX_SLOT}, found {self.slot}")
 
     def heartbeat_address(self, rank: int) -> str:
-        """Return the address of the process with this rank. A replica that has died may have had fewer."""
+        """Return the heartbeat address of ``rank``. The index wraps, as a dead replica may have had fewer ranks."""
         return self.pulses[rank % len(self.pulses)]
 
 
 @store_record("reg/epoch")
 class Epoch:
-    """The living replicas, as their workers have committed them (``lmres.quorum.epoch``). ``finished``: the slots whose
-    replicas have completed the training."""
+    """A membership epoch: the live replica groups, as committed by their workers (see ``lmres.quorum.epoch``).
+
+    Attributes:
+        finished: The indices of the replica groups that have completed training.
+    """
 
     number: int
     members: tuple[EpochMember, ...]
@@ -869,18 +1023,21 @@ class Epoch:
 
     @property
     def is_training_finished(self) -> bool:
-        """Whether a replica has completed the training, so that newcomers have nothing to do."""
+        """Whether any replica has completed training, which leaves nothing to do for a joining replica."""
         return bool(self.finished)
 
     def index(self, incarnation: str) -> int | None:
-        """Return the place of a replica among the members, None if it is not one."""
+        """Return the position of an incarnation in ``members``, or None if it is not a member."""
         return next((i for i, member in enumerate(self.members) if member.life == incarnation), None)
 
 
 @store_record("reg/begun")
 class TrainingStarted:
-    """Whether the training has begun, so that a new worker needs the state of another. Until then all replicas wait for
-    each other, to begin the program together. Workers write it."""
+    """Set by the workers in quorum mode once training has begun.
+
+    Until then, all replicas wait for each other and start the program together. Afterwards, a new worker must be healed
+    from another replica.
+    """
 
     TAG = "Begun"
 
@@ -889,16 +1046,18 @@ class TrainingStarted:
 
 @store_record("rep/stepped/{generation}/{node_id}")
 class Stepped(GenerationRecord):
-    """In ``mode: quorum``, all workers of the node have the training state, and have made ``step`` with it."""
+    """Reports, in quorum mode, that all workers of a node have the training state and have completed ``step``."""
 
     step: int
 
 
 @store_record("reg/asked/{generation}/{group}")
 class LeaveRequest:
-    """The workers of this group were asked to leave the training. It is written together with the epoch that asks.
+    """Records that a replica group was asked to leave the quorum. Committed with the epoch that carries the request.
 
-    ``rehearsal``: the reason, if they only leave to test the resume."""
+    Attributes:
+        rehearsal: The reason for the rehearsal, if the group leaves only to test the resume.
+    """
 
     generation: int
     group: int
@@ -908,4 +1067,4 @@ class LeaveRequest:
 PER_GENERATION_TYPES = tuple(
     kind for kind, pattern in KEY_PATTERNS.items() if not pattern.path.startswith("ctl/") and pattern.is_per_generation
 )
-"""The classes that are deleted when their generation is old."""
+"""The record types outside ``ctl`` that are pruned when their generation is old."""

@@ -1,14 +1,15 @@
-"""Remove old records, so that the store and the agents' views do not grow with the age of a run.
+"""Prune old records, so that the store and the agents' views do not grow with the age of a run.
 
-When a group has formed, the first decider deletes
+After a worker group has formed, the first decider deletes:
 
-- the plans and details of all but the newest ``KEPT_GENERATIONS`` generations, except plans that rules still ask for;
-- the records of nodes that have been gone since before these generations. The operator's holds stay, and so does the
-  registration of a node that is quarantined or drained. Strikes and quarantines are part of the newest plan.
+- The plans and reports of all but the newest ``KEPT_GENERATIONS`` generations, except for plans that the planner still
+  reads.
+- The records of nodes that were gone before the retained generations. ``NodeOverride`` records are kept, as are the
+  registrations of quarantined or drained nodes. Strikes and quarantines survive as part of the newest plan.
 
-The store does not report deletions. So the same transaction writes ``RemovedKeys``, which names the deleted keys, and each
-agent drops them from its view. An agent that has missed one such record reads which keys are left. A plan is committed
-only if ``RemovedKeys`` is unchanged, because the key of a removed plan is free again.
+The store does not report deletions, so the same transaction lists the deleted keys in ``RemovedKeys``, and each agent
+drops them from its view. An agent that has missed a ``RemovedKeys`` update lists the remaining keys instead. Committing
+a plan requires ``RemovedKeys`` to be unchanged, because the key of a pruned plan looks unused.
 """
 
 from collections import Counter
@@ -36,28 +37,35 @@ from lmres.store.api import MAX_TXN_OPS, Delete, DeletePrefix, Range, Txn, TxnRe
 KEPT_GENERATIONS = 32
 """The store keeps plans, evidence and reports of this many generations, for ``lmres incidents``."""
 MAX_KEPT_CHARS = 16 << 20
-"""It keeps fewer if their details are longer than this together, because the size of an answer is limited, and in a
-large run thousands of ranks may have reported each failure."""
+"""Fewer generations are retained if their reports exceed this total length. Store responses are limited in size, and in
+a large run thousands of ranks may report each failure.
+"""
 MAX_PATHS = MAX_TXN_OPS - 32
-"""What does not fit into one transaction is removed in the next generations."""
+"""The maximum number of deletions in one transaction. The remainder is pruned in later generations."""
 MAX_UNANSWERED = 4
-"""After so many requests in a row without an answer, a removal waits for the next generation. Or no round would end."""
+"""After this many consecutive unanswered requests, pruning is deferred to the next generation. Otherwise, no control
+cycle would ever complete.
+"""
 
 
 @dataclass(slots=True)
 class RecordPruner:
-    """One agent's part in the removal of old records: ``follow`` updates its view, and ``remove`` deletes."""
+    """Deletes old records from the store (``prune``) and drops deleted records from the view (``sync_view``)."""
 
     cache: StoreCache
     _view: StoreView | None = None
     _revision: int = 0
     _removal_number: int = 0
     _pruned_generation: int = 0
-    """The last generation in which nothing is left to do."""
+    """The latest generation in which pruning has completed or was skipped."""
     _unanswered: int = 0
 
     def sync_view(self) -> StoreRequests:
-        """Drop what was removed since the last call. Raises Displaced if the own registration is among it."""
+        """Drop the records that were pruned since the last call from the view.
+
+        Raises:
+            RegistrationLost: If this agent's registration was pruned.
+        """
         view = self.cache.view
         keys = self.cache.keys
         stored = view.stored.get(keys.key(RemovedKeys))
@@ -83,7 +91,7 @@ class RecordPruner:
         if self.cache.registered and keys.key(Member, self.cache.me.node_id) in deleted:
             raise RegistrationLost
 
-        # The answer may be newer than the view, whose newest generation must stay complete until it has the next plan.
+        # The listing may be newer than the view. Keep the view's active generations intact until it has the next plan.
         view.drop(key for key in deleted if _generation_of(view.stored[key].record) not in view.active_generations)
         self._view = view
         self._revision = stored.revision
@@ -160,7 +168,7 @@ def _missing_keys(view: StoreView, listing: TxnResult) -> set[str]:
 
 
 def _cutoff_generation(view: StoreView) -> int:
-    """Return the newest generation whose details are not kept."""
+    """Return the newest generation whose reports should be pruned, or 0 if there is none."""
     newest_generation = view.generation
     cutoff = max(view.removed_generation, newest_generation - KEPT_GENERATIONS)
 
@@ -185,7 +193,7 @@ def _generation_of(record: object) -> int | None:
 
 
 def _expired_records(view: StoreView, generation: int) -> dict[str, str]:
-    """Return the keys of the details up to this generation, each with its folder. Those in force are left out."""
+    """Map the key of each per-generation record up to ``generation`` to its prefix, except in active generations."""
     prefix_by_key = {}
     for key, stored in view.stored.items():
         record_generation = _generation_of(stored.record) or 0
@@ -199,10 +207,14 @@ def _expired_records(view: StoreView, generation: int) -> dict[str, str]:
 
 
 def _expired_generation_paths(view: StoreView, generation: int) -> Iterator[list[str]]:
-    """Yield the keys and folders of old generations. The plan of ``generation`` stays: the next one starts from it.
+    """Yield batches of keys and prefixes to delete for the generations up to ``generation``.
 
-    Rules read some plans at any age. The first shows whether the job began from files. The one with the most steps
-    shows whether the policy's rehearsal is past. A replica may still run by an old plan.
+    These plans are kept:
+
+    - The plan of ``generation``, which the next plan starts from.
+    - The first plan, which shows whether the job started from a checkpoint.
+    - The plan with the most steps, which shows whether the policy's rehearsal step has passed.
+    - Any plan under which a replica group is still running.
     """
     for prefix in sorted(set(_expired_records(view, generation).values())):
         yield [prefix]
@@ -223,7 +235,7 @@ def _expired_generation_paths(view: StoreView, generation: int) -> Iterator[list
 
 
 def _expired_node_keys(cache: StoreCache, generation: int) -> Iterator[list[str]]:
-    """Yield the keys of each node that was gone before this generation began, or that was refused before it."""
+    """Yield a batch of keys to delete for each node that was gone or refused before ``generation`` began."""
     view = cache.view
     keys = cache.keys
     plan = view.newest_plan()

@@ -1,8 +1,8 @@
-"""The members of a run in one record, so that not every agent reads every registration.
+"""Summarize a run's members in a single record, so that most agents need not read every registration.
 
-The decider that commits the first plan writes ``Roster`` with it. An agent that does not decide reads that in place of
-all ``Member`` and ``VaultAddress`` records, and from then on follows their changes like any other agent. The roster has
-only what such an agent needs: where a node is, its failure domain, and the order of registration.
+The decider that commits the first plan writes the ``Roster`` in the same transaction. Agents that are not deciders read
+the roster instead of all ``Member`` and ``VaultAddress`` records, and follow later changes to those records as usual.
+The roster contains only what these agents need: addresses, failure domains and the order of registration.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ NON_ROSTER_TYPES = tuple(
     for kind, pattern in KEY_PATTERNS.items()
     if pattern.path.startswith("reg/") and kind not in (Member, VaultAddress)
 )
-"""The other records of ``reg``. A start has few of them, so they are read as they are."""
+"""The record types in ``reg`` that the roster does not cover. Few exist at startup, so agents read them directly."""
 
 
 def build_roster(view: StoreView, plan: Plan) -> Roster:
-    """Return the roster for the first plan. ``view``: the complete one that the plan was made from."""
+    """Build the roster for the first plan from the complete view on which that plan is based."""
     members = {member.node_id: member for _, member in view.scan(Member)}
     active = [members.pop(node.node_id) for node in plan.active if node.node_id]
     rows = tuple(_roster_row(view, member) for member in (*active, *members.values()))
@@ -42,7 +42,7 @@ def _roster_row(view: StoreView, member: Member) -> RosterRow:
 
 
 def usable_roster(view: StoreView) -> Roster | None:
-    """Return the roster, or None if it is damaged or may name a node whose records were removed."""
+    """Return the roster, or None if it is missing, is corrupt, or may list a node whose records were pruned."""
     roster = view.get(Roster)
     if roster is None or view.get(Plan, 1) is None or view.revision_of(RemovedKeys):
         return None
@@ -52,6 +52,7 @@ def usable_roster(view: StoreView) -> Roster | None:
 
 
 def _member_identities(view: StoreView, roster: Roster) -> list[tuple[str, str]]:
+    """Return the node id and incarnation that belong to each row of the roster."""
     plan = view.get(Plan, 1)
     assert plan is not None
     active = [(node.node_id, node.incarnation) for node in plan.active if node.node_id]
@@ -59,7 +60,10 @@ def _member_identities(view: StoreView, roster: Roster) -> list[tuple[str, str]]
 
 
 def apply_roster(view: StoreView, roster: Roster) -> None:
-    """Add the records for which the roster stands, unless the view has newer ones. Their ``created`` is 0."""
+    """Expand the roster into ``Member`` and ``VaultAddress`` records and add them to ``view``.
+
+    Newer records in the view are kept. The added records have a ``create_revision`` of 0.
+    """
 
     def add(record: Member | VaultAddress, revision: int) -> None:
         key = view.keys.key(type(record), record.node_id)

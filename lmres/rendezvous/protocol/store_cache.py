@@ -1,20 +1,19 @@
-"""An agent's access to the store: what it has read, what it writes, and whose leases it watches.
+"""An agent's access to the store: incremental reads, guarded writes, heartbeats and lease monitoring.
 
-The cache owns the view and the leases. It makes all requests: read the changes, write if nothing relevant has changed,
-send a heartbeat, declare a member lost. The rules are the same for a run of any size:
+The same rules apply to runs of every size:
 
-1. Every write of a registered agent compares its registration. So a late request fails if another agent has taken the
-   node id, or if the records were deleted.
-2. The *deciders* watch all leases and decide. They are the first ``NUM_DECIDERS`` members, or all of a run that has a plan
-   and at most ``MAX_SMALL_RUN_AGENTS`` members. The other agents watch only the deciders.
-3. Only deciders read the reports of all agents, ``REPORT_PAGE_SIZE`` of them in one request. Any other agent reads back its own
-   reports, and with each plan the ``SnapshotInventory`` that its vault needs. An agent that becomes a decider first reads all
-   that it has missed, so it decides on the records of one revision.
-4. Only deciders read all registrations. Until the first plan, any other agent reads its own and those in
-   ``FirstDeciders``. Then it takes the members from the roster (``roster.py``), and follows the changes. It reads all
-   registrations only if it can not use the roster, or may delete the records.
-5. The store does not report deletions. So an agent that is not registered keeps what it has read only as long as
-   nothing can have been deleted.
+1. Every write of a registered agent is conditional on its registration. A delayed request therefore fails if another
+   agent has taken the node id or if the run's records were deleted.
+2. The *deciders* watch all leases and run the planner. They are the first ``NUM_DECIDERS`` members, or all members if
+   the run has a plan and at most ``MAX_SMALL_RUN_AGENTS`` members. Other agents watch only the deciders' leases.
+3. Only deciders read the reports of all agents, in pages of ``REPORT_PAGE_SIZE``. Any other agent reads back the
+   reports that it wrote and, for each plan, the inventories that its vault needs. A new decider first reads everything
+   that it has missed, so that it decides on the records of a single revision.
+4. Only deciders read all registrations. Before the first plan, any other agent reads just its own registration and
+   those of the ``FirstDeciders``. It then loads the members from the roster (see ``roster.py``) and follows the
+   changes. It reads all registrations only if the roster is unusable or if it may have to delete the run's records.
+5. The store does not report deletions, so an unregistered agent discards its view whenever records may have been
+   deleted.
 """
 
 from collections.abc import Generator, Iterable, Sequence
@@ -52,9 +51,14 @@ _IMMUTABLE_RECORD_TYPES = (RunConfig, Plan, records.Formed, records.Finished, re
 
 @dataclass(slots=True)
 class StoreCache:
-    """``registered``: as far as this agent knows, the store has the registration of its incarnation.
+    """Builds an agent's store transactions and keeps its ``StoreView`` and ``LeaseTable`` up to date.
 
-    ``needs_all_leases``: it is not registered, and must know of every member whether it is alive.
+    Methods that access the store are generators that yield transactions (see ``StoreRequests``).
+
+    Attributes:
+        me: This agent's current registration.
+        registered: Whether the store has this incarnation's registration, as far as the agent knows.
+        needs_all_leases: Whether the agent, while unregistered, needs to know the liveness of every member.
     """
 
     keys: RunKeys
@@ -65,27 +69,27 @@ class StoreCache:
     needs_all_leases: bool = False
     _heartbeat_counter: int = 0
     _cached_deciders: tuple[object, object, tuple[str, ...]] | None = None
-    """The deciders, with the records that they follow from. Kept because a round needs them several times."""
+    """The live members, the plan, and the deciders derived from both. Each cycle needs the deciders several times."""
     _inputs: CycleInputs | None = None
-    """Those of this round, for heartbeats between two pages."""
+    """The current cycle's inputs, used to send heartbeats while paging through reports."""
     has_all_leases: bool = False
-    """The last read of leases had all of them."""
+    """Whether the latest read of leases covered all nodes."""
     _leases_read: tuple[str, ...] = ()
-    """Otherwise it had those of these nodes."""
+    """The nodes that the latest read of leases covered, if ``has_all_leases`` is False."""
     _seen_deletion_markers: tuple[StoredRecord, StoredRecord | None] | None = None
-    """``_deletion_markers`` when this agent, not yet registered, read all records."""
+    """The result of ``_deletion_markers`` when the unregistered agent last read the records from scratch."""
     _known_members: Literal["few", "roster", "all"] = "few"
-    """What the view has of the registrations."""
+    """Which registrations the view has: only this agent's and the first deciders', the roster's, or all."""
     _seen_decider_revisions: object = None
-    """``_decider_revisions`` when the registrations of the first deciders were read."""
+    """The result of ``_decider_revisions`` when the first deciders' registrations were last read."""
     _leases_revision: int = 0
     """The revision up to which all leases were read, 0 if they must be read again."""
     _reports_revision: int = 0
     """The revision up to which all reports were read."""
     _inventories_generation: int = 0
-    """The newest generation for whose plan the needed ``SnapshotInventory`` were read."""
+    """The newest generation for which the inventories that the local vault needs were read."""
     _unconfirmed_writes: dict[str, int] = field(default_factory=dict)
-    """The keys of own reports whose write got no answer and may still arrive, each with its generation."""
+    """Maps the key of each report whose write got no response, but may still be applied, to its generation."""
 
     def __post_init__(self) -> None:
         self.view = StoreView(keys=self.keys)
@@ -94,9 +98,10 @@ class StoreCache:
 
     @property
     def reads_reports(self) -> bool:
-        """Whether this agent reads the reports of all others.
+        """Whether this agent reads the reports of all agents.
 
-        When the run is over, each agent that leaves makes another one a decider. That one does not begin to read.
+        After the run has ended, each decider that leaves promotes another agent. An agent that is promoted this late
+        does not start reading reports.
         """
         is_needed = self._reports_revision > 0 or not self.view.is_over
         return self.registered and is_needed and self.decider_index() is not None
@@ -120,7 +125,7 @@ class StoreCache:
         return self.registered and self.decider_index() is not None
 
     def _lacks_members(self) -> bool:
-        """Return whether the next request brings registrations that this agent needs."""
+        """Return whether another transaction is required to read registrations that this agent needs."""
         if self._needs_registrations():
             return True
         if self.knows_all_members:
@@ -136,12 +141,16 @@ class StoreCache:
         return record.node_ids[:NUM_DECIDERS]
 
     def _decider_revisions(self) -> tuple[int, ...]:
-        """Return revisions of which one changes if a first decider has another registration."""
+        """Return a tuple of revisions that changes whenever the first deciders' registrations must be reread."""
         gone_revisions = (self.view.revision_of(Gone, node_id) for node_id in self._first_deciders())
         return self.view.revision_of(records.FirstDeciders), *gone_revisions
 
     def _registration_keys(self, touched: Iterable[str]) -> list[str]:
-        """Return what an agent that does not know all members reads of ``reg``. ``touched``: by the same request."""
+        """Return the keys in ``reg`` that an agent reads while it does not know all members.
+
+        Args:
+            touched: The keys that the same transaction writes or compares. Those in ``reg`` are read back.
+        """
         keys = self.keys
         needed_keys = [keys.key(kind, self.me.node_id) for kind in _OWN_RECORD_TYPES]
 
@@ -162,7 +171,17 @@ class StoreCache:
         gets: Iterable[str] = (),
         extra_reads: Iterable[Op] = (),
     ) -> Generator[Txn, TxnResult, tuple[TxnResult, tuple[tuple[StoreEntry, ...], ...]]]:
-        """Make one request that also reads ``gets`` and the changes into the view. Also return what ``more`` read."""
+        """Run one transaction that also reads the latest changes into the view, whether or not it succeeds.
+
+        Args:
+            puts: The write operations, which are applied only if all conditions hold.
+            compares: The conditions of the transaction.
+            gets: Additional keys to read into the view.
+            extra_reads: Read operations whose results are returned instead of being added to the view.
+
+        Returns:
+            The transaction's result, and the entries that each of ``extra_reads`` returned.
+        """
         keys = self.keys
         next_revision = self.view.revision + 1
         reads_all_registrations = self._needs_registrations()
@@ -214,10 +233,11 @@ class StoreCache:
         return result, result.reads[len(reads) :]
 
     def catch_up(self) -> StoreRequests:
-        """Read what the agent's part in the run needs and the last request has not brought."""
+        """Read any reports, registrations and inventories that this agent's role requires and the view still lacks."""
         while self.registered and self._inputs is not None:
             if self.reads_reports and (not self.has_all_reports or self._lacks_members()):
-                # A new decider has not followed the leases either. Many pages take longer than a heartbeat.
+                # Send a heartbeat with each page, because paging can take longer than the heartbeat interval.
+                # A new decider must also read the leases that it has not been watching.
                 heartbeat = self.heartbeat_op(self._inputs)
                 lease_reads = []
                 if not self.has_all_leases:
@@ -246,12 +266,12 @@ class StoreCache:
             yield from self._transact((), ())
 
     def fetch(self, keys: Sequence[str]) -> StoreRequests:
-        """Read these reports of other agents."""
+        """Read the given keys into the view, in batches."""
         for start in range(0, len(keys), _MAX_GETS):
             yield from self._transact((), (), gets=keys[start : start + _MAX_GETS])
 
     def write(self, *puts: Op, compares: tuple[Compare, ...] = ()) -> StoreAttempt:
-        """Write if the compares hold, and read the changes in any case. Return whether the write was done."""
+        """Apply ``puts`` if all ``compares`` hold, and return whether they did. The view is updated either way."""
         if self.registered:
             compares = (self._registration_compare(), *compares)
 
@@ -269,7 +289,7 @@ class StoreCache:
         return Put(key=self.keys.record_key(record), value=encode_compressed(record))
 
     def with_identity(self, record: RecordT) -> RecordT:
-        """Return a fact of this host with the agent's node id and current incarnation, if it names its writer."""
+        """Return the report with this agent's node id and incarnation filled in, if it has fields for its writer."""
         if isinstance(record, PeerLoss):
             node_field = "by"
             incarnation_field = "by_incarnation"
@@ -283,7 +303,7 @@ class StoreCache:
         return replace(record, **{node_field: self.me.node_id, incarnation_field: self.me.incarnation})
 
     def publish(self, record: object) -> StoreAttempt:
-        """Write a record unless the store already has it. Return False if this agent may not write any more."""
+        """Write a record unless the store already has it. Return False if this agent has lost its registration."""
         if self.view.has_record(record):
             return True
         key_names_writer = not {"node_id", "reporter", "by"}.isdisjoint(KEY_PATTERNS[type(record)].parts)
@@ -292,12 +312,19 @@ class StoreCache:
         return (yield from self.write(self.put_op(record)))
 
     def compare_and_set(self, *changes: object, unless_changed: tuple[str, ...] = ()) -> StoreAttempt:
-        """Write these records together, unless one of their keys or of ``unless_changed`` was written since this agent
-        read it. Return whether that was done."""
+        """Write records atomically, provided that their keys have not changed since this agent read them.
+
+        Args:
+            *changes: The records to write.
+            unless_changed: Additional keys that must be unchanged.
+
+        Returns:
+            Whether the records were written.
+        """
         keys = [self.keys.record_key(record) for record in changes]
         if unless_changed:
             keys += unless_changed
-            keys.append(self.keys.key(records.RemovedKeys))  # or they were written and removed
+            keys.append(self.keys.key(records.RemovedKeys))  # detects a key that was written and then pruned
 
         puts = [self.put_op(record) for record in changes]
         compares = tuple(map(self.view.compare_unchanged, keys))
@@ -307,10 +334,11 @@ class StoreCache:
         return self.view.compare_unchanged(self.keys.key(Member, self.me.node_id))
 
     def refresh(self, inputs: CycleInputs) -> StoreRequests:
-        """Send a heartbeat, read the changes and check the leases.
+        """Send a heartbeat if the agent is registered, and read the changed records and the watched leases.
 
-        Raises StoreReset if the store has lost its records, Displaced if it no longer has the registration of this
-        incarnation.
+        Raises:
+            StoreReset: If the store has lost its records.
+            RegistrationLost: If the store no longer has this incarnation's registration.
         """
         self._inputs = inputs
         if not self.registered:
@@ -335,9 +363,7 @@ class StoreCache:
             raise StoreReset
 
         is_registered = result.succeeded
-        if (
-            self.keys.key(Member, self.me.node_id) in self.view.decode_errors
-        ):  # its text is damaged, so it is written again
+        if self.keys.key(Member, self.me.node_id) in self.view.decode_errors:  # repair a corrupt registration
             is_registered = yield from self.write(self.put_op(self.me), self.heartbeat_op(inputs))
         if not is_registered:
             raise RegistrationLost
@@ -348,7 +374,7 @@ class StoreCache:
         yield from self.catch_up()
 
     def _refresh_unregistered(self, now_ms: int) -> StoreRequests:
-        """Read the changes since the last try. Read all records if some may have been deleted since."""
+        """Read the changes since the last join attempt, or rebuild the view if records may have been deleted."""
         reuses_view = (
             self._seen_deletion_markers is not None and self._seen_deletion_markers == self._deletion_markers()
         )
@@ -382,7 +408,10 @@ class StoreCache:
         self._observe_leases(tuple(lease_entries), now_ms, has_all=reads_all_leases)
 
     def _deletion_markers(self) -> tuple[StoredRecord, StoredRecord | None] | None:
-        """Return the records of which one changes with each deletion. None before the run has begun."""
+        """Return the stored ``RunConfig`` and ``RemovedKeys``, or None if the run has no configuration yet.
+
+        Every deletion changes at least one of these two records.
+        """
         config = self.view.stored.get(self.keys.key(RunConfig))
         if config is None:
             return None
@@ -398,7 +427,7 @@ class StoreCache:
         self._leases_revision = 0
 
     def repair_immutable_records(self) -> StoreRequests:
-        """Repair records that never change, if their text was damaged after this agent had read them."""
+        """Rewrite any immutable record whose stored value was corrupted after this agent read it."""
         for key in sorted(self.view.decode_errors):
             stored = self.view.stored[key]
             if isinstance(stored.record, _IMMUTABLE_RECORD_TYPES):
@@ -409,14 +438,14 @@ class StoreCache:
         return Put(key=self.keys.lease(self.me.node_id), value=encode(lease))
 
     def _lease_reads(self, node_ids: tuple[str, ...] | None, *, after: int = 0) -> list[Op]:
-        """Return the reads of these nodes' leases. None stands for all that have changed ``after`` this revision."""
+        """Build the reads for the leases of ``node_ids`` or, if None, for all leases newer than revision ``after``."""
         if node_ids is None:
             min_revision = after + 1 if after else 0
             return [Range(prefix=self.keys.leases, min_mod_revision=min_revision)]
         return [Get(key=self.keys.lease(node_id)) for node_id in node_ids]
 
     def has_lease_of(self, node_id: str) -> bool:
-        """Return whether the last read of leases had that of this node."""
+        """Return whether the latest read of leases covered this node."""
         return self.has_all_leases or node_id in self._leases_read
 
     def _observe_leases(self, reads: tuple[tuple[StoreEntry, ...], ...], now_ms: int, *, has_all: bool) -> None:
@@ -430,10 +459,19 @@ class StoreCache:
     def declare_lost(
         self, member: Member, reason: str, quiet_ms: int | None = None, witnesses: tuple[str, ...] = ()
     ) -> StoreAttempt:
-        """Declare an incarnation lost, which is final. Return whether that was done.
+        """Permanently declare an incarnation lost by writing its ``Gone`` record.
 
-        It is done only if nothing has changed since this agent read the lease, the registration and the ``Gone`` record
-        of the member, the reports of its witnesses, and their ``Gone`` records.
+        The write succeeds only if the following are unchanged since this agent read them: the member's lease,
+        registration and ``Gone`` record, and each witness's report and ``Gone`` record.
+
+        Args:
+            member: The registration of the lost agent.
+            reason: A human-readable explanation.
+            quiet_ms: How long the member's lease has been unchanged.
+            witnesses: The nodes whose ``PeerLoss`` reports support the declaration.
+
+        Returns:
+            Whether the record was written.
         """
         last_seen = self.leases.last_seen(member.node_id)
         gone = Gone(
@@ -492,8 +530,11 @@ class StoreCache:
         return deciders
 
     def publish_first_deciders(self) -> StoreRequests:
-        """Keep ``FirstDeciders`` up to date. If none of them lives, this agent names itself. One such write wins, and
-        only the winner reads all registrations to find the true deciders."""
+        """Keep ``FirstDeciders`` up to date until the first plan.
+
+        If none of the listed deciders is alive, this agent nominates itself. Only one agent wins that compare-and-set,
+        and only the winner reads all registrations to determine the actual deciders.
+        """
         while self.registered and not self.view.generation:
             deciders = self.deciders()
             if deciders and not self.knows_all_members:
@@ -507,12 +548,13 @@ class StoreCache:
                 return
 
     def peers(self) -> tuple[Member, ...]:
-        """Return the live members that know of each other: all, or the deciders before the first plan."""
+        """Return the live members that know each other: the deciders before the first plan, and all members after."""
         if self.view.generation:
             return self.view.live_members()
         return self.view.memoize("peers", lambda: self.view.live_among(self.deciders()))
 
     def decider_index(self) -> int | None:
+        """Return this agent's position among the deciders, or None if it is not a decider."""
         deciders = self.deciders()
         if self.me.node_id in deciders:
             return deciders.index(self.me.node_id)

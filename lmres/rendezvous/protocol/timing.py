@@ -1,7 +1,7 @@
-"""What depends on this agent's own clock: how long something has lasted, and how long the agent has waited.
+"""The timers behind the planner's timeouts, measured on this agent's clock.
 
-``decide`` receives these times as facts (``ClockObservations``). Waits for other nodes do not count the time in which
-this agent could not read the store (``LeaseTable.online_ms``).
+The planner is a pure function, so it receives elapsed times and expired deadlines as ``ClockObservations``. Timeouts
+for other nodes exclude the time during which this agent could not read the store (see ``LeaseTable.online_ms``).
 """
 
 from collections.abc import Collection, Iterable
@@ -26,35 +26,35 @@ from lmres.rendezvous.protocol.store_cache import StoreCache
 from lmres.rendezvous.protocol.view import StoreView
 
 BRIEF_EVIDENCE_WAIT_MS = 20
-"""The wait after a clear cause. It is usually enough to see failures that belong together, so that one plan covers
-them."""
+"""How long to wait for more evidence when the cause is clear. Usually enough for one plan to cover related faults."""
 HEALTHY_NODES_WAIT_MS = 30_000
 """How long the first start waits for healthy nodes if there are enough nodes but some are unhealthy."""
 REPLACEMENT_RETRY_MS = 60_000
-"""The pause before a replacement is tried again that would have lost too many steps."""
+"""The delay before retrying a node replacement that was abandoned because it would have lost too many steps."""
 RECONNECT_WINDOW_MS = 120_000
-"""Replicas that can not connect commit their next epoch within this time."""
+"""Replicas that cannot connect to each other commit their next membership epoch within this time."""
 COMMIT_STAGGER_MS = 150
 MAX_STAGGER_INDEX = 10
 
 
 @dataclass(slots=True)
 class _GenerationTimers:
-    """When this agent first saw or awaited something in one generation. A new plan ends every wait.
+    """The start times of one generation's timers. A new plan resets all of them.
 
     Attributes:
-        number: of the generation.
-        plan_ms: its plan was read.
-        formed_ms: its group has formed.
-        evidence_ms: the first evidence of a failure was read.
-        proposed_ms: the next plan was first proposed.
-        no_standby_ms: training waits for a standby.
-        pausing_ms: the workers are asked to pause, after ``beyond`` further steps.
-        unknown_ms: it is not known whether there is a state.
-        files_ms: the same, but only a steady decision ends this wait.
-        abandoned: a replacement that was given up, and when.
-        holdings_ms: by node id and incarnation, the report of a vault is awaited.
-        reports_ms: by node id, a report on the workers is awaited.
+        generation: The generation that the timers belong to.
+        plan_ms: When this agent first read the plan.
+        formed_ms: When this agent first saw that the worker group had formed.
+        evidence_ms: When this agent first read evidence of a failure.
+        proposed_ms: When the planner first proposed the next plan.
+        no_standby_ms: When training began to wait for a standby.
+        pause_requested_ms: When the workers were asked to pause.
+        extra_steps: The number of steps that workers run between their snapshot and the requested pause.
+        state_unknown_ms: When the planner began waiting to learn whether there is any state to restore.
+        checkpoints_unknown_ms: Like ``state_unknown_ms``, but reset only by a steady decision (``Wait.is_steady``).
+        abandoned_replacement: The latest abandoned node replacement, and when it was abandoned.
+        inventory_requested_ms: When each pending inventory was requested, by node id and incarnation.
+        inspection_requested_ms: When each pending ``HangReport`` was requested, by node id.
     """
 
     generation: int
@@ -74,7 +74,7 @@ class _GenerationTimers:
 
 @dataclass(slots=True)
 class DecisionTimers:
-    """One agent's memory of when it saw what, for one ``group`` or for the whole run."""
+    """Tracks the planner's timers for one replica group, or for the whole run if ``group`` is None."""
 
     settings: AgentSettings
     cache: StoreCache
@@ -82,11 +82,11 @@ class DecisionTimers:
     _timers: _GenerationTimers = field(default_factory=lambda: _GenerationTimers(generation=0, plan_ms=0))
     _started_ms: int | None = None
     _enough_nodes_ms: int | None = None
-    """Since when there are enough nodes for the first start, whatever their health."""
+    """When the run reached enough nodes for its first plan, regardless of their health."""
     _standbys_seen_ms: dict[tuple[str, int], int] = field(default_factory=dict)
-    """By incarnation and last declined growth, since when a standby is healthy."""
+    """When each standby was first seen healthy, keyed by its incarnation and the last declined growth attempt."""
     _last_epoch: tuple[object, int, int] = (None, 0, 0)
-    """The replicas and the newest step, the number of their epoch, and when the agent first saw that."""
+    """The last observed (members, newest step) pair, its epoch number, and when this agent first saw it."""
     _reconnects: Outage | None = None
 
     @property
@@ -94,21 +94,22 @@ class DecisionTimers:
         return group_view(self.cache.view, self.group)
 
     def record_start(self, now_ms: int) -> None:
-        """Remember when the first round began."""
+        """Record the time of the agent's first control cycle."""
         if self._started_ms is None:
             self._started_ms = now_ms
 
     def record_evidence(self, now_ms: int) -> None:
-        """Remember when this agent first saw evidence of a failure in this generation, together with the leases.
+        """Record when this agent first saw evidence of a failure in this generation.
 
-        Evidence that is read later in a round may be newer than the heartbeats that the next round reads.
+        Call this only right after reading the leases. Evidence that is read later in a cycle may be newer than the
+        heartbeats that the next cycle reads.
         """
         self.record_plan(now_ms)
         if self._timers.evidence_ms is None and self.view.has_failed():
             self._timers.evidence_ms = now_ms
 
     def record_plan(self, now_ms: int) -> None:
-        """Remember when the newest plan and its formation were first seen."""
+        """Reset the timers if there is a new plan, and record when its worker group forms."""
         generation = self.view.generation
         if self._timers.generation != generation:
             self._timers = _GenerationTimers(generation=generation, plan_ms=self.cache.leases.online_ms(now_ms))
@@ -116,7 +117,7 @@ class DecisionTimers:
             self._timers.formed_ms = now_ms
 
     def is_start_delayed(self, plan: Plan, now_ms: int) -> bool:
-        """Return whether the pause still lasts that the newest plan wants before its workers start."""
+        """Return whether the newest plan's start delay (``Plan.pause_ms``) has yet to elapse."""
         if not plan.pause_ms:
             return False
         self.record_plan(now_ms)
@@ -125,7 +126,7 @@ class DecisionTimers:
     # -- before a decision --------------------------------------------------------------------------------------------
 
     def clock_readings(self, now_ms: int, preemption_phase: Phase) -> ClockObservations:
-        """Return the times as the facts of a decision. ``leaving``: as in ``ClockObservations``."""
+        """Evaluate all timers at ``now_ms`` and return the results as input for the planner."""
         cache = self.cache
         leases = cache.leases
         settings = self.settings
@@ -140,12 +141,12 @@ class DecisionTimers:
         if plan is None:
             has_enough_nodes = len(view.usable_members()) >= elastic.nodes_needed(settings.config)
             self._enough_nodes_ms = _update_start_time(self._enough_nodes_ms, has_enough_nodes, online_ms)
-        half_join_ms = settings.join_timeout_ms // 2  # so a wait for better nodes never ends an agent
+        half_join_ms = settings.join_timeout_ms // 2  # waiting for better nodes must not cause a join timeout
         order_timed_out = timed_out(self._enough_nodes_ms, settings.order_wait_ms) or timed_out(
             self._started_ms, half_join_ms
         )
 
-        # A run that has trained waits longer for a state than a new job, because its end would lose what is in memory.
+        # A run that has trained waits longer than a new job, because giving up would lose its in-memory snapshots.
         if plan is None:
             state_timeout_ms = settings.files_timeout_ms
         else:
@@ -210,7 +211,7 @@ class DecisionTimers:
         return frozenset(node_ids)
 
     def _count_reconnects(self, online_ms: int) -> Outage | None:
-        """Count the epochs of the same replicas that have followed each other closely, without a step."""
+        """Count the membership epochs that the same replicas committed in quick succession without taking a step."""
         epoch = self.view.get(Epoch)
         if epoch is None:
             return None
@@ -232,7 +233,7 @@ class DecisionTimers:
         return self._reconnects
 
     def _update_standby_waits(self, online_ms: int) -> dict[str, int]:
-        """Return how long each standby of a group that has shrunk has waited. A declined growth starts that anew."""
+        """Return how long each healthy standby has waited to join a shrunken group. A declined growth resets this."""
         view = self.view
         plan = view.newest_plan()
         first_seen_ms = self._standbys_seen_ms
@@ -246,7 +247,7 @@ class DecisionTimers:
         return {node_id: online_ms - self._standbys_seen_ms[key] for node_id, key in key_by_node.items()}
 
     def _late_nodes(self, online_ms: int) -> frozenset[str]:
-        """Return nodes that are alive but do not become ready, as when their old workers can not be killed."""
+        """Return the active nodes that were not ready in time, for example because old workers cannot be killed."""
         view = self.view
         plan = view.newest_plan()
         if plan is None or plan.action == "stop" or view.formed(plan.generation) is not None:
@@ -258,7 +259,7 @@ class DecisionTimers:
         return frozenset(node.node_id for node in plan.active if node.node_id not in ready)
 
     def _is_pause_overdue(self, online_ms: int, generation_ms: int) -> bool:
-        """Return whether the time limit for pausing the workers is over."""
+        """Return whether the requested pause has timed out."""
         plan = self.view.newest_plan()
         if plan is None or self._timers.pause_requested_ms is None:
             return False
@@ -280,6 +281,7 @@ class DecisionTimers:
     # -- after a decision ---------------------------------------------------------------------------------------------
 
     def record_pause(self, now_ms: int, *, requested: bool, extra_steps: int = 0) -> None:
+        """Keep the pause timer running while a pause is requested, and reset it otherwise."""
         if requested:
             self._timers.extra_steps = max(extra_steps, self._timers.extra_steps)
         else:
@@ -289,9 +291,9 @@ class DecisionTimers:
         )
 
     def record_inspection_requests(self, node_ids: Iterable[str], now_ms: int) -> None:
-        """Remember since when the decision waits for reports on the workers of the ``asked`` nodes.
+        """Start a timer for each node whose ``HangReport`` is awaited, and drop the timers of nodes that reported.
 
-        An agent that missed the deadline is skipped until it reports, even if new alarms arrive.
+        A node that missed its deadline stays overdue until it reports, even if new alarms arrive.
         """
         view = self.view
         plan = view.newest_plan()
@@ -309,11 +311,15 @@ class DecisionTimers:
 
     @property
     def pending_inspections(self) -> Collection[str]:
-        """The nodes that were asked, and have not reported on their workers yet."""
+        """The nodes whose requested ``HangReport`` has not arrived yet."""
         return self._timers.inspection_requested_ms.keys()
 
     def record_wait(self, wait: Wait, now_ms: int) -> bool:
-        """Remember since when the decision waits, and for what. Return whether the first start has taken too long."""
+        """Start or reset the timers according to what the planner is waiting for.
+
+        Returns:
+            Whether ``join_timeout`` has expired without a first plan.
+        """
         view = self.view
         timers = self._timers
         online_ms = self.cache.leases.online_ms(now_ms)
@@ -326,7 +332,7 @@ class DecisionTimers:
         timers.state_unknown_ms = _update_start_time(
             timers.state_unknown_ms, wait.for_state or bool(wait.unreported), online_ms
         )
-        if wait.is_steady or wait.for_state:  # it is steady again after a rollback that was declined
+        if wait.is_steady or wait.for_state:  # the decision becomes steady again after a declined rollback
             timers.checkpoints_unknown_ms = _update_start_time(
                 timers.checkpoints_unknown_ms, not wait.is_steady, online_ms
             )
@@ -346,11 +352,12 @@ class DecisionTimers:
         return view.newest_plan() is None and waited_ms >= self.settings.join_timeout_ms
 
     def commit_delay_ms(self, decision: Commit, now_ms: int) -> int:
-        """Return how long this agent waits for more evidence before it commits the plan. 0 or less: it commits now.
+        """Return the remaining time before this agent may commit a proposed plan. Zero or less means now.
 
-        The time starts with the first proposal for this generation, so that new evidence can not delay a plan for ever.
-        After a clear cause it starts with the first evidence, because the wait for the vaults' reports counts too.
-        Deciders that are earlier in the order commit first.
+        The delay allows more evidence to arrive. It is measured from the first proposal in this generation, so that new
+        evidence cannot postpone a plan indefinitely. If the cause is clear, it is measured from the first evidence,
+        because the time spent waiting for inventories counts too. Deciders are staggered, so that those earlier in the
+        order commit first.
         """
         timers = self._timers
         if timers.proposed_ms is None:
@@ -370,7 +377,7 @@ class DecisionTimers:
 
 
 def _update_start_time(since_ms: int | None, is_active: bool, now_ms: int) -> int | None:
-    """Return when a condition began, None if it does not last. ``since_ms``: the previous result."""
+    """Start a timer, or keep its start time ``since_ms``, while ``is_active`` is true. Otherwise return None."""
     if not is_active:
         return None
     return now_ms if since_ms is None else since_ms

@@ -1,4 +1,4 @@
-"""Turn a plan into orders for the vault of one node: what it keeps, where its copies go, and what it restores."""
+"""Translate a plan into commands for a node's vault: which ranks to hold, where to replicate, and what to restore."""
 
 from __future__ import annotations
 
@@ -26,15 +26,20 @@ from lmres.rendezvous.protocol.records import Member, VaultAddress
 from lmres.rendezvous.protocol.view import StoreView
 
 _MAX_INVENTORY_READS = 64
-"""They are read in one request."""
+"""The maximum number of inventories that an agent fetches for a plan, so that one request is enough."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VaultPlan:
-    """A plan, with the ``holdings`` and failure ``domains`` of all live nodes by node id.
+    """A plan, together with the information about live nodes that is needed to build vault commands.
 
-    ``standbys``: those available now, which may differ from those in the plan. ``holdings`` may have only the
-    address of a vault, except for ``inventories_to_fetch``. ``is_large``: there are too many vaults to ask each for a part.
+    Attributes:
+        slot: This node's slot in the plan, if any.
+        inventories: The inventories of live nodes, by node id. Except for the nodes in ``inventories_to_fetch``, an
+            entry may contain only the vault's address.
+        domains: The failure domains of live nodes, by node id.
+        standbys: The currently available standbys, which may differ from ``plan.standby``.
+        is_large: Whether the run has too many vaults for a restore to query all of them for a part.
     """
 
     plan: Plan
@@ -46,13 +51,20 @@ class VaultPlan:
 
     @property
     def peer_addresses(self) -> tuple[VaultPeer, ...]:
-        """The addresses of the vaults that this node's vault may need. A restarted vault has a new one."""
+        """The vault addresses of the active nodes and standbys. A vault's address changes when it restarts."""
         active = (node.node_id for node in self.plan.active)
         return _vault_peers(self, sorted({*self.standbys, *active}))
 
 
 def build_assignment(vault_plan: VaultPlan, node_id: str, *, local_world_size: int, replicas: int) -> Assignment:
-    """Return what this node's vault keeps in the plan's generation."""
+    """Build the command that assigns a vault its ranks, peers and coordinator for the plan's generation.
+
+    Args:
+        vault_plan: The plan and the state of the live nodes.
+        node_id: The id of this node.
+        local_world_size: The number of workers per node.
+        replicas: The number of copies of each snapshot, including the local copy.
+    """
     plan = vault_plan.plan
     node_count = len(plan.active)
 
@@ -85,7 +97,16 @@ def build_assignment(vault_plan: VaultPlan, node_id: str, *, local_world_size: i
 
 
 def build_prepare(vault_plan: VaultPlan, *, local_world_size: int, replicas: int = 1) -> RestoreRequest | None:
-    """Return what this vault must prepare before the workers start. None for a standby, or if nothing is restored."""
+    """Build the command that makes a vault load the plan's snapshot before the workers start.
+
+    Args:
+        vault_plan: The plan and the state of the live nodes.
+        local_world_size: The number of workers per node.
+        replicas: The number of copies of each snapshot, including the local copy.
+
+    Returns:
+        The command, or None if this node has no slot or the plan restores nothing.
+    """
     plan = vault_plan.plan
     slot = vault_plan.slot
     if not plan.recovery_step or slot is None:
@@ -122,7 +143,7 @@ def build_prepare(vault_plan: VaultPlan, *, local_world_size: int, replicas: int
 
 
 def _old_shape(plan: Plan, local_world_size: int) -> GroupShape | None:
-    """Return the shape of the group whose state the plan restores, if that had another number of ranks."""
+    """Return the shape of the group that captured the restored snapshot if its world size differs, otherwise None."""
     if not plan.recovery_step:
         return None
     old_shape = parse_topology(plan.recovery_topology or "")
@@ -132,13 +153,25 @@ def _old_shape(plan: Plan, local_world_size: int) -> GroupShape | None:
 
 
 def _source_ranks(ranks: Iterable[int], old_shape: GroupShape) -> list[int]:
+    """Return the rank of the old group whose snapshot each of ``ranks`` resumes from."""
     return [donor_rank(rank, old_shape.world_size) for rank in ranks]
 
 
 def _backup_ranks(
     plan: Plan, slot: int | None, local_world_size: int, old_shape: GroupShape, holders: Mapping[int, Collection[str]]
 ) -> tuple[int, ...]:
-    """Return the old ranks of which this slot's vault makes a second copy, since their other holder is lost."""
+    """Select the old ranks whose snapshots a vault backs up after a resize, because only one copy is left.
+
+    Args:
+        plan: The plan that resizes the group.
+        slot: The slot of the vault's node.
+        local_world_size: The number of workers per node in the new group.
+        old_shape: The shape of the group that captured the snapshot.
+        holders: The nodes that hold the snapshots of each old slot.
+
+    Returns:
+        The old ranks to copy, excluding those that the vault already loads for its workers.
+    """
     if "durable" in plan.recovery_source.values():
         return ()
 
@@ -177,6 +210,7 @@ def _source_nodes(plan: Plan, slot: int | None, local_world_size: int) -> list[s
 
 
 def _build_old_group(vault_plan: VaultPlan, old_shape: GroupShape) -> OldGroup:
+    """Describe the group that captured the snapshot before a resize, and the vaults that hold each old slot."""
     plan = vault_plan.plan
     holders = {int(slot): set(nodes) for slot, nodes in plan.holders.items()}
     for inventory in vault_plan.inventories.values():
@@ -196,9 +230,19 @@ def _build_old_group(vault_plan: VaultPlan, old_shape: GroupShape) -> OldGroup:
 def build_set_aside(
     vault_plan: VaultPlan, node_id: str, *, local_world_size: int, directories: tuple[str, ...]
 ) -> SetAside | None:
-    """Return what this vault writes of the state that the plan gives up, None if nothing.
+    """Build the command that makes a vault persist its share of the snapshot in ``Plan.set_aside``.
 
-    A rank is written by its node, unless only another has reported it. So a node whose report is missing still tries.
+    Each rank is written by the node that runs it, unless only another node has reported a copy. A node whose inventory
+    is missing therefore still attempts the write.
+
+    Args:
+        vault_plan: The plan and the state of the live nodes.
+        node_id: The id of this node.
+        local_world_size: The number of workers per node.
+        directories: The candidate destinations. The run's durable directory, if any, comes first.
+
+    Returns:
+        The command, or None if this vault has nothing to write.
     """
     plan = vault_plan.plan
     inventories = vault_plan.inventories.values()
@@ -208,7 +252,7 @@ def build_set_aside(
     key = SnapshotKey(*plan.set_aside)
     copies = [copy for inventory in inventories for copy in inventory.copies if copy.key == key]
     if plan.writers and any(copy.for_all and copy.is_aside for copy in copies):
-        return None  # it stays in the run's directory
+        return None  # the checkpoint stays in the run's directory
 
     world_size = max((max(copy.rank + 1, copy.world_size) for copy in copies), default=0)
     node_by_slot = {node.slot: node.node_id for node in plan.active}
@@ -216,7 +260,7 @@ def build_set_aside(
     writers = choose_writers(inventories, key, node_by_rank)
 
     local_inventory = vault_plan.inventories.get(node_id)
-    # A rank that seems to have no writer may be in a report that this agent has not read.
+    # A rank that appears to have no writer may be listed in an inventory that this agent has not read.
     has_all_inventories = all(inventory.generation == plan.from_generation for inventory in inventories)
     writes_unassigned = (
         has_all_inventories or local_inventory is None or local_inventory.generation != plan.from_generation
@@ -230,7 +274,7 @@ def build_set_aside(
         return None
 
     if plan.writers:
-        directories = directories[1:]  # the run's own must end with the writers' step
+        directories = directories[1:]  # the newest step in the run's directory must be that of plan.writers
     bytes_by_rank = {copy.rank: copy.shared.length + copy.own.length for copy in copies}
     estimated_bytes = sum(bytes_by_rank.values()) * len(ranks_to_write) // len(bytes_by_rank)
     sharing = shared_part_writers(inventories, key, writers)
@@ -240,14 +284,14 @@ def build_set_aside(
         sharing=tuple(sharing),
         shared_by=writer_hints(sharing),
         directories=directories,
-        for_good=plan.action != "stop",  # after a stop, the next run continues from it
+        for_good=plan.action != "stop",  # after a stop, the next run resumes from this checkpoint
         within_s=write_timeout_s(estimated_bytes),
         is_abandoned=any(suspect.covers(key) for suspect in _abandoned_ranges(plan)),
     )
 
 
 def _abandoned_ranges(plan: Plan) -> tuple[SuspectStepRange, ...]:
-    """Return the doubts about steps that the run has gone back from. One about all steps begins another history."""
+    """Return the suspect step ranges that were rolled back. A range over all steps starts a new lineage instead."""
     return tuple(suspect for suspect in plan.doubts if suspect.step)
 
 
@@ -268,7 +312,7 @@ def _vault_peers(vault_plan: VaultPlan, nodes: Iterable[str]) -> tuple[VaultPeer
 
 
 def build_vault_plan(plan: Plan, slot: int | None, view: StoreView) -> VaultPlan:
-    """Return the vault's plan. The holdings of a node count only if its current incarnation reported them."""
+    """Combine a plan with the live nodes' vault information. Inventories of earlier incarnations are ignored."""
     members = view.live_members()
     reported = {(report.node_id, report.incarnation): report for _, report in view.scan(SnapshotInventory)}
     inventories = {}
@@ -295,9 +339,10 @@ def build_vault_plan(plan: Plan, slot: int | None, view: StoreView) -> VaultPlan
 
 
 def inventories_to_fetch(view: StoreView, me: Member) -> tuple[str, ...]:
-    """Return the nodes whose ``SnapshotInventory`` this node's vault needs for the newest plan.
+    """Return the nodes whose inventories the local vault needs to execute the newest plan.
 
-    To set a state aside, these are the nodes for which it holds copies, and slot 0, with which replicas share files.
+    These are the nodes that the vault restores from. If the plan sets a snapshot aside, they also include the nodes
+    whose peer copies the vault holds, and slot 0, with which replicas share checkpoint files.
     """
     view = group_view(view, group_of(view, me.node_id))
     plan = view.newest_plan()

@@ -1,7 +1,7 @@
-"""What an agent has read from the store: each record with the revision of its last change.
+"""An agent's local, decoded copy of the store's records, with the queries that the protocol runs on them.
 
-If a record can not be read, or is stored under the key of another record, the last readable version counts, or none.
-Its revision is kept, so that a compare-and-set can replace it.
+If a value cannot be decoded, or is stored under the wrong key, the view keeps the last readable version of the record,
+if any. It still tracks the new revision, so that a compare-and-set can replace the corrupt value.
 """
 
 from __future__ import annotations
@@ -25,9 +25,14 @@ AgentRecordT = TypeVar("AgentRecordT", bound=records.AgentRecord)
 
 @dataclass(frozen=True, slots=True)
 class StoredRecord:
-    """A record with the revision of its last change. ``length``: of its newest text.
+    """A decoded record with its store metadata.
 
-    ``problem``: why the newest text could not be read. ``record`` is then the last readable version, or None.
+    Attributes:
+        record: The last readable version of the record, or None if no version was readable.
+        revision: The revision at which the key was last modified.
+        create_revision: The revision at which the key was created, or 0 for a record derived from the roster.
+        decode_error: Why the latest value could not be decoded, or an empty string.
+        length: The length of the latest encoded value.
     """
 
     record: Any
@@ -39,9 +44,14 @@ class StoredRecord:
 
 @dataclass(slots=True)
 class StoreView:
-    """The records read so far. ``apply`` adds changes; ``revision`` is the newest revision read.
+    """The records of a run that an agent has read so far.
 
-    ``group``: set in the view of one group. ``parts``: these views, each with what it was made from (``groups.py``).
+    Attributes:
+        revision: The newest store revision that was read.
+        stored: The records, by key.
+        decode_errors: The error for each key whose latest value could not be decoded.
+        group: The replica group that this view is restricted to, or None for the whole run.
+        cached_group_views: The view of each replica group, with the inputs that it was built from (see ``groups.py``).
     """
 
     keys: RunKeys
@@ -55,11 +65,11 @@ class StoreView:
     _newest_plan: Plan | None = None
     _live: tuple[Member, ...] | None = None
     _live_incarnations: frozenset[tuple[str, str]] = frozenset()
-    """Node id and incarnation of each one in ``_live``."""
+    """The node id and incarnation of each member in ``_live``."""
     _memo: dict[Hashable, Any] = field(default_factory=dict)
 
     def memoize(self, name: Hashable, compute: Callable[[], T]) -> T:
-        """Return what follows from the records alone. It is computed again only after a record has changed."""
+        """Return ``compute()``, cached under ``name`` until a record changes. It must depend only on the records."""
         if name not in self._memo:
             self._memo[name] = compute()
         value: T = self._memo[name]
@@ -67,10 +77,11 @@ class StoreView:
 
     @property
     def version(self) -> object:
-        """An object that stays the same until a record changes."""
+        """A token whose identity changes whenever a record changes."""
         return self.memoize("version", object)
 
     def apply(self, entries: Iterable[StoreEntry], revision: int) -> None:
+        """Decode the entries that were read at ``revision`` and add them to the view."""
         for entry in entries:
             self._apply_one(entry)
         self.revision = max(self.revision, revision)
@@ -99,6 +110,7 @@ class StoreView:
         )
 
     def insert(self, kind: type, key: str, stored: StoredRecord) -> None:
+        """Add or replace a decoded record, and invalidate the cached query results."""
         record = stored.record
         self.stored[key] = stored
         self._memo.clear()
@@ -121,7 +133,7 @@ class StoreView:
         self._memo.clear()
         self._live = None
 
-    # -- any record ---------------------------------------------------------------------------------------------------
+    # -- generic lookups ----------------------------------------------------------------------------------------------
 
     def get(self, kind: type[T], *parts: str | int) -> T | None:
         """Return the record of this class with these key parts, or None."""
@@ -131,7 +143,7 @@ class StoreView:
         return None
 
     def get_current(self, kind: type[AgentRecordT], *parts: str | int) -> AgentRecordT | None:
-        """Return the record with these key parts, or None unless it is about its node's newest incarnation."""
+        """Like ``get``, but return None if the record does not belong to its node's newest incarnation."""
         record = self.get(kind, *parts)
         if record is None:
             return None
@@ -149,7 +161,7 @@ class StoreView:
         return stored.revision if stored is not None else 0
 
     def compare_unchanged(self, key: str) -> Compare:
-        """Return the condition that the store has this key as it was read."""
+        """Return a transaction condition that holds if ``key`` has not changed since this view read it."""
         return Compare(key=key, mod_revision=self.mod_revision(key))
 
     def has_record(self, record: object) -> bool:
@@ -168,11 +180,11 @@ class StoreView:
                 yield stored, stored.record
 
     def by_node(self, kind: type[T], generation: int) -> dict[str, T]:
-        """Return the records of a generation by node id, for a class of which each node writes one."""
+        """Return a generation's records by node id. ``kind`` must be keyed by generation and node id."""
         assert KEY_PATTERNS[kind].parts == ("generation", "node_id")
         return {getattr(record, "node_id"): record for _, record in self.scan(kind, generation)}  # noqa: B009
 
-    # -- what the protocol asks ---------------------------------------------------------------------------------------
+    # -- protocol queries ---------------------------------------------------------------------------------------------
 
     @property
     def config(self) -> records.RunConfig | None:
@@ -187,14 +199,14 @@ class StoreView:
 
     @property
     def generation(self) -> int:
-        """Return the newest generation, 0 before the first plan."""
+        """The newest generation, or 0 before the first plan."""
         if self._newest_plan is None:
             return 0
         return self._newest_plan.generation
 
     @property
     def active_generations(self) -> frozenset[int]:
-        """Return the generations whose workers may still run: the newest one of each group."""
+        """The generations whose workers may still be running: the newest generation of each group."""
         if self._newest_plan is not None:
             group_generations = self._newest_plan.generations
         else:
@@ -203,7 +215,7 @@ class StoreView:
 
     @property
     def removed_generation(self) -> int:
-        """Return the newest generation whose details were removed, 0 for none. Few plans before it are left."""
+        """The newest generation whose reports were pruned, or 0 if none. Only a few older plans are retained."""
         removed = self.get(records.RemovedKeys)
         if removed is None:
             return 0
@@ -224,7 +236,7 @@ class StoreView:
         return self.get_current(Gone, node_id)
 
     def make_cause(self, node: ActiveNode | Gone, failure_class: FailureClass, detail: str, **fields: Any) -> Cause:
-        """Return a failure of this node as a cause. ``more``: further fields of ``Cause``."""
+        """Build a ``Cause`` that blames ``node``. Extra keyword arguments are passed on to ``Cause``."""
         member = self.member(node.node_id)
         return Cause(
             failure_class=failure_class,
@@ -236,7 +248,7 @@ class StoreView:
         )
 
     def gone_cause(self, gone: Gone) -> Cause:
-        """Return the loss or the planned end of a node as a cause."""
+        """Build the ``Cause`` for a node that was lost or left as planned."""
         failure_class: FailureClass = "drain" if gone.planned else "node_lost"
         return self.make_cause(gone, failure_class, gone.reason, step=gone.step, detect_ms=gone.quiet_ms)
 
@@ -255,7 +267,7 @@ class StoreView:
         return self._live
 
     def vault_members(self) -> tuple[Member, ...]:
-        """Return the live members whose vaults keep the states of this group, and so must report before its plan."""
+        """Return the live members whose vaults serve this group, and whose inventories its next plan needs."""
         if self.group is None:
             return self.live_members()
 
@@ -270,6 +282,7 @@ class StoreView:
         return (*self.live_among(sorted(node_ids)), *extra_members)
 
     def with_vault_members(self, members: tuple[Member, ...]) -> StoreView:
+        """Return a shallow copy of this group view in which ``vault_members`` also includes ``members``."""
         return replace(self, _extra_vault_members=members, _memo={})
 
     def live_among(self, node_ids: Iterable[str]) -> tuple[Member, ...]:
@@ -290,7 +303,7 @@ class StoreView:
         return (*active, *standbys)
 
     def peer_losses(self) -> dict[str, dict[int, PeerLoss]]:
-        """Return what live witnesses report of broken connections to live nodes, by node id and by revision."""
+        """Return the open ``PeerLoss`` reports between live members, by unreachable node and then by revision."""
         return self.memoize("peer losses", self._collect_peer_losses)
 
     def _collect_peer_losses(self) -> dict[str, dict[int, PeerLoss]]:
@@ -324,17 +337,18 @@ class StoreView:
         return tuple(stored.record for stored in entries)
 
     def failures(self, generation: int) -> list[Evidence]:
-        """Return the evidence of a generation that asks for a new plan."""
+        """Return the evidence of a generation that requires a recovery."""
         return [evidence for evidence in self.evidence(generation) if evidence.reaction == "recover"]
 
     def has_failed(self) -> bool:
+        """Return whether the newest generation has evidence that requires a recovery."""
         return bool(self.failures(self.generation))
 
     def preemption_notice(self, node_id: str) -> records.PreemptionNotice | None:
         return self.get_current(records.PreemptionNotice, node_id)
 
     def unhealthy_reason(self, node_id: str) -> str | None:
-        """Return why the host of the node's newest incarnation is unhealthy, or None. Its own agent reports this."""
+        """Return why the node's current agent reports its host as unhealthy, or None if it does not."""
         health = self.get_current(records.HostHealth, node_id)
         if health is None or health.fit:
             return None
@@ -355,7 +369,7 @@ class StoreView:
         return self.get(records.NodeOverride, node_id)
 
     def quarantine_reason(self, node_id: str) -> str | None:
-        """Return why this node may not be used now, or None."""
+        """Return why the node is quarantined or drained, or None if it is neither."""
         override = self.node_override(node_id)
         plan = self.newest_plan()
         if override is not None and override.kind == "drain":
@@ -397,7 +411,7 @@ class StoreView:
         if plan is None:
             return tuple(self.usable_members())
         active = {(node.node_id, node.incarnation) for node in plan.active}
-        plan_revision = self.revision_of(Plan, plan.generation)  # an agent that has registered since is a new one
+        plan_revision = self.revision_of(Plan, plan.generation)  # a dismissal does not apply to later registrations
         dismissed = {node_id for node_id in plan.dismissed if self.revision_of(Member, node_id) < plan_revision}
         return tuple(
             member
