@@ -85,8 +85,8 @@ _PLAN_FIELDS = {
 }
 _RECOVERY_FIELDS = {
     "cause": "a one-line, human-readable summary",
-    "level": f"{_format_choices(*LEVELS)}; empty if no step was observed, in which case the event is written immediately"
-    " without a policy, and after 120 s with one",
+    "level": f"{_format_choices(*LEVELS)}; empty if no step was observed, in which case the event is written"
+    " immediately without a policy, and after 120 s with one",
     "exact": "whether the resume was exact",
     "reason": "why the resume was not exact",
     "steps_lost": "the number of steps that are repeated",

@@ -487,8 +487,8 @@ class _OptionReader:
         alias_path = self.path("policy", to_read=True)
         if path is not None and alias_path is not None and path != alias_path:
             self.problems.append(
-                f"lm_resiliency_worker_config: found {format_value(path)}, but its alias policy is {format_value(alias_path)}; "
-                "set only one of the two"
+                f"lm_resiliency_worker_config: found {format_value(path)}, "
+                f"but its alias policy is {format_value(alias_path)}; set only one of the two"
             )
         return path or alias_path
 
@@ -641,6 +641,7 @@ class _OptionReader:
         timeout_s = self.seconds("join_timeout", alias_s or 600.0)
         if alias_s is not None and alias_s != timeout_s:
             self.problems.append(
-                f"{key}: found {format_value(self.config[key])}, but join_timeout is {timeout_s:g} s; set only one of the two"
+                f"{key}: found {format_value(self.config[key])}, but join_timeout is {timeout_s:g} s; "
+                "set only one of the two"
             )
         return timeout_s

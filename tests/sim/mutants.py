@@ -319,7 +319,7 @@ def _rehearse_anywhere(rules: Any, head: Any) -> Any:
 MUTANTS: dict[str, Patch] = {
     "one_ends_the_job": _replaced(preemption, "pending_shutdown", _one_ends_the_job),
     "writer_forgotten": _replaced(preemption, "with_checkpoint", _writer_forgotten),
-    "files_not_waited_for": _replaced(preemption_state, "unsaved", lambda view, head: ()),
+    "files_not_waited_for": _replaced(preemption_state, "pending_writers", lambda view, head: ()),
     "withdrawn_alarm_counts": _replaced(hang_reports, "first_alarm_revision", _alarmed_for_ever),
     "waiting_rank_is_blamed": _replaced(hang_reports, "localize", _who_waits_is_blamed),
     "unclear_hang_is_blamed": _replaced(hang_reports, "localize", _doubts_are_clear),

@@ -14,8 +14,7 @@ from lmres.gemini.protocol.limits import write_timeout_s
 from lmres.rendezvous.protocol.control_cycle import AgentExit, CycleInputs, SaveStep, StoreRequests
 from lmres.rendezvous.protocol.joining import exit_for_ended_run
 from lmres.rendezvous.protocol.plan import Plan, format_names
-from lmres.rendezvous.protocol.planner.preemption import EXTENDED_GRACE_MS, final_checkpoint_plan
-from lmres.rendezvous.protocol.planner.preemption import pending_writers as unsaved
+from lmres.rendezvous.protocol.planner.preemption import EXTENDED_GRACE_MS, final_checkpoint_plan, pending_writers
 from lmres.rendezvous.protocol.records import DeciderRequest, Paused, PreemptionNotice, StopRequest
 from lmres.rendezvous.protocol.store_cache import StoreCache
 
@@ -161,15 +160,15 @@ class PreemptionState:
         if plan is None:
             return exit_for_ended_run(view)
 
-        pending_writers = unsaved(view, plan)
+        unfinished_writers = pending_writers(view, plan)
         # An agent that is not a decider sees only some leases, which may not include any pending writer's.
         summaries = self.cache.leases.vault_summaries(node.node_id for node in plan.active)
         state_bytes = max((summary.state_bytes for summary in summaries), default=0)
         timeout_ms = max(EXTENDED_GRACE_MS, 1000 * write_timeout_s(state_bytes))
-        if not pending_writers or grace_expired or inputs.now_ms - self._run_ended_ms >= timeout_ms:
+        if not unfinished_writers or grace_expired or inputs.now_ms - self._run_ended_ms >= timeout_ms:
             return exit_for_ended_run(view)
 
-        if node_id in pending_writers and group_plan is not None:
+        if node_id in unfinished_writers and group_plan is not None:
             ranks = tuple(sorted(int(rank) for rank, node in group_plan.writers.items() if node == node_id))
             sharing = tuple(rank for rank in ranks if rank in group_plan.sharing)
             writer_by_rank = writers_by_rank(group_plan.sharing, group_plan.shared_by)
@@ -183,7 +182,7 @@ class PreemptionState:
             )
 
         stop_reason = (view.finished or plan).reason
-        self.reason = f"{stop_reason}; still writing the final checkpoint: {format_names(pending_writers)}"
+        self.reason = f"{stop_reason}; still writing the final checkpoint: {format_names(unfinished_writers)}"
         return None
 
 
