@@ -173,7 +173,9 @@ def test_replicas_write_their_state_once(nursery: Nursery, tmp_path: Path, layou
     def life(name: str, steps: int) -> list[list[str]]:
         arguments = [layout, str(tmp_path / "states"), str(steps)]
         found = nursery.life("clean", COMMON / "enabled_replicas.py", arguments, tmp_path / name, ranks=3)
-        assert found.codes == [0] * 3 and not any("cannot" in text for text in found.err), found.err
+        assert found.codes == [0] * 3 and not any("cannot" in text or "failed to" in text for text in found.err), (
+            found.err
+        )
         return [re.findall(r"^STATE .*", text, re.MULTILINE) for text in found.out]
 
     first = life("first", 2)

@@ -20,7 +20,7 @@ for epoch in range(1):
     for step in range(1):
 {body}
 assert builtins.open is io.open is original and sys.gettrace() is sys.getprofile() is None
-print(*way.sandbox.refused, sep="\\n", end="")
+print(*way.sandbox.blocked_effects, sep="\\n", end="")
 """
 OLD = {"old.pt": "old", "folder/old.pt": "old"}
 
