@@ -1,9 +1,9 @@
 """Connections between neighbours as facts: who has one to whom, what breaks it, and who notices.
 
-Who calls whom is the shipped rule (``peer_loss.ring_neighbours``), and so is what a break says. Played are the sockets: the
-kernel of a dead agent closes its connections and refuses new ones; a stopped agent's stay open; a cut between two hosts
-breaks or refuses them for a while, though both agents live. In about half of the seeds agents keep none, as where no
-port can be opened, so that those seeds mean what they always meant.
+Who calls whom is the shipped rule (``peer_loss.ring_neighbours``), and so is what a break says. Played are the sockets:
+the kernel of a dead agent closes its connections and refuses new ones; a stopped agent's stay open; a cut between two
+hosts breaks or refuses them for a while, though both agents live. In about half of the seeds agents keep none, as where
+no port can be opened, so that those seeds mean what they always meant.
 """
 
 from __future__ import annotations

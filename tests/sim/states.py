@@ -330,7 +330,7 @@ class States:
         return certifier.group.findings[0].trusted
 
     def listed(self, plan: Plan, rank: int) -> set[SnapshotKey]:
-        """The steps in files that count for this rank, as in ``KnownFiles``."""
+        """The steps in files that count for this rank, as in ``CheckpointCatalog``."""
         start = SnapshotKey(plan.recovery_step, plan.recovery_origin)
         past = {key for key in self.files if key <= start and not any(doubt.covers(key) for doubt in plan.doubts)}
         past = {key for key in past if self.is_kin(key.origin, plan.origin)}

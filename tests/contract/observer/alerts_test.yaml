@@ -1,5 +1,5 @@
 # For `promtool test rules`: three runs, of which one is well. A sample is a minute.
-rule_files: [../../examples/grafana/alerts.yaml]
+rule_files: [../../../examples/grafana/alerts.yaml]
 evaluation_interval: 1m
 
 tests:

@@ -76,4 +76,4 @@ def test_a_bundle_without_room_is_named_and_left_out(
     monkeypatch.setattr(compiler_caches.log, "propagate", True)
     host("a", large=os.urandom(1000), small=b"fits")
     assert received(host("s"), tmp_path / "s", 1) == {"small": b"fits"}
-    assert "a standby has to compile" in caplog.text
+    assert "a standby must recompile" in caplog.text

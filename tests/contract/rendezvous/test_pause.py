@@ -139,7 +139,7 @@ def test_one_that_has_ended_can_not_either(harness: Harness) -> None:
     ended = start(harness, 1, steps=1)
     eventually(lambda: ended.exit_status() == 0)
     harness.worker_group.pause.request(PauseWorkers(step=1, generation=harness.worker_group.generation))
-    assert "has ended" in paused(harness, lambda p: p.problem).problem
+    assert "exited" in paused(harness, lambda p: p.problem).problem
 
 
 def test_a_worker_that_is_started_later_is_asked_too(harness: Harness) -> None:

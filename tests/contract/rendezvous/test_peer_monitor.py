@@ -256,7 +256,7 @@ def test_a_name_as_address(group: Group) -> None:
 def test_without_a_port_an_agent_still_calls_others(group: Group, caplog: pytest.LogCaptureFixture) -> None:
     a = group.add("a", address="192.0.2.77")  # not an address of this host
     assert a.port == 0
-    assert sum("lease only" in r.message for r in caplog.records) == 1
+    assert sum("until heartbeat.timeout_s" in r.message for r in caplog.records) == 1
     group.add("b")
     group.meet()
     group.linked("ab")

@@ -251,7 +251,7 @@ def test_a_full_disk_does_not_end_the_vault(agent: Agent, caplog: pytest.LogCapt
     agent.safe.bind_to_run("token")
     agent.settle()
     assert agent.safe._supervisor.vault is not None and vault_events.OperationFailed not in agent.told
-    assert mentions(caplog.text, "vault", "empty")
+    assert mentions(caplog.text, "vault", "discards the snapshots")
 
 
 def test_a_vault_that_turns_to_another_group_reports_nothing_of_the_last(agent: Agent) -> None:

@@ -534,7 +534,7 @@ def test_a_worker_that_sets_another_value_starts_cold(pair: Pair, code: str) -> 
     cold, _ = _learn(pair, "-m", "main", env=env)
     other = pair.finish(pair.launch("-m", "main", env={**env, "RANK": "1"}))
     assert (cold.out, other.out) == ("True\n", "False\n")
-    assert "starts cold" in other.err and "SETTING" in other.err
+    assert "warm start failed" in other.err and "SETTING" in other.err
     assert other.reports == ["attached", "modules", "attached"]
 
 
@@ -685,7 +685,7 @@ def test_a_process_that_cannot_become_the_worker_starts_cold_in_place(pair: Pair
     ran = pair.finish(worker)
     assert (ran.status, ran.out) == (0, "0 True\n")
     assert ran.reports == ["attached"]
-    assert "warm worker starts cold" in ran.err
+    assert "warm start failed" in ran.err
 
 
 def test_a_standby_that_has_not_run_the_program(pair: Pair) -> None:

@@ -239,7 +239,7 @@ def test_the_watch_follows_the_attached_process(script: Script) -> None:
         ("$OTHER train.py; true", "cannot import lmres"),
         ("exec -a docker sleep 600", "container"),
         ("sleep 600; true", "sleep 600"),
-        ("true", "has ended"),
+        ("true", "exited"),
     ],
 )
 def test_the_reason_is_given_if_nothing_attaches(
