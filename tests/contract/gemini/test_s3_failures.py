@@ -99,14 +99,14 @@ def script(server: Script) -> Script:
     [
         (error(503, "SlowDown"), "unlisted", "is throttling requests (503 SlowDown", 2),
         ((429, ""), "unlisted", "is throttling requests (429", 2),
-        (error(500, "InternalError"), "unlisted", "fails (500", 2),
-        ((502, "<html><body>Bad Gateway</body></html>"), "unlisted", "fails (502", 2),
+        (error(500, "InternalError"), "unlisted", "failed (500", 2),
+        ((502, "<html><body>Bad Gateway</body></html>"), "unlisted", "failed (502", 2),
         (error(507, "XMinioStorageFull"), "unlisted", "is full", 1),
         (error(403, "QuotaExceeded"), "unlisted", "is full", 1),
         (error(403, "AccessDenied"), "unreadable", "denied access", 1),
         (error(400, "ExpiredToken"), "unreadable", "denied access", 1),
         (error(404, "NoSuchBucket"), "unreadable", "does not exist", 1),
-        (error(400, "InvalidArgument"), "unreadable", "rejects", 1),
+        (error(400, "InvalidArgument"), "unreadable", "rejected", 1),
     ],
 )
 def test_an_error_is_named(script: Script, answer: tuple[int, str], field: str, words: str, tries: int) -> None:

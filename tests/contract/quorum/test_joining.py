@@ -140,7 +140,7 @@ def test_a_newcomer_says_why_it_gets_no_state(
     with Members() as both:
         here, newcomer = both.create(0), both.create(1)
         here.join(JoiningQuorum(held_state=HeldState.IDENTICAL))
-        unprotected: Any = SimpleNamespace(is_protected=False, set_callbacks=print, end=int, steps=0)
+        unprotected: Any = SimpleNamespace(is_protected=False, set_callbacks=print, disable=int, steps=0)
         sender, steps = HealSender(unprotected, here, unprotected, unprotected), itertools.count(1)
         sender.on_step_boundary(next(steps), unprotected)
         assert not caplog.messages, "no newcomer is there"
@@ -148,7 +148,7 @@ def test_a_newcomer_says_why_it_gets_no_state(
 
         def has_said() -> bool:
             sender.on_step_boundary(next(steps), unprotected)
-            return any(mentions(each, "waiting", "replica 0", "protection is off") for each in caplog.messages)
+            return any(mentions(each, "waiting", "replica 0", "protection_off") for each in caplog.messages)
 
         wait_until("the newcomer's warning", has_said)
         assert sum(each.startswith("replica 0") for each in caplog.messages) == 1, "the other one says so once"

@@ -134,7 +134,7 @@ def test_replicas_average_also_if_their_state_can_not_be_captured() -> None:
     engine = ProgramEngine(resume_step=0, on_step=lambda step: None, on_problem=lambda reason: None)
     engine.checkpointer = SimpleNamespace(drop_references=lambda: None)  # type: ignore[assignment]
     averages: list[int] = []
-    replicas: Any = SimpleNamespace(set_program=id, end=int, refuse_donation=lambda reason: None)
+    replicas: Any = SimpleNamespace(set_program=id, disable=int, refuse_donation=lambda reason: None)
     HealSender(following(engine), replicas, replicas, replicas, boundary_hooks=[averages.append])
     engine.refuse("a communication hook keeps a state")
     model = linear()

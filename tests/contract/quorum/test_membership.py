@@ -130,7 +130,7 @@ def test_a_process_without_free_descriptors_removes_no_others(monkeypatch: pytes
     wait_until("a connection", lambda: watch._connection is not None)
     assert reasons.empty()
     heartbeat.close()
-    assert mentions(reasons.get(timeout=30), "process", "ended")
+    assert mentions(reasons.get(timeout=30), "process", "exited")
 
 
 @pytest.mark.parametrize("holders", ["none", "only the silent one", "another one too"])

@@ -241,11 +241,11 @@ def test_access_with_certificates_and_password(guarded: Guarded) -> None:
         ({"password_file": "FOLDER/none"}, "etcd_password_file=.*No such file"),
         ({"ca_cert": "FOLDER/other.crt"}, "not trusted .*check etcd_ca_cert"),
         ({"ca_cert": "FOLDER/none"}, "etcd_ca_cert=.*No such file"),
-        ({"cert": "FOLDER/named.crt", "key": "FOLDER/named.key"}, "without a common name .*etcd_cert"),
+        ({"cert": "FOLDER/named.crt", "key": "FOLDER/named.key"}, "etcd_cert .*without a common name"),
         ({"cert": None, "key": None}, "check etcd_cert and etcd_key"),
         ({"cert": "FOLDER/other.crt", "key": "FOLDER/other.key"}, "check etcd_cert and etcd_key"),
         ({"key": "FOLDER/other.key"}, "etcd_key=.*other.key"),
-        ({"ca_cert": None, "cert": None, "key": None}, "needs TLS: give etcd_ca_cert"),
+        ({"ca_cert": None, "cert": None, "key": None}, "needs TLS: set etcd_ca_cert"),
     ],
 )
 def test_refused_access_names_the_option(guarded: Guarded, changes: dict[str, str | None], words: str) -> None:
@@ -270,9 +270,9 @@ def test_only_clients_with_the_secret_get_in(tmp_path: Path) -> None:
         for _ in range(2):  # as several agents do
             enable_auth(post, secret)
         connection.close()
-        with pytest.raises(StoreDenied, match=r"login.*secret_file"):
+        with pytest.raises(StoreDenied, match=r"authentication.*secret_file"):
             stranger.transact(Txn(success=(DeletePrefix(prefix=""),)), timeout_ms=LONG_MS)
-        with pytest.raises(StoreDenied, match="not accept"):
+        with pytest.raises(StoreDenied, match="authentication failed"):
             client_of(member.port, secret=Secret(b"another secret!!")).connect_probe(timeout_ms=LONG_MS)
         friend.transact(Txn(success=(Put(key="n", value="1"),)), timeout_ms=LONG_MS)
         assert friend.wait(("n",), after_revision=revision, timeout_ms=LONG_MS)

@@ -56,7 +56,9 @@ def test_a_member_comes_back_with_its_records_when_all_processes_get_sigterm(tmp
         ((entry,),) = store.transact(READ, timeout_ms=LONG_MS).reads
         assert entry.value == "1"
         # Its keeper looks only now and then, and waits with its agent for a run that it has not seen.
-        wait_until("the keeper has seen the run", lambda: "records of a run" in (tmp_path / "etcd.log").read_text())
+        wait_until(
+            "the keeper has seen the run", lambda: "holds the run's records" in (tmp_path / "etcd.log").read_text()
+        )
         store.transact(Txn(success=(DeletePrefix(prefix="/lmres/run/"),)), timeout_ms=LONG_MS)
         store.close()
         wait_until("it ends with the run", lambda: keeper.status() == psutil.STATUS_ZOMBIE)
@@ -80,7 +82,7 @@ def test_a_member_is_restarted_at_once_when_the_job_gets_sigterm(tmp_path: Path)
         keeper.send_signal(signal.SIGTERM)
         wait_until("the member has ended", lambda: not member.is_running())
         wait_until("another one answers", lambda: answers(store))
-        assert "got signal 15" in (tmp_path / "etcd.log").read_text()
+        assert "received signal 15" in (tmp_path / "etcd.log").read_text()
     finally:
         store.close()
         keeper.kill()

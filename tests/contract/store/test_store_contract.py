@@ -339,7 +339,7 @@ def test_wait_reports_deletions_that_are_no_longer_remembered(store: Store) -> N
 
 
 def test_wait_without_a_prefix_is_rejected(store: Store) -> None:
-    with pytest.raises(TxnRejected, match="0 prefixes"):
+    with pytest.raises(TxnRejected, match="0 key prefixes"):
         store.wait((), after_revision=0, timeout_ms=LONG_MS)
 
 

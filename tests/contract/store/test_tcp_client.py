@@ -77,13 +77,13 @@ def wrong_id(sock: socket.socket) -> None:
 @pytest.mark.parametrize(
     ("answer", "words"),
     [
-        (speak_http, "answers b'HTTP/1.0 400 Bad Request"),
+        (speak_http, "replied b'HTTP/1.0 400 Bad Request"),
         (lambda sock: sock.sendall(b"SSH-2.0-OpenSSH_9.6\r\n"), "SSH-2.0"),
         (echo, "Invalid value 'hello'"),
         (lambda sock: sock.sendall(WireProtocol("store", 7).preamble), "speaks version 7"),
         (lambda sock: say(sock, OPENING + b"\xff" * 100), "a frame of 4294967295 bytes"),
         (lambda sock: say(sock, OPENING + struct.pack(">I", 2) + b"xx"), "malformed"),
-        (wrong_id, "not that of request"),
+        (wrong_id, "does not match request"),
     ],
 )
 def test_the_error_describes_a_foreign_service(answer: Callable[[socket.socket], None], words: str) -> None:
@@ -122,7 +122,7 @@ def test_a_connection_closed_without_an_answer_is_unavailable() -> None:
 
 
 def test_a_port_without_a_process_is_refused() -> None:
-    with pytest.raises(StoreRefused, match="no process listens"):
+    with pytest.raises(StoreRefused, match="no process is listening"):
         TcpStore(("127.0.0.1", free_port()), client_id="a").connect_probe(timeout_ms=NEVER_MS)
 
 

@@ -188,7 +188,9 @@ def test_status_says_what_fits_into_memory(run: Run) -> None:
     tight = replace(fits, buffers=2, lacks="copies", shortage="raise the fraction")
     run.renews("a", keeping=fits).renews("b", keeping=tight).renews("c", keeping=tight)
     text = " ".join(run.text().split())
-    assert mentions(text, "a: everything fits: 4 x", "42.0 GiB", "b, c: no memory for copies", "raise the fraction")
+    assert mentions(
+        text, "a: snapshots fit in memory: 4 x", "42.0 GiB", "b, c: no memory for copies", "raise the fraction"
+    )
 
 
 def test_status_of_a_running_run(run: Run) -> None:
@@ -412,7 +414,7 @@ def test_an_incident_from_evidence_to_phases(run: Run) -> None:
         "<- first cause",
         "slot 1: b",
         "decide",
-        "max-restarts: b",
+        "max-restarts on: b",
     ):
         assert part in text
     assert "restore" not in text and "Traceback" not in text, "a broken connection is an echo"

@@ -433,7 +433,7 @@ def test_if_a_replay_still_differs_on_another_node_the_program_causes_it() -> No
     again.coordinator.members = frozenset(again.names)
     again.certifier.group.members = again.coordinator.members
     again.replayed(2, 0, differs={1: "later"})
-    assert again.findings() == [] and known["unlike"] == {"part 0"}
+    assert again.findings() == [] and known["excluded_parts"] == {"part 0"}
     again.replayed(3, 0, differs={1: "later"})
     assert again.findings() == [], "the part is no longer compared"
 
