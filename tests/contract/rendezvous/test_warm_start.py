@@ -568,7 +568,7 @@ def test_an_installed_module_that_the_program_has_itself(pair: Pair, monkeypatch
     script = pair.write("main.py", "import sys; print('decimal' in sys.modules)")
     pair.server.add_imports(("installed_here", "!decimal"))
     cold, warm = pair.both(script, env=env)
-    assert "a decimal of its own" in pair.server._logged["stop"]
+    assert "its own module decimal" in pair.server._logged["stop"]
     assert cold.out == warm.out == "False\n"
 
 
