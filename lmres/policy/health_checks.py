@@ -1,6 +1,6 @@
 """The registry of host health checks.
 
-The check ``MEMBER_NAME_PREFIX`` is implemented in ``lmres/scout/health/probes/checks/NAME.py``. The registry holds only names, so
+The check ``NAME`` is implemented in ``lmres/scout/health/probes/checks/NAME.py``. The registry holds only names, so
 that a policy can be validated without importing code that reads the host. See "Add a health check" in
 ``lmres/scout/README.md``.
 """
