@@ -1,1 +1,1 @@
-"""The bottom of a worker: its connection to the agent, its count of steps, and its signals."""
+"""Basic services inside a worker: the connection to its agent, step counting and signal handling."""

@@ -1,11 +1,11 @@
-"""The connection of one worker process to its agent: the report channel and the progress page.
+"""The connection from a worker process to its agent.
 
-Rules:
+The connection consists of a socket for messages (the *channel*) and the progress page. This module follows three rules:
 
-1. Nothing here raises into the user's code or imports torch. It blocks only a process that has already failed.
-2. The session belongs to one process. A forked child detaches at once: it neither reports nor counts.
-3. Programs may close "all" descriptors. So each use first checks that the channel is still the same socket. The page is
-   mapped and needs no descriptor.
+1. It never raises into user code and never imports torch. It only blocks a process that has already failed.
+2. A session belongs to one process. A forked child detaches immediately, so it sends no messages and counts no steps.
+3. Some programs close all of their file descriptors, so every use of the channel first checks that the descriptor still
+   refers to the same socket. The page is memory-mapped and needs no descriptor.
 """
 
 from __future__ import annotations
@@ -21,13 +21,14 @@ import time
 from lmres.link import page as layout
 from lmres.link.modules import ImportOrderRecorder
 
-TYPE_CHECKING = False  # defined here because importing typing takes longer than everything else
+TYPE_CHECKING = False  # avoids importing typing, which takes longer than all the other imports
 if TYPE_CHECKING:
     from typing import Any
 
     from lmres.link.messages import LinkMessage
 
 HOLD_VARIABLE = "LMRES_HOLD_S"
+"""The environment variable that limits how many seconds a failed worker waits for its agent to release it."""
 DEFAULT_HOLD_S = 60.0
 
 _SEND_TIMEOUT_MS = 200
@@ -38,32 +39,38 @@ _S_IFSOCK = 0o140000
 
 
 class WorkerSession:
-    """An attached worker. ``page`` is the mapped progress page; in a forked child it is private memory."""
+    """The state of a worker process that is attached to its agent.
+
+    Args:
+        channel: The file descriptor of the socket to the agent.
+        page: The mapped progress page. A forked child replaces it with private memory.
+        may_be_helper: Whether the process was started by a wrapper, and so may not be the training process.
+    """
 
     def __init__(self, channel: int, page: mmap.mmap, *, may_be_helper: bool) -> None:
         self.page: mmap.mmap | bytearray = page
         self.crashing = False
         self.may_be_helper = may_be_helper
-        """Whether this process runs below a wrapper and has made no step yet."""
+        """Whether this process was started by a wrapper and has not completed a step yet."""
         self.attachment: Any = None
         self.manager_handoff: Any = None
         """The ``ResumeSettings`` and the ``StepCounter``, until a ``lmres.quorum.Manager`` takes them."""
         self.requested_modules: list[str] = []
-        """The modules of lmres that this worker has imported because its agent named them."""
+        """The lmres modules that this worker imported at its agent's request."""
         self.watch: Any = None
         self.signals: Any = None
         self.environment = dict(os.environ)
-        """The environment with which the program began."""
+        """The environment variables at the start of the program."""
         self.start_folder = os.path.realpath("/proc/self/cwd")
         self.import_order = ImportOrderRecorder()
         self.event_counter = itertools.count(1)
-        """Numbers of the events on the page, other than steps."""
+        """Generates sequence numbers for the progress events that are not steps."""
         self._channel = channel
         self._channel_identity = _file_identity(channel)
 
     @property
     def step(self) -> int:
-        """Completed optimizer steps."""
+        """The number of completed optimizer steps."""
         step, _ = layout.COUNTERS.unpack_from(self.page, layout.COUNTERS_OFFSET)
         return int(step)
 
@@ -73,7 +80,10 @@ class WorkerSession:
 
     @property
     def owns_page(self) -> bool:
-        """False in a forked child, and in a launcher while the agent has attached its child."""
+        """Whether this process is the current writer of the progress page.
+
+        This is False in a forked child, and in a launcher while its child is attached to the agent.
+        """
         if not self.attached:
             return False
         writer_pid: int
@@ -84,7 +94,7 @@ class WorkerSession:
         self.attachment = attachment
 
     def set_manager_handoff(self, handoff: object) -> None:
-        """Keep what a ``Manager`` needs. None: one has taken it."""
+        """Store the objects that a quorum ``Manager`` needs, or None once a manager has taken them."""
         self.manager_handoff = handoff
 
     def set_watch(self, watch: object) -> None:
@@ -104,7 +114,10 @@ class WorkerSession:
         self.crashing = True
 
     def send(self, message: LinkMessage) -> bool:
-        """Send a message; drop it if the agent is not ready within ``_SEND_TIMEOUT_MS``. Return whether it was sent."""
+        """Send a message to the agent, and return whether it was sent.
+
+        The message is dropped if the channel does not become writable within ``_SEND_TIMEOUT_MS``.
+        """
         return self.send_line(message.encode())
 
     def send_line(self, line: bytes) -> bool:
@@ -113,7 +126,7 @@ class WorkerSession:
             return False
         sock = None
         try:
-            # The object only borrows the descriptor, so Python neither closes it nor warns about it at exit.
+            # The socket object only borrows the descriptor, so Python neither closes it nor warns about it at exit.
             sock = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM, 0, self._channel)
             unsent = memoryview(line)
             while unsent:
@@ -131,11 +144,14 @@ class WorkerSession:
         return True
 
     def wait_for_release(self) -> None:
-        """Report that this failed process waits. Block until the agent releases it, the agent closes its end, or
-        the time of ``HOLD_VARIABLE`` has passed."""
+        """Block a failed worker until its agent allows it to exit.
+
+        The agent is told that the worker is waiting. The wait also ends if the agent closes the channel, or after the
+        timeout in ``HOLD_VARIABLE``.
+        """
         try:
             from lmres.link.messages import AwaitingRelease, LinkReader, Release
-        except Exception:  # then the exception was not reported either, and the exit code must speak for it
+        except Exception:  # the crash could not be reported either, so the agent needs the exit code
             return
         if not self.send(AwaitingRelease()):
             return
@@ -151,7 +167,8 @@ class WorkerSession:
             remaining_s = deadline_s - time.monotonic()
             if not remaining_s > 0:
                 return
-            # In turns: a signal that comes just before the call, or to another thread, does not end it.
+            # Poll in short intervals, because a signal does not interrupt the call if it arrives just before the call
+            # or is delivered to another thread.
             timeout_ms = min(250, int(remaining_s * 1000) + 1)
             if not _poll(self._channel, select.POLLIN, timeout_ms):
                 continue
@@ -171,7 +188,7 @@ class WorkerSession:
         layout.EVENT.pack_into(self.page, layout.EVENT_OFFSET, next(self.event_counter), now_ns)
 
     def detach(self) -> None:
-        """Detach a forked child: it is not the worker."""
+        """Disconnect a forked child from the agent, so that it is not mistaken for the worker."""
         if self._is_channel_valid():
             os.close(self._channel)
         self._channel = -1
@@ -198,10 +215,19 @@ def current() -> WorkerSession | None:
 
 
 def connect(descriptors: str, *, may_be_helper: bool = False) -> WorkerSession | None:
-    """Connect to the agent through the descriptors in ``numbers``, written as ``REPORT,PAGE``.
+    """Create this process's session from the file descriptors that the agent provided.
 
-    Raises ``ValueError`` or ``OSError`` if they are not from an agent. Returns None if this process is not the worker:
-    the page already has another writer, or the descriptors are closed.
+    Args:
+        descriptors: The descriptors of the channel and the progress page, separated by a comma.
+        may_be_helper: Whether the process was started by a wrapper, and so may not be the training process.
+
+    Returns:
+        The session, or None if this process is not the worker: the page already has another writer, or the descriptors
+        are closed.
+
+    Raises:
+        ValueError: If the descriptors are malformed or do not come from a compatible agent.
+        OSError: If the descriptors cannot be configured.
     """
     global _session
     channel, page_fd = (int(number) for number in descriptors.split(","))
@@ -209,7 +235,7 @@ def connect(descriptors: str, *, may_be_helper: bool = False) -> WorkerSession |
         file_type, _, _ = _file_identity(channel)
         page = mmap.mmap(page_fd, layout.PAGE_BYTES)
     except OSError:
-        return None  # a process in between closed the descriptors, so this is not the worker
+        return None  # an intermediate process closed the descriptors, so this is not the worker
 
     magic, version, writer_pid = layout.HEADER.unpack_from(page)
     if magic != layout.PAGE_MAGIC or version != layout.PAGE_VERSION:
@@ -219,7 +245,7 @@ def connect(descriptors: str, *, may_be_helper: bool = False) -> WorkerSession |
         return None
 
     layout.HEADER.pack_into(page, 0, magic, version, os.getpid())
-    os.close(page_fd)  # the mapping stays
+    os.close(page_fd)  # the mapping remains valid
     os.set_inheritable(channel, False)
     os.set_blocking(channel, False)
 
@@ -230,8 +256,15 @@ def connect(descriptors: str, *, may_be_helper: bool = False) -> WorkerSession |
 
 
 def request_attach(socket_name: str) -> list[int]:
-    """Ask to be attached at the socket with this name. Return the descriptors that the agent sends: channel, page, and
-    below a wrapper the file for the exit code. Empty if the agent refuses. Raises OSError if it cannot be reached."""
+    """Ask the agent that listens on an abstract Unix socket to attach this process.
+
+    Returns:
+        The descriptors of the channel, the progress page and, under a wrapper, the file for the exit code. The list is
+        empty if the agent refuses.
+
+    Raises:
+        OSError: If the agent cannot be reached.
+    """
     global _agent_pid
     _agent_pid = int(socket_name.split("-")[1])
     sock = _socket.socket(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
@@ -250,12 +283,15 @@ def request_attach(socket_name: str) -> list[int]:
 
 
 def agent_pid() -> int:
-    """Return the agent's pid. Below a wrapper the agent is not the parent, and the name of its socket has the pid."""
+    """Return the agent's pid.
+
+    Under a wrapper the agent is not the parent process, so the pid is taken from the name of the agent's socket.
+    """
     return _agent_pid or os.getppid()
 
 
 def report_status_value(name: str, value: str) -> None:
-    """Let ``lmres status`` show this value for the worker's node. Without an agent, do nothing."""
+    """Publish a value that ``lmres status`` shows for this node. Does nothing without an agent."""
     from lmres.link.messages import WorkerStatusEntry
 
     session = current()

@@ -1,6 +1,7 @@
-"""Broadcasts of tensors that are the same on every rank. In quorum mode, another rank sends them if the source is lost.
+"""Marks broadcasts whose tensors are already identical on every rank.
 
-``broadcast_object_list`` is not meant: there only the source has the bytes.
+If the source of such a broadcast is lost in quorum mode, another rank can send the tensors instead. Do not mark
+``broadcast_object_list``, because only its source has the serialized objects.
 """
 
 from collections.abc import Iterator
@@ -11,7 +12,7 @@ _active_blocks: list[None] = []
 
 @contextmanager
 def any_source() -> Iterator[None]:
-    """Mark the broadcasts within this block."""
+    """Allow any rank to replace a lost source for the broadcasts inside this context."""
     _active_blocks.append(None)
     try:
         yield
@@ -20,5 +21,5 @@ def any_source() -> Iterator[None]:
 
 
 def is_any_source_allowed() -> bool:
-    """Return whether the program is within such a block."""
+    """Return whether an ``any_source`` context is active."""
     return bool(_active_blocks)

@@ -1,8 +1,9 @@
-"""Let the lock of an extension's build end with its holder.
+"""Recovers from extension build locks that a killed process left behind.
 
-torch's ``FileBaton`` is a file that exists while one process builds. After a kill it stays, and all later workers wait
-for it, on each host that shares the folder. So the holder keeps writing a count into it. If that stands still, the
-holder is gone, and the next process that asks takes the lock over. A file without a count is not ours.
+torch's ``FileBaton`` is a lock file that exists while one process builds an extension. If that process is killed, the
+file remains and blocks all later workers on every host that shares the directory. To detect this, the lock holder keeps
+writing a heartbeat counter into the file. If the counter stops changing, the next process that tries to acquire the
+lock takes it over. Lock files without a heartbeat were not created under lmres and are left alone.
 """
 
 import contextlib
@@ -31,6 +32,7 @@ class _Baton(Protocol):
 
 
 def install() -> None:
+    """Patch ``FileBaton`` as soon as its module is imported."""
     when_imported("torch.utils.file_baton", _patch, "a stale extension build lock may block the next start")
 
 
@@ -49,7 +51,7 @@ def _patch(module: ModuleType) -> None:
                 return False
             try:
                 path.with_name(f".{path.name}-{stale_heartbeat}").touch(exist_ok=False)
-            except OSError:  # another process was first to take it over
+            except OSError:  # another process took over the lock first
                 return False
             write_log_line(
                 f"lmres: the extension build that locked {path} was interrupted; taking over the lock and rebuilding"
@@ -72,7 +74,8 @@ def _patch(module: ModuleType) -> None:
     @patches.replacing(table.BUILD_LOCKS, baton_class, "wait")
     def wait(baton: _Baton) -> None:
         while _read_heartbeat(path := Path(baton.lock_file_path)):
-            if _detect_stale_heartbeat(path):  # the caller would take the build for complete. Its next start builds
+            # If this call returned, the caller would assume that the build is complete. The next start rebuilds.
+            if _detect_stale_heartbeat(path):
                 raise ProgramError(
                     f"the extension build that locked {path} was interrupted while this process waited for it;"
                     " the next start will rebuild it"
@@ -83,14 +86,14 @@ def _patch(module: ModuleType) -> None:
 def _write_heartbeats(path: Path, released: threading.Event) -> None:
     owner_id = _HEARTBEAT_PREFIX + os.urandom(8).hex()
     for count in itertools.count():
-        with contextlib.suppress(OSError), path.open("r+") as file:  # other hosts see it once it is closed
+        with contextlib.suppress(OSError), path.open("r+") as file:  # other hosts only see a write after close
             file.write(f"{owner_id}-{count:012}")
         if released.wait(HEARTBEAT_INTERVAL_S):
             return
 
 
 def _detect_stale_heartbeat(path: Path) -> str:
-    """Wait for the holder's next count. Return the last one if none comes, else an empty text."""
+    """Wait up to ``STALE_S`` for the lock's heartbeat to change. Return the heartbeat if it is stale, else ""."""
     heartbeat = _read_heartbeat(path)
     deadline_s = time.monotonic() + STALE_S
     while heartbeat and _read_heartbeat(path) == heartbeat:
@@ -101,9 +104,10 @@ def _detect_stale_heartbeat(path: Path) -> str:
 
 
 def _read_heartbeat(path: Path) -> str:
+    """Return the heartbeat in a lock file, or an empty string if there is none."""
     try:
         text = path.read_text(errors="replace")
-    except OSError:  # it was released
+    except OSError:  # the lock was released
         return ""
     if re.fullmatch(rf"{_HEARTBEAT_PREFIX}[0-9a-f]+-[0-9]+", text):
         return text

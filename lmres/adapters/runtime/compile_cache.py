@@ -1,11 +1,13 @@
-"""Hand what ``torch.compile`` has made to the agent, and use what other hosts have made.
+"""Shares the ``torch.compile`` cache between hosts.
 
-After a step in which it has compiled, a worker writes the new entries of torch's caches as a *bundle* into the folder
-``LOCAL_BUNDLES_DIR``. Before its first compilation it unpacks the bundles in ``RECEIVED_BUNDLES_DIR``: by then the program has chosen the
-folder of its caches. ``rendezvous.agent.compiler_caches`` carries bundles from one to the other.
+After a step that triggered a compilation, the worker writes the new cache entries to an archive (a *bundle*) in
+``LOCAL_BUNDLES_DIR``. ``rendezvous.agent.compiler_caches`` copies the bundles to ``RECEIVED_BUNDLES_DIR`` on other
+hosts. A worker unpacks those just before its first compilation, when the program has already chosen its cache
+directory.
 
-torch's artifacts have the kernels of GPUs, but only the source of those for the CPU. So a bundle also has the
-libraries that the worker has loaded from the cache. They are built for one kind of processor, and only used on that.
+torch's cache artifacts contain compiled GPU kernels, but only the source of CPU kernels. A bundle therefore also
+includes the shared libraries that the worker loaded from the cache. These are built for one processor type and are only
+unpacked on matching hosts.
 """
 
 import hashlib
@@ -27,13 +29,16 @@ from lmres.link.messages import CompileCacheUpdated
 from lmres.system.log_output import write_log_line
 
 MAX_BUNDLES = 16
-"""Of one worker. A program may compile for each new shape, without an end."""
+"""Maximum number of bundles that one worker writes. A program may recompile indefinitely for new shapes."""
 _ARTIFACTS = "artifacts"
 _EXPORT_FAILED = "cannot share the torch.compile cache, so a standby will have to recompile"
 
 
 class CompileCacheBundler:
-    """Packs and unpacks the bundles of one worker. If that fails, one line says so, and the program compiles."""
+    """Packs and unpacks the compile cache bundles of one worker.
+
+    A failure is logged and is not fatal: the program just compiles without the shared cache.
+    """
 
     def __init__(self, session: WorkerSession, state_dir: str) -> None:
         self._session = session
@@ -42,7 +47,7 @@ class CompileCacheBundler:
         self._has_compiled = False
         self._remaining_bundles = MAX_BUNDLES
         self._bundled: set[Hashable] = set()
-        """The artifacts and the libraries that are in a bundle."""
+        """The artifacts and libraries that this worker has already written to a bundle."""
 
         def register(module: ModuleType) -> None:
             module.callback_handler.register_start_callback(self._before_compiling)
@@ -56,6 +61,7 @@ class CompileCacheBundler:
             self._run_or_warn(self._unpack, "cannot load the torch.compile caches of other hosts, compiling locally")
 
     def on_step(self) -> None:
+        """Write a bundle if anything was compiled since the previous step."""
         if self._has_compiled:
             self._has_compiled = False
             patches.remove(table.PRECOMPILED_HEADERS)
@@ -71,6 +77,7 @@ class CompileCacheBundler:
             write_log_line(f"lmres: {failure_warning}: {error!r:.300}")
 
     def _pack(self) -> None:
+        """Write the new cache entries to a bundle, and notify the agent."""
         from torch._inductor.runtime.cache_dir_utils import cache_dir
         from torch.compiler._cache import CacheArtifactManager as manager
 
@@ -89,7 +96,8 @@ class CompileCacheBundler:
         digest = hashlib.sha256(repr(names).encode()).hexdigest()[:32]
         path = Path(self._state_dir, LOCAL_BUNDLES_DIR, digest + BUNDLE_SUFFIX)
 
-        # With torch's own list, a later call of the program would get an archive that loads only what came after ours.
+        # Use a fresh list of artifacts. Otherwise, if the program later saves the artifacts itself, its archive would
+        # load only those that were added after this call.
         with manager.with_fresh_cache():
             for artifact in new_artifacts:
                 manager._new_cache_artifacts[artifact.type()].append(artifact)
@@ -104,6 +112,7 @@ class CompileCacheBundler:
         self._session.send(CompileCacheUpdated())
 
     def _unpack(self) -> None:
+        """Load the bundles from other hosts into the local cache."""
         has_kernels = False
         local_machine = _platform_id()
         for path in sorted(Path(self._state_dir, RECEIVED_BUNDLES_DIR).glob(f"*{BUNDLE_SUFFIX}")):
@@ -132,17 +141,18 @@ def _is_cpu_kernel(library: str) -> bool:
 
 
 def _loaded_libraries(cache: Path) -> set[str]:
-    """Return the libraries in the cache that this process uses, by their paths below it."""
+    """Return the cached shared libraries that this process uses, as paths relative to the cache directory."""
     with open("/proc/self/maps", errors="replace") as lines:
         mapped = {line.rstrip("\n").partition(f" {cache}/")[2] for line in lines}
     libraries = {path for path in mapped if path.endswith(".so")}
-    if any(map(_is_cpu_kernel, libraries)):  # torch has built these to try the processor, and loaded them in a child
+    # Add the libraries that torch builds to probe the processor, and only loads in a child process.
+    if any(map(_is_cpu_kernel, libraries)):
         libraries |= {str(path.relative_to(cache)) for path in cache.glob("??/*.so") if not _is_cpu_kernel(path.name)}
     return libraries
 
 
 def _platform_id() -> str:
-    """Return a name that is equal on hosts that can run each other's libraries."""
+    """Return an identifier that is equal on hosts that can run each other's compiled libraries."""
     with open("/proc/cpuinfo", errors="replace") as lines:
         features = next((line for line in lines if line.startswith(("flags", "Features"))), os.uname().nodename)
     platform = (features, os.confstr("CS_GNU_LIBC_VERSION"), sys.version)

@@ -1,10 +1,10 @@
-"""Handle optimizer steps that a program has recorded in a CUDA graph.
+"""Support for optimizer steps that are recorded in a CUDA graph.
 
-Each replay of the graph repeats the recorded step, but not its Python code. So calls that must follow a step are stored
-with the graph and made after each replay.
+Replaying a graph repeats the recorded step without running its Python code. Callbacks that must follow a step are
+therefore stored with the graph and called after each replay.
 
-While a graph is being recorded our code must not use the device, because CUDA would abort the recording. The calls in
-``before`` are made before a recording starts, those in ``after`` when it is over.
+lmres must not use the device while a graph is being recorded, because CUDA would abort the recording. The callbacks in
+``before_recording`` and ``after_recording`` are called around each recording.
 """
 
 from collections.abc import Callable
@@ -24,7 +24,7 @@ def is_recording() -> bool:
 
 
 def defer_to_replays(callback: Callable[[], object]) -> bool:
-    """If a graph is being recorded, repeat ``call`` after each of its replays and return True."""
+    """Schedule a callback after each replay of the graph being recorded. Return False if none is being recorded."""
     if _replay_callbacks is None:
         return False
     _replay_callbacks.append(callback)
@@ -37,7 +37,7 @@ def _on_recording_end() -> None:
 
 
 def install(module: ModuleType) -> None:
-    """Wrap the graph class of ``module``, which is ``torch.cuda.graphs``."""
+    """Patch ``CUDAGraph`` in the module ``torch.cuda.graphs`` to track recordings and replays."""
     graph_class = module.CUDAGraph
     original_begin = graph_class.capture_begin
     original_end = graph_class.capture_end

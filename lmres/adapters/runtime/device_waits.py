@@ -1,8 +1,9 @@
-"""Tell waiting for a GPU from our own work.
+"""Separates the time spent waiting for a GPU from the time that lmres itself takes.
 
-On the CPU, a rank waits for slower ranks inside its backward. On a GPU the host runs ahead, and that wait falls into
-whichever call next needs the device, which may be ours. So no time limit may run while the device is behind, and
-other ranks are known to have reached a step only when the device has finished it.
+In CPU training, a rank waits for slower ranks inside its backward pass. With a GPU the host runs ahead, so the wait
+moves to the next call that synchronizes with the device, which may be in lmres. Timeouts must therefore not run while
+the device has pending work, and other ranks are only known to have reached a step once the device has finished that
+step.
 """
 
 import time
@@ -12,10 +13,11 @@ import torch
 from lmres.adapters.runtime import cuda_graphs
 
 _devices: set[torch.device] = set()
-"""The GPUs that the program trains on. Touching any other one would create a CUDA context there."""
+"""The GPUs that the program trains on. Accessing any other GPU would create a CUDA context on it."""
 
 
 def register_device(device: torch.device) -> None:
+    """Record that the program trains on a device. Devices other than GPUs are ignored."""
     if device.type == "cuda":
         _devices.add(device)
 
@@ -30,7 +32,7 @@ def is_device_busy() -> bool:
         return False
     try:
         return not all(torch.cuda.current_stream(device).query() for device in tuple(_devices))
-    except RuntimeError:  # the error is sticky, so the program's next call reports it
+    except RuntimeError:  # CUDA errors are sticky, so the program's next call raises this error too
         return False
 
 
@@ -48,11 +50,14 @@ def wait_for_device() -> float:
 
 
 def wait_for_all_streams() -> None:
-    """Wait also for side streams, such as those of prefetchers and of overlapped collectives."""
+    """Wait for all streams of the program's GPUs, including those of prefetchers and overlapped collectives."""
     for device in tuple(_devices):
         torch.cuda.synchronize(device)
 
 
 def is_in_backward() -> bool:
-    """Return whether this thread runs a backward. For a GPU that is autograd's own thread, not the caller's."""
+    """Return whether this thread is running a backward pass.
+
+    For GPU tensors, the pass runs in an autograd thread and not in the thread that called ``backward``.
+    """
     return bool(torch._C._current_graph_task_id() != -1)

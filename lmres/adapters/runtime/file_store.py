@@ -1,6 +1,7 @@
-"""Give each generation its own file for ``init_method="file://..."``.
+"""Gives each generation a separate rendezvous file for ``init_method="file://..."``.
 
-Workers that are stopped leave their addresses in that file, and their successors would connect to those.
+Stopped workers leave their addresses in the file, and the next generation would try to connect to those stale
+addresses.
 """
 
 import contextlib
@@ -12,6 +13,7 @@ from lmres.adapters.interpose import patches, table
 
 
 def install(environment: Mapping[str, str]) -> None:
+    """Patch torch's file rendezvous to use this generation's file. Rank 0 deletes the files of earlier generations."""
     generation = int(environment.get("LMRES_GENERATION", "1"))
     module = sys.modules.get("torch.distributed.rendezvous")
     original = getattr(module, "FileStore", None)
@@ -21,8 +23,8 @@ def install(environment: Mapping[str, str]) -> None:
     def create(path: str, world_size: int) -> object:
         if environment.get("RANK") == "0":
             for old_generation in range(1, generation):
-                with contextlib.suppress(OSError):  # torch reports a folder that cannot be written
-                    # During the setup, os.unlink is patched to keep recent files, which it takes for outputs.
+                with contextlib.suppress(OSError):  # torch itself reports an unwritable directory
+                    # Bypass os.unlink, which is patched during setup to preserve recent files as the program's outputs.
                     posix.unlink(_generation_path(path, old_generation))
         return original(_generation_path(path, generation), world_size)
 

@@ -1,13 +1,13 @@
-"""Let gloo's threads free their last operations before a process group or the interpreter is taken down.
+"""Waits for gloo's threads to become idle before a process group or the interpreter is torn down.
 
-A thread of gloo frees an operation after the program has got its result. For that it needs the interpreter lock, since
-the operation holds Python objects. On a busy host the program may be at its end by then, and torch fails in two ways:
+A gloo thread frees an operation after the program has received the result. This needs the GIL, because the operation
+holds Python objects. On a busy host the program may already be exiting by then, and torch fails in one of two ways:
 
-- DDP's reducer drops the last reference to a destroyed group, and waits for the group's threads while it holds the
-  interpreter lock. The process hangs where the model is freed, usually when ``main`` returns.
-- The interpreter is already exiting and ends the thread, which aborts the process.
+- DDP's reducer drops the last reference to a destroyed group, and joins the group's threads while holding the GIL. The
+  process hangs when the model is freed, usually when ``main`` returns.
+- The interpreter is already shutting down and terminates the thread, which aborts the process.
 
-So the main thread waits until these threads sleep: after ``destroy_process_group``, and when the interpreter exits.
+To avoid both, the main thread waits until these threads are asleep.
 """
 
 import atexit
@@ -25,6 +25,7 @@ _RUNNABLE = b"(pt_gloo_runloop) R"
 
 
 def install() -> None:
+    """Call ``wait_until_idle`` after ``destroy_process_group`` and at interpreter exit."""
     if not dist.is_available():
         return
     original = dist.destroy_process_group
@@ -38,9 +39,9 @@ def install() -> None:
 
 
 def wait_until_idle() -> None:
-    """Wait without the interpreter lock until no thread of gloo can run, for at most ``IDLE_TIMEOUT_S``."""
+    """Wait with the GIL released until no gloo thread is runnable, for at most ``IDLE_TIMEOUT_S``."""
     deadline_s = time.monotonic() + IDLE_TIMEOUT_S
-    # Twice, since a thread may wake one that was just read.
+    # Scan twice, because a thread may wake another thread that the scan has already passed.
     while (_any_runnable() or _any_runnable()) and time.monotonic() < deadline_s:
         time.sleep(_POLL_INTERVAL_S)
 

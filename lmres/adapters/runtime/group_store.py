@@ -1,4 +1,8 @@
-"""Let a rank connect to the store of its process group as soon as rank 0 listens. Warm workers get there together."""
+"""Connects each rank to its process group's store as soon as rank 0 is listening.
+
+Warm-started workers reach the rendezvous at the same time, so the other ranks may try to connect before rank 0 is
+ready.
+"""
 
 import socket
 import sys
@@ -9,12 +13,13 @@ from lmres.adapters.interpose import patches, table
 from lmres.link.environment import COMMAND_PORT_VARIABLE
 
 POLL_TIMEOUT_S = 5.0
-"""After that torch waits, and reports errors."""
+"""Maximum time to poll the port. After that, torch does the waiting and reports any error."""
 ATTEMPTS_PER_S = 5000
-"""Of all ranks together."""
+"""Target rate of connection attempts, summed over all ranks."""
 
 
 def install(environment: Mapping[str, str]) -> None:
+    """Patch torch's rendezvous to poll the store's port before connecting."""
     module = sys.modules.get("torch.distributed.rendezvous")
     original = getattr(module, "_create_c10d_store", None)
     if original is None:

@@ -1,18 +1,21 @@
-"""Recognize exceptions that the program's own signal handler raised while our code ran. They belong to the program.
+"""Keeps lmres from swallowing exceptions that the program's signal handlers raise.
 
-A job scheduler may warn a program by a signal, and the program's handler raises an exception to leave its loop. Python
-runs the handler wherever the main thread is, so it may interrupt our code. The traceback shows this: the handler
-received the interrupted frame as an argument.
+A job scheduler may warn the program with a signal, whose handler raises an exception to leave the training loop. Python
+runs the handler wherever the main thread happens to be, so the exception can surface inside lmres. Such an exception is
+recognized by its traceback: a signal handler receives the interrupted frame as an argument.
 """
 
 from types import FrameType
 
 _SIGNAL_DISPATCH_FILES = ("/runtime/signals.py", "/snapshots/signal_changes.py")
-"""Their frames stand between an interrupted one and the program's handler."""
+"""The lmres files whose frames can appear between the interrupted frame and the program's handler."""
 
 
 def reraise_if_from_signal(error: BaseException) -> None:
-    """Raise the exception in this chain that the program's signal handler raised. Call this first in our handlers."""
+    """Re-raise the error, or an exception in its chain, if one of the program's signal handlers raised it.
+
+    Call this first in any ``except`` block that could catch such an exception.
+    """
     seen: list[BaseException] = []
     current: BaseException | None = error
     while current is not None and current not in seen:
@@ -32,7 +35,7 @@ def reraise_if_from_signal(error: BaseException) -> None:
 
 
 def _is_handler(frame: FrameType, interrupted: FrameType) -> bool:
-    """Return whether ``frame`` is a function of the program that got the interrupted frame as an argument."""
+    """Return whether ``frame`` belongs to the program and received the interrupted frame as an argument."""
     if str(frame.f_globals.get("__name__", "")).startswith("lmres."):
         return False
     for value in frame.f_locals.values():

@@ -1,8 +1,8 @@
-"""Serve a program that names torchrun's ``--master-port`` itself, as in ``init_method="tcp://HOST:PORT"``.
+"""Support for programs that use torchrun's ``--master-port`` directly, as in ``init_method="tcp://HOST:PORT"``.
 
-Under plain torchrun, the agent of node 0 keeps a ``TCPStore`` on that port and the workers connect to it. Here the
-store of lmres has the port, and rank 0 may move to another host. So each ``TCPStore`` for that port is redirected to
-the ``MASTER_ADDR`` and ``MASTER_PORT`` of the current generation, where rank 0 serves it.
+Under plain torchrun, the agent of node 0 serves a ``TCPStore`` on that port and the workers connect to it. Under lmres,
+the run's store occupies the port, and rank 0 may move to another host. Each ``TCPStore`` for that port is therefore
+redirected to the current generation's ``MASTER_ADDR`` and ``MASTER_PORT``, where rank 0 is the server.
 """
 
 from collections.abc import Mapping
@@ -27,7 +27,11 @@ _TCP_STORE_PARAMETERS = (
 
 
 def install(environment: Mapping[str, str]) -> None:
-    """Redirect the stores of this worker. ``environment``: its variables, before the program could change them."""
+    """Patch ``TCPStore`` to redirect connections to the current rank 0.
+
+    Args:
+        environment: The worker's environment variables from before the program could change them.
+    """
     has_ports = COMMAND_PORT_VARIABLE in environment and "MASTER_PORT" in environment
     if not has_ports or not torch.distributed.is_available():
         return

@@ -1,8 +1,8 @@
-"""Keep the error of a lost peer from a loop that would catch it and act on it.
+"""Delays errors caused by a lost peer, in programs that would catch them and move on.
 
-When a rank dies, the collectives of the others fail at once. A sweep would record its trial as failed, and a retry loop
-would run the setup again, just before the agent stops the worker to continue that same training. So in such a program
-the error first waits for that stop.
+When a rank dies, collectives on the other ranks fail immediately. A hyperparameter sweep would record the trial as
+failed, and a retry loop would rerun the setup, just before the agent stops the worker to resume that same training.
+Delaying the error gives the agent time to stop the worker first.
 """
 
 import time
@@ -10,17 +10,18 @@ import time
 from lmres.scout.evidence import was_closed_by_peer
 
 DELAY_S = 30.0
-"""After this time the program gets the error, because no recovery seems to be coming."""
+"""How long an error is delayed. If no recovery has stopped the worker by then, the program receives the error."""
 _should_delay = False
 
 
 def delay_next() -> None:
+    """Enable the delay for the next error that a lost peer causes."""
     global _should_delay
     _should_delay = True
 
 
 def delay_if_peer_lost(error: RuntimeError) -> None:
-    """Wait for the agent if a peer has closed its connection, at most once."""
+    """Sleep for ``DELAY_S`` if a gloo peer closed its connection, at most once per call to ``delay_next``."""
     global _should_delay
     if _should_delay and "gloo" in str(error) and was_closed_by_peer(str(error)):
         _should_delay = False

@@ -1,4 +1,4 @@
-"""Show our work under its own name in ``torch.profiler``."""
+"""Labels the work of lmres in ``torch.profiler`` traces."""
 
 from contextlib import AbstractContextManager, nullcontext
 
@@ -8,7 +8,7 @@ _NULL_CONTEXT = nullcontext()
 
 
 def profiled(name: str) -> AbstractContextManager[object]:
-    """Return a block with this name. Without a profiler it costs one test."""
+    """Return a context manager that records a named range. Without an active profiler, this only checks a flag."""
     if not profiler._is_profiler_enabled:
         return _NULL_CONTEXT
     block: AbstractContextManager[object] = profiler.record_function(name)

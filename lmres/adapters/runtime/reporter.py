@@ -1,4 +1,4 @@
-"""Report to the agent what happens to the training state."""
+"""Reports snapshots, resumes, pauses and numerical faults from a worker to its agent."""
 
 import os
 import time
@@ -15,9 +15,9 @@ UNTHROTTLED_SNAPSHOTS = 3
 
 
 class Reporter:
-    """What the snapshots and the resume need of the agent. ``lmres.link.messages`` explains the values.
+    """The interface through which the snapshot and resume code communicates with the agent.
 
-    The first few snapshots are reported at once, later ones about once a second.
+    Most methods send a single message. See ``lmres.link.messages`` for the meaning of the fields.
     """
 
     def __init__(self, session: WorkerSession) -> None:
@@ -27,6 +27,7 @@ class Reporter:
         self._nonfinite_reported = False
 
     def report_snapshot(self, step: int, size: int, blocking_ms: float) -> None:
+        """Report a captured snapshot. After the first few snapshots, reports are limited to one per second."""
         self._num_snapshots += 1
         now_s = time.monotonic()
         if self._num_snapshots > UNTHROTTLED_SNAPSHOTS and now_s - self._last_report_s < SNAPSHOT_REPORT_INTERVAL_S:
@@ -41,9 +42,25 @@ class Reporter:
         self._session.send(messages.SeekStarted())
 
     def report_restored(self, step: int, source: str, size: int, duration_ms: float) -> None:
+        """Report that the training state has been restored.
+
+        Args:
+            step: The restored step.
+            source: Where the state was loaded from.
+            size: The size of the state in bytes.
+            duration_ms: How long the restore took.
+        """
         self._session.send(messages.StateRestored(step, source, size, round(duration_ms, 3)))
 
     def report_resume_level(self, level: str, step: int, reason: str, verified: str) -> None:
+        """Report how faithful the resume was.
+
+        Args:
+            level: The resume level that was reached.
+            step: The step that the level applies to.
+            reason: What differs from the run before the restart, if anything.
+            verified: What verification found to be equal to the run before the restart.
+        """
         self._session.send(messages.LevelReached(level, step, reason, verified))
 
     def report_verified(self, strategy: str, step: int) -> None:
@@ -65,7 +82,7 @@ class Reporter:
         self._session.send(messages.UserLoadStarted(path, written_s))
 
     def report_nonfinite(self, step: int) -> None:
-        """Report once that parameters are not finite: they do not recover by themselves."""
+        """Report non-finite parameters. Only the first call sends a message, because the condition persists."""
         if not self._nonfinite_reported:
             self._nonfinite_reported = True
             self._session.send(messages.NotFinite(step))
@@ -74,7 +91,10 @@ class Reporter:
         self._session.send(message)
 
     def report_and_exit(self, fault: messages.NumericalFaultDetected) -> None:
-        """Report this, and end the process once the agent has a plan. One that has crashed ends by itself."""
+        """Report a numerical fault, and exit once the agent has a plan.
+
+        If the process is already crashing, this returns after the report and lets the crash end the process.
+        """
         self._session.send(fault)
         if not self._session.crashing:
             self._session.mark_crashing()
@@ -85,17 +105,23 @@ class Reporter:
         self._session.send(messages.ProtectionLost(reason, is_final=is_final))
 
     def report_protection_on(self, adapter: str, parts: list[str], remark: str) -> None:
-        """Report that the state is captured. ``remark``: what the user should know about it, printed by rank 0."""
+        """Report that snapshots are being taken.
+
+        Args:
+            adapter: The name of the framework adapter in use.
+            parts: The components of the training state that are captured.
+            remark: A note for the user, or an empty string. Rank 0 also logs it.
+        """
         self._session.send(messages.ProtectionStatus(True, adapter, tuple(parts), remark or "capturing"))
         if remark and os.environ.get("RANK", "0") == "0":
             write_log_line(f"lmres: {remark}")
 
     def requested_pause_step(self) -> int:
-        """Return the step after which the agent asks the worker to pause; 0 for none."""
+        """Return the step after which the agent wants the worker to pause, or 0 if no pause is requested."""
         return int(PAUSE.unpack_from(self._session.page, PAUSE_OFFSET)[0])
 
     def extra_steps_before_pause(self) -> int:
-        """Return the steps that the worker makes between saving that step and its pause."""
+        """Return how many more steps the worker runs between capturing the requested step and pausing."""
         return int(PAUSE.unpack_from(self._session.page, EXTRA_STEPS_OFFSET)[0])
 
     def report_paused(self, step: int, *, not_before: int = 0, problem: str = "") -> None:
@@ -126,7 +152,7 @@ class Reporter:
 
 
 def report_modules(session: WorkerSession) -> None:
-    """Report what the program has imported. Takes some milliseconds, and never raises."""
+    """Send the program's imported modules to the agent, for warm starts. Takes a few milliseconds and never raises."""
     try:
         names = [*session.import_order.report(), *session.requested_modules]
         session.send(messages.ImportedModules(pack(names)))

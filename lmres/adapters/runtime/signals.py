@@ -1,11 +1,12 @@
-"""Tell the agent of each signal that may end the program, and hold it back until the step is captured.
+"""Reports signals that may end the program to the agent, and defers them until a snapshot is taken.
 
-While the program trains under protection, a ``_Holder`` stands in for its handler, or for the default action. A held
-signal is delivered once: after the agents have paused all ranks at a captured step (``planner/signals.py``), when the
-worker is being stopped, or after ``MAX_DEFER_S``. At any other time the program gets its signals at once.
+While a protected program is training, a ``_Holder`` replaces its signal handler or the default action. A deferred
+signal is delivered once: after the agents have paused all ranks at a captured step (see ``planner/signals.py``), when
+the worker is being stopped, or after ``MAX_DEFER_S``. Outside of protected training, signals are delivered immediately.
 
-Python runs a handler only in the main thread, which may wait in a collective. So a thread reads the wakeup descriptor
-of ``signal``. It reports the signals that are not held, and ends a stopped worker that has no handler.
+Python only runs signal handlers in the main thread, which may be blocked in a collective. A monitor thread therefore
+reads the descriptor from ``signal.set_wakeup_fd``. This thread reports the signals that were not intercepted, and
+terminates a worker that is being stopped and has no handler.
 """
 
 from __future__ import annotations
@@ -28,23 +29,26 @@ from lmres.link.page import SIGNAL_DELIVERY_OFFSET, STOPPED_OFFSET, WORD
 from lmres.system.linux import TERMINATION_SIGNALS, USER_SIGNALS
 
 MAX_DEFER_S = 150.0
-"""Longer than the agents wait for a pause."""
+"""Maximum time for which a signal is deferred. This is longer than the agents' timeout for a pause."""
 FORWARD_WAIT_S = 0.5
-"""How long a signal that is due waits for the next forward, at which all ranks get theirs."""
+"""How long a signal that is ready for delivery waits for the next forward pass, where all ranks deliver together."""
 SIGNAL_EXPIRY_STEPS = 100
-"""Without protection the end of the loop is not seen. There a user signal counts for so many steps, and so does
-the signal of another rank everywhere."""
+"""Number of steps after which a signal is no longer considered a reason for the program to exit.
+
+This applies to the signals of other ranks. It also applies to user signals in an unprotected program, where the end of
+the training loop cannot be observed.
+"""
 _DELIVERY_SIGNAL = int(signal.SIGRTMAX) - 5
 _POLL_S = 0.005
 _WATCHED_SIGNALS = (*TERMINATION_SIGNALS, *USER_SIGNALS)
 SignalAction: TypeAlias = Callable[[int, FrameType | None], object] | int | None
-"""What ``signal.getsignal`` returns."""
+"""The return type of ``signal.getsignal``."""
 inherited_handlers: dict[int, SignalAction] = {}
-"""In a forked child, the handlers that it has from the program."""
+"""The program's signal handlers that a forked child has inherited, by signal number."""
 
 
 class SignalTarget(Protocol):
-    """What the signals need to know of a program that is protected."""
+    """The interface of a protected program that ``SignalDeferrer`` depends on."""
 
     @property
     def is_protected(self) -> bool: ...
@@ -53,13 +57,17 @@ class SignalTarget(Protocol):
     def is_training(self) -> bool: ...
 
     def on_signal(self, frame: FrameType | None) -> None:
-        """Called before the program can know of a signal, also one to another rank."""
+        """Handle a signal to this or another rank, before the program can learn of it."""
 
     def run_handler(self, call: Callable[[], object], frame: FrameType | None) -> None: ...
 
 
 class _Holder:
-    """A program that has kept one as its "previous handler" gets what it stands for."""
+    """A signal handler that intercepts a signal on behalf of the program's action.
+
+    The program may save a holder as the previous handler and chain to it. In that case the holder calls the original
+    handler directly.
+    """
 
     def __init__(self, signals: SignalDeferrer, action: SignalAction) -> None:
         self.signals = signals
@@ -73,12 +81,14 @@ class _Holder:
 
 
 class SignalDeferrer:
-    """Holds back and reports the signals of one worker. Create it in the main thread."""
+    """Defers and reports the signals of one worker. Must be created in the main thread."""
 
     def __init__(self, session: WorkerSession) -> None:
         self._program: SignalTarget | None = None
         self.has_finished_training = False
-        """The loop has reached its end. A user signal whose handler returns then interrupts nothing."""
+        """Whether the training loop has finished. After that, a user signal whose handler returns is no
+        interruption.
+        """
         self._session = session
         self._natively_handled: set[int] = set()
         self._deferred: dict[int, SignalAction] = {}
@@ -96,7 +106,8 @@ class SignalDeferrer:
         self._wakeup_read_fd, self._wakeup_write_fd = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         self._wakeup_lock = threading.RLock()
 
-        # A worker begins with the user signals ignored. Lightning would take that for a handler, and not set its own.
+        # A worker starts with the user signals ignored. Lightning would mistake that for an existing handler and skip
+        # installing its handler, so show SIG_DFL to Python while the kernel keeps ignoring these signals.
         ignored = [number for number in USER_SIGNALS if signal.getsignal(number) is signal.SIG_IGN]
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, ignored)
         for number in ignored:
@@ -120,7 +131,7 @@ class SignalDeferrer:
 
     @property
     def is_interrupted(self) -> bool:
-        """Whether this program or that of another rank has got a signal, which may be why it ends."""
+        """Whether any rank has received a signal, or the worker is being stopped. Either may explain an exit."""
         return (
             bool(self._received)
             or self._read_page(SIGNAL_DELIVERY_OFFSET) != self._cleared_delivery_id
@@ -129,19 +140,21 @@ class SignalDeferrer:
 
     @property
     def has_local_signal(self) -> bool:
-        """Whether this program has got a signal itself."""
+        """Whether this process has received a signal."""
         return bool(self._received)
 
     @property
     def has_expired(self) -> bool:
-        """Whether this program has got only user signals, and has made many steps since the last one."""
+        """Whether this process received only user signals, the last more than ``SIGNAL_EXPIRY_STEPS`` steps ago."""
         is_old = self._session.step - self._last_signal_step > SIGNAL_EXPIRY_STEPS
         return bool(self._received) and self._received <= set(USER_SIGNALS) and is_old and not self._is_stopped
 
     @property
     def unintercepted_signal(self) -> str:
-        """The name of a signal whose handler has run without a holder, so that its changes are not known. Empty if none
-        can still end the program."""
+        """The name of a signal whose handler ran without interception, so that the handler's effects are unknown.
+
+        Empty if no such signal can still end the program.
+        """
         is_recent = self._session.step - self._last_signal_step <= SIGNAL_EXPIRY_STEPS
         for number in self._unintercepted:
             if is_recent or number in TERMINATION_SIGNALS:
@@ -156,7 +169,7 @@ class SignalDeferrer:
         return int(WORD.unpack_from(self._session.page, offset)[0])
 
     def clear_received(self) -> None:
-        """Note that the signals so far have not ended the training."""
+        """Forget the signals received so far, and tell the agent that they did not end the training."""
         # Another thread may run during a call, so make all calls before the first assignment.
         received: set[int] = set()
         unintercepted: set[int] = set()
@@ -166,14 +179,14 @@ class SignalDeferrer:
         self._session.send(SignalsSurvived())
 
     def report_interruption(self) -> None:
-        """Say that the loop has ended early. The program may have heard of another rank's signal."""
+        """Report that the training loop ended early, possibly in response to another rank's signal."""
         if not self._received:
             self._session.send(GotSignal("a signal"))
 
     # -- the main thread -----------------------------------------------------------------------------------------------
 
     def on_step(self) -> None:
-        """Stand in for the handlers that the program has now."""
+        """Expire old signals, and intercept any handlers that a protected program has newly installed."""
         self.has_finished_training = False
         if self._read_page(SIGNAL_DELIVERY_OFFSET) != self._cleared_delivery_id:
             self._steps_since_delivery += 1
@@ -191,19 +204,23 @@ class SignalDeferrer:
                 is_default = (
                     action == signal.SIG_DFL and number in TERMINATION_SIGNALS and number not in self._natively_handled
                 )
-                if is_default and is_in_kernel_mask(number, b"SigCgt"):  # by faulthandler or a library in C
+                if is_default and is_in_kernel_mask(number, b"SigCgt"):  # caught by faulthandler or a C library
                     self._natively_handled.add(number)
                 elif type(action) is not _Holder and (callable(action) or is_default):
                     self._intercept(number, action)
 
     def _intercept(self, number: int, action: SignalAction) -> None:
-        with self._wakeup_lock:  # its handler may just have run; the thread would take that signal as held
+        """Replace a signal's current action with a ``_Holder``."""
+        # The program's handler may have just run. Without the lock, the monitor thread would see the new holder and
+        # assume that the signal was deferred.
+        with self._wakeup_lock:
             signal.signal(number, _Holder(self, action))
             if number in self._report_wakeups() and number not in self._deferred:
                 self._report(number, is_unintercepted=True)
         os.write(self._wakeup_write_fd, b"\0")
 
     def on_forward(self, frame: FrameType) -> None:
+        """Deliver the deferred signals at a forward pass, if the agent has released them."""
         delivery_id = self._read_page(SIGNAL_DELIVERY_OFFSET)
         if delivery_id != self._seen_delivery_id and self._program is not None:
             self._seen_delivery_id = delivery_id
@@ -212,6 +229,7 @@ class SignalDeferrer:
             self.deliver(frame)
 
     def receive(self, number: int, action: SignalAction, frame: FrameType | None) -> None:
+        """Defer an intercepted signal during training, and otherwise deliver it immediately."""
         is_training = self._program is not None and self._program.is_training and not self._session.crashing
         should_defer = is_training and not self._is_stopped
         if not self._deferred:
@@ -228,7 +246,7 @@ class SignalDeferrer:
             self.deliver(frame)
 
     def deliver(self, frame: FrameType | None) -> None:
-        """Let the program have the held signals, one after the other. Raises what its handlers raise."""
+        """Deliver the deferred signals to the program one by one. Exceptions from its handlers propagate."""
         if self._is_delivering:
             return
         self._is_delivering = True
@@ -243,9 +261,10 @@ class SignalDeferrer:
             self._is_delivering = False
 
     def _run_action(self, number: int, action: SignalAction, frame: FrameType | None) -> None:
+        """Report a signal, then run the program's handler or the default action."""
         self._report(number)
         if not callable(action):
-            if not self._has_handled_stop:  # else that handler has its time, and the agent kills
+            if not self._has_handled_stop:  # otherwise let the handler's shutdown run until the agent kills the worker
                 _set_in_libc(number, signal.SIG_DFL)
                 os.kill(os.getpid(), number)
         elif self._is_stopped or self._program is None:
@@ -257,6 +276,7 @@ class SignalDeferrer:
                 self.clear_received()
 
     def _reset_after_fork(self) -> None:
+        """Restore the program's signal handlers in a forked child."""
         self._program = None
         self._deferred = {}
         atexit.unregister(self._report_wakeups)
@@ -281,7 +301,7 @@ class SignalDeferrer:
         self._session.send(GotSignal(signal.Signals(number).name, is_deferred))
 
     def _report_wakeups(self) -> bytes:
-        """Report the signals that have gone to the program's own handlers. Return all that have come."""
+        """Read the wakeup pipe and report the signals that were not intercepted. Return all signal numbers read."""
         numbers = b""
         with self._wakeup_lock:
             with contextlib.suppress(OSError):
@@ -292,6 +312,7 @@ class SignalDeferrer:
         return numbers
 
     def _monitor_loop(self) -> None:
+        """Watch for signals, and interrupt the main thread when a deferred signal is overdue."""
         poller = select.poll()
         due_s = 0.0
         poller.register(self._wakeup_read_fd, select.POLLIN)
@@ -319,11 +340,11 @@ class SignalDeferrer:
 
 
 _getsignal: Callable[[int], SignalAction] = vars(signal)["_signal"].getsignal
-"""``signal.getsignal`` takes microseconds, since it tries to find each handler in an enumeration."""
+"""A faster ``signal.getsignal``. The public function spends microseconds trying to convert the handler to an enum."""
 
 
 def _set_in_libc(number: int, action: int) -> None:
-    """Set what the kernel does, from any thread, without a change of what Python shows."""
+    """Set a signal's disposition in the kernel without changing what Python reports. Works from any thread."""
     libc_signal = ctypes.CDLL(None).signal
     libc_signal.argtypes = (ctypes.c_int, ctypes.c_void_p)
     libc_signal.restype = ctypes.c_void_p

@@ -1,7 +1,8 @@
-"""Find out where a restarted worker spends its time until its first step.
+"""A sampling profiler that measures where a restarted worker spends its time before the first step.
 
-A thread looks at the stack of the main thread now and then, and gives the time since its last look to the part that
-the stack shows. That needs no patch, and also sees imports and libraries. ``rendezvous.phases`` names the parts.
+A background thread periodically classifies the main thread's stack, and adds the time since the previous sample to that
+category. Sampling needs no patches and also covers imports and libraries. ``rendezvous.phases`` has the display names
+of the categories.
 """
 
 import _thread
@@ -15,9 +16,9 @@ from lmres.system.thread_frames import current_frames
 
 MIN_INTERVAL_S = 0.01
 INTERVAL_FRACTION = 0.005
-"""The pause between two looks grows with the time so far."""
+"""The sampling interval, as a fraction of the elapsed time."""
 MAX_DURATION_S = 7200.0
-"""A program without an optimizer of torch may never show a step."""
+"""Sampling stops after this time, because a program without a torch optimizer may never report a step."""
 
 _CATEGORY_PREFIXES = {
     "imports": ("importlib._bootstrap:_find_and_load",),
@@ -51,7 +52,7 @@ _CATEGORY_PREFIXES = {
     ),
     "restore": ("lmres.adapters.resume.resumer:", "lmres.gemini.client.worker:"),
 }
-"""The beginnings of ``module:function``. The innermost frame that has one decides."""
+"""Prefixes of ``module:function`` for each category. The innermost matching frame determines the category."""
 _FALLBACK_PREFIXES = {
     "computing": ("torch.nn.modules.module:_call_impl", "torch.autograd", "torch.optim.optimizer:wrapper"),
     "model": (
@@ -62,11 +63,11 @@ _FALLBACK_PREFIXES = {
         "transformers.model",
     ),
 }
-"""Without such a frame, the first of these that is anywhere in the stack."""
+"""Used if no frame matches ``_CATEGORY_PREFIXES``. The first category that matches any frame is chosen."""
 
 
 def classify_stack(frame: FrameType | None) -> str:
-    """Return the part of the start to which the stack below this frame belongs."""
+    """Return the startup category of the stack that ends at this frame."""
     names = []
     while frame is not None:
         name = f"{frame.f_globals.get('__name__')}:{frame.f_code.co_name}"
@@ -83,7 +84,7 @@ def classify_stack(frame: FrameType | None) -> str:
 
 
 class StartupProfiler:
-    """Samples the start of one worker. Create it in the main thread, when torch has been imported."""
+    """Profiles the startup of one worker. Must be created in the main thread, after torch is imported."""
 
     def __init__(self, session: WorkerSession) -> None:
         self._session = session
@@ -91,11 +92,12 @@ class StartupProfiler:
         self._start_s = time.monotonic()
         self._seconds_by_category: dict[str, float] = {}
         self._is_finished = False
-        # The thread inherits the mask: a signal must interrupt the program's threads. ``threading`` does not list it.
+        # The new thread inherits this mask, so signals still interrupt the program's threads. It is started through
+        # ``_thread`` so that ``threading`` does not list it.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         try:
             _thread.start_new_thread(self._sample_loop, ())
-        except RuntimeError:  # no thread is left, so the incident has no parts
+        except RuntimeError:  # out of threads, so the incident will have no breakdown of the startup time
             self._is_finished = True
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
@@ -110,7 +112,7 @@ class StartupProfiler:
             last_sample_s = now_s
 
     def on_step(self) -> None:
-        """Report the parts, after the first step."""
+        """Stop sampling at the first step, and send the time per category to the agent."""
         if not self._is_finished:
             self._is_finished = True
             self._session.send(StartTimes(int(self._start_s * 1000), self._seconds_by_category.copy()))

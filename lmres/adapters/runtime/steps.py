@@ -1,9 +1,9 @@
-"""Count completed optimizer steps, without changes to the program.
+"""Counts the training steps of an unchanged program by wrapping each optimizer's ``step`` method.
 
-The ``step`` of each optimizer is wrapped. A program may have several optimizers (GANs, one per
-parameter, a second phase). **A new step begins when an optimizer steps that has already stepped in the current one**
-(``MultiOptimizerCounter``). The time of the last step is that of the last optimizer. A step that a gradient scaler skips is not
-counted. For a step inside a compiled graph, see ``compiled_steps``.
+A program may use several optimizers, for example in a GAN, one per parameter, or for a second training phase. A new
+training step begins when an optimizer that has already stepped in the current step steps again. A step's timestamp is
+that of its last optimizer. Steps that a gradient scaler skips are not counted. For steps inside a compiled graph, see
+``compiled_steps``.
 """
 
 import inspect
@@ -38,13 +38,13 @@ from lmres.system.classes import subclasses
 MAX_OPEN_FILES = 2000
 _MIN_SCAN_INTERVAL_S = 0.2
 _SCAN_INTERVAL_FACTOR = 5000
-"""The pause between two looks at the open files, as a multiple of the time that a look takes."""
+"""The interval between two scans of the open files, as a multiple of the CPU time of one scan."""
 _step_wrappers: weakref.WeakSet[Callable[..., object]] = weakref.WeakSet()
-"""The wrappers that ``wrap_optimizer_steps`` has made."""
+"""The wrappers created by ``wrap_optimizer_steps``."""
 
 
 def wrap_optimizer_steps(make_wrapper: Callable[[Any], Any]) -> None:
-    """Put ``make(step)`` in the place of each optimizer's ``step``, inside the hooks that torch adds to it."""
+    """Replace every optimizer's ``step`` with ``make_wrapper(step)``. torch's step hooks run outside of the wrapper."""
     add_torch_hooks = Optimizer.profile_hook_step
 
     def wrap(step: Callable[..., object]) -> object:
@@ -54,7 +54,7 @@ def wrap_optimizer_steps(make_wrapper: Callable[[Any], Any]) -> None:
 
     add_all_hooks = patches.as_wrapper(add_torch_hooks, wrap)
     patches.set_attribute(table.OPTIMIZERS, Optimizer, "profile_hook_step", staticmethod(add_all_hooks))
-    for cls in subclasses(Optimizer):  # an import for a warm start may have used one already
+    for cls in subclasses(Optimizer):  # a module imported for a warm start may have already created an optimizer
         if getattr(vars(cls).get("step"), "hooked", False):
             unwrapped = inspect.unwrap(
                 vars(cls)["step"].__wrapped__, stop=lambda function: function not in _step_wrappers
@@ -65,7 +65,7 @@ def wrap_optimizer_steps(make_wrapper: Callable[[Any], Any]) -> None:
 
 
 class MultiOptimizerCounter:
-    """Count training steps, however many optimizers the program has."""
+    """Counts training steps in a program with any number of optimizers."""
 
     __slots__ = ("count", "stepped_optimizers")
 
@@ -84,11 +84,14 @@ class MultiOptimizerCounter:
 
 
 class StepCounter:
-    """Write the step count to the progress page, and report the first step of this process to the agent.
+    """Publishes the step count on the progress page, and reports this process's first step to the agent.
 
-    Normally it counts the steps that optimizers complete. Code that restores a step knows the count better: it calls
-    ``follow`` to take over, and then ``reached`` after each step. ``each_step`` is called after every new step; it must
-    be cheap and must not raise.
+    By default, completed optimizer steps are counted. Code that restores a snapshot knows the true step number, so it
+    calls ``use_external_count`` once and then ``advance_to`` after each step.
+
+    Args:
+        session: The worker's connection to its agent.
+        on_step: Called after every new step. Must be cheap and must not raise.
     """
 
     def __init__(self, session: WorkerSession, on_step: Callable[[], None]) -> None:
@@ -102,19 +105,19 @@ class StepCounter:
         self._reported_open_files: FilesKeptOpen | None = None
 
     def install(self) -> None:
-        """Start counting."""
+        """Patch the optimizers and CUDA graphs to start counting steps."""
         wrap_optimizer_steps(self._wrap_step)
         compiled_steps.listeners.append(self.on_optimizer_step)
         torch.cuda._lazy_call(lambda: cuda_graphs.install(torch.cuda.graphs))
 
     def use_external_count(self, step: int) -> None:
-        """From now on only ``reached`` sets the count. ``step`` steps are complete already."""
+        """Set the number of completed steps, and let only ``advance_to`` change it from now on."""
         self._is_external = True
         self._step = step
         COUNTERS.pack_into(self._session.page, COUNTERS_OFFSET, step, 0)
 
     def use_optimizer_count(self) -> None:
-        """Count the steps that optimizers complete again, continuing from the current count."""
+        """Go back to counting optimizer steps, starting from the current count."""
         self._is_external = False
         self._counter = MultiOptimizerCounter(self._step)
 
@@ -134,7 +137,11 @@ class StepCounter:
         COUNTERS.pack_into(self._session.page, COUNTERS_OFFSET, self._step, now_ns)
 
     def _wrap_step(self, original: Callable[..., object]) -> Callable[..., object]:
-        """Wrap a ``step``. A global post-step hook would be traced with a compiled step, and add graph breaks."""
+        """Wrap an optimizer's ``step`` method to count its calls.
+
+        A global post-step hook is not used, because it would be traced as part of a compiled step and cause graph
+        breaks.
+        """
 
         def step(optimizer: Optimizer, /, *args: object, **kwargs: object) -> object:
             result = original(optimizer, *args, **kwargs)
@@ -157,14 +164,14 @@ class StepCounter:
         if time.monotonic() >= self._next_scan_s:
             (active_saves,) = WORD.unpack_from(session.page, ACTIVE_SAVES_OFFSET)
             if not active_saves:
-                self._report_open_files()  # not while another thread saves
+                self._report_open_files()  # skipped while another thread is saving
 
         if self._steps_in_process == 1:
             FIRST_STEP_TIME.pack_into(session.page, FIRST_STEP_TIME_OFFSET, now_ns)
             session.send(FirstStep(step))
         elif (
             self._steps_in_process == 2 and session.import_order in sys.meta_path
-        ):  # a program that execs must not start warm
+        ):  # report only now, because a program that calls exec must not be warm-started
             report_modules(session)
             remove_finder(session.import_order)
 

@@ -1,7 +1,7 @@
-"""Note where an adapter does not fit the installed framework, and what that costs.
+"""Tracks incompatibilities between an adapter and the installed version of its framework.
 
-An adapter uses inner names of its framework, and any version may change them. A part that does not fit is left out. The
-other parts work on, and the state is captured.
+Adapters rely on framework internals, which can change in any release. An incompatible part of an adapter is skipped,
+and its *cost* records which guarantee is lost. The remaining parts keep working, and snapshots are still taken.
 """
 
 from __future__ import annotations
@@ -24,33 +24,37 @@ COST_DESCRIPTIONS: dict[Cost, str] = {
     "position": "a resume may not be exact (level state)",
     "protection": "no snapshots are taken",
 }
-"""What is lost without a part of an adapter. Only adapters of users name ``jump`` and ``position``."""
+"""The consequence of each cost, as shown to the user. Only custom adapters use ``jump`` and ``position``."""
 
 COMPATIBILITY_ERRORS = (AttributeError, ImportError, LookupError, TypeError)
-"""The errors that come of a name that is gone, or of other arguments."""
+"""The exceptions that a removed name or a changed signature can cause."""
 
 _MAX_PROBLEM_CHARS = 300
 
 
 class AdapterCompatibility:
-    """The parts of one adapter that do not fit."""
+    """The incompatibilities that have been found in one adapter."""
 
     def __init__(self) -> None:
         self.problems: dict[Cost, str] = {}
-        """The first one of each cost."""
+        """The first problem that was recorded for each cost."""
         self.pending_imports: dict[tuple[str, ...], Cost] = {}
-        """The modules that are to be patched and are not imported yet, each with all names that it has had."""
+        """The cost of each patch whose module is not imported yet, keyed by the module's names across versions."""
 
     def note(self, cost: Cost, problem: str) -> None:
+        """Record a problem, unless another problem with the same cost is already recorded."""
         self.problems.setdefault(cost, problem[:_MAX_PROBLEM_CHARS])
 
     def tried(self, cost: Cost = "exactness") -> _CompatibilityGuard:
-        """Leave the block if it uses a name that the framework lacks. The call that a wrapper passes on belongs outside
-        of it, because its errors are those of the program."""
+        """Return a context manager that suppresses ``COMPATIBILITY_ERRORS`` and records them with this cost.
+
+        A wrapper must call the wrapped function outside of this context, because errors from that call belong to the
+        program.
+        """
         return _CompatibilityGuard(self, cost)
 
     def record_missing_modules(self) -> None:
-        """Note the modules that will never be imported, because the framework no longer has them."""
+        """Record a problem for each pending patch whose module no longer exists in the framework."""
         for names, cost in self.pending_imports.items():
             if all(map(_is_missing, names)):
                 self.note(cost, f"there is no module {names[0]}")
@@ -73,8 +77,11 @@ class _CompatibilityGuard:
 
 
 def require_parameters(function: Callable[..., _R], *names: str) -> Callable[..., _R]:
-    """Return a method whose first parameters after ``self`` have these names. Further ones may follow. Raises
-    TypeError."""
+    """Check that a method's leading parameters after ``self`` have the given names, and return the method.
+
+    Raises:
+        TypeError: If the names differ. Additional trailing parameters are allowed.
+    """
     parameters = list(inspect.signature(function).parameters.values())
     for position, name in enumerate(names, start=1):
         # A decorator's ``*args`` hides the names.
@@ -87,7 +94,7 @@ def require_parameters(function: Callable[..., _R], *names: str) -> Callable[...
 
 
 def _is_missing(module: str) -> bool:
-    """Return whether an imported package lacks this module. Nothing is imported."""
+    """Return whether a submodule of an already imported package does not exist, without importing anything."""
     parts = module.split(".")
     depth = len(parts)
     while depth > 0 and ".".join(parts[:depth]) not in sys.modules:

@@ -1,7 +1,8 @@
-"""What the adapter of a framework sees of the engine (``program.engine``), which follows the program's steps.
+"""The protocols through which a framework adapter accesses the engine.
 
-The engine has these members as plain attributes, so reading one costs no call. Here they are read-only. ``released``
-has the further members that earlier releases offered.
+The engine (``program.engine``) tracks the program's steps. It implements the properties below as plain attributes, so
+reading them costs no function call. Adapters must not assign to them. ``released`` defines additional members for
+compatibility with earlier releases.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -16,11 +17,11 @@ _R = TypeVar("_R")
 Phase = Literal["setup", "seek", "live"]
 
 NO_REPEATED_STEPS_KEY = "the program has continued from a newer checkpoint of its own"
-"""A key of ``learned``: this process repeats no lost steps."""
+"""The key in ``learned`` that indicates that this process does not repeat any lost steps."""
 
 
 class Position(Protocol):
-    """Where the program is, and whose code runs."""
+    """The progress of the training, and whether the program or internal code is currently running."""
 
     @property
     def phase(self) -> Phase:
@@ -28,11 +29,11 @@ class Position(Protocol):
 
     @property
     def steps(self) -> int:
-        """The completed steps of the run."""
+        """The number of completed steps in the run."""
 
     @property
     def resume_step(self) -> int:
-        """The step to return to, 0 for a start from the beginning."""
+        """The step to resume from, or 0 when training starts from the beginning."""
 
     @property
     def is_protected(self) -> bool:
@@ -40,52 +41,56 @@ class Position(Protocol):
 
     @property
     def is_followed(self) -> bool:
-        """Whether this is a replica in quorum mode."""
+        """Whether this worker belongs to a replica group in quorum mode."""
 
     @property
     def inside(self) -> int:
-        """Above 0 while code runs that is not the program's own."""
+        """The nesting depth of internal code. Zero while the program's code is running."""
 
     @property
     def ours(self) -> AbstractContextManager[None]:
-        """Marks code as not the program's own: its forwards and steps do not count."""
+        """A context manager that marks code as internal, so that its forward passes and steps are not counted."""
 
     def outside(self) -> bool:
-        """Return whether the program's own code makes this call, in the main thread."""
+        """Return whether the current call comes from the program's code in the main thread."""
 
 
 class Memory(Position, Protocol):
-    """The position, and what is known from before the restart."""
+    """Extends ``Position`` with information that is preserved across restarts."""
 
     @property
     def learned(self) -> dict[str, Any]:
-        """Plain values from outside, such as a free name for a folder. They are there again after a restart."""
+        """Plain values that are preserved across restarts.
+
+        Use this for values that depend on the environment, such as the unused directory name that the first start
+        chose.
+        """
 
     @property
     def lost_times(self) -> Sequence[tuple[float, float]]:
-        """For each restart, when its snapshot was taken and when the next process began (Unix seconds)."""
+        """The interval lost in each restart, from the snapshot to the start of the next process, in Unix seconds."""
 
     def is_lost(self, path: str) -> bool:
         """Return whether this file or folder was written in steps that are repeated after the restart."""
 
 
 class AddedStates(Protocol):
-    """What an adapter sees of the checkpointer: the objects that it may add to the training state."""
+    """The part of the checkpointer through which an adapter adds objects to the training state."""
 
     @property
     def states(self) -> dict[str, Any]:
         """The added objects that are captured and restored, by name."""
 
     def note_difference(self, reason: str) -> None:
-        """Note why the run differs from the one before the restart. The level is then ``state``."""
+        """Record why the resumed run differs from the original, which lowers the resume level to ``state``."""
 
 
 class Engine(Memory, Protocol):
-    """The engine as ``Framework.install`` gets it. An adapter tells it where the framework's steps begin and end."""
+    """The engine that is passed to ``Framework.install``. Adapters use it to mark where steps begin and end."""
 
     @property
     def checkpointer(self) -> AddedStates | None:
-        """None without protection."""
+        """The checkpointer, or None if the worker is not protected."""
 
     @property
     def roots(self) -> Collection[Any]:
@@ -96,31 +101,36 @@ class Engine(Memory, Protocol):
 
     @property
     def attempts(self) -> int:
-        """The outermost optimizer steps of this process, with those that changed nothing."""
+        """The number of outermost optimizer steps in this process, including steps that changed nothing."""
 
     @property
     def hooks(self) -> SimpleNamespace:
-        """Lists of functions. Only those of ``restored`` are called, when the state is in place."""
+        """Lists of callbacks by event. Only ``hooks.restored`` is still called, after the state has been restored."""
 
     def before_step(
         self, optimizer: torch.optim.Optimizer | None = None, *, counted: torch.optim.Optimizer | None = None
     ) -> None:
-        """Call this before parameters change. ``counted``: what ``attempted`` will get after a step in ``ours``."""
+        """Notify the engine that parameters are about to change.
+
+        Args:
+            optimizer: The optimizer that is about to step, if known.
+            counted: For a step that runs inside ``ours``, the optimizer that will be passed to ``attempted``.
+        """
 
     def attempted(self, optimizer: torch.optim.Optimizer | None) -> None:
-        """Call this after an outermost optimizer step."""
+        """Notify the engine that an outermost optimizer step has ended."""
 
     def as_program(self, call: Callable[..., _R], *args: object, **kwargs: object) -> _R:
-        """Run code of the program that torch or a framework calls, such as a hook."""
+        """Run a callback, such as a hook that torch or a framework calls, as program code instead of internal code."""
 
     def guarded(self, call: Callable[..., _R], *arguments: object) -> _R:
-        """Run internal code, whose time is limited."""
+        """Run a function as internal code, under a time limit."""
 
     def refuse(self, reason: str) -> None:
         """End protection, because the program uses something that cannot be restored."""
 
     def give_up(self, reason: str) -> None:
-        """End protection at once. During the set-up, ``refuse`` would wait for the first training forward."""
+        """End protection immediately. During setup, ``refuse`` would wait for the first training forward pass."""
 
 
 Loop = Engine
@@ -129,17 +139,17 @@ Steps = Loop
 KeptState = AddedStates
 Objects = Collection
 Hooks = SimpleNamespace
-"""Names of earlier releases."""
+"""The names above are aliases for adapters that were written for earlier releases."""
 
 
 class Forwards(Protocol):
-    """Tells the engine of forwards, for a framework that runs code of the program in one, as Lightning does."""
+    """Reports forward passes to the engine, for frameworks such as Lightning that run program code inside them."""
 
     def begin(self, module: torch.nn.Module, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
-        """Tell the engine that a training forward begins."""
+        """Notify the engine that a training forward pass is starting."""
 
     def end(self, module: torch.nn.Module, result: object) -> None:
-        """Tell the engine the result of a forward."""
+        """Notify the engine of the result of a forward pass."""
 
     def within(self, method: Callable[..., _R], *args: object, **kwargs: object) -> _R:
-        """Run code of the program that belongs to the current forward: forwards inside it are not boundaries."""
+        """Run program code as part of the current forward pass, so that nested forwards are not step boundaries."""

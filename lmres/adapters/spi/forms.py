@@ -1,4 +1,4 @@
-"""The form of a tensor: all that a replay must know to generate one, and whether it is a shard of a larger one."""
+"""Tensor metadata for replay: the specification from which a tensor is generated, and checks for sharding."""
 
 from __future__ import annotations
 
@@ -7,12 +7,16 @@ from dataclasses import dataclass
 import torch
 
 SHARDED_REASON = "it is sharded"
-"""How a reason begins for which a module is not replayed."""
+"""The prefix of the reason that is reported when sharding prevents a module from being replayed."""
 
 
 @dataclass(frozen=True, slots=True)
 class TensorSpec:
-    """The properties of a tensor to generate. ``grad``: it has floating-point numbers."""
+    """The metadata that replay needs to generate a tensor.
+
+    Attributes:
+        grad: Whether the tensor has a floating-point dtype, and so can have a gradient.
+    """
 
     shape: tuple[int, ...]
     dtype: torch.dtype
@@ -21,13 +25,13 @@ class TensorSpec:
 
     @staticmethod
     def of(tensor: torch.Tensor) -> TensorSpec:
-        """Return the form of a tensor; for a distributed one, that of this rank's piece."""
+        """Return the spec of a tensor. For a ``DTensor``, this describes the local shard."""
         local = getattr(tensor, "_local_tensor", tensor)
         return TensorSpec(tuple(local.shape), local.dtype, local.device, local.is_floating_point())
 
     def without_values(self) -> torch.Tensor:
-        """Return a tensor of this form on the meta device."""
-        # Not ``torch.empty``: programs replace it to choose a device, and then it would have values.
+        """Return a meta tensor with this shape and dtype."""
+        # Avoid ``torch.empty``: some programs patch it to force a device, which would allocate real memory.
         return torch.ops.aten.empty.memory_format(self.shape, dtype=self.dtype, device=torch.device("meta"))
 
 
@@ -36,7 +40,7 @@ def is_sharded(parameter: torch.Tensor) -> bool:
 
 
 def is_flattened(module: torch.nn.Module) -> bool:
-    """Return whether FSDP1 keeps the module's parameters as pieces of a larger one."""
+    """Return whether FSDP1 stores the module's parameters as slices of a flat parameter."""
     return any(getattr(parameter, "_fsdp_flattened", False) for parameter in module._parameters.values())
 
 

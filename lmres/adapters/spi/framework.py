@@ -1,37 +1,38 @@
-"""The interface to a framework: everything that the rest of lmres must know about it.
+"""The base class of framework adapters, which tell lmres everything it needs to know about a training framework.
 
-The defaults describe plain PyTorch, so a framework's file contains only what differs. There are four groups:
+The default implementations describe plain PyTorch, so an adapter only overrides what differs. The methods fall into
+four groups:
 
 1. *Detection*: which modules the framework manages.
 2. *Steps*: where a step begins and ends.
-3. *State*: where the parameters are, and what only the framework's own interface gives. Names of tensors, optimizers
-   and so on come from torch's own objects.
-4. *Replay*: how a part of the model can be computed a second time to compare replicas.
+3. *State*: where the parameters are stored, and any state that is only available through the framework's API. The names
+   of tensors, optimizers and so on come from the torch objects.
+4. *Replay*: how to recompute part of the model in order to compare replicas.
 
-The methods are called in the training process between two steps. They must not draw random numbers, and must not start
-a collective.
+The methods are called in the training process, between steps. They must not draw random numbers or start a collective.
 
-**An adapter of your own.** Write a subclass, and name it in the policy: ``adapter: package.module:Class``. It is
-imported from where your program imports, and asked before the built-in ones. ``examples/own_adapter`` has one for a
-small trainer. Most adapters only patch some functions, with these means:
+**Writing a custom adapter.** Subclass ``Framework`` and name the class in the policy: ``adapter:
+package.module:Class``. The class is imported from your program's import path, and takes precedence over the built-in
+adapters. See ``examples/own_adapter`` for the adapter of a small trainer. Most adapters only patch a few functions,
+using these tools:
 
-- ``self.after_import(engine, "module", patch)``: call ``patch(module)`` before the program can use the module. Import
-  the framework only in this way: the program may not have done so yet, or may be about to.
-- ``self.keep(engine, "name", object)``: capture and restore what lmres does not find itself, such as memory of a
-  library in C. ``object`` has ``state_dict`` and ``load_state_dict``. Call it before the first training forward, with
-  the same names in every run.
-- ``engine.phase``: ``"setup"``, ``"seek"`` while the worker resumes, or ``"live"``.
-- ``engine.outside()``: whether the program makes this call, and not lmres or torch.
-- ``with engine.ours:`` runs code of the framework whose forwards and steps do not count.
-- ``engine.learned["key"]``: a plain value from outside, such as a free name for a folder. It is there again after a
-  restart, before the program begins.
-- ``engine.is_lost(path)``: whether a file was written in steps that are repeated now.
-- ``with any_source():`` marks broadcasts of tensors that are the same on every rank, so that quorum mode continues
-  without the source (``adapters.any_source``).
-- ``engine.refuse("reason")``: end protection, because something cannot be restored.
+- ``self.after_import(engine, "module", patch)`` calls ``patch(module)`` before the program can use the module. Never
+  import the framework directly, because the program may not have imported it yet, or may be about to.
+- ``self.keep(engine, "name", object)`` captures and restores state that lmres cannot find, such as memory owned by a C
+  library. ``object`` must have ``state_dict`` and ``load_state_dict``. Call this before the first training forward
+  pass, with the same names in every run.
+- ``engine.phase`` is ``"setup"``, ``"seek"`` while the worker resumes, or ``"live"``.
+- ``engine.outside()`` returns whether the current call comes from the program, as opposed to lmres or torch.
+- ``with engine.ours:`` runs framework code whose forward passes and steps must not be counted.
+- ``engine.learned["key"]`` stores a plain value that depends on the environment, such as an unused directory name.
+  After a restart, the value is available before the program starts.
+- ``engine.is_lost(path)`` returns whether a file was written during steps that are now being repeated.
+- ``with any_source():`` marks broadcasts of tensors that are identical on every rank, so that quorum mode can continue
+  if the source rank is lost (see ``adapters.any_source``).
+- ``engine.refuse("reason")`` ends protection when the program uses something that cannot be restored.
 
-If a patch of your adapter fails, no state is captured or restored, and the program trains on. Give ``after_import`` a
-lower ``cost`` if less is lost without the patch (``spi.compatibility``).
+If one of your patches fails, the program keeps training, but no state is captured or restored. For a patch that is not
+essential, pass a lower ``cost`` to ``after_import`` (see ``spi.compatibility``).
 """
 
 import functools
@@ -57,20 +58,20 @@ from lmres.adapters.spi.forms import TensorSpec
 from lmres.adapters.spi.released import ReleasedFramework
 
 Running = Sequence[tuple[str, Mapping[str, Any]]]
-"""The functions on the stack, outermost first: the name and the variables of each."""
+"""The name and the local variables of each function on the stack, outermost first."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Counters:
-    """Where a framework is at a step: the result of ``Framework.move_to``.
+    """A framework's position in the training at a given step, as returned by ``Framework.move_to``.
 
     Attributes:
-        is_of_loop: The framework runs the loop.
-        variables: The values of its variables, as ``function.name``.
-        epoch: The epoch of the step.
-        batches: How many batches of that epoch come before the step.
-        steps: For a stream without epochs, how many steps are left out.
-        lost: What cannot be computed from the step.
+        is_of_loop: Whether the framework runs the training loop.
+        variables: The values of the framework's local variables, keyed by ``function.name``.
+        epoch: The epoch that contains the step.
+        batches: The number of batches in that epoch before the step.
+        steps: The number of steps to skip in a data stream that has no epochs.
+        lost: A description of any state that cannot be derived from the step number.
     """
 
     is_of_loop: bool = False
@@ -82,34 +83,37 @@ class Counters:
 
 
 class Framework(ReleasedFramework):
-    """Plain PyTorch, and the base class of all frameworks."""
+    """The base class of all framework adapters, and the adapter for plain PyTorch."""
 
     name = "pytorch"
-    """The name in the event ``protection_armed``."""
+    """The adapter's name, as reported in the ``protection_armed`` event."""
     packages: ClassVar[Mapping[str, str]] = {}
-    """The framework's modules, each with the package that installs it."""
+    """Maps each of the framework's import names to the distribution that installs it."""
     versions = ("", "")
-    """The oldest and the newest version (``"2.4"``) for which the adapter was written. Others are tried."""
+    """The oldest and newest tested framework versions, such as ``"2.4"``. The adapter also tries other versions."""
     cost: Cost = "protection"
-    """What is lost if a patch does not fit the installed version, unless the patch has a cost of its own."""
+    """The default cost of a patch: the guarantee that is lost if the patch is incompatible with the framework."""
 
     @functools.cached_property
     def fit(self) -> AdapterCompatibility:
-        """The parts of this adapter that do not fit the installed version."""
+        """The incompatibilities between this adapter and the installed framework version."""
         return AdapterCompatibility()
 
     def installed(self) -> Iterator[tuple[str, str]]:
-        """Yield the packages of the framework that the program has imported, each with its version."""
+        """Yield the name and version of each of the framework's packages that the program has imported."""
         for module, package in self.packages.items():
             if module in sys.modules:
                 try:
                     yield package, metadata.version(package)
-                except metadata.PackageNotFoundError:  # it was not installed, but lies beside the program
+                except metadata.PackageNotFoundError:  # the package is a source tree next to the program
                     yield package, str(getattr(sys.modules[module], "__version__", self.versions[0]))
 
     def version_remark(self, versions: tuple[str, str] | None = None) -> str:
-        """Return a sentence if the program has imported another version of the framework; otherwise an empty text.
-        ``versions``: a narrower range, for a part of the adapter."""
+        """Return a warning if the program imported an untested framework version, or else an empty string.
+
+        Args:
+            versions: A narrower range of tested versions, for one part of the adapter. Defaults to ``self.versions``.
+        """
         oldest, newest = versions or self.versions
         if not oldest:
             return ""
@@ -119,8 +123,8 @@ class Framework(ReleasedFramework):
         return ""
 
     def misfits(self) -> dict[Cost, str]:
-        """Return a sentence for each cost of the parts that do not fit."""
-        if self.version_remark():  # a tested version may lack a module that it does not need
+        """Return messages that describe this adapter's incompatibilities, keyed by cost."""
+        if self.version_remark():  # in a tested version, a missing module means that its patch is not needed
             self.fit.record_missing_modules()
         return {
             cost: f"the adapter for {self.name} is incompatible with the installed version ({problem}),"
@@ -131,8 +135,11 @@ class Framework(ReleasedFramework):
     # -- detection -----------------------------------------------------------------------------------------------------
 
     def is_used(self, roots: Iterable[Module]) -> bool:
-        """Return whether the program trains with the framework. Libraries also import frameworks that they do not use.
-        Called at the start of a training forward."""
+        """Return whether the program trains with this framework.
+
+        Called at the start of a training forward pass. An import is not sufficient evidence, because libraries also
+        import frameworks that they do not use.
+        """
         callers = (f"{frame.f_globals.get('__name__')}." for frame, _ in traceback.walk_stack(sys._getframe()))
         prefixes = tuple(f"{module}." for module in self.packages)
         return any(name.startswith(prefixes) for name in callers) or any(map(self.manages, roots))
@@ -148,7 +155,7 @@ class Framework(ReleasedFramework):
     # -- steps ---------------------------------------------------------------------------------------------------------
 
     def install(self, engine: Engine, forwards: Forwards) -> None:
-        """Patch functions of the framework, before any code of the program runs. It may not be imported yet."""
+        """Install the adapter's patches. Called before the program runs, so the framework may not be imported yet."""
 
     def after_import(
         self,
@@ -158,13 +165,13 @@ class Framework(ReleasedFramework):
         *,
         cost: Cost | None = None,
     ) -> None:
-        """Call ``patch`` with a module as soon as that is imported.
+        """Patch a module as soon as it is imported.
 
         Args:
-            engine: The one that ``install`` has got.
-            module: Its name, or the names that it has in several versions.
-            patch: Changes the module. It may raise.
-            cost: What is lost if the patch fails. By default the adapter's ``cost``.
+            engine: The engine that was passed to ``install``.
+            module: The module's name, or its alternative names across framework versions.
+            patch: Called with the imported module. An exception is treated as an incompatibility.
+            cost: The guarantee that is lost if the patch fails. Defaults to the adapter's ``cost``.
         """
         names = (module,) if isinstance(module, str) else module
         patch_cost = cost or self.cost
@@ -188,60 +195,72 @@ class Framework(ReleasedFramework):
             when_imported(name, apply_patch, f"the adapter for {self.name} is not active")
 
     def keep(self, engine: Engine, name: str, state: object) -> None:
-        """Capture and restore ``state``, which has ``state_dict`` and ``load_state_dict``."""
+        """Add an object with ``state_dict`` and ``load_state_dict`` to the state that is captured and restored."""
         if engine.checkpointer is not None:
             engine.checkpointer.states[name] = state
 
     # -- state ---------------------------------------------------------------------------------------------------------
 
     def shards(self, module: Module) -> Iterable[tuple[torch.Tensor, torch.Tensor]]:
-        """Yield the parameters that are gathered for computing at the moment, each with the shard to capture."""
+        """Yield each parameter that is currently gathered, paired with the local shard to capture in its place."""
         return ()
 
     def release(self, module: Module) -> None:
-        """Drop gathered parameters, because their shards have changed or the forward needs no backward."""
+        """Free gathered parameters, because their shards have changed or no backward pass will follow."""
 
     def scratch(self, module: Module) -> Iterable[torch.Tensor]:
-        """Yield tensors whose memory is not captured: it holds the parameters too, or nothing between two steps."""
+        """Yield tensors to exclude from snapshots, because they alias parameters or hold no state between steps."""
         return ()
 
     def model_files(self, root: Module) -> Iterable[tuple[Module, Mapping[str, str]]]:
-        """Yield the models in ``root`` that the framework loads from a folder, each with the texts that it needs beside
-        the weights, by file name. ``lmres checkpoints export`` writes them."""
+        """Yield the models in ``root`` that the framework loads from a directory, with their auxiliary files.
+
+        The mapping holds the text of each file that is needed next to the weights, by file name. ``lmres checkpoints
+        export`` writes these files.
+        """
         return ()
 
     def steps_made(self, module: Module) -> int | None:
-        """Return the steps that the framework has counted, also before it loaded a checkpoint, and with those that an
-        overflow has skipped. None if it does not count them."""
+        """Return the framework's step count, or None if the framework does not count steps.
+
+        The count includes the steps before a loaded checkpoint, and steps skipped because of an overflow.
+        """
         return None
 
     def loss_scale(self, root: Module) -> torch.Tensor | float | None:
-        """Return the factor of the loss in a backward of this model, if the framework has its own gradient scaler."""
+        """Return the loss scale for this model's backward pass, or None if the framework has no gradient scaler."""
         return None
 
     def has_finished(self, thing: Any) -> bool:
-        """Return whether this object of the program shows that the training is over: at its last step, or by an early
-        stop. Then no flag is cleared for the next job."""
+        """Return whether one of the program's objects indicates that training has completed or stopped early.
+
+        If so, the program's stop flags are not cleared for the next job.
+        """
         return False
 
     def move_to(self, step: int, running: Running) -> Counters:
-        """Set the framework's counters as if it had made ``step`` steps: a state of formats 1 to 4 lacks them.
-        Called at the first training forward."""
+        """Set the framework's counters as if it had completed ``step`` steps.
+
+        Called at the first training forward pass when resuming from formats 1 to 4, which do not store these counters.
+        """
         return Counters()
 
     def after_move(self, running: Running) -> None:
-        """Follow the data loaders, which have moved since ``move_to``."""
+        """Update the framework after ``move_to``, once the data loaders have been repositioned."""
 
     def shown(self, module: Module) -> AbstractContextManager[None]:
         """Return a context in which the optimizers hold all of their parameters, to capture or restore them."""
         return nullcontext()
 
     def internals(self, module: Module) -> Any:
-        """Return as JSON what the framework has learned in its steps, if that changes the bits of later ones."""
+        """Return internal state that the framework builds up in training and that affects later steps bitwise.
+
+        The result must be JSON-serializable.
+        """
         return None
 
     def restore_internals(self, module: Module, state: Any) -> None:
-        """Restore what ``internals`` has returned. All ranks call it, after the tensors are restored."""
+        """Restore the state returned by ``internals``. Called on all ranks, after the tensors are restored."""
 
     # -- replay --------------------------------------------------------------------------------------------------------
 
@@ -250,34 +269,44 @@ class Framework(ReleasedFramework):
         return root
 
     def replay_layers(self, root: Module) -> Iterable[Module]:
-        """Yield layers that can be computed, although the modules around them are not plain PyTorch."""
+        """Yield layers that can be replayed even though their parent modules are not plain PyTorch."""
         return ()
 
     def class_of(self, module: Module) -> type:
-        """Return the module's class as the program has written it."""
+        """Return the module's original class, before the framework replaced it."""
         return type(module)
 
     def stand_in_for(self, module: Module) -> Module | None:
-        """Return a module that computes what this one computes on this rank. It is replayed with generated parameters,
-        so ranks with different states compare too. None to replay with ``replay_copy``, among replicas."""
+        """Return a substitute module that performs this rank's share of the module's computation.
+
+        The substitute is replayed with generated parameters, so even ranks with different states can be compared.
+        Return None to use ``replay_copy`` instead, which compares only replicas.
+        """
         return None
 
     def gathered_forms(self, module: Module) -> Iterable[tuple[Module, str, TensorSpec]]:
-        """Yield the parameters that are gathered for this module's forward: owner, name, and the form that they have
-        then."""
+        """Yield the owner, name and gathered spec of each parameter that is gathered for the module's forward pass."""
         return ()
 
     def replay_problem(self, module: Module) -> str:
-        """Return why this module cannot be computed separately; empty if it can."""
+        """Return why the module cannot be replayed in isolation, or an empty string if it can."""
         return replay_copy.find_replay_problem(module)
 
     def is_gathered(self, module: Module) -> bool:
-        """Return whether the module cannot be computed now, because its parameters are gathered for the program."""
+        """Return whether the module's parameters are currently gathered for the program, which prevents a replay."""
         return False
 
     def replay_copy(self, module: Module, *, dtype: torch.dtype | None, device: torch.device | None) -> Module | None:
-        """Return a module that computes the same as this one with the parameters that this rank holds, and may be
-        changed. None if this rank has nothing to compute. ``dtype`` and ``device`` are those of the inputs."""
+        """Create a disposable copy of a module that computes with the parameters held by this rank.
+
+        Args:
+            module: The module to replay.
+            dtype: The dtype of the module's inputs.
+            device: The device of the module's inputs.
+
+        Returns:
+            A copy that the caller may modify, or None if this rank has nothing to compute.
+        """
         return replay_copy.copy_for_replay(module)
 
 
@@ -290,7 +319,11 @@ def objects_on_stack(running: Running) -> Iterator[Any]:
 
 
 def shield(engine: Position, owner: object, name: str) -> None:
-    """Let the forwards and steps inside a function not count as the program's. Raises AttributeError."""
+    """Patch ``owner.name`` to run as internal code, so that its forward passes and steps are not counted.
+
+    Raises:
+        AttributeError: If the function does not exist.
+    """
     original = getattr(owner, name)
 
     @patches.replacing(table.STATE_INIT_STEPS, owner, name)
@@ -300,5 +333,5 @@ def shield(engine: Position, owner: object, name: str) -> None:
 
 
 def release(version: str) -> tuple[int, ...]:
-    """Return the first two numbers of a version."""
+    """Return the major and minor numbers of a version string."""
     return tuple(map(int, re.findall(r"\d+", version)[:2]))

@@ -1,6 +1,6 @@
-"""The frameworks of this process, and the questions that are put to all of them.
+"""The registry of this process's framework adapters, and queries across all of them.
 
-It begins empty. The assembly of a worker, and ``lmres.enable``, fill it (``frameworks.builtin.register``).
+The registry starts empty. Worker startup and ``lmres.enable`` fill it through ``frameworks.builtin.register``.
 """
 
 from collections.abc import Iterable, Sequence
@@ -15,7 +15,7 @@ _frameworks: list[Framework] = []
 
 
 def add(*frameworks: Framework) -> None:
-    """Put these before the known ones, so that they are asked first. One that is known keeps its place."""
+    """Register adapters with precedence over the existing adapters. Already registered adapters keep their position."""
     _frameworks[:0] = [framework for framework in frameworks if framework not in _frameworks]
 
 
@@ -31,19 +31,21 @@ def managed_modules(root: Module) -> list[tuple[Framework, Module]]:
 
 
 def model_files(root: Module) -> list[tuple[Module, dict[str, str]]]:
-    """Return the models in ``root`` that need files beside their weights, each with the texts by file name."""
+    """Return the models in ``root`` that need auxiliary files, each with the file contents by name."""
     return [(module, dict(files)) for framework in _frameworks for module, files in framework.model_files(root)]
 
 
 def has_finished(objects: Sequence[object]) -> bool:
-    """Return whether one of the program's objects shows to a framework that the training is over."""
+    """Return whether any adapter concludes from the program's objects that training has finished."""
     overriding = [framework for framework in _frameworks if type(framework).has_finished is not Framework.has_finished]
     return any(framework.has_finished(obj) for framework in overriding for obj in objects)
 
 
 def compatibility_warnings(roots: Iterable[Module]) -> str:
-    """Return the untested versions that the program has imported, and what does not fit in the frameworks that it
-    trains with. Call it at the start of a training forward."""
+    """Return a warning about untested framework versions and about incompatibilities in the adapters in use.
+
+    Must be called at the start of a training forward pass. The result is empty if there is nothing to report.
+    """
     warnings = []
     for framework in _frameworks:
         if remark := framework.version_remark():
@@ -54,12 +56,15 @@ def compatibility_warnings(roots: Iterable[Module]) -> str:
 
 
 def used_frameworks(roots: Iterable[Module]) -> list[Framework]:
-    """Return the frameworks beside PyTorch that the program trains with. Call it at the start of a training forward."""
+    """Return the frameworks that the program trains with, other than PyTorch itself.
+
+    Must be called at the start of a training forward pass.
+    """
     return [framework for framework in _frameworks if "torch" not in framework.packages and framework.is_used(roots)]
 
 
 def incompatibilities(roots: Iterable[Module], *costs: Cost) -> list[str]:
-    """Return what does not fit in the frameworks that the program trains with, and has one of these costs."""
+    """Describe the incompatibilities with any of the given costs, for the frameworks that the program trains with."""
     problems = []
     for framework in used_frameworks(roots):
         problems += [problem for cost, problem in framework.misfits().items() if cost in costs]

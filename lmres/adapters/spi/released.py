@@ -1,7 +1,8 @@
-"""Members that earlier releases offered to a user's own adapter, and that lmres itself no longer needs.
+"""Backward compatibility for custom adapters that were written for earlier releases.
 
-They served to skip steps and to log reads. A resume now seeks the loop, so most of them do nothing. Each class here is
-a base of the class that its name tells.
+Those releases resumed by skipping steps and logging reads. A resume now seeks to the training loop instead, so lmres no
+longer needs these members and most of them do nothing. The classes are bases of the engine, the checkpointer and
+``Framework``.
 """
 
 import functools
@@ -16,7 +17,7 @@ _R = TypeVar("_R")
 
 
 class ReleasedEngine:
-    """What an adapter may still read and call on the engine."""
+    """Legacy members of the engine that custom adapters may still use."""
 
     skipping = False
     is_far = False
@@ -51,7 +52,7 @@ class ReleasedEngine:
 
 
 class ReleasedCheckpointer:
-    """What an adapter may still call on ``engine.checkpointer``."""
+    """Legacy methods of ``engine.checkpointer`` that custom adapters may still call."""
 
     def has_new_settings(self) -> bool:
         return False
@@ -61,7 +62,7 @@ class ReleasedCheckpointer:
 
 
 class ReleasedFramework:
-    """What an adapter may still call through ``super()``."""
+    """Legacy members of ``Framework`` that custom adapters may still access through ``super()``."""
 
     counters: ClassVar[frozenset[str]] = frozenset()
 

@@ -1,7 +1,8 @@
-"""Compute a module without changing the program: on a copy, which shares only the memory of the parameters.
+"""Copies a module so that it can be replayed without affecting the program.
 
-Everything else that the module holds is copied: buffers, counters, caches, generators, meters. So a forward may change
-them. While the copy is computed, ``ReplayGuard`` refuses operations that would change a parameter, and collectives.
+The copy shares only the parameter storage with the original. Buffers, counters, caches, generators and meters are all
+copied, so a forward pass is free to modify them. During the replay, ``ReplayGuard`` rejects collectives and writes to
+parameters.
 """
 
 import copy
@@ -18,13 +19,14 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from lmres.adapters.spi import side_effects
 
 MAX_OBJECTS = 20_000
+"""Maximum number of objects that are copied for one module."""
 MAX_BYTES = 1 << 30
-"""Of what is copied."""
+"""Maximum total size of the tensors and arrays that are copied for one module."""
 _UNCOPIED_TYPES = (BuiltinFunctionType, ModuleType, type, str, int, float, type(None), torch.nn.Parameter)
 
 
 def find_replay_problem(module: torch.nn.Module) -> str:
-    """Return why a copy of the module must not be computed; empty if it may."""
+    """Return why replaying a copy of the module is unsafe or too expensive, or an empty string if it is allowed."""
     modules = list(module.modules())
     functions = [method for submodule in modules for method in (submodule.forward, type(submodule).__call__)]
     classes = set()
@@ -68,13 +70,17 @@ def find_replay_problem(module: torch.nn.Module) -> str:
 
 
 def copy_for_replay(module: torch.nn.Module) -> torch.nn.Module:
-    """Return a copy of the module whose parameters have the same memory, but no hooks. Raises what ``copy`` raises."""
+    """Deep-copy a module, sharing the storage of its parameters but not their hooks.
+
+    Exceptions from ``copy.deepcopy`` propagate.
+    """
     memo = {
         id(parameter): torch.nn.Parameter(parameter.detach(), requires_grad=parameter.requires_grad)
         for parameter in module.parameters()
     }
 
-    # A deep copy would allocate on a device without an operation that a guard sees.
+    # Clone CUDA tensors explicitly. ``deepcopy`` would allocate device memory without dispatching an operation that a
+    # guard can intercept.
     cuda_tensors = {}
     for submodule in module.modules():
         for value in (*submodule._buffers.values(), *vars(submodule).values()):
@@ -85,7 +91,7 @@ def copy_for_replay(module: torch.nn.Module) -> torch.nn.Module:
 
 
 class ReplayGuard(TorchDispatchMode):  # type: ignore[misc]
-    """Refuse operations that write into the module's parameters, and collectives."""
+    """A dispatch mode that rejects collectives and writes to a module's parameters."""
 
     def __init__(self, module: torch.nn.Module) -> None:
         super().__init__()
@@ -100,8 +106,19 @@ class ReplayGuard(TorchDispatchMode):  # type: ignore[misc]
         args: Sequence[object] = (),
         kwargs: dict[str, object] | None = None,
     ) -> object:
+        """Run an operator if it is safe during a replay.
+
+        Args:
+            func: The operator.
+            types: The tensor subclasses among its arguments.
+            args: The positional arguments.
+            kwargs: The keyword arguments.
+
+        Raises:
+            RuntimeError: If the operator may communicate with other ranks, or modifies a parameter.
+        """
         kwargs = kwargs or {}
-        # The collectives of a distributed tensor would run below this mode.
+        # The collectives of a DTensor would run below this dispatch mode, where they cannot be intercepted.
         if "c10d" in func.namespace or any(cls.__name__ == "DTensor" for cls in types):
             raise RuntimeError(f"it communicates with other ranks ({func})")
 
@@ -120,7 +137,7 @@ def storage_address(tensor: torch.Tensor) -> int:
 
 @functools.lru_cache(maxsize=4096)
 def _mutated_arguments(func: OpOverload) -> list[tuple[int, str]]:
-    """Return position and name of the arguments that an operation writes to."""
+    """Return the position and name of each argument that an operator writes to."""
     arguments = enumerate(func._schema.arguments)
     return [
         (position, argument.name)

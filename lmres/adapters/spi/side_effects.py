@@ -1,10 +1,12 @@
-"""Decide whether the program's functions in a module keep something outside of it.
+"""Static analysis that checks whether replaying a module could have side effects on the program.
 
-A replay computes a copy of the module (``copies``), so what a forward or a hook changes in the module is gone with the
-copy. Only global variables, variables of enclosing functions, attributes of classes, and output would remain. So a
-function may be replayed if it uses nothing from outside but functions, classes and plain values, and assigns to none of
-them. This can be read from its byte code.
-Functions that it calls are checked too: every function that one of its names could mean. In doubt the answer is no.
+A replay runs on a copy of the module (see ``replay_copy``), so changes that a forward pass or a hook makes to the
+module are discarded. Only output and changes to globals, closure variables and class attributes would persist. A
+function is therefore safe to replay if it uses only functions, classes and immutable values from outer scopes, and
+assigns to none of them. This is determined from its bytecode.
+
+The analysis is conservative. It recursively checks every function that a name could refer to, and treats unclear cases
+as unsafe.
 """
 
 import builtins
@@ -24,22 +26,29 @@ from typing import Any
 _STATELESS_LIBRARIES = frozenset(
     ["torch", "numpy", "math", "einops", "functools", "itertools", "typing", "random", "warnings", "lmres"]
 )
-"""Their functions keep nothing but random generators, which are restored."""
+"""Libraries whose functions keep no state other than random generators, which are restored after a replay."""
 _IMMUTABLE_TYPES = (bool, int, float, complex, str, bytes, type(None), type(Ellipsis), enum.Enum, slice, range)
 _UNSAFE_BUILTINS = frozenset({"print", "input", "exec", "eval", "breakpoint", "exit", "quit", "__import__"})
 _SYSTEM_MODULES = frozenset({"posix", "_io", "_socket"})
 
 
 def find_side_effect(functions: Collection[Any], classes: Collection[type]) -> str:
-    """Return why these functions must not be called an extra time; empty if they may. ``classes``: those of all objects
-    that the module holds, whose methods may be called."""
+    """Look for a side effect that makes it unsafe to call the functions an extra time.
+
+    Args:
+        functions: The functions that a replay calls.
+        classes: The classes of all objects that the module holds, whose methods the functions may call.
+
+    Returns:
+        A description of the first possible side effect, or an empty string if there is none.
+    """
     pending = list(functions)
     seen = set()
     reachable_classes = set(classes)
     while pending:
         function = pending.pop()
         code = getattr(function, "__code__", None)
-        if is_compiled(function):  # other inputs would compile it again
+        if is_compiled(function):  # different inputs would trigger a recompilation
             return f"{function.__qualname__} is compiled"
         if code is None or id(function) in seen or _is_library(function):
             continue
@@ -90,7 +99,7 @@ def _class_attributes(classes: Collection[type], names: Collection[str]) -> dict
 
 
 def is_compiled(function: object) -> bool:
-    """Return whether ``torch.compile`` has made this function."""
+    """Return whether a function was produced by ``torch.compile``."""
     return hasattr(function, "_torchdynamo_orig_callable") and not hasattr(function, "_torchdynamo_disable")
 
 
@@ -105,14 +114,21 @@ def underlying_functions(value: object) -> Iterator[object]:
     elif isinstance(value, FunctionType):
         yield value
         yield from underlying_functions(getattr(value, "__wrapped__", None))
-    elif isinstance(value, type) and not _is_library(value):  # a function with its own gradient, or a constructor
+    elif isinstance(value, type) and not _is_library(value):  # a constructor or a custom autograd function
         for name in ("__init__", "forward", "setup_context", "backward"):
             yield from underlying_functions(vars(value).get(name))
 
 
 class _NameUsage:
-    """The names in a function's code. ``read`` and ``changed`` belong to no variable of the function itself.
-    ``assigned``: attributes of any object."""
+    """The names that a function and its nested code read and write.
+
+    Attributes:
+        outer_reads: The globals, builtins and closure variables that are read.
+        outer_writes: The globals and closure variables that are assigned or deleted.
+        attribute_reads: The attributes that are read on any object.
+        attribute_writes: The attributes that are assigned or deleted on any object.
+        may_access_class: Whether the code may reach a class through ``type``, ``__class__`` or ``cls``.
+    """
 
     def __init__(self, code: CodeType) -> None:
         self.outer_reads: set[str] = set(code.co_freevars)
@@ -150,11 +166,11 @@ def nested_code(code: CodeType) -> Iterator[CodeType]:
 
 
 def _outer_values(function: FunctionType, names: Collection[str]) -> Iterator[tuple[str, object]]:
-    """Yield the values of names from outside the function, and of its default arguments."""
+    """Yield (name, value) for the given names in a function's outer scopes, and for its default arguments."""
     closure = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=False))
     for name in names:
         if name in closure:
-            with contextlib.suppress(ValueError):  # not assigned yet
+            with contextlib.suppress(ValueError):  # the cell is empty
                 yield name, closure[name].cell_contents
         else:
             yield name, function.__globals__.get(name, getattr(builtins, name, None))
@@ -165,6 +181,7 @@ def _outer_values(function: FunctionType, names: Collection[str]) -> Iterator[tu
 
 
 def _is_safe_to_use(value: object) -> bool:
+    """Return whether a replayed function may use this value from an outer scope."""
     import torch
 
     if isinstance(value, BuiltinFunctionType):
@@ -190,27 +207,27 @@ def _is_safe_to_use(value: object) -> bool:
 
 
 def _is_user_namespace(value: object) -> bool:
-    """Return whether this is a class, a Python module or a function in which the program may keep something."""
+    """Return whether a value is a class, Python module or function on which the program could store state."""
     is_class = isinstance(value, type) and value.__module__ != "builtins"
     return (is_class or isinstance(value, (ModuleType, FunctionType))) and not _is_library(value)
 
 
 def _is_accessor(value: object) -> bool:
-    """Return whether this attribute of a class only leads to a function, or to a value of an instance."""
+    """Return whether a class attribute is a descriptor that only provides a method or an instance's value."""
     native_methods = types.MethodDescriptorType, types.WrapperDescriptorType
     accessor_types = (staticmethod, classmethod, functools.cached_property, *native_methods)
     return isinstance(value, accessor_types) or isdatadescriptor(value)
 
 
 def _is_library(value: object) -> bool:
-    # A decorated function has the module name of the function inside it, but its own globals.
+    # A decorator's wrapper copies ``__module__`` from the wrapped function, but its globals show where it was defined.
     defining_module = getattr(value, "__globals__", {}).get("__name__")
     name = defining_module or getattr(value, "__module__", None) or getattr(value, "__name__", "")
     return str(name).partition(".")[0] in _STATELESS_LIBRARIES
 
 
 def _is_global_rng(value: object) -> bool:
-    """Return whether this is a random generator of the process, whose state is restored after the replay."""
+    """Return whether a value is the global generator of Python or NumPy, whose state is restored after a replay."""
     numpy_random = getattr(sys.modules.get("numpy"), "random", None)
     mtrand = getattr(numpy_random, "mtrand", None)
     numpy_generator = getattr(mtrand, "_rand", None)
