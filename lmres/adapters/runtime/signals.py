@@ -86,8 +86,9 @@ class SignalDeferrer:
     def __init__(self, session: WorkerSession) -> None:
         self._program: SignalTarget | None = None
         self.has_finished_training = False
-        """Whether the training loop has finished. After that, a user signal whose handler returns is no
-        interruption.
+        """Whether the training loop has finished.
+
+        After that, a user signal whose handler returns does not count as an interruption.
         """
         self._session = session
         self._natively_handled: set[int] = set()

@@ -1,1 +1,1 @@
-"""Walk what a program holds in its variables, and write it back in another process. See the README."""
+"""Captures a program's variables as an object graph, and restores them in another process. See the README."""

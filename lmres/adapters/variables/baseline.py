@@ -1,8 +1,9 @@
-"""Remember what the program's set-up has made, and recognise what has not changed since, such as data sets.
+"""Records the objects that the program's setup created, and detects which of them are still unchanged.
 
-The set-up of the next process makes these again, so they are not captured. Only a hash of a sample is, because a set-up
-may make other data each time. A tensor is constant while it has the same version counter and the same values in a
-sample of its elements. The counter alone is not enough: averages are often updated through ``.data``.
+Unchanged objects, such as datasets, are not captured, because the next process's setup recreates them. Only the hash of
+a sample is stored, to detect a setup that produces different data each time. A tensor counts as constant while its
+version counter and a sample of its elements stay the same. The counter alone is not enough, because moving averages are
+often updated through ``.data``.
 """
 
 import weakref
@@ -21,11 +22,11 @@ from lmres.adapters.variables.nodes import ATOMS, Graph
 from lmres.errors import CaptureError
 
 SAMPLED_ITEMS = 128
-"""Of a long container, so many items are looked into."""
+"""Approximate number of items that are sampled from a long container."""
 MAX_COMPARED_ITEMS = 1 << 16
-"""Up to this length, every item of a container must be the same object."""
+"""Containers up to this length are checked for replaced items in full. Longer containers are only sampled."""
 MAX_HASHED_BYTES = 16 << 20
-"""Of a larger array only ``SAMPLED_ELEMENTS`` are hashed."""
+"""Arrays up to this size are hashed in full. Larger arrays are only sampled."""
 SAMPLED_ELEMENTS = 4096
 _SAMPLED_TENSORS = 4
 _MAX_CHILDREN = 8
@@ -33,7 +34,10 @@ _SEQUENCES = (list, tuple, deque)
 
 
 class Baseline:
-    """The walk at the end of the set-up. It keeps no object of the program alive."""
+    """The object graph at the end of setup, with signatures for detecting later changes.
+
+    A baseline does not keep any of the program's objects alive.
+    """
 
     def __init__(self) -> None:
         self.graph: Graph = []
@@ -42,6 +46,7 @@ class Baseline:
         self._long_containers: dict[int, tuple[object, list[weakref.ref[object]]]] = {}
 
     def add(self, value: Any, index: int) -> None:
+        """Record the index of an object's node in the baseline graph."""
         cls = type(value)
         # A weak reference to a parameter would keep ``Module.to`` from swapping it.
         reference = None
@@ -50,7 +55,11 @@ class Baseline:
         self._nodes[id(value)] = index, cls, reference
 
     def index_of(self, value: object) -> int | None:
-        """Return the node that this object had. A list may have the id of one that is gone; the writer sees to that."""
+        """Return the index of an object's baseline node, or None if the object is not in the baseline.
+
+        An object without weak reference support, such as a list, can be mistaken for a freed object with the same id.
+        ``GraphWriter`` guards against that.
+        """
         entry = self._nodes.get(id(value))
         if entry is None:
             return None
@@ -60,14 +69,19 @@ class Baseline:
         return index
 
     def add_tensor(self, tensor: torch.Tensor) -> int:
-        """Remember a tensor's values, and return a hash of their sample."""
+        """Record a tensor's version counter and a sample of its values. Return the hash of the sample."""
         sample = _sample_bytes(tensor)
         self._tensors[id(tensor)] = version_of(tensor), sample
         return xxhash.xxh3_64_intdigest(sample)
 
     def is_constant(self, tensor: torch.Tensor, guesses: list[DeviceAssumption] | None) -> bool:
-        """Return whether a tensor of the set-up is unchanged. With ``guesses`` the sample of a tensor on a device is
-        not awaited: it counts as unchanged, and that guess is added to the list."""
+        """Return whether a tensor from the setup is unchanged.
+
+        Args:
+            tensor: The tensor to check.
+            guesses: If given, do not wait for the sample of a CUDA tensor. The sample is assumed to be unchanged, and
+                the assumption is appended to this list.
+        """
         key = id(tensor)
         version, sample = self._tensors.get(key, (-1, b""))
         if version != version_of(tensor) or (sample and is_freed(tensor)):
@@ -78,6 +92,7 @@ class Baseline:
         return not sample or sample == value_signature(tensor)
 
     def add_long_container(self, container: Any) -> None:
+        """Record the signature of a long container, so that changes can be detected without walking it."""
         sample = sample_of(container)
         sampled_tensors = (leaf for leaf in nested_items(sample) if isinstance(leaf, torch.Tensor))
         tensors = list(islice(sampled_tensors, _SAMPLED_TENSORS))
@@ -86,6 +101,7 @@ class Baseline:
         self._long_containers[id(container)] = _signature(container, sample), list(map(weakref.ref, tensors))
 
     def is_constant_container(self, container: Any, guesses: list[DeviceAssumption] | None) -> bool:
+        """Return whether a long container from the setup is unchanged. See ``is_constant`` for ``guesses``."""
         signature, tensor_references = self._long_containers.get(id(container), (None, []))
         if signature is None or signature != _signature(container, sample_of(container)):
             self._long_containers.pop(id(container), None)
@@ -109,7 +125,7 @@ def _items(container: Any) -> Any:
 
 
 def sample_of(container: Any) -> Sequence[object]:
-    """Return some items of a long container."""
+    """Return a deterministic sample of the items in a long container."""
     if isinstance(container, (list, tuple, str, bytes)):
         stride = len(container) // SAMPLED_ITEMS + 1
         return [*container[::stride], container[-1]]
@@ -123,7 +139,7 @@ def sample_of(container: Any) -> Sequence[object]:
 
 
 def nested_items(items: Iterable[Any], depth: int = 2) -> Iterator[Any]:
-    """Yield these items, and the first parts of those that have some."""
+    """Yield the items and the first few children of each, recursively up to ``depth`` levels."""
     for item in items:
         yield item
         cls = type(item)
@@ -136,7 +152,10 @@ def nested_items(items: Iterable[Any], depth: int = 2) -> Iterator[Any]:
 
 
 def objects_in(container: Any) -> Iterable[object]:
-    """Return the items of a long container and those of its records, unless a sample shows only plain data."""
+    """Return the items of a long container and of the containers directly inside it.
+
+    The result is empty if a sample contains only built-in, torch and NumPy types.
+    """
     if not container:
         return ()
     sample = nested_items(sample_of(container), depth=1)
@@ -148,6 +167,7 @@ def objects_in(container: Any) -> Iterable[object]:
 
 
 def _signature(container: Any, sample: Sequence[object]) -> object:
+    """Return a value for detecting changes to a container. It contains ids, so it is only valid in this process."""
     parts = []
     for leaf in nested_items(sample):
         if type(leaf) in ATOMS:
@@ -160,7 +180,7 @@ def _signature(container: Any, sample: Sequence[object]) -> object:
         return len(container), parts
 
     items = tuple(_items(container))
-    if set(map(type, items)) <= ATOMS:  # the id of a number may be that of the one it has replaced
+    if set(map(type, items)) <= ATOMS:  # hash by value, since a new number may reuse the id of the old number
         items_hash = hash(items)
     else:
         items_hash = hash(tuple(map(id, items)))
@@ -174,7 +194,10 @@ def _size(value: Any) -> int:
 
 
 def digest_of_container(container: Any) -> int:
-    """Return a hash that is the same in the next process. The order of a set is not."""
+    """Hash a container's length and a sample of its items, reproducibly across processes.
+
+    For a set only the length is hashed, because its order varies between processes.
+    """
     hasher = xxhash.xxh3_64(b"%d" % len(container))
     if isinstance(container, (set, frozenset)):
         return hasher.intdigest()
@@ -187,17 +210,19 @@ def digest_of_container(container: Any) -> int:
 
 
 def digest_of_tensor(tensor: torch.Tensor) -> int:
+    """Hash a sample of a tensor's values."""
     return xxhash.xxh3_64_intdigest(_sample_bytes(tensor))
 
 
 def _sample_bytes(tensor: torch.Tensor) -> bytes:
     try:
         return value_signature(tensor)
-    except CaptureError:  # then only its counter is compared
+    except CaptureError:  # the values are unreadable, so only the version counter is compared
         return b""
 
 
 def digest_of_array(array: Any) -> int:
+    """Hash a NumPy array or another buffer, or a sample of it if it exceeds ``MAX_HASHED_BYTES``."""
     if type(array).__name__ != "ndarray":
         raw = memoryview(array).cast("B")
         if raw.nbytes <= MAX_HASHED_BYTES:

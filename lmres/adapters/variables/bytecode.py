@@ -1,5 +1,7 @@
-"""Read from a function's bytecode what its frame holds at an instruction: how deep its stack is, where the iterators of
-its loops lie, and which variables it will read again."""
+"""Bytecode analysis that determines what a frame holds at a given instruction.
+
+The analysis finds the depth of the value stack, the stack slots that hold loop iterators, and the live variables.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,10 @@ from types import CodeType
 from lmres.adapters.spi.side_effects import nested_code
 
 ITERATOR_SLOTS = 2 if sys.version_info >= (3, 15) else 1
-"""Since Python 3.15 a loop keeps an iterator and a null pointer on the stack, or a sequence and an index."""
+"""Number of stack slots that a ``for`` loop uses.
+
+Since Python 3.15, a loop keeps either an iterator and a null pointer, or a sequence and an index.
+"""
 _JUMPS = frozenset(dis.hasjrel + dis.hasjabs)
 _GOTOS = ("JUMP_FORWARD", "JUMP_ABSOLUTE", "JUMP_BACKWARD", "JUMP_BACKWARD_NO_INTERRUPT")
 _TERMINATORS = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE", *_GOTOS)
@@ -25,7 +30,7 @@ _flows: dict[int, ControlFlow] = {}
 
 
 def control_flow(code: CodeType) -> ControlFlow:
-    """Return the analysis of this code, which is made once. It is found by id, since to hash code is slow."""
+    """Return the cached analysis of a code object. The cache is keyed by id, because hashing code objects is slow."""
     flow = _flows.get(id(code))
     if flow is None:
         flow = _flows.setdefault(id(code), ControlFlow(code))
@@ -33,14 +38,17 @@ def control_flow(code: CodeType) -> ControlFlow:
 
 
 class ControlFlow:
-    """The control flow of one code object. An ``offset`` is a frame's ``f_lasti``; a slot counts from the bottom of the
-    stack."""
+    """The control flow graph of one code object.
+
+    An *offset* is a bytecode offset, as in a frame's ``f_lasti``. An *index* is a position in ``instructions``. A
+    *slot* is a position on the value stack, counted from the bottom.
+    """
 
     def __init__(self, code: CodeType) -> None:
         self.code = code
         self.instructions = list(dis.get_instructions(code))
         self.depths: dict[int, int] = {}
-        """The depth of the stack before each instruction that can be reached, by its index."""
+        """The stack depth before each reachable instruction, by instruction index."""
         self._offsets = [instruction.offset for instruction in self.instructions]
         self._iterators: dict[int, tuple[int, ...]] = {}
         self._successors: dict[int, list[int]] = {}
@@ -49,9 +57,11 @@ class ControlFlow:
         self._build_graph(getattr(dis.Bytecode(code), "exception_entries", ()))
 
     def index(self, offset: int) -> int:
+        """Return the index of the instruction at a bytecode offset."""
         return max(0, bisect_right(self._offsets, offset) - 1)
 
     def _build_graph(self, handlers: Iterable[tuple[int, int, int, int, bool]]) -> None:
+        """Compute the successors, stack depth and iterator slots of each reachable instruction."""
         handler_by_index = {}
         for start, end, target, depth, pushes_offset in handlers:
             handler_depth = depth + 1  # the exception
@@ -91,7 +101,7 @@ class ControlFlow:
 
     @functools.cached_property
     def lines(self) -> list[int]:
-        """The line of each instruction, 0 if it has none."""
+        """The source line of each instruction, or 0 for an instruction without a line."""
         lines = [0] * len(self.instructions)
         for start, end, line in self.code.co_lines():
             for index in range(bisect_left(self._offsets, start), bisect_left(self._offsets, end)):
@@ -105,7 +115,7 @@ class ControlFlow:
         return ()
 
     def callee_slot(self, offset: int) -> int | None:
-        """Return the lowest slot that this instruction uses if it is a call."""
+        """Return the lowest stack slot that a call instruction uses, or None for any other instruction."""
         index = self.index(offset)
         instruction = self.instructions[index]
         if instruction.opname in _CALLS:
@@ -113,7 +123,7 @@ class ControlFlow:
         return None
 
     def for_iter_slot(self, offset: int) -> int | None:
-        """Return the slot of the iterator from which this instruction takes the next item of a ``for`` loop."""
+        """Return the slot of the iterator that a ``FOR_ITER`` advances, or None for any other instruction."""
         index = self.index(offset)
         while self.instructions[index].opname == "EXTENDED_ARG":
             index += 1
@@ -122,12 +132,15 @@ class ControlFlow:
         return None
 
     def yield_number(self, offset: int) -> int:
-        """Return at which ``yield`` of the code a suspended generator waits, from 1. An edit may keep that number."""
+        """Return the 1-based number of the ``yield`` at which a generator with this offset is suspended.
+
+        Unlike the offset, this number can stay the same when the source is edited.
+        """
         return next((number for number, yield_offset in enumerate(self.yield_offsets, 1) if offset <= yield_offset), 0)
 
     @functools.cached_property
     def yield_offsets(self) -> list[int]:
-        """The last offset at which a generator may wait for each ``yield``. It differs between versions of Python."""
+        """An upper bound for a suspended generator's offset at each ``yield``, which varies by Python version."""
         return [
             instruction.offset + 2
             for instruction in self.instructions
@@ -135,7 +148,7 @@ class ControlFlow:
         ]
 
     def shared_loops(self, offset: int, other: int) -> int:
-        """Return how many of the iterators at ``offset`` belong to loops that also run at the ``other`` one."""
+        """Return the number of loops that enclose both offsets."""
         loops = self._loop_starts(offset)
         other_loops = self._loop_starts(other)
         return sum(1 for loop, other_loop in zip(loops, other_loops, strict=False) if loop == other_loop)
@@ -153,12 +166,12 @@ class ControlFlow:
         return index in _reachable(list(self._successors[index]), self._successors)
 
     def repeats_without_exception(self, offset: int) -> bool:
-        """Return whether the instruction can run again if nothing raises. That of a retry loop cannot."""
+        """Return whether an instruction can run again without an exception in between. False in a retry loop."""
         index = self.index(offset)
         return index in _reachable([index], self._normal_successors)
 
     def assigned_and_dead(self, offset: int) -> tuple[frozenset[str], frozenset[str]]:
-        """Return the variables that the running loops assign, and those whose present values are never read."""
+        """Return the variables that the enclosing loops assign, and those whose current values are never read."""
         index = self.index(offset)
         if index not in self._variables:
             in_loops = _reachable([index], self._successors) & _reachable([index], self._predecessors)
@@ -182,7 +195,10 @@ class ControlFlow:
 
     @functools.cached_property
     def _live_variables(self) -> dict[int, frozenset[str]]:
-        """For each instruction the variables that may be read before they are assigned. Empty if any may be."""
+        """The variables that may be read before their next assignment, by instruction index.
+
+        Empty if the code could read any variable dynamically, for example through ``locals`` or ``eval``.
+        """
         if not _READS_ALL.isdisjoint(self.code.co_names):
             return {}
         live = dict.fromkeys(self._successors, frozenset[str]())
@@ -216,7 +232,7 @@ def starts_yield_from(instruction: dis.Instruction) -> bool:
 
 
 def _stack_effect(instruction: dis.Instruction, *, jump: bool) -> int:
-    if instruction.opname == "RETURN_GENERATOR":  # the value that starts a generator, which is dropped next
+    if instruction.opname == "RETURN_GENERATOR":  # pushes the value that starts the generator, which is popped next
         return 1
     if instruction.opname == "GEN_START":
         return 0

@@ -1,4 +1,4 @@
-"""Compare the graphs of two walks, part by part from their scopes on."""
+"""Compares object graphs, to match the objects of two processes and to find what a restore has missed."""
 
 from collections import deque
 from collections.abc import Collection, Iterator
@@ -29,15 +29,16 @@ _MAX_REPR_CHARS = 80
 
 
 class VariableDifference(NamedTuple):
-    """A place that does not hold what it held when it was captured.
+    """A variable, attribute or item whose current value differs from the captured value.
 
     Attributes:
-        then: What it held: a plain value, or the description of an object.
-        now: What it holds.
-        first: What it held at the end of the earlier set-up.
-        is_settled: The loop had not changed it.
-        is_own: The program holds it, not a library.
-        is_lost_object: The loop had put an object or a function here, and nothing of its kind is here now.
+        path: The name of the location, as shown to the user.
+        saved: The captured value: a plain value, or the description of an object.
+        live: The current value.
+        initial: The value at the end of setup in the captured process.
+        is_from_setup: Whether the training loop had left the location unchanged.
+        is_user_code: Whether the location belongs to user code, as opposed to a library.
+        is_lost_object: Whether the loop had stored an object or function here, and nothing of that type is here now.
     """
 
     path: str
@@ -55,14 +56,14 @@ class VariableDifference(NamedTuple):
 
 
 class Description(str):
-    """Stands for an object in a message."""
+    """The description of an object in a message. Its ``repr`` has no quotes."""
 
     def __repr__(self) -> str:
         return self
 
 
 def match_nodes(old_graph: Graph, new_graph: Graph) -> dict[int, int]:
-    """Return for the nodes of one graph those of the other that are of the same class and in the same place."""
+    """Map the old graph's node indices to those of the new graph's nodes with the same class and location."""
     matches = {0: 0}
     matched_indices = {0}
     old_roots = old_graph[0].parts()
@@ -94,7 +95,14 @@ def match_nodes(old_graph: Graph, new_graph: Graph) -> dict[int, int]:
 
 
 def find_baseline_node(graph: Graph, part: list[int], baseline: Graph, baseline_part: Part) -> GraphNode | None:
-    """Return the node that the object in this part had in the baseline. ``was``: what the baseline has in its place."""
+    """Return the baseline's node for an object, or None if the baseline does not contain the object.
+
+    Args:
+        graph: The graph that contains the object.
+        part: The reference to the object's node in ``graph``.
+        baseline: The baseline of ``graph``.
+        baseline_part: The part at the same location in the baseline, which identifies immutable objects.
+    """
     node = graph[part[0]]
     if node.kind not in IMMUTABLE:
         index = node.first
@@ -108,7 +116,14 @@ def find_baseline_node(graph: Graph, part: list[int], baseline: Graph, baseline_
 
 
 def is_unchanged(graph: Graph, part: Part, baseline: Graph, baseline_part: Part) -> bool:
-    """Return whether a place has the same value or object as in the baseline. The object's parts may have changed."""
+    """Return whether a location holds the same value or object as in the baseline, ignoring the object's contents.
+
+    Args:
+        graph: The graph that contains the location.
+        part: The part at the location in ``graph``.
+        baseline: The baseline of ``graph``.
+        baseline_part: The part at the same location in the baseline.
+    """
     if not (is_node(part) and is_node(baseline_part)):
         return same_value(part, baseline_part)
     node = graph[part[0]]
@@ -143,7 +158,12 @@ def root_parts(graph: Graph) -> dict[Any, Any]:
 
 
 class _Visit(NamedTuple):
-    """One place to compare, with its part in each graph. ``was``: as ``began``, unless a running loop assigns it."""
+    """A location to compare, with its part in each graph.
+
+    Attributes:
+        from_setup: The same as ``initial``, but ``MISSING`` for a variable that a running loop assigns.
+        initial: The part in the baseline.
+    """
 
     path: str
     saved: Part
@@ -172,12 +192,15 @@ def differences(
     lost: Collection[int] = (),
     opaque_warnings: list[str] | None = None,
 ) -> Iterator[VariableDifference]:
-    """Yield what is not in the graph ``now`` as it was in the captured one, ``then``, whose baseline is ``first``.
+    """Yield the locations at which the live graph differs from the captured graph.
 
     Args:
-        left: The nodes of ``then`` that are not compared.
-        lost: Those that are known to differ.
-        unseen: Gets the objects that the loop has made, and that cannot be compared.
+        saved: The captured graph.
+        baseline: The baseline of the captured graph.
+        live: The current graph of this process.
+        skipped: The indices of captured nodes to exclude from the comparison.
+        lost: The indices of captured nodes that are already known to differ.
+        opaque_warnings: If given, receives a warning for each opaque object that the training loop created.
     """
     pending = deque(_root_visits(saved, baseline, live))
     seen = set(skipped)
@@ -258,7 +281,7 @@ def _records_equal(record: GraphNode, live: GraphNode) -> bool:
 
 
 def _is_lost(saved: GraphNode, baseline: GraphNode | None, live: GraphNode) -> bool:
-    """Return whether an object that was not walked had changed, so that nothing could be written into it."""
+    """Return whether an object had changed but was not walked, so that its state could not be restored."""
     if saved.kind is Kind.LONG:
         return live.kind is not Kind.LONG and (baseline is None or saved.data != baseline.data)
     has_changed = baseline is not None and baseline.data != saved.data != live.data
@@ -266,7 +289,7 @@ def _is_lost(saved: GraphNode, baseline: GraphNode | None, live: GraphNode) -> b
 
 
 def _comparable_parts(graph: Graph, node: GraphNode) -> dict[Any, Part]:
-    """Return the parts without the inert items of a list, which may be missing now."""
+    """Return a node's parts without the inert items of a list or set, which a restore may have dropped."""
     if node.keys is not None or node.kind is not Kind.OBJECT or not node.items:
         return node.parts()
     if node.label == "builtins:set":
@@ -281,11 +304,11 @@ def _comparable_parts(graph: Graph, node: GraphNode) -> dict[Any, Part]:
 
 def _shallow_equal(saved_node: GraphNode, live_node: GraphNode) -> bool:
     """Return whether two nodes are equal, apart from their parts."""
-    if saved_node.kind is Kind.GENERATOR and not saved_node.label:  # it has ended
+    if saved_node.kind is Kind.GENERATOR and not saved_node.label:  # the generator was exhausted
         return live_node.kind is Kind.GENERATOR and not live_node.label
     if saved_node.label != live_node.label:
         return False
-    if Kind.LONG in (saved_node.kind, live_node.kind):  # one that has changed is walked in both graphs
+    if Kind.LONG in (saved_node.kind, live_node.kind):  # a container that has changed is walked in both graphs
         return saved_node.kind is not live_node.kind or saved_node.data == live_node.data
     if saved_node.kind is not live_node.kind:
         return False
@@ -300,11 +323,12 @@ def _shallow_equal(saved_node: GraphNode, live_node: GraphNode) -> bool:
         _, mode, _, saved_position, *_ = saved_node.data
         _, _, _, live_position, *_ = live_node.data
         return "r" not in mode or same_value(saved_position, live_position)
-    is_compared = saved_node.kind in (Kind.VALUE, Kind.STATE, Kind.GENERATOR)  # the loaders report for themselves
+    is_compared = saved_node.kind in (Kind.VALUE, Kind.STATE, Kind.GENERATOR)  # data loaders report separately
     return not is_compared or saved_node.label == SHARED_VALUE_LABEL or same_value(saved_node.data, live_node.data)
 
 
 def _describe(graph: Graph, part: Part) -> object:
+    """Return a plain value as is, or a short description of an object, for use in a message."""
     if not is_node(part):
         return part
     node = graph[part[0]]

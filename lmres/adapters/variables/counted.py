@@ -1,4 +1,7 @@
-"""A stand-in for an iterator that counts what the program takes from it. Walks and writes see through it."""
+"""A proxy that counts the items that the program takes from an iterator or a queue.
+
+Capture and restore both unwrap the proxy, so it never appears in an object graph.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,18 @@ UNKNOWN_START = -1
 
 
 class CountedSource:
-    """Stands for an iterator, or for the ``get`` of a queue. ``on_end``: called when the program has dropped it."""
+    """Wraps an iterator or a queue's ``get`` method, and counts the items that the training thread takes.
+
+    Args:
+        source: The iterator or queue.
+        since: The number of steps completed so far, or ``UNKNOWN_START``.
+        on_end: Called with ``since`` when the proxy is garbage collected.
+
+    Attributes:
+        taken: The number of items taken so far.
+        at_forward: The value of ``taken`` that was last recorded at a forward pass.
+        first_batch: The hash of the batch at which counting started, or 0 if unknown.
+    """
 
     __slots__ = (
         "__weakref__",
@@ -30,14 +44,14 @@ class CountedSource:
         self.source = source
         self.on_end = on_end
         self.since = since
-        """The completed steps when the count began, at a forward, or ``UNKNOWN_START``."""
+        """The number of completed steps at the forward pass where counting started, or ``UNKNOWN_START``."""
         self.taken = 0
         self.at_forward = 0
         self.first_batch = 0
         self.first_sketch = 0
-        """Identifies the first batch up to rounding errors, if it has floats on a GPU."""
+        """Identifies the first batch up to rounding errors, if the batch has floating-point values on a GPU."""
         self.feeds: list[CountedSource] = []
-        """The counted iterators from which this one may take its items directly, past their stand-ins."""
+        """Counted upstream sources that this source may read directly, bypassing their proxies."""
 
     def __iter__(self) -> CountedSource:
         return self
@@ -53,13 +67,13 @@ class CountedSource:
         return self._count(item, self.feeds)
 
     def put_in_queue(self, *args: object, **kwargs: object) -> object:
-        """Stand for the ``put`` of a queue. Items that the training thread sends to itself are not input data."""
+        """Replace a queue's ``put`` method, to avoid counting items that the training thread sends to itself."""
         if training_thread.is_current():
             self.taken -= 1
         return type(self.source).put(self.source, *args, **kwargs)
 
     def send(self, value: object) -> object:
-        if value is not None:  # to read it again would need these values
+        if value is not None:  # reading the source again would require the values that were sent
             self.since = UNKNOWN_START
         return self._count(self.source.send(value), self.feeds)
 
@@ -81,5 +95,5 @@ class CountedSource:
 
 
 def unwrap_proxy(value: Any) -> Any:
-    """Return the object for which this one stands."""
+    """Return the source of a ``CountedSource``, or any other value unchanged."""
     return value.source if type(value) is CountedSource else value

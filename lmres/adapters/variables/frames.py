@@ -1,9 +1,11 @@
-"""Read and write what CPython has no interface for: the variables and the value stack of a frame, the count of an
-``enumerate``, and the position of a text file whose lines are being read. Only ``itertools_state`` does the like.
+"""Reads and writes interpreter state for which CPython has no API.
 
-A ``for`` loop keeps its iterator on the value stack. CPython stores variables and stack in one array of pointers, and
-the bytecode tells which of them are in use (``bytecode``). A probe confirms the place of that array before any pointer
-in it is followed.
+This covers a frame's local variables and value stack, the counter of an ``enumerate``, and the position of a text file
+during iteration. The only other module that accesses such state is ``itertools_state``.
+
+A ``for`` loop keeps its iterator on the value stack. CPython stores the variables and the stack in one array of
+pointers, and ``bytecode`` determines which slots are in use. A probe verifies the location of that array before any
+pointer in it is dereferenced.
 """
 
 from __future__ import annotations
@@ -24,20 +26,23 @@ from lmres.errors import UnsupportedState
 from lmres.system import python_support
 
 MISSING: Any = type("Missing", (), {"__repr__": lambda _: "(absent)"})()
-"""Stands for a value that is not there."""
+"""Sentinel for an absent value."""
 _WORD_BYTES = ctypes.sizeof(ctypes.c_void_p)
 _VERSION = sys.version_info[:2]
 _BORROWED_TAG = 0b1 if _VERSION >= (3, 14) else 0
-"""The bit that marks a pointer which owns no reference."""
+"""The tag bit that marks a borrowed reference, since Python 3.14."""
 _INTEGER_TAG = 0b11
-"""Since Python 3.14, the lowest bits of a slot that holds a plain integer and no pointer."""
+"""The tag bits that mark a slot as an inline integer instead of a pointer, since Python 3.14."""
 _FRAME_FIELDS_END = object.__basicsize__ + 7 * _WORD_BYTES
-"""Since Python 3.14, the tuple of overwritten variables is the last of a frame object's own fields."""
+"""The offset at which a frame object's fields end. Since Python 3.14, the last is the tuple of overwritten values."""
 _overrides: dict[int, tuple[int, Mapping[int, object]]] = {}
 
 
 def variables(frame: FrameType, only: Container[str] | None = None) -> dict[str, Any]:
-    """Return the variables of a function's frame. Before 3.13, ``f_locals`` would keep their values alive."""
+    """Return the local variables of a function's frame, optionally restricted to the names in ``only``.
+
+    Before Python 3.13 this avoids ``f_locals``, which would keep the values alive.
+    """
     if _VERSION >= (3, 13):
         return {name: value for name, value in frame.f_locals.items() if only is None or name in only}
     code = frame.f_code
@@ -58,7 +63,7 @@ def variables(frame: FrameType, only: Container[str] | None = None) -> dict[str,
 def cell_contents(cell: CellType) -> object:
     try:
         return cell.cell_contents
-    except ValueError:  # it is not assigned yet
+    except ValueError:  # the cell is empty
         return MISSING
 
 
@@ -78,15 +83,16 @@ def assign(frame: FrameType, name: str, value: object) -> None:
         read_pointer(address).cell_contents = value
     else:
         write_pointer(address, value)
-    if _VERSION < (3, 11):  # it copies that dictionary back after each call of a trace function
+    if _VERSION < (3, 11):  # Python 3.10 copies ``f_locals`` back after each call of a trace function
         frame.f_locals[name] = value
 
 
 def release_overwritten(frame: FrameType) -> None:
     """Free the values that ``assign`` has replaced in a frame.
 
-    Since Python 3.14 the value stack may borrow the reference of a variable. So the frame keeps each overwritten value
-    in a tuple until it ends, which for a training loop is never. The values that the stack still uses stay.
+    Since Python 3.14, the value stack may borrow a variable's reference. The frame therefore keeps every overwritten
+    value in a tuple until the function returns, which leaks memory for the whole training loop. This function removes
+    the values that the stack no longer uses.
     """
     if not _BORROWED_TAG or not has_known_layout():
         return
@@ -104,7 +110,13 @@ def release_overwritten(frame: FrameType) -> None:
 
 @contextlib.contextmanager
 def override_position(frame: FrameType, offset: int, stack: Mapping[int, object]) -> Iterator[None]:
-    """Let ``offset`` and ``read_stack`` show the frame before this instruction, with these values by slot."""
+    """Temporarily make ``offset`` and ``read_stack`` report the frame as if it were at another instruction.
+
+    Args:
+        frame: The frame, which is not modified.
+        offset: The offset of the instruction that appears to run next.
+        stack: The values to report for the value stack, by slot.
+    """
     previous = _overrides.get(id(frame))
     _overrides[id(frame)] = (offset, stack)
     try:
@@ -121,6 +133,7 @@ def is_overridden(frame: FrameType) -> bool:
 
 
 def offset(frame: FrameType) -> int:
+    """Return the frame's bytecode offset, taking ``override_position`` into account."""
     if is_overridden(frame):
         overridden_offset, _ = _overrides[id(frame)]
         return overridden_offset
@@ -128,7 +141,7 @@ def offset(frame: FrameType) -> int:
 
 
 def read_stack(frame: FrameType, slot: int) -> Any:
-    """Return the value in a slot that is in use."""
+    """Return the value in a slot of the value stack. The slot must be in use."""
     if is_overridden(frame):
         _, overridden_slots = _overrides[id(frame)]
         if slot in overridden_slots:
@@ -137,12 +150,12 @@ def read_stack(frame: FrameType, slot: int) -> Any:
 
 
 def write_stack(frame: FrameType, slot: int, value: object) -> None:
-    """Replace the value in a slot that is in use, and that no running instruction has taken."""
+    """Replace the value in a stack slot. The slot must be in use, but not by an instruction that is executing."""
     write_pointer(_slot_address(frame, slot), value)
 
 
 def replace_operand(frame: FrameType, value: object) -> None:
-    """Replace the operand of the frame's present instruction, before that has begun."""
+    """Replace the operand of the frame's current instruction, which must not have started executing."""
     flow = control_flow(frame.f_code)
     slot = flow.for_iter_slot(frame.f_lasti)
     if slot is None:
@@ -151,15 +164,18 @@ def replace_operand(frame: FrameType, value: object) -> None:
 
 
 def callee_slot(frame: FrameType) -> int | None:
-    """Return the slot of the function that the frame is about to call, or None if its instruction is no call."""
+    """Return the slot of the function that the frame is about to call, or None if the instruction is not a call."""
     slot = control_flow(frame.f_code).callee_slot(frame.f_lasti)
-    if slot is not None and read_stack(frame, slot) is MISSING:  # the place for a method is empty
+    if slot is not None and read_stack(frame, slot) is MISSING:  # the slot reserved for a method is empty
         return slot + 1
     return slot
 
 
 def _slot_address(frame: FrameType, slot: int) -> int:
-    """Return the address of a slot. A loop that keeps a sequence and an index there gets an equal iterator first."""
+    """Return the address of a stack slot.
+
+    If a loop keeps a sequence and an index in the slot, they are first replaced by an equivalent iterator.
+    """
     address = _first_slot(frame) + (len(_slot_names(frame.f_code)) + slot) * _WORD_BYTES
     if ITERATOR_SLOTS == 1:
         return address
@@ -185,7 +201,7 @@ def _read_word(address: int) -> int:
 
 
 def read_pointer(address: int) -> Any:
-    """Return the object whose pointer lies at this address, ``MISSING`` for a null pointer."""
+    """Return the object referenced by the pointer at an address, or ``MISSING`` for a null pointer."""
     word = _read_word(address)
     if word & _INTEGER_TAG == _INTEGER_TAG:
         return ctypes.c_ssize_t(word).value >> _INTEGER_TAG.bit_length()
@@ -196,7 +212,7 @@ def read_pointer(address: int) -> Any:
 
 
 def write_pointer(address: int, value: object) -> None:
-    """Replace the object whose pointer lies at this address. ``MISSING`` writes a null pointer."""
+    """Replace the pointer at an address and update the reference counts. ``MISSING`` writes a null pointer."""
     old = read_pointer(address)
     owns_reference = not _read_word(address) & _BORROWED_TAG
     pointer = 0
@@ -211,13 +227,17 @@ def write_pointer(address: int, value: object) -> None:
 
 
 def _frame_data_address(frame: FrameType) -> int:
-    """Return the address of the record that ends with the slots. Since 3.11 the frame object only points to it."""
+    """Return the address of the struct that ends with the frame's slots.
+
+    Since Python 3.11 this is a separate struct that the frame object points to.
+    """
     if _VERSION < (3, 11):
         return id(frame)
     return _read_word(id(frame) + object.__basicsize__ + _WORD_BYTES)
 
 
 def _first_slot(frame: FrameType) -> int:
+    """Return the address of the frame's first variable. Raises ``UnsupportedState`` if the layout is unknown."""
     header = _header_bytes()
     if header is None:
         raise UnsupportedState(
@@ -227,13 +247,13 @@ def _first_slot(frame: FrameType) -> int:
 
 
 def has_known_layout() -> bool:
-    """Return whether the value stack can be used."""
+    """Return whether this interpreter's frame layout is known, so that the value stack can be accessed."""
     return _header_bytes() is not None
 
 
 @functools.cache
 def _header_bytes() -> int | None:
-    """Return where the slots begin in a frame's record."""
+    """Probe for the offset of the first slot in a frame's struct. Return None if the layout is unknown."""
     if python_support.unsupported_reason():
         return None
 
@@ -259,7 +279,7 @@ def _header_bytes() -> int | None:
 
 
 def set_enumerate_count(counter: enumerate[object], next_count: int) -> None:
-    """Set the number that an ``enumerate`` gives next. It stays as it is unless a probe has found where it lies."""
+    """Set the next index that an ``enumerate`` yields. Does nothing if a probe cannot confirm the object's layout."""
 
     def count_field(enumerator: object) -> ctypes.c_ssize_t:
         return ctypes.c_ssize_t.from_address(id(enumerator) + object.__basicsize__)
@@ -271,10 +291,11 @@ def set_enumerate_count(counter: enumerate[object], next_count: int) -> None:
 
 
 def next_line_offset(file: io.TextIOWrapper) -> int | None:
-    """Return the byte at which the next line begins, in a file whose ``tell`` is switched off by a ``for`` loop.
+    """Return the byte offset of the next line in a text file, or None if it cannot be determined.
 
-    The file has decoded a chunk. The number of characters that it has handed out lies behind the pointer to that chunk.
-    The result is confirmed by the file's content. None: it is not known."""
+    Iterating over a text file disables ``tell``. The file object holds a pointer to its decoded chunk, followed by the
+    number of characters consumed. The offset is computed from these fields and verified against the file's contents.
+    """
     referents = gc.get_referents(file)
     words = [_read_word(id(file) + field) for field in range(0, io.TextIOWrapper.__basicsize__, _WORD_BYTES)]
     undecoded_bytes = sum(

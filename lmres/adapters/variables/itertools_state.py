@@ -1,8 +1,8 @@
-"""Read and set the positions of ``itertools`` objects. Since Python 3.14 they have no ``__reduce__`` that tells them.
+"""Reads and sets the state of ``itertools`` iterators, which no longer support ``__reduce__`` since Python 3.14.
 
-The results have the shapes that ``__reduce__`` and ``__setstate__`` had before, so a snapshot does not depend on the
-version of Python. The fields are read from the C structs in CPython's ``itertoolsmodule.c``. A probe confirms each
-layout before any pointer is followed. The other classes of the module count as iterators with a hidden state.
+The state has the format that ``__reduce__`` and ``__setstate__`` used before, so snapshots do not depend on the Python
+version. The fields are read from the C structs defined in CPython's ``itertoolsmodule.c``. A probe verifies each layout
+before any pointer is dereferenced. The remaining ``itertools`` classes are treated as opaque.
 """
 
 import ast
@@ -29,7 +29,11 @@ _FIELDS: dict[type, tuple[str, ...]] = {
 
 
 def reduce(iterator: Any) -> tuple[Any, ...]:
-    """Return the class, the arguments and perhaps the state of an iterator. Raises TypeError if they are hidden."""
+    """Return an iterator's factory, arguments and optional state, like ``__reduce__``.
+
+    Raises:
+        TypeError: If the iterator's state cannot be read.
+    """
     cls = type(iterator)
     if _HAS_REDUCE or cls.__module__ != "itertools":
         return tuple(iterator.__reduce__())
@@ -40,14 +44,14 @@ def reduce(iterator: Any) -> tuple[Any, ...]:
     if cls is itertools.repeat:
         remaining = _int_field(iterator, "left").value
         item = _object_field(iterator, "item")
-        if remaining < 0:  # it repeats forever
+        if remaining < 0:  # an unlimited repeat
             return cls, (item,)
         return cls, (item, remaining)
 
     source = _object_field(iterator, "source")
     if cls is itertools.cycle:
         return _reduce_cycle(iterator, source)
-    if source is MISSING:  # it is used up
+    if source is MISSING:  # the iterator is exhausted
         if cls is itertools.chain:
             return cls, ()
         return cls, (iter([]), 0), 0
@@ -66,7 +70,11 @@ def reduce(iterator: Any) -> tuple[Any, ...]:
 
 
 def set_state(iterator: Any, state: Any) -> None:
-    """Give a new iterator the state from ``reduce``. Raises TypeError if the state does not fit."""
+    """Apply a state from ``reduce`` to a newly created iterator.
+
+    Raises:
+        TypeError: If the state is invalid for the iterator, or cannot be set in this interpreter.
+    """
     cls = type(iterator)
     if hasattr(cls, "__setstate__"):
         iterator.__setstate__(state)
@@ -122,6 +130,7 @@ def _object_field(iterator: object, name: str) -> Any:
 
 @functools.cache
 def _has_known_layout() -> bool:
+    """Return whether sample iterators have the struct layouts in ``_FIELDS``."""
     if not frames.has_known_layout():
         return False
     source = iter(range(100))

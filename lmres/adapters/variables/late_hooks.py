@@ -1,8 +1,8 @@
-"""Find the hooks that were installed during the training and may hold a state.
+"""Finds *late hooks*: hooks that were registered during training and may hold state.
 
-A resume installs such a hook again by rerunning its iteration, but with other weights. A mask or a threshold that the
-hook has computed from the weights must come from the snapshot. The hooks of the setup are not walked for this, because
-the next setup builds them in the same way.
+A resume registers such a hook again by rerunning its iteration, but with different weights. Anything that the hook
+derived from the weights, such as a mask or a threshold, must therefore come from the snapshot. Hooks from the setup do
+not need this, because the next setup recreates them identically.
 """
 
 import functools
@@ -16,9 +16,13 @@ from torch.utils.hooks import RemovableHandle
 from lmres.adapters.variables.names import is_walked
 
 PREFIX = "late hook "
-"""Begins the attribute names of these hooks in a graph."""
+"""The prefix of a late hook's attribute name in the object graph."""
 MAX_COPIES = 3
-"""Of one hook. A library may add it again in each step, as TRL's DPO does. If that matters, a repeated step differs."""
+"""Maximum number of captured instances of the same hook.
+
+Some libraries, such as TRL's DPO trainer, register a hook again in every step. If the omitted instances matter,
+verification finds a difference in a repeated step.
+"""
 TENSOR_HOOK_TABLES = ("_backward_hooks", "_post_accumulate_grad_hooks")
 HOOK_TABLES = {
     "_forward_pre_hooks": "forward pre-hook",
@@ -29,12 +33,12 @@ HOOK_TABLES = {
     "_optimizer_step_post_hooks": "step hook",
 }
 _PACKAGES_WITH_ADAPTER = ("torch", "deepspeed", "megatron")
-"""The hooks of these packages lead to internals that their adapters capture."""
+"""Packages whose hooks are ignored, because they reference internals that the packages' adapters capture."""
 _first_late_id: int | None = None
 
 
 def end_setup() -> None:
-    """Count all hooks that are installed from now on as late."""
+    """Mark the end of setup. Hooks registered after this call are late hooks."""
     global _first_late_id
     _first_late_id = RemovableHandle.next_id
 
@@ -43,11 +47,11 @@ def find(attributes: dict[str, Any], is_in_graph: Callable[[object], bool]) -> d
     """Return the late hooks of a module and its parameters, or of an optimizer.
 
     Args:
-        attributes: Those of the module or the optimizer.
-        is_shown: Whether a hook of the object itself is in the graph already.
+        attributes: The ``__dict__`` of the module or optimizer.
+        is_in_graph: Returns whether the graph already contains a hook that is registered directly on the object.
 
     Returns:
-        The dictionary and the key of each hook, by a name that is the same in the next process.
+        The hook dictionary and the key of each hook, under a name that is stable across processes.
     """
     late_hooks: dict[str, tuple[dict[int, object], int]] = {}
     if _first_late_id is None or _first_late_id == RemovableHandle.next_id:
@@ -66,7 +70,7 @@ def find(attributes: dict[str, Any], is_in_graph: Callable[[object], bool]) -> d
 
 
 def definition_of(hook: object) -> object:
-    """Return the function or the class that has the code of a hook."""
+    """Return the function or class that implements a hook."""
     if isinstance(hook, functools.partial):
         hook = hook.func
     if hasattr(hook, "__code__"):

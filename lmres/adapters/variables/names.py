@@ -1,8 +1,8 @@
-"""Decide whose objects are walked, and which classes and functions a stored state may name.
+"""Decides which objects are walked, and resolves the class and function names in a stored object graph.
 
-A state may come from a file or from another host. So nothing is imported for it, and no constructor runs. The only
-functions that it can put into a variable are the program's own, those that compute with tensors, and those of a library
-whose objects the set-up has made.
+A graph may come from a file or from another host, so restoring it never imports a module or runs a constructor. A graph
+can only reference the user's functions, functions that compute with tensors, and functions of libraries whose objects
+the setup has created.
 """
 
 import functools
@@ -45,8 +45,11 @@ EXCLUDED_MODULES = {
     *("requests", "urllib3", "httpx", "httpcore", "aiohttp", "grpc", "zmq", "redis", "sqlalchemy", "huggingface_hub"),
     *("filelock", "ray", "submitit", "pycocotools", "_pytest", "coverage"),
 }
-"""Packages whose objects are not walked. They hold connections, files and threads of one process, or only report. An
-adapter may add modules of its framework."""
+"""Modules whose objects are not walked.
+
+These objects hold per-process resources, such as connections, files and threads, or are only used for logging. An
+adapter can add modules of its framework with ``opaque.exclude_modules``.
+"""
 _MATH_MODULES = ("torch.nn.functional", "torch.utils.data._utils.collate", "math")
 _OPERATOR_PREFIX = "torch:_VariableFunctionsClass."
 _PLAIN_TYPES = {f"builtins:{cls.__name__}": cls for cls in (int, float, bool, str, list, dict, set, tuple)}
@@ -54,7 +57,7 @@ _PLAIN_TYPES = {f"builtins:{cls.__name__}": cls for cls in (int, float, bool, st
 
 @functools.cache
 def is_walked(module: str) -> bool:
-    """Return whether the objects of this module's classes are walked."""
+    """Return whether a walk inspects instances of the classes that this module defines."""
     package = module.partition(".")[0]
     if is_user_module(module) and package not in EXCLUDED_MODULES:
         return True
@@ -67,12 +70,12 @@ def is_walked(module: str) -> bool:
 
 
 def label_of(named: object) -> str:
-    """Return the name of a class or a function."""
+    """Return the label of a class or function, in the form ``module:qualname``."""
     return f"{getattr(named, '__module__', '')}:{getattr(named, '__qualname__', '')}"
 
 
 def find(label: str) -> Any:
-    """Return the class or function of this name, if its module is imported and walked."""
+    """Resolve a label to a class or function in an imported, permitted module. Return ``MISSING`` on failure."""
     module, _, name = label.partition(":")
     if is_walked(module) or module in _MATH_MODULES:
         target = sys.modules.get(module, MISSING)
@@ -87,7 +90,7 @@ def find(label: str) -> Any:
 
 
 def find_class(label: str) -> object:
-    """Return what ``find`` does, or else the only class of this name: a function may have made it."""
+    """Resolve a label like ``find``, but also find a class defined inside a function if the match is unambiguous."""
     cls = find(label)
     if cls is MISSING and is_walked(label.partition(":")[0]):
         return _search_class(label)
@@ -98,14 +101,15 @@ def find_class(label: str) -> object:
 def _search_class(label: str) -> object:
     name = label.partition(":")[2]
     candidates = [cls for cls in subclasses(object) if cls.__qualname__ == name and label_of(cls) == label]
-    # A function defines its class again in each call. They are interchangeable if they have bound the same values.
+    # A function creates its local classes again on each call. These classes are interchangeable if they bind the same
+    # values.
     if len(set(map(_bound_values, candidates))) == 1:
         return candidates[-1]
     return MISSING
 
 
 def _bound_values(kind: type) -> tuple[object, ...]:
-    """Return something that is equal for classes with the same bases, code, closures and class attributes."""
+    """Return a key that is equal for classes with the same bases, code, closures and class attributes."""
     bound: list[object] = list(kind.__bases__)
     for name, member in vars(kind).items():
         if type(member) is property:
@@ -131,7 +135,7 @@ def _unbound(member: Any) -> Any:
 
 
 def libraries_of(labels: Iterable[str]) -> frozenset[str]:
-    """Return the packages of these classes, without those of Python and torch."""
+    """Return the top-level packages of the labels, excluding the standard library and torch."""
     return frozenset(map(_package, set(labels))) - sys.stdlib_module_names - {"torch"}
 
 
@@ -145,7 +149,12 @@ def _may_be_called(label: str, libraries: Collection[str]) -> bool:
 
 
 def find_callable(label: str, libraries: Collection[str] = ()) -> object:
-    """Return what ``find`` does, if a state may put it where the program calls it."""
+    """Resolve a label to a callable that a graph is allowed to restore, or return ``MISSING``.
+
+    Args:
+        label: The label of the function or class.
+        libraries: The packages that are allowed in addition to user code, math functions and plain built-in types.
+    """
     if label.startswith(_OPERATOR_PREFIX) and not label.endswith("from_file"):
         operator = vars(torch).get(label.removeprefix(_OPERATOR_PREFIX))
         return operator if label_of(operator) == label else MISSING
@@ -155,17 +164,26 @@ def find_callable(label: str, libraries: Collection[str] = ()) -> object:
 
 
 def label_of_code(function: types.FunctionType) -> str:
-    """Return the name of an inner function's code, which ``functools.wraps`` does not change."""
+    """Return a label that identifies a nested function's code and is not affected by ``functools.wraps``."""
     code = function.__code__
     label = f"{function.__globals__.get('__name__')}:{code.co_name}({','.join(code.co_freevars)})"
-    if code.co_name == "<lambda>":  # they have no names
+    if code.co_name == "<lambda>":  # lambdas all have the same name, so tell them apart by their contents
         numbers = [constant for constant in code.co_consts if type(constant) in (int, float)]
         label += f" {(code.co_varnames, code.co_names, numbers)}"
     return label
 
 
 def new_closure(label: str, code_label: str, libraries: Collection[str]) -> object:
-    """Return an inner function with empty cells, if its module has just one such."""
+    """Recreate a nested function with empty closure cells.
+
+    Args:
+        label: The module and qualified name to give to the function.
+        code_label: The result of ``label_of_code`` for the captured function.
+        libraries: The allowed packages, as in ``find_callable``.
+
+    Returns:
+        The function, or ``MISSING`` unless its module is allowed and contains exactly one matching code object.
+    """
     module = sys.modules.get(code_label.partition(":")[0])
     if module is None or not _may_be_called(code_label, libraries):
         return MISSING

@@ -1,6 +1,8 @@
-"""The record of a walk: one node for each object. It is plain data, so reading it runs no code.
+"""The data model of an object graph: a list with one node per object.
 
-A *part* of a node is an atom, or ``[index]`` of another node. The first node has the scopes as its attributes.
+A graph is plain data, so decoding it runs no code. Each attribute, key or item of a node is a ``Part``: either an
+*atom* (None, a bool, a number or a string), or a reference ``[index]`` to another node. Node 0 is the root, and its
+attributes are the program's scopes.
 """
 
 from __future__ import annotations
@@ -18,14 +20,14 @@ if TYPE_CHECKING:
 Atom: TypeAlias = bool | int | float | str | None
 Part: TypeAlias = Atom | list[int]
 PartKey: TypeAlias = str | int | tuple[Atom]
-"""Where a node has a part: an attribute's name, an item's position, or ``(key,)``."""
+"""The location of a part within a node: an attribute name, an item's position, or ``(key,)`` in a mapping."""
 
 NUMBERS = frozenset({type(None), bool, int, float})
 ATOMS = NUMBERS | {str}
 MAX_INLINE_CHARS = 1024
-"""A longer text gets a node."""
+"""Maximum length of a string that is stored as an atom. A longer string gets a separate node."""
 SYNTHETIC_PREFIX = "<"
-"""Begins the attributes of the first node that are no scopes, such as the list of the optimizers."""
+"""The prefix of attribute names that lmres adds, such as the root's attribute for the list of optimizers."""
 _LARGE_INT = 1
 _SURROGATE_STRING = 2
 _T = TypeVar("_T")
@@ -33,41 +35,43 @@ _RECORD_LABELS = ("builtins:dict", "builtins:list")
 
 
 class Kind(enum.IntEnum):
-    """The numbers are stored."""
+    """The category of a node. The values are stored in snapshots and must not change."""
 
-    OBJECT = 0  # has attributes or items; also a closure, and a class of the program
-    TUPLE = 1  # is made of its items and never changes; also a bound method, a partial, a weak reference
-    VALUE = 2  # is made of ``data`` and never changes: a path, a range, a member of an enumeration
-    STATE = 3  # has ``data`` as its state: a random generator, a number in shared memory
-    TENSOR = 4  # ``data``: see ``tensors``
-    ARRAY = 5  # of NumPy, or a ``bytearray``
-    SCOPE = 6  # its items are the iterators of its loops, by slot; ``data``: the variables that these loops assign
-    GENERATOR = 7  # like a scope; ``data``: the number of the ``yield`` at which it waits, 0 before the first
-    ITERATOR = 8  # of Python itself; its items and its one attribute are what ``__reduce__`` tells
+    OBJECT = 0  # an object with attributes or items, including closures and user classes
+    TUPLE = 1  # immutable and defined by its items, including bound methods, partials and weak references
+    VALUE = 2  # immutable and defined by ``data``, such as a path, a range or an enum member
+    STATE = 3  # mutable with its state in ``data``, such as a random generator or a number in shared memory
+    TENSOR = 4  # ``data`` has the fields of ``tensors.TensorNodeData``
+    ARRAY = 5  # a NumPy array, an ``array.array`` or a ``bytearray``
+    SCOPE = 6  # the items are the loop iterators in stack order; ``data`` lists the variables that the loops assign
+    GENERATOR = 7  # like a scope; ``data`` is the number of the ``yield`` at which it is suspended, 0 if not started
+    ITERATOR = 8  # a built-in iterator; the items and the only attribute are the results of ``__reduce__``
     PASS = 9  # the iterator of a data loader
-    FILE = 10  # ``data``: path, mode, encoding, position, and since format 12 the size
-    LONG = 11  # a long container that is not walked; ``data``: a hash of a sample
-    INERT = 12  # holds nothing that training depends on: a logger, a lock, a process group
-    UNKNOWN = 13  # cannot be seen into; ``data``: a hash of its state if it has one
-    HIDDEN = 14  # cannot be seen into, and changes: an iterator in C, a queue of batches
+    FILE = 10  # ``data`` is the path, mode, encoding, position and, since format 12, the size
+    LONG = 11  # a long container that is not walked; ``data`` is the hash of a sample
+    INERT = 12  # holds no training state, such as a logger, a lock or a process group
+    UNKNOWN = 13  # opaque; ``data`` is a hash of the state, if available
+    HIDDEN = 14  # opaque and known to change, such as an iterator written in C or a queue of batches
 
 
 IMMUTABLE = (Kind.TUPLE, Kind.VALUE, Kind.SCOPE)
-"""These are known by their place, all others by their identity."""
+"""The kinds that are identified by their location. All other kinds are identified by object identity."""
 
 
 class GraphNode(msgspec.Struct, array_like=True):
-    """One object of the program. The parts have no types here, because a decoder would check each of them.
+    """One object in an object graph.
+
+    The parts are annotated as ``Any`` so that the decoder does not spend time validating each of them.
 
     Attributes:
-        kind: How the object is written and compared.
-        label: Its class, or its own name if it is a function or a class.
-        names: The names of its attributes.
-        values: The parts in these attributes.
-        keys: The parts that are its keys; None for a sequence.
-        items: The parts that are its items.
-        data: Plain values that depend on the ``kind``.
-        first: The node of the same object in the baseline, if the set-up has made it.
+        kind: Determines how the object is restored and compared.
+        label: The name of the object's class, or of the object itself if it is a function or a class.
+        names: The attribute names.
+        values: The attribute values as parts, in the order of ``names``.
+        keys: The keys of a mapping as parts, or None for a sequence.
+        items: The items of a container as parts.
+        data: Plain values whose meaning depends on ``kind``.
+        first: The index of the same object's node in the baseline, or None if the baseline does not contain it.
     """
 
     kind: Kind
@@ -80,28 +84,30 @@ class GraphNode(msgspec.Struct, array_like=True):
     first: int | None = None
 
     def parts(self) -> dict[Any, Any]:
-        """Return the attributes by name, and the items by ``(key,)``, or by position if the key is no atom."""
+        """Return all attributes and items, keyed by ``PartKey``."""
         parts: dict[Any, Any] = dict(zip(self.names, self.values, strict=True))
         parts.update(zip(self.item_keys(), self.items, strict=True))
         return parts
 
     def set_parts(self, keys: Container[object], part: Part) -> None:
-        """Put a part into these places, which are keys of ``parts``."""
+        """Store a part at each of the given locations, which are keys of ``parts()``."""
         self.values = [part if name in keys else old for name, old in zip(self.names, self.values, strict=True)]
         self.items = [part if key in keys else old for key, old in zip(self.item_keys(), self.items, strict=True)]
 
     @property
     def is_record(self) -> bool:
-        """Whether it is a plain dictionary or list of atoms that the loop has made. A log may have very many."""
+        """Whether this is a plain list or dict that the training loop created. A log can contain very many of them."""
         return self.first is None and self.is_plain
 
     @property
     def is_plain(self) -> bool:
+        """Whether this is a built-in list or dict that contains only atoms."""
         if self.kind is not Kind.OBJECT or self.label not in _RECORD_LABELS or self.data is not None:
             return False
         return list not in map(type, self.items) and list not in map(type, self.keys or ())
 
     def item_keys(self) -> Sequence[PartKey]:
+        """Return the ``PartKey`` of each item: ``(key,)`` if its key is an atom, and otherwise its position."""
         if self.keys is None:
             return range(len(self.items))
         return [(key,) if type(key) in ATOMS else position for position, key in enumerate(self.keys)]
@@ -111,6 +117,7 @@ Graph: TypeAlias = list[GraphNode]
 
 
 def is_node(part: object) -> TypeIs[list[int]]:
+    """Return whether a part is a reference to a node, as opposed to an atom."""
     return type(part) is list
 
 
@@ -122,8 +129,10 @@ def same_value(a: object, b: object) -> bool:
 
 
 def reachable_nodes(graph: Graph, part: Part, path: str = "") -> Iterator[tuple[str, GraphNode]]:
-    """Yield each node that can be reached from this part, with the shortest path to it. What lies in the iterator of a
-    data loader is left out, since the loader has other ways to its place."""
+    """Yield each node that is reachable from a part, with the shortest path to it.
+
+    The contents of data loader iterators are skipped, because a loader's position can be restored by other means.
+    """
     if not is_node(part):
         return
     pending = deque([(path, part)])
@@ -140,7 +149,7 @@ def reachable_nodes(graph: Graph, part: Part, path: str = "") -> Iterator[tuple[
 
 
 def path_of(path: str, node: GraphNode, part_key: PartKey) -> str:
-    """Return the name of a part in messages."""
+    """Extend the display path of a node with the name of one of its parts."""
     if type(part_key) is str:
         if path:
             name = part_key.lstrip("./:")
@@ -156,7 +165,7 @@ def path_of(path: str, node: GraphNode, part_key: PartKey) -> str:
 
 
 def encode(value: object) -> bytes:
-    """Return nodes and plain values as MessagePack."""
+    """Serialize nodes and plain values to MessagePack."""
     try:
         return msgspec.msgpack.encode(value)
     except (OverflowError, UnicodeEncodeError):
@@ -164,12 +173,12 @@ def encode(value: object) -> bytes:
 
 
 def decode(data: bytes | memoryview, kind: type[_T]) -> _T:
-    """Raises MsgspecError."""
+    """Deserialize the output of ``encode`` as the given type. Raises ``MsgspecError`` if the data is invalid."""
     return msgspec.msgpack.decode(data, type=kind, ext_hook=_decode_extension)
 
 
 def _with_extensions(value: object) -> object:
-    """Replace the numbers and texts for which MessagePack has no room."""
+    """Convert values that MessagePack cannot encode (large integers, strings with surrogates) to extension types."""
     if type(value) is int and not -(1 << 63) <= value < 1 << 64:
         return msgspec.msgpack.Ext(_LARGE_INT, hex(value).encode())
     if type(value) is str and not value.isascii():

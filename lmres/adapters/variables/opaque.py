@@ -1,4 +1,4 @@
-"""Tell from a graph which objects cannot be seen into, and which iterators take their items from one."""
+"""Identifies the opaque objects in an object graph, and the iterators that read from them."""
 
 from collections.abc import Collection, Iterator
 
@@ -11,9 +11,9 @@ _STATELESS_PACKAGES = {
     *("logging", "warnings", "threading", "_thread", "_io", "time", "os", "pathlib", "argparse", "signal"),
     *("csv", "_csv", "json", "datetime", "inspect", "abc", "tempfile", "unittest", "_struct"),
     *("tensor", "tokenizers", "tiktoken", "sentencepiece", "regex", "jinja2", "triton", "fsspec", "filelock"),
-    *("deepspeed", "megatron", "lightning", "pytorch_lightning"),  # their adapters have left these parts out
+    *("deepspeed", "megatron", "lightning", "pytorch_lightning"),  # inert only where their adapters exclude them
 }
-"""Nothing of the training is lost with an inert object of these packages."""
+"""Packages whose uninspected objects are known to hold no training state."""
 _MAX_OBJECT_DEPTH = 2
 
 
@@ -30,16 +30,24 @@ def is_queue(node: GraphNode) -> bool:
 
 
 def is_opaque(node: GraphNode) -> bool:
-    """Return whether this object may hold something that the training depends on, and that no walk shows."""
+    """Return whether an object may hold training state that a walk cannot inspect."""
     package = node.label.partition(":")[0].partition(".")[0]
-    if package == "concurrent" and node.label.endswith("Executor"):  # what it works on is in its futures
+    if package == "concurrent" and node.label.endswith("Executor"):  # an executor's work is in its futures
         return False
     return node.kind in (Kind.UNKNOWN, Kind.INERT) and bool(package) and package not in _STATELESS_PACKAGES
 
 
 def iter_upstream(graph: Graph, part: Part, skipped: Collection[int] = ()) -> Iterator[tuple[int, bool]]:
-    """Yield an iterator and the nodes from which it may take its items, each with whether a generator holds it.
-    ``known``: nodes that are left out."""
+    """Yield an iterator's node and the nodes that the iterator may read its items from.
+
+    Args:
+        graph: The object graph.
+        part: The reference to the iterator.
+        skipped: The indices of nodes that are not visited.
+
+    Yields:
+        The index of each node, and whether a generator holds the node.
+    """
     pending = [(part, _MAX_OBJECT_DEPTH, False)]
     seen = set(skipped)
     while pending:
@@ -59,8 +67,15 @@ def iter_upstream(graph: Graph, part: Part, skipped: Collection[int] = ()) -> It
 
 
 def has_opaque_source(graph: Graph, part: Part, restored: Collection[int] = ()) -> bool:
-    """Return whether an iterator cannot be written: it takes its items from something that cannot be seen into, such as
-    a queue, or the reader of a later shard. ``known``: nodes that are at their places."""
+    """Return whether an iterator cannot be restored because it reads from an opaque object.
+
+    Examples are a queue, or the reader of a data shard that was opened during training.
+
+    Args:
+        graph: The object graph.
+        part: The reference to the iterator.
+        restored: The indices of nodes to ignore, because their positions are already restored.
+    """
     for index, is_in_generator in iter_upstream(graph, part, restored):
         node = graph[index]
         if node.kind is Kind.HIDDEN:
@@ -71,7 +86,7 @@ def has_opaque_source(graph: Graph, part: Part, restored: Collection[int] = ()) 
 
 
 def may_have_opaque_source(graph: Graph, part: Part) -> bool:
-    """Return whether ``hides`` may become true later, when the iterator has replaced an object that it holds now."""
+    """Return whether ``has_opaque_source`` may become true once the iterator replaces an object that it holds."""
     for index, is_in_generator in iter_upstream(graph, part):
         node = graph[index]
         if node.kind is Kind.HIDDEN or (is_in_generator and is_opaque(node)):

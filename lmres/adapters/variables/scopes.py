@@ -1,4 +1,4 @@
-"""Find where a walk begins: the frames that run the program, and the globals of its own modules."""
+"""Finds the roots of the object graph: the program's running frames and the globals of the user's modules."""
 
 import functools
 import os
@@ -17,7 +17,7 @@ from lmres.adapters.variables.bytecode import control_flow
 from lmres.adapters.variables.nodes import Graph, Kind, is_node, path_of
 
 GENERIC_MODULES = ("builtins", "collections", "types", "argparse", "itertools", "")
-"""The objects of these modules belong to whoever holds them."""
+"""Modules of general-purpose containers. Their instances count as user code if the object that holds them does."""
 _INSTALL_DIRS = ["site-packages/", "dist-packages/"]
 _SYSTEM_DIRS = (
     f"{sysconfig.get_path('stdlib')}/",
@@ -26,8 +26,10 @@ _SYSTEM_DIRS = (
 )
 _INTERNAL_PACKAGES = frozenset({"torch", "lmres", *sys.stdlib_module_names})
 _GENERATED_GLOBAL = re.compile(r"__(.*__|.*_\d+|(import|compiled_fn)_.*)|.*_\d{8,}_c\d+")
-"""Python's own globals, and those that ``torch.compile`` adds. The next process compiles again, and fails if it finds
-one of these names taken."""
+"""Matches the globals that Python and ``torch.compile`` define, which are not captured.
+
+The next process compiles again, and compilation fails if one of the generated names already exists.
+"""
 Calls = tuple[tuple[CodeType, int], ...]
 """The code and the line of each frame of a stack, outermost first."""
 _setup_calls: Calls = ()
@@ -35,7 +37,7 @@ _setup_calls: Calls = ()
 
 @functools.cache
 def is_user_file(filename: str) -> bool:
-    """Return whether a source file is the user's own: not part of an installed package, of Python or of lmres."""
+    """Return whether a source file is user code, as opposed to an installed package, Python or lmres."""
     is_foreign = filename.startswith("<frozen") or any(folder in filename for folder in _INSTALL_DIRS)
     return not is_foreign and not os.path.abspath(filename).startswith(_SYSTEM_DIRS)  # noqa: PTH100
 
@@ -51,7 +53,7 @@ def is_user_module(name: str) -> bool:
 
 
 def treat_as_installed(package: ModuleType) -> None:
-    """Treat a framework like an installed package, also if its source lies beside the program."""
+    """Treat a framework as an installed package, even if its source is next to the program."""
     _INSTALL_DIRS.extend(f"{folder}/" for folder in package.__path__)
     is_user_file.cache_clear()
 
@@ -61,8 +63,10 @@ def module_of(frame: FrameType) -> str:
 
 
 def program_stack(frame: FrameType | None) -> list[FrameType]:
-    """Return the frames of the program and of its libraries up to this one, outermost first. Those of Python, torch
-    and lmres are left out, and so is whatever has started the main module."""
+    """Return the frames of the program and its libraries up to ``frame``, outermost first.
+
+    Frames of the standard library, torch and lmres are omitted, as are the frames that launched the main module.
+    """
     program_frames = []
     while frame is not None:
         module = module_of(frame)
@@ -80,7 +84,7 @@ def calls_of(running: Sequence[FrameType]) -> Calls:
 
 
 def common_depth(calls: Calls, running: Sequence[FrameType]) -> int:
-    """Return how many of the outermost frames of a stack still make these calls."""
+    """Return the number of outermost frames whose code and line still match ``calls``."""
     depth = 0
     for (code, line), frame in zip(calls, running, strict=False):
         if frame.f_code is not code or frame.f_lineno != line:
@@ -90,7 +94,7 @@ def common_depth(calls: Calls, running: Sequence[FrameType]) -> int:
 
 
 def set_setup_calls(calls: Calls) -> None:
-    """Name the outermost frames whose loops are part of the setup. See ``program.setup_loops``."""
+    """Record the outermost frames whose loops are part of the setup. See ``program.setup_loops``."""
     global _setup_calls
     _setup_calls = calls
 
@@ -102,12 +106,17 @@ def setup_depth(running: Sequence[FrameType]) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Scope:
-    """The variables of a function (``frame``), of a module (``names``), or of a module that runs (both)."""
+    """The variables of a function call or a module.
+
+    Attributes:
+        frame: The frame that runs the code, or None for a module that is not running.
+        names: The module's namespace, or None for a function.
+    """
 
     frame: FrameType | None
     names: dict[str, object] | None = None
     is_of_setup: bool = False
-    """The frame's loops are setup loops, so their positions are not captured."""
+    """Whether the frame's loops belong to the setup, in which case their positions are not captured."""
 
     def variables(self) -> dict[str, Any]:
         if self.names is not None:
@@ -124,7 +133,7 @@ class Scope:
 
     @property
     def is_in_loop(self) -> bool:
-        """Whether a loop runs that assigns variables. One that only retries a call is no part of a training."""
+        """Whether the frame is in a loop that assigns variables. A loop that only retries a call is not training."""
         if self.frame is None or self.is_of_setup:
             return False
         assigned, _ = control_flow(self.frame.f_code).assigned_and_dead(self.frame.f_lasti)
@@ -134,7 +143,8 @@ class Scope:
 def scope_of(frame: FrameType) -> Scope:
     if frame.f_code.co_flags & CO_OPTIMIZED:
         return Scope(frame)
-    # Once a module with a comprehension has been traced, this is a copy (3.12), or has only the comprehension's names.
+    # Once a module with a comprehension has been traced, ``f_locals`` is a copy (in Python 3.12) or contains only the
+    # comprehension's variables. So use ``f_globals`` for modules.
     names = frame.f_locals
     is_module = frame.f_code.co_name == "<module>" and ("__name__" in names or not isinstance(names, dict))
     if is_module:
@@ -143,8 +153,13 @@ def scope_of(frame: FrameType) -> Scope:
 
 
 def scopes(frame: FrameType | None, *, setup_only: bool = False, setup_calls: Calls | None = None) -> dict[str, Scope]:
-    """Return the scopes up to this frame, by names that the next process has too. ``of_set_up``: without the functions
-    that a loop has called. ``setup_calls``: in place of those from ``set_setup_calls``."""
+    """Return the program's scopes, under names that are stable across processes.
+
+    Args:
+        frame: The innermost frame to include.
+        setup_only: Whether to omit the functions that were called from within a loop.
+        setup_calls: Overrides the calls that were recorded by ``set_setup_calls``.
+    """
     by_name: dict[str, Scope] = {}
     running = program_stack(frame)
     is_called_by_loop = False
@@ -174,8 +189,12 @@ def scopes(frame: FrameType | None, *, setup_only: bool = False, setup_calls: Ca
 
 @functools.lru_cache(maxsize=1)
 def _user_module_globals(count: int, main: object) -> Sequence[dict[str, object]]:
-    """Return the globals of the modules in the folder of the main module, or below it. ``count``: the number of
-    imported modules, so that they are searched again after an import."""
+    """Return the globals of the user's modules in or below the main module's directory.
+
+    Args:
+        count: The number of imported modules. It only serves to invalidate the cache after an import.
+        main: The main module.
+    """
     main_file = getattr(main, "__file__", None)
     if main_file is None:
         return []
@@ -192,12 +211,14 @@ def _user_module_globals(count: int, main: object) -> Sequence[dict[str, object]
 
 
 def user_object_paths(graph: Graph) -> dict[int, str]:
-    """Return the shortest path to each of the program's scopes, and to the objects that they hold by name: those of the
-    program's own classes, and plain containers."""
+    """Return the shortest path to each user scope and to the objects that it reaches by name or key, by node index.
+
+    Only instances of user classes and generic containers are included.
+    """
     roots = graph[0].parts().items()
     paths = {part[0]: name for name, part in roots if is_node(part) and is_user_module(name.partition(":")[0])}
     pending = list(paths)
-    for index in pending:  # the list grows
+    for index in pending:  # the list grows during the iteration
         for key, part in graph[index].parts().items():
             if type(key) is int or not is_node(part) or part[0] in paths:
                 continue

@@ -1,4 +1,4 @@
-"""Turn the state of a few objects into bytes and back: of a sampler, or of a data set in a loader worker."""
+"""Serializes the state of individual objects, such as a sampler or the dataset in a data loader worker."""
 
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -20,8 +20,17 @@ _StoredTensors = dict[str, tuple[str, list[int], bytes]]
 def serialize_objects(
     roots: Mapping[str, object], baseline: Baseline | None = None, excluded: Iterable[object] = ()
 ) -> tuple[bytes, Graph]:
-    """Return the state of these objects, and its graph. It lacks what is as in the baseline, which must be filled.
-    Without one, it lacks what has more than ``MAX_ELEMENTS`` elements."""
+    """Serialize the state of the given objects.
+
+    Args:
+        roots: The objects, by name.
+        baseline: A filled baseline, whose unchanged data is omitted. Without a baseline, objects with more than
+            ``MAX_ELEMENTS`` elements are omitted.
+        excluded: Objects that are not walked.
+
+    Returns:
+        The serialized state and its object graph.
+    """
     max_elements = 0  # no limit
     if baseline is None:
         max_elements = MAX_ELEMENTS
@@ -37,7 +46,14 @@ def serialize_objects(
 
 
 def restore_objects(data: bytes, roots: Mapping[str, object]) -> dict[str, Any]:
-    """Write a state into these objects, and return what is in their places then. Raises ValueError."""
+    """Restore the output of ``serialize_objects`` into the given objects.
+
+    Returns:
+        The restored roots by name. A root that was not updated in place is a new object.
+
+    Raises:
+        ValueError: If restoring an object failed.
+    """
     graph, stored = nodes.decode(data, tuple[Graph, _StoredTensors])
     tensors = {name: _tensor_from_bytes(dtype, shape, raw) for name, (dtype, shape, raw) in stored.items()}
     writer = GraphWriter(graph, TensorWriter(tensors), WriteRules())
@@ -48,7 +64,7 @@ def restore_objects(data: bytes, roots: Mapping[str, object]) -> dict[str, Any]:
 
 
 def root_classes(data: bytes) -> list[str]:
-    """Return the classes of the objects whose state this is."""
+    """Return the class labels of the root objects in a serialized state."""
     graph, _ = nodes.decode(data, tuple[Graph, _StoredTensors])
     return [graph[part[0]].label for part in graph[0].values if nodes.is_node(part)]
 

@@ -1,4 +1,4 @@
-"""Describe the tensors and arrays that a walk meets, and collect those whose values must be stored."""
+"""Builds the graph nodes of tensors and arrays, and collects those whose values a snapshot must store."""
 
 import array
 import enum
@@ -18,23 +18,29 @@ from lmres.adapters.variables.nodes import GraphNode, Kind
 from lmres.errors import CaptureError
 
 MAX_BASELINE_BYTES = 1 << 17
-"""So much of the constant tensors, and of the arrays, is kept in the baseline."""
+"""Maximum total size of the constant tensors whose values the baseline stores. Arrays have an equal budget."""
 MIN_BUNDLE_TENSORS = 16
+"""Minimum number of small, equally shaped tensors that are stacked into one *bundle*, to cut per-tensor overhead."""
 MAX_BUNDLED_BYTES = 1 << 16
-"""So many tensors of one shape and at most this size become one item, since each item costs time."""
+"""Maximum size of a tensor that can be part of a bundle."""
 
 
 class ValueSource(enum.IntEnum):
-    """Where the values are. The numbers are stored."""
+    """Where a restore finds a tensor's values. The numbers are stored in snapshots and must not change."""
 
-    STORED = 0  # ``where``: the name of the item, and the row in it if it is a bundle
-    KEPT = 1  # with the models and optimizers; ``where``: the optimizer, the parameter and the key of a state
-    CONSTANT = 2  # the set-up makes them; ``where``: a hash of a sample
-    VIEW = 3  # in the tensor that is the node's item; ``where``: strides and offset
+    STORED = 0  # in the snapshot; ``where`` is the stored tensor's name and, for a bundle, the row
+    KEPT = 1  # captured with the models and optimizers; ``where`` is (optimizer, parameter, key) for optimizer state
+    CONSTANT = 2  # recreated by the setup; ``where`` is the hash of a sample
+    VIEW = 3  # in the base tensor, which is the node's only item; ``where`` is the strides and the storage offset
 
 
 class TensorNodeData(NamedTuple):
-    """The ``data`` of a tensor's or an array's node. ``grad``: 1 if it requires a gradient, 2 if it has a graph."""
+    """The ``data`` field of a tensor or array node.
+
+    Attributes:
+        where: Locates or identifies the values. Its format depends on ``source``; see ``ValueSource``.
+        grad: One of ``NO_GRAD``, ``REQUIRES_GRAD`` and ``HAS_GRAD_FN``.
+    """
 
     source: ValueSource
     where: Any
@@ -45,9 +51,9 @@ class TensorNodeData(NamedTuple):
     is_parameter: bool = False
     is_sharded: bool = False
     raw: bytes | None = None
-    """The values of a small constant, only in the baseline. The first round of a loop may have made it."""
+    """The bytes of a small constant, in case the first iteration and not the setup created it. Only in baselines."""
     subclass: str = ""
-    """The class of a tensor that differs from a plain one only by ``__torch_function__`` and attributes."""
+    """The label of the tensor's subclass, if the subclass only adds ``__torch_function__`` and attributes."""
 
 
 # Positions in a node's ``data``, for code that must change it in place or is too hot to construct the named tuple.
@@ -62,7 +68,14 @@ HAS_GRAD_FN = 2
 
 
 class TensorCollector:
-    """Describes the tensors and arrays of one walk. ``walk`` explains the arguments."""
+    """Fills in the tensor and array nodes of one walk, and collects the values to store.
+
+    Args:
+        baseline: The baseline that identifies constants. If it is empty, this walk fills it.
+        model_tensors: The tensors that are captured with the models and optimizers, each with its ``where`` value.
+        scratch: Tensors whose storage is not captured.
+        guesses: If given, the collector does not wait for a device, and appends its assumptions to this list.
+    """
 
     def __init__(
         self,
@@ -83,7 +96,7 @@ class TensorCollector:
         self._stored: list[tuple[GraphNode, torch.Tensor]] = []
 
     def describe(self, node: GraphNode, tensor: torch.Tensor) -> None:
-        """Complete the node. It may get the tensor's base as an item."""
+        """Fill in the node of a tensor. The node of a view gets the base tensor as its item."""
         where: object = None
         is_from_loop = node.first is None and not self._is_baseline and id(tensor) not in self._model_tensor_ids
         if is_from_loop and _is_thin_subclass(tensor):
@@ -145,7 +158,7 @@ class TensorCollector:
             node.data.append(as_bytes(to_host(tensor.detach())))
 
     def _base_of(self, tensor: torch.Tensor) -> torch.Tensor | None:
-        """Return the tensor of the set-up or of a model whose memory this one shows, as those of ``state_dict`` do."""
+        """Return the setup or model tensor that this tensor aliases, as the values of a ``state_dict`` do, or None."""
         if type(tensor) is not torch.Tensor or not tensor.numel():
             return None
         base = tensor._base
@@ -168,7 +181,11 @@ class TensorCollector:
         return None
 
     def link_views(self, parts: Mapping[int, list[int]]) -> None:
-        """Let a tensor that the loop has made stay a view of another such one. ``parts``: of all objects, by id."""
+        """Preserve aliasing among the tensors that the training loop created, by turning aliases into view nodes.
+
+        Args:
+            parts: The node reference of each walked object, by object id.
+        """
         candidates = []
         for node, tensor in self._stored:
             is_new = node.first is None and node.kind is Kind.TENSOR and type(tensor) is torch.Tensor
@@ -195,6 +212,7 @@ class TensorCollector:
         ]
 
     def describe_array(self, node: GraphNode, value: Any) -> None:
+        """Fill in the node of an array, and collect its bytes unless it is unchanged since the setup."""
         is_numpy = not isinstance(value, (bytearray, array.array))
         if is_numpy and (value.dtype.hasobject or value.dtype.names or _is_mapped(value)):
             if node.first is not None or self._is_baseline or _is_mapped(value):
@@ -228,7 +246,7 @@ class TensorCollector:
             if not (value.flags.c_contiguous and value.flags.writeable):
                 value = value.copy()
             value = value.reshape(-1).view("u1")
-        elif len(value) < MAX_BUNDLED_BYTES or isinstance(value, array.array):  # a view would keep it from growing
+        elif len(value) < MAX_BUNDLED_BYTES or isinstance(value, array.array):  # a view would prevent resizing
             value = bytearray(value)
         if len(value) == 0:
             raw = torch.empty(0)
@@ -237,9 +255,13 @@ class TensorCollector:
         self._stored.append((node, raw))
 
     def assign_names(self) -> tuple[dict[str, torch.Tensor], dict[str, list[torch.Tensor]]]:
-        """Name the tensors to store. Return them, and the rows of the bundles that a device has yet to fill.
+        """Name the tensors to store, and bundle the small tensors.
 
-        Shards are numbered by themselves, so that they have the same names on all ranks."""
+        Sharded tensors are numbered separately, so that they have the same names on all ranks.
+
+        Returns:
+            The tensors by name, and the rows that must still be copied from a device into each bundle.
+        """
         groups: dict[Hashable, list[tuple[GraphNode, torch.Tensor]]] = defaultdict(list)
         for number, (node, tensor) in enumerate(self._stored):
             is_small = type(tensor) is torch.Tensor and tensor.nbytes <= MAX_BUNDLED_BYTES
@@ -270,7 +292,10 @@ class TensorCollector:
         return by_name, pending_rows
 
     def _bundle(self, rows: list[torch.Tensor]) -> torch.Tensor:
-        """Return the tensors as one, on the host: a device may have no room for it."""
+        """Stack tensors in host memory, because the device may not have room for the result.
+
+        If the walk must not wait for the device, a bundle of CUDA tensors is only allocated here and is filled later.
+        """
         if not rows[0].is_cuda:
             return torch.stack(rows)
         bundle = torch.empty((len(rows), *rows[0].shape), dtype=rows[0].dtype, device="cpu")
@@ -283,13 +308,13 @@ def _grad_state(tensor: torch.Tensor) -> int:
     try:
         if tensor.grad_fn is not None:
             return HAS_GRAD_FN
-    except RuntimeError:  # an output of ``split`` whose base has changed since, as FSDP keeps them
+    except RuntimeError:  # an output of ``split`` whose base was modified later; FSDP keeps such views
         return HAS_GRAD_FN
     return REQUIRES_GRAD if tensor.requires_grad else NO_GRAD
 
 
 def _is_thin_subclass(tensor: torch.Tensor) -> bool:
-    """Return whether a tensor has a class with its own ``__torch_function__``, and plain values beneath it."""
+    """Return whether a tensor is a subclass that overrides ``__torch_function__`` but has ordinary storage."""
     cls = type(tensor)
     if cls is torch.Tensor or cls.__torch_dispatch__ is not torch.Tensor.__torch_dispatch__:
         return False
@@ -312,7 +337,7 @@ def _storage_id(tensor: torch.Tensor) -> int:
 
 
 def _is_mapped(value: object) -> bool:
-    """Return whether an array shows a file, which is no state of the process."""
+    """Return whether an array is backed by a memory-mapped file, whose contents are not process state."""
     while (inner := getattr(value, "base", None)) is not None:
         value = inner
     return isinstance(getattr(value, "obj", value), mmap.mmap)

@@ -1,4 +1,7 @@
-"""Turn objects without parts into plain data and back: values that never change, and objects that have a state."""
+"""Converts the leaves of an object graph to plain data and back.
+
+These are immutable values (``Kind.VALUE``), and objects whose state is read and set as a whole (``Kind.STATE``).
+"""
 
 import contextlib
 import datetime
@@ -29,7 +32,7 @@ SHARED_VALUE_LABEL = "multiprocessing.sharedctypes:Synchronized"
 
 
 class Records(bytes):
-    """The older part of a log, encoded. It is the first item of the list's node, and stands for many dictionaries."""
+    """The older dictionaries of a long log list, encoded together and stored as the first item of the list's node."""
 
 
 class StateAccessor(Protocol):
@@ -75,7 +78,7 @@ _BIT_GENERATORS = ("PCG64", "PCG64DXSM", "MT19937", "Philox", "SFC64")
 
 
 def find_viewer(cls: type) -> Callable[[Any], GraphNode] | None:
-    """Return what makes the node of such an object, None if it is of another kind."""
+    """Return the function that builds nodes for instances of a class, or None if this module does not handle it."""
     numpy = sys.modules.get("numpy")
     label = names.label_of(cls)
     if cls in _CODECS:
@@ -110,7 +113,7 @@ def _find_accessor(cls: type) -> StateAccessor | None:
 
 
 def _memmap_node(value: Any) -> GraphNode:
-    """An array that shows a part of a file, and cannot change it, is known by that part."""
+    """Build the node of a ``numpy.memmap``. A read-only, contiguous map is stored as a reference to its file region."""
     root = value
     while type(root.base) is type(value):
         root = root.base
@@ -121,11 +124,15 @@ def _memmap_node(value: Any) -> GraphNode:
 
 
 def _dataframe_node(frame: Any) -> GraphNode:
-    """A small table of plain cells has a state, as one that sums up metrics. Of another, only the shape is compared."""
+    """Build the node of a pandas ``DataFrame``.
+
+    A small frame with plain cells, such as a table of metrics, is stored in full. For any other frame, only the shape
+    is recorded for comparison.
+    """
     label = names.label_of(type(frame))
     if frame.size <= MAX_CELLS:
         columns = [[str(column.dtype), column.tolist()] for _, column in frame.items()]
-        with contextlib.suppress(TypeError, ValueError):  # it has other cells
+        with contextlib.suppress(TypeError, ValueError):  # some cells are not JSON-serializable
             state = [frame.index.tolist(), frame.columns.tolist(), columns]
             return GraphNode(Kind.STATE, label, data=json.dumps(state, default=_numpy_to_python))
     return GraphNode(Kind.UNKNOWN, label, data=list(frame.shape))
@@ -182,6 +189,7 @@ def is_dataframe(node: GraphNode) -> bool:
 
 
 def make_value(node: GraphNode) -> object:
+    """Recreate the object of a ``Kind.VALUE`` node, or return ``MISSING`` if that is not possible."""
     if node.label == _MAPPED:
         path, dtype, offset, shape = node.data
         numpy = sys.modules["numpy"]
@@ -216,7 +224,7 @@ def _state_of(value: Any) -> object:
 
 
 def restore_state(node: GraphNode, live: Any) -> object:
-    """Return an object with the node's state: ``live``, or a new one if that is missing."""
+    """Load a ``Kind.STATE`` node into ``live``, or into a new object if ``live`` is ``MISSING``. Return the object."""
     data = node.data
     if live is MISSING:
         live = _create_instance(node)

@@ -1,4 +1,8 @@
-"""Show each object as a node whose parts are still the objects themselves, and write a part or make an object anew."""
+"""Per-type rules for converting one object to a graph node, and for modifying or recreating the object.
+
+A *viewer* returns a *view* of an object: a node whose attributes and items are still the live objects. ``walk``
+replaces these with references to other nodes.
+"""
 
 import argparse
 import array
@@ -33,18 +37,18 @@ from lmres.adapters.variables.scopes import Scope, is_user_file, is_user_module,
 
 Viewer = Callable[[Any], GraphNode]
 EXHAUSTED = -1
-"""Instead of the number of a ``yield``."""
+"""The yield number of a generator that has finished."""
 WEAK_REFERENCE = "weak reference"
 ID = "id"
 FINISHED_FUTURE = "finished future"
 NAMED = "named"
-"""The data of a function or a class, which is found by its name."""
+"""The ``data`` of a function or class node, which marks the object as being looked up by name."""
 CODE = f"{SYNTHETIC_PREFIX}code>"
-"""The attribute by which an inner function is made anew."""
+"""The synthetic attribute that holds the code label from which a nested function is recreated."""
 _DEFAULT_PREFIX = "default argument "
 CONTAINERS = (OrderedDict, dict, list, deque, set)
 MEMBER_PREFIXES = {".": "_parameters", ":": "_buffers", "/": "_modules"}
-"""The members of a module are shown as attributes whose names begin with these signs."""
+"""The name prefixes under which a module's parameters, buffers and submodules appear as attributes."""
 HOOKS = (
     "_forward_pre_hooks",
     "_forward_hooks",
@@ -53,7 +57,7 @@ HOOKS = (
     "_optimizer_step_post_hooks",
 )
 SPECIAL: dict[type, Viewer] = {}
-"""Viewers for further classes and their subclasses."""
+"""Additional viewers, by base class."""
 ITERATORS = {
     label_of(factory): factory
     for factory in (iter, reversed, enumerate, zip, map, filter, *vars(itertools).values())
@@ -71,7 +75,7 @@ _stateless: set[type] = set()
 
 
 def to_node(value: object) -> GraphNode:
-    """Return the node of an object that is no atom. ``tensors`` adds the data of tensors and arrays."""
+    """Return the view of an object that is not an atom. ``TensorCollector`` adds the data of tensors and arrays."""
     cls = type(value)
     viewer = _viewers.get(cls)
     if viewer is None:
@@ -80,7 +84,7 @@ def to_node(value: object) -> GraphNode:
 
 
 def walk_only(base: type, attributes: Sequence[str]) -> None:
-    """Walk only these attributes of a framework's class. The others belong to one process, or to one step."""
+    """Restrict the walk to some attributes of a framework class, if the rest is specific to a process or a step."""
 
     def view(instance: object) -> GraphNode:
         selected = {name: value for name, value in vars(instance).items() if name in attributes}
@@ -106,13 +110,13 @@ def _choose_viewer(cls: Any) -> Viewer:
         return lambda value: GraphNode(Kind.TUPLE, label, items=list(_container_base(cls).__iter__(value)))
     if issubclass(cls, torch.optim.Optimizer) or (is_walked(module) and _layout(cls).is_plain):
         return functools.partial(_object_node, label, _layout(cls).base, _layout(cls).slots)
-    if hasattr(cls, "__next__") and module != "unittest.mock":  # libraries put mocks in place of what is missing
+    if hasattr(cls, "__next__") and module != "unittest.mock":  # libraries use mocks for missing dependencies
         if module in ("builtins", "itertools", "collections", "_collections", "array"):
             return _iterator_node
         return _hidden_node
     if cls.__name__ == "SummaryWriter" and module.startswith(("torch.", "tensorboardX.")):
         return _tensorboard_node
-    if module.partition(".")[0] == "tqdm" and hasattr(cls, "update"):  # it goes on counting
+    if module.partition(".")[0] == "tqdm" and hasattr(cls, "update"):  # a progress bar resumes its count
         return lambda bar: _node_with_attributes(
             label, {name: vars(bar)[name] for name in ("iterable", "n") if name in vars(bar)}
         )
@@ -123,8 +127,11 @@ def _choose_viewer(cls: Any) -> Viewer:
 
 
 def _defining_module(cls: type) -> str:
-    """Return the module of a class. One that was created at run time names the module of its factory, as the batches of
-    PyTorch Geometric do, and so counts as part of the module of its base."""
+    """Return the name of the module that a class belongs to.
+
+    A dynamically created class, such as a PyTorch Geometric batch, reports the module of its factory. For such a class,
+    the module of its base class is used.
+    """
     module = str(cls.__module__)
     is_dynamic = module in ("abc", "types") and getattr(sys.modules[module], cls.__name__, None) is not cls
     if is_dynamic and cls.__bases__[0] is not object:
@@ -135,6 +142,14 @@ def _defining_module(cls: type) -> str:
 def _node_with_attributes(
     label: str, attributes: dict[str, object], kind: Kind = Kind.OBJECT, data: object = None
 ) -> GraphNode:
+    """Build a node that has attributes but no items.
+
+    Args:
+        label: The node's label.
+        attributes: The attribute values by name.
+        kind: The node's kind.
+        data: The kind-specific data.
+    """
     return GraphNode(kind, label, list(attributes), list(attributes.values()), data=data)
 
 
@@ -143,9 +158,9 @@ def _inert_node(value: object) -> GraphNode:
 
 
 def _tensorboard_node(writer: Any) -> GraphNode:
-    """A writer for TensorBoard is flushed like a file, unless that would be an upload."""
+    """Return an inert node for a TensorBoard writer. Flush the writer like a file, unless that would upload data."""
     if "://" not in str(vars(writer).get("log_dir") or vars(writer).get("logdir")):
-        with contextlib.suppress(OSError):  # the program meets that error itself
+        with contextlib.suppress(OSError):  # the program will run into the same error
             writer.flush()
     return _inert_node(writer)
 
@@ -155,7 +170,7 @@ def _hidden_node(value: object) -> GraphNode:
 
 
 def _unknown_node(value: Any) -> GraphNode:
-    """An object in C. What it would pickle is only hashed, to notice that it changes."""
+    """Build the node of an object implemented in C. Its pickled state is only hashed, to detect changes."""
     cls = type(value)
     state = b""
     if cls not in _stateless and cls is not RemovableHandle:
@@ -164,7 +179,7 @@ def _unknown_node(value: Any) -> GraphNode:
                 state = value.digest()
             else:
                 state = pickle.dumps(value)
-        except Exception:  # its class decides what is raised
+        except Exception:  # pickling can raise any exception
             state = b""
         if not 0 < len(state) < _MAX_STATE_BYTES:
             _stateless.add(cls)
@@ -181,7 +196,13 @@ def _container_base(cls: type) -> Any:
 
 
 class _Layout(NamedTuple):
-    """``is_plain``: instances have no memory beside attributes and items. ``base``: their container class."""
+    """The memory layout of a class's instances.
+
+    Attributes:
+        is_plain: Whether all state is in attributes and items, with no additional native fields.
+        base: The built-in container class that the class derives from, or ``object``.
+        slots: The slot descriptors by name.
+    """
 
     is_plain: bool
     base: Any
@@ -221,8 +242,16 @@ def _instance_dict(value: Any) -> dict[str, Any]:
 
 
 def _object_node(label: str, base: Any, slots: dict[str, types.MemberDescriptorType], value: Any) -> GraphNode:
+    """Build the view of an ordinary object or container, without running any of its code.
+
+    Args:
+        label: The label of the object's class.
+        base: The built-in container class that the class derives from, or ``object``.
+        slots: The class's slot descriptors by name.
+        value: The object.
+    """
     attributes = _instance_dict(value)
-    attributes = {} if attributes is value else attributes.copy()  # some dictionaries are their own attributes
+    attributes = {} if attributes is value else attributes.copy()  # some dicts are their own ``__dict__``
     for name, slot in slots.items():
         try:  # noqa: SIM105 (this is hot)
             attributes[name] = slot.__get__(value)
@@ -258,6 +287,7 @@ def _optimizer_attributes(cls: type, attributes: dict[str, Any]) -> dict[str, ob
 
 
 def _public_attributes(attributes: dict[str, object], *more: str) -> dict[str, object]:
+    """Select the public attributes whose values are atoms, plus the attributes named in ``more``."""
     return {
         name: value for name, value in attributes.items() if name in more or (name[0] != "_" and type(value) in ATOMS)
     }
@@ -265,7 +295,10 @@ def _public_attributes(attributes: dict[str, object], *more: str) -> dict[str, o
 
 @functools.lru_cache(maxsize=4096)
 def _is_wrapper(cls: type) -> bool:
-    """Return whether a module is of a class that is not walked, as DDP. FSDP2 only adds a base to the program's."""
+    """Return whether a module class is a wrapper whose internals are not walked, such as DDP.
+
+    FSDP2 only adds a base class to the program's class, so in that case the base classes decide.
+    """
     bases = cls.__mro__[1:] if hasattr(cls, "_get_fsdp_state") else (cls,)
     return not any(is_walked(str(base.__module__)) for base in bases)
 
@@ -273,7 +306,7 @@ def _is_wrapper(cls: type) -> bool:
 def _module_node(value: torch.nn.Module) -> GraphNode:
     cls: Any = type(value)
     attributes = vars(value)
-    if isinstance(value, torch.jit.ScriptModule):  # its members lie in C++, and are changed in place
+    if isinstance(value, torch.jit.ScriptModule):  # its members live in C++ and are restored in place
         return _node_with_attributes(
             label_of(cls), {f".{name}": member for name, member in value.state_dict(keep_vars=True).items()}
         )
@@ -281,7 +314,7 @@ def _module_node(value: torch.nn.Module) -> GraphNode:
     selected = {name: member for name, member in attributes.items() if name not in _MODULE_INTERNALS}
     if _is_wrapper(cls):
         selected = _public_attributes(selected)
-    for hook, state in attributes.get("_comm_hooks", ()):  # DDP's reducer holds both, so they are changed in place
+    for hook, state in attributes.get("_comm_hooks", ()):  # DDP's reducer holds both, so restore them in place
         selected[f"{SYNTHETIC_PREFIX}communication hook>"] = hook
         selected[f"{SYNTHETIC_PREFIX}state of the communication hook>"] = state
     for prefix, table_name in MEMBER_PREFIXES.items():
@@ -291,7 +324,7 @@ def _module_node(value: torch.nn.Module) -> GraphNode:
 
 
 def _hooks_in(attributes: dict[str, Any]) -> dict[str, object]:
-    """Return the program's own hooks of a module or an optimizer by their positions, and the ``late_hooks``."""
+    """Return the user-defined hooks of a module or optimizer, named by position, and its late hooks."""
     by_name = {}
     for name in HOOKS:
         if attributes.get(name):
@@ -316,13 +349,13 @@ def _is_user_function(function: object) -> bool:
 
 
 def set_attribute(owner: Any, name: str, value: object) -> None:
-    """Write an attribute as ``look`` shows it, without the object's own code. ``MISSING`` removes it."""
+    """Set an attribute under the name that ``to_node`` uses, bypassing the object's code. ``MISSING`` deletes it."""
     cls: Any = type(owner)
     if cls is Scope:
         if value is not MISSING:
             owner.assign(name, value)
     elif issubclass(cls, type):
-        if name.startswith("__"):  # no walk shows these
+        if name.startswith("__"):  # special attributes are never captured
             return
         if value is MISSING:
             type.__delattr__(owner, name)
@@ -353,7 +386,8 @@ def _set_in_dict(owner: object, name: str, value: object) -> None:
     if issubclass(type(owner), torch.nn.Module) and name[0] in MEMBER_PREFIXES:
         table = table[MEMBER_PREFIXES[name[0]]]
         key = name[1:]
-    elif name.startswith(late_hooks.PREFIX):  # only its iteration installs one, which may do more than that
+    elif name.startswith(late_hooks.PREFIX):
+        # Only replace an existing late hook. Registering it is left to its iteration, which may have other effects too.
         table, key = late_hooks.find(table, _is_user_function).get(name, ({}, name))
     elif name.startswith(HOOKS) and " " in name:
         table_name, number = name.split()
@@ -372,6 +406,7 @@ def _set_in_dict(owner: object, name: str, value: object) -> None:
 
 
 def set_items(owner: Any, keys: Sequence[object] | None, items: Sequence[object]) -> None:
+    """Replace the contents of a container, bypassing any methods that a subclass overrides."""
     base = _container_base(type(owner))
     base.clear(owner)
     if keys is not None:
@@ -384,14 +419,22 @@ def set_items(owner: Any, keys: Sequence[object] | None, items: Sequence[object]
 
 
 def _class_of(node: GraphNode, template: object) -> object:
-    """Return the node's class. That of the object in its place comes first, because it may have no name."""
+    """Return a node's class. The template's class is preferred, because a lookup by name may not find it."""
     if label_of(type(template)) == node.label:
         return type(template)
     return names.find_class(node.label)
 
 
 def create_empty(node: GraphNode, template: object) -> object:
-    """Return a new object without parts. ``like``: the object in its place."""
+    """Create an empty instance of a node's class without calling its constructor.
+
+    Args:
+        node: The captured node.
+        template: The live object at the same location, which helps to find the class.
+
+    Returns:
+        The instance, or ``MISSING`` if the class is unknown or cannot be instantiated safely.
+    """
     cls = _class_of(node, template)
     if not isinstance(cls, type) or not is_walked(cls.__module__) or hasattr(cls, "__del__"):
         return MISSING
@@ -411,10 +454,10 @@ def create_empty(node: GraphNode, template: object) -> object:
 
 
 def create_from_items(node: GraphNode, items: Sequence[Any], template: object) -> object:
-    """Return a tuple, or what else is made of these items."""
+    """Recreate the object of a ``Kind.TUPLE`` node from its restored items, or return ``MISSING``."""
     if node.label in _FACTORIES:
         return _FACTORIES[node.label](*items)
-    if node.label == _BUILTIN_METHOD:  # only the method that the program has chosen
+    if node.label == _BUILTIN_METHOD:  # only rebind the method that the program already uses here
         owner, method_name = items
         if getattr(template, "__name__", "") == method_name:
             return getattr(owner, method_name)
@@ -429,7 +472,7 @@ def create_from_items(node: GraphNode, items: Sequence[Any], template: object) -
 
 
 def _function_node(value: types.FunctionType) -> GraphNode:
-    """Show the closure, and what else a function of the program holds."""
+    """Build the view of a function from its closure variables, stateful default arguments and attributes."""
     module = str(value.__globals__.get("__name__"))
     attributes = {}
     is_user_code = is_user_file(value.__code__.co_filename)
@@ -471,7 +514,7 @@ def _builtin_node(value: Any) -> GraphNode:
 
 
 def _frame_node(kind: Kind, label: str, scope: Scope) -> GraphNode:
-    """Show the variables that may be read again, and the iterators of the running loops."""
+    """Build the view of a scope or generator from its live variables and the iterators of its running loops."""
     variables = scope.variables()
     frame = scope.frame
     if scope.names is not None:  # most globals are definitions and imports
@@ -503,6 +546,7 @@ def _frame_node(kind: Kind, label: str, scope: Scope) -> GraphNode:
 
 
 def _may_hold_state(name: str, value: Any) -> bool:
+    """Return whether a global variable must be walked. Plain function definitions and imports are skipped."""
     cls = type(value)
     if not issubclass(cls, _CODE_TYPES):
         return True
@@ -534,7 +578,7 @@ def _generator_node(value: Any) -> GraphNode:
 
 
 def yield_number(generator: Any) -> int:
-    """Return the number of the ``yield`` at which a generator waits: 0 before the first, ``EXHAUSTED`` after the last."""
+    """Return the number of the ``yield`` at which a generator is suspended, 0 if not started, or ``EXHAUSTED``."""
     frame = generator.gi_frame
     if frame is None:
         return EXHAUSTED
@@ -547,14 +591,14 @@ def yield_number(generator: Any) -> int:
 def _iterator_node(value: Any) -> GraphNode:
     try:
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore", DeprecationWarning)  # of itertools, in Python 3.12 and 3.13
+            warnings.simplefilter("ignore", DeprecationWarning)  # raised by itertools in Python 3.12 and 3.13
             factory, arguments, *optional_state = itertools_state.reduce(value)
     except TypeError:
         return _hidden_node(value)
 
     state = optional_state[0] if optional_state else None
     if factory is iter and len(arguments) == 1 and type(arguments[0]) is range and state is not None:
-        arguments = (arguments[0][state:],)  # as newer versions tell it
+        arguments = (arguments[0][state:],)  # normalize to the form that newer Python versions use
         state = None
 
     source = None
@@ -565,7 +609,7 @@ def _iterator_node(value: Any) -> GraphNode:
         source is not None and to_node(source).kind in (Kind.INERT, Kind.UNKNOWN)
     ):
         return _hidden_node(value)
-    if factory is iter and state == 0:  # the iterator of a dictionary is made again as one of a list
+    if factory is iter and state == 0:  # a dict iterator is restored as a list iterator, and must compare equal
         state = None
     return GraphNode(Kind.ITERATOR, label_of(factory), ["state"], [state], items=list(arguments))
 
@@ -574,7 +618,7 @@ def _iterator_node(value: Any) -> GraphNode:
 
 
 def _file_node(file: Any) -> GraphNode:
-    """A file that is written is flushed, so that it has the lines of all captured steps."""
+    """Build the node of an open file. The file is flushed, so that it contains the output of all captured steps."""
     try:
         if file.closed or file.fileno() <= _STDERR_FD or not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
             return _inert_node(file)
@@ -586,10 +630,12 @@ def _file_node(file: Any) -> GraphNode:
             file.flush()
         size = os.fstat(file.fileno()).st_size
         if "w" in file.mode and "+" not in file.mode and position != size:
-            position = 0  # what follows is not of lost steps: another rank has written it, or the program seeks
+            # Do not truncate on restore. The data after the position is not from lost steps: another rank wrote it, or
+            # the program has moved the position.
+            position = 0
         path = file.name if isinstance(file.name, str) else ""
         data = [path, file.mode, getattr(file, "encoding", None), position, size]
-    except (OSError, ValueError, AttributeError):  # it is no file on a disk, or the program will meet the error itself
+    except (OSError, ValueError, AttributeError):  # not a file on disk, or the program will run into the same error
         return _inert_node(file)
     if position is None:
         return _hidden_node(file)
@@ -597,6 +643,7 @@ def _file_node(file: Any) -> GraphNode:
 
 
 def _queue_node(value: queue.Queue[object]) -> GraphNode:
+    """Build the node of a queue, which is opaque if it appears to hold batches and inert otherwise."""
     head = list(value.queue)[:1]
     if head and isinstance(head[0], (torch.Tensor, tuple, list, dict)):
         return _hidden_node(value)
@@ -604,7 +651,7 @@ def _queue_node(value: queue.Queue[object]) -> GraphNode:
 
 
 def _dict_view_node(view: object) -> GraphNode:
-    """Its only referent is its dictionary, which the program may hold in no other way."""
+    """Build the node of a dict view. Its only referent is the dict, which the program may not hold anywhere else."""
     return GraphNode(Kind.TUPLE, type(view).__name__, items=gc.get_referents(view))
 
 

@@ -1,4 +1,4 @@
-"""Walk all objects that can be reached from some scopes, breadth first, and make a node of each."""
+"""Builds an object graph by a breadth-first walk over all objects that are reachable from a set of roots."""
 
 from __future__ import annotations
 
@@ -36,17 +36,18 @@ from lmres.adapters.variables.values import Records
 from lmres.errors import LmresError
 
 MAX_SHORT_LENGTH = 64
-"""A longer container of the set-up is not walked until it changes."""
+"""Containers with more items than this are *long*. A long container from the setup is not walked until it changes."""
 MAX_ATOMS = 1 << 20
+"""Maximum length of a changed container of numbers and strings that is still walked."""
 MAX_ITEMS = 1 << 16
+"""Maximum length of a changed container of objects that is still walked, if its tensors fit in ``MAX_BYTES``."""
 MAX_BYTES = 64 << 20
 MAX_LARGE_ITEMS = 4096
-"""A container that has changed is walked if it has at most ``MAX_ATOMS`` numbers and texts, or ``MAX_ITEMS`` objects
-with ``MAX_BYTES`` of tensors, or so many objects of any size."""
+"""A changed container up to this length is walked regardless of the size of its items."""
 MAX_NODES = 1 << 19
 _MIN_OBJECT_ID = 1 << 20
 _UNSHARED_REFCOUNT = 3
-"""Of an item that is counted: its list, a slice of that, and the call."""
+"""The reference count of an item that only its list holds: the list, a slice of it, and the ``getrefcount`` call."""
 _SIZED = (list, dict, tuple, set, frozenset, str, bytes, *views.CONTAINERS)
 _gc_pauses: list[bool] = []
 
@@ -61,7 +62,14 @@ os.register_at_fork(after_in_child=_enable_gc_in_child)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WalkResult:
-    """The result of a walk. ``objects``: that of each node. ``tensors``, ``parts``: as ``TrainingState`` takes them."""
+    """An object graph, with the live objects and tensors that it refers to.
+
+    Attributes:
+        graph: The object graph.
+        objects: The live object of each node, by node index.
+        tensors: The tensors to store by name, for ``TrainingState``.
+        parts: The rows that must still be copied from a device into each bundle in ``tensors``, for ``TrainingState``.
+    """
 
     graph: Graph
     objects: list[Any]
@@ -79,15 +87,19 @@ def walk(
     max_elements: int = 0,
     guesses: list[DeviceAssumption] | None = None,
 ) -> WalkResult:
-    """Walk these scopes and other objects. The first walk with a baseline fills it, and stores nothing.
+    """Build the object graph of everything that is reachable from the roots.
 
     Args:
-        roots: Where the walk begins, by names that the next process has too.
-        kept: The tensors of the models and optimizers, which are captured with them. Each has its ``where``.
-        scratch: Tensors whose memory is left out.
-        left_out: Objects that are not entered.
-        largest: Unless it is 0, objects with more elements are not entered.
-        guesses: With a list, the walk does not wait for a device, and adds to it what it assumes instead.
+        roots: The scopes and other objects to start from, under names that are stable across processes.
+        baseline: Identifies the data that is unchanged since the setup. If it is empty, this walk fills it and collects
+            no tensors to store.
+        model_tensors: The tensors that are captured with the models and optimizers, each with its
+            ``TensorNodeData.where`` value.
+        scratch: Tensors whose storage is not captured.
+        excluded: Objects that are not walked.
+        max_elements: Objects with more elements than this are not walked. 0 means no limit.
+        guesses: If given, the walk does not wait for a device, and appends its assumptions about device values to this
+            list.
     """
     tensors = TensorCollector(baseline, model_tensors, scratch, guesses)
     objects: list[Any] = [None]
@@ -114,7 +126,7 @@ def walk(
 
     with plain_tensor_ops(), _gc_disabled():
         graph = [GraphNode(Kind.SCOPE, "", list(roots), to_parts(list(roots.values())))]
-        for value in itertools.islice(objects, 1, None):  # the list grows
+        for value in itertools.islice(objects, 1, None):  # the list grows during the iteration
             baseline_index = None if is_baseline else baseline.index_of(value)
             if id(value) in excluded_ids or (max_elements and _element_count(value) > max_elements):
                 node = GraphNode(Kind.INERT, label_of(type(value)))
@@ -137,7 +149,7 @@ def walk(
             elif node.label == "itertools:cycle" and any(
                 _estimate_bytes(saved) > MAX_BYTES for saved, *_ in node.values
             ):
-                node = GraphNode(Kind.HIDDEN, node.label)  # it may have stored a whole data set
+                node = GraphNode(Kind.HIDDEN, node.label)  # the cycle may have cached an entire dataset
 
             if node.values:
                 node.values = to_parts(node.values)
@@ -172,7 +184,10 @@ def _drop_loop_state(node: GraphNode) -> None:
 
 @contextlib.contextmanager
 def _gc_disabled() -> Iterator[None]:
-    """A walk makes no garbage, but so many lists that Python would search all of the program's objects for some."""
+    """Disable the garbage collector during a walk.
+
+    A walk creates no garbage, but allocates enough lists to trigger collections that scan all of the program's objects.
+    """
     if not gc.isenabled():
         yield
         return
@@ -188,7 +203,17 @@ def _gc_disabled() -> Iterator[None]:
 def _make_node(
     value: object, baseline: Baseline, baseline_index: int | None, guesses: list[DeviceAssumption] | None
 ) -> GraphNode:
-    """An object that cannot be read costs the level ``exact`` and is named, but the rest is captured."""
+    """Build the node of one object.
+
+    An unreadable object becomes a ``Kind.HIDDEN`` node, so that the rest of the graph is still captured. A resume then
+    reports the object and cannot reach the level ``exact``.
+
+    Args:
+        value: The object.
+        baseline: The baseline of the walk.
+        baseline_index: The index of the object's node in the baseline, if any.
+        guesses: Collects assumptions about device values, as in ``walk``.
+    """
     try:
         if issubclass(type(value), _SIZED) and _length(value) > MAX_SHORT_LENGTH:
             node = _long_container_node(value, baseline, baseline_index, guesses)
@@ -199,13 +224,13 @@ def _make_node(
         return views.to_node(value)
     except LmresError:
         raise
-    except Exception as error:  # its class decides what is raised
+    except Exception as error:  # reading an object of an unknown class can raise any exception
         reraise_if_from_signal(error)
         return GraphNode(Kind.HIDDEN, label_of(type(value)))
 
 
 def _replace_object_ids(graph: Graph, objects: list[object], parts: Mapping[int, list[int]]) -> None:
-    """Let the ids of walked objects in containers stand for these objects, which have other ids in the next process."""
+    """Replace ``id()`` values in containers with references to their objects, since ids differ between processes."""
 
     def replace_id(part: Part) -> Part:
         if type(part) is not int or part not in parts or graph[parts[part][0]].kind in IMMUTABLE:
@@ -223,7 +248,7 @@ def _replace_object_ids(graph: Graph, objects: list[object], parts: Mapping[int,
 
 
 def _length(value: Any) -> int:
-    """Return the length of a container without its own code, 0 if it has attributes too."""
+    """Return a container's length without calling an overridden ``__len__``, or 0 if it also has attributes."""
     cls = type(value)
     if cls.__dictoffset__ and object.__getattribute__(value, "__dict__"):
         return 0
@@ -244,7 +269,17 @@ def _element_count(value: Any) -> int:
 def _long_container_node(
     value: Any, baseline: Baseline, baseline_index: int | None, guesses: list[DeviceAssumption] | None
 ) -> GraphNode | None:
-    """Return the node of a long container that is not walked, None if it is."""
+    """Summarize a long container that is unchanged since the setup or too large to walk.
+
+    Args:
+        value: The container.
+        baseline: The baseline of the walk.
+        baseline_index: The index of the container's node in the baseline, if any.
+        guesses: Collects assumptions about device values, as in ``walk``.
+
+    Returns:
+        A ``Kind.LONG`` node, or None if the container must be walked.
+    """
     sample = sample_of(value)
     label = label_of(type(value))
     count = len(value)
@@ -266,7 +301,7 @@ def _long_container_node(
 
 
 def _record_list_node(value: Any) -> GraphNode | None:
-    """Return the node of a list that begins with many dictionaries of atoms, which only the list holds."""
+    """Build a compact node for a list that starts with many unshared dicts of atoms. Return None for other values."""
     if type(value) is not list or type(value[0]) is not dict:
         return None
 

@@ -1,15 +1,15 @@
-"""Write a captured graph into the objects of a new process.
+"""Restores a captured object graph into the objects of a new process.
 
-Three graphs decide: the captured one, the baseline of that process (``first``), and the baseline of this one
-(``fresh``).
+The restore is a three-way merge of the captured graph, the baseline of the captured process (the *old* baseline), and
+the baseline of this process (the *new* baseline). A *location* is a variable, an attribute or an item.
 
-1. An object that the set-up has made is changed in place. The two baselines show which object is which.
-2. A part that the loop has never changed stays as the new set-up has made it. That is how new settings take effect.
-3. What the loop has made is written into the object that is in its place now, or is made anew without a constructor.
-   Lists, dictionaries and tensors are made anew, since those in their place may be rows of a data set. Only those that
-   a round of this process has given to a model are filled in place.
-4. An iterator of Python is made anew. A generator is run to its ``yield`` and then gets its variables.
-5. What cannot be written is left as it is. ``compare`` finds it afterwards.
+1. Objects from the setup are updated in place. Matching the two baselines identifies the corresponding objects.
+2. A location that the training loop never changed keeps its value from the new setup, so changed settings take effect.
+3. An object that the loop created is restored into the live object at the same location, or is recreated without
+   calling a constructor. Lists, dicts and tensors are recreated, because the live ones may be rows of a dataset. They
+   are only filled in place if a warm-up iteration has attached them to a model.
+4. Built-in iterators are recreated. A generator is advanced to the captured ``yield`` and then gets its variables.
+5. Anything that cannot be restored is left unchanged, and ``compare`` reports it afterwards.
 """
 
 import contextlib
@@ -55,36 +55,46 @@ from lmres.errors import LmresError
 from lmres.system.torch_support import explain_error
 
 MAX_YIELDS = 8
-"""So often a generator is asked, until it waits at the captured ``yield``."""
+"""Maximum number of times that a generator is advanced in order to reach the captured ``yield``."""
 MAX_SWEEPS = 4
-"""Moving an iterator runs code that may change what was written. So all is written until nothing has to be moved."""
+"""Maximum number of sweeps over the graph in one ``GraphWriter.write``.
+
+Advancing an iterator runs program code, which may modify restored values. The graph is therefore written repeatedly
+until no iterator needs to advance.
+"""
 _BUILT_BY_PROGRAM = (torch.nn.Module, torch.optim.Optimizer, DataLoader)
 _EAGER_ITERATORS = (":product", ":permutations", ":combinations", "_with_replacement")
-"""These iterators read their arguments when they are made."""
+"""Label suffixes of the iterators that consume their arguments on construction."""
 PartRestorer = Callable[[str, object], Any]
+"""Restores one attribute of a node, given the attribute's name and its live value."""
 
 
 class TooShort(LmresError):
-    """The program's outermost loop now ends before the captured round."""
+    """Raised when the program's outermost loop now ends before the captured iteration."""
 
 
 @dataclass(kw_only=True)
 class WriteRules:
-    """What differs between the two processes, and so how a graph is written.
+    """Options for ``GraphWriter`` that account for differences between the captured process and this process.
 
     Attributes:
-        renames: Names of files and folders, each with the new one.
-        replaced: Changed settings as (then, now). Inner functions keep the new value too.
-        process_ids: The values that identify the two processes, such as their restart counts, as (then, now).
-        overrules: Whether an unchanged value is written all the same, given its name, then and now.
-        own: The nodes in whose place this process keeps what it has.
-        in_place: By id, the objects that a round of this process has given to a model. They are filled in place.
-        has_new_length: The outermost loop ends where this process would end it.
-        is_at_forward: The program has already passed tensors to a forward.
-        makes_objects: Objects of libraries are made also where none like them stands, although they may lack parts.
-        is_switched_off: A new setting may be why a place is empty.
-        is_same_start: No new setting is known, so an empty place is one that the first round fills.
-        move_pass: Moves a data loader (``program.loaders``). It returns the iterator, and whether it had to move.
+        renames: Maps old file and directory names to their replacements.
+        changed_settings: The (saved, live) values of changed settings. Functions that the loop calls also keep the live
+            value in their arguments.
+        process_ids: The (saved, live) values that identify the two processes, such as their restart counts.
+        forces_write: Called with a location's name, saved value and live value. Returns whether to restore the saved
+            value even though the training loop never changed it.
+        skipped_nodes: The indices of the nodes that are not restored. Their locations keep the live objects.
+        in_place: The objects that a warm-up iteration has attached to a model, by id. They are filled in place.
+        has_new_length: Whether the outermost loop keeps this process's end instead of the captured end.
+        is_at_forward: Whether the program has already passed tensors to a forward pass.
+        creates_library_objects: Whether to create a library's object even if the location has no live object of the
+            same class. The result may be incomplete.
+        may_be_disabled: Whether a location may be empty because a changed setting has disabled a feature.
+        has_same_settings: Whether no setting is known to have changed, so that an empty location is assumed to be
+            filled by the first iteration.
+        move_pass: Restores the position of a data loader's iterator (see ``program.loaders``). Returns the iterator and
+            whether it had to advance.
     """
 
     renames: Mapping[str, str] = field(default_factory=dict)
@@ -102,22 +112,22 @@ class WriteRules:
 
 
 class _Depth(enum.IntEnum):
-    """How much a write changes."""
+    """Selects which kinds of objects a write restores."""
 
     PLAIN = 0  # only plain variables
-    OBJECTS = 1  # also objects and tensors, but no iterator, data set or random generator
+    OBJECTS = 1  # also objects and tensors, but not iterators, datasets or random generators
     ALL = 2
 
 
 class _BaselineParts(NamedTuple):
-    """What one place held in the two baselines."""
+    """The parts at one location in the old and new baselines."""
 
     old: Part = MISSING
     new: Part = MISSING
 
 
 class _BaselineNodes(NamedTuple):
-    """The nodes of one object in the two baselines. None where the set-up has not made it."""
+    """The nodes of one object in the old and new baselines. A field is None if that baseline lacks the object."""
 
     old: GraphNode | None = None
     new: GraphNode | None = None
@@ -127,7 +137,14 @@ _NOT_IN_BASELINES = _BaselineParts()
 
 
 class _Baselines:
-    """The baselines of both processes. They show which object is which, and what a new setting has changed."""
+    """Compares the baselines of both processes, to match their objects and to detect changed settings.
+
+    Args:
+        graph: The captured graph.
+        rules: The options of the restore.
+        old: The baseline of the captured process, if available.
+        new: The walk at the end of this process's setup, if available.
+    """
 
     def __init__(self, graph: Graph, rules: WriteRules, old: Graph | None, new: WalkResult | None) -> None:
         self._graph = graph
@@ -135,7 +152,7 @@ class _Baselines:
         self.old = old or []
         self.new: Graph = []
         self.objects: list[Any] = []
-        """The object of each node of ``fresh``."""
+        """The live object of each node in the new baseline."""
         self._matches: dict[int, int] = {}
         if new is not None:
             self.new = list(new.graph)
@@ -145,21 +162,24 @@ class _Baselines:
 
         self.ids = set(map(id, self.objects))
         self.reserved = {id(self.objects[match]) for match in map(self.find_match, graph) if match is not None}
-        """The ids of the objects that have a captured node of their own."""
+        """The ids of the live objects that match a captured node, and so must not be reused for another node."""
         self._is_aligned = False
 
     @functools.cached_property
     def dataset_items(self) -> set[int]:
-        """The ids of the objects in long containers that were not captured. A batch may consist of such objects, and
-        writing the captured batch into them would change the dataset."""
+        """The ids of the objects inside long containers that were not captured.
+
+        A live batch may consist of such objects, so restoring the captured batch into them would corrupt the dataset.
+        """
         matches = (self.find_match(node) for node in self._graph if node.kind is Kind.LONG)
         return {id(item) for match in matches if match is not None for item in objects_in(self.objects[match])}
 
     def align_at_first_forward(self) -> None:
         """Remove the differences between the baselines that exist only because they were taken at different moments.
 
-        The earlier one may be from the first forward, while ours is from before the loop. So a counter that is 1 there
-        and 0 here would look like a new setting whenever a snapshot has 1 too.
+        The old baseline may be from the first forward pass, while the new baseline is from before the loop. A counter
+        that is 1 in the former and 0 in the latter would look like a changed setting whenever a snapshot also has the
+        value 1.
         """
         for index, match in self._matches.items():
             old_node = self.old[index]
@@ -191,13 +211,20 @@ class _Baselines:
         self._is_aligned = True
 
     def find_match(self, node: GraphNode) -> int | None:
-        """Return the node of ``fresh`` that stands for this captured one, if both set-ups have made it."""
+        """Return the new baseline's node index for a captured node, or None unless both setups created the object."""
         if node.first is None:
             return None
         return self._matches.get(node.first)
 
     def is_changed_setting(self, name: object, part: Part, live: object, baseline: _BaselineParts) -> bool:
-        """Return whether the loop has not changed this place, and the new set-up has put something else there."""
+        """Return whether the training loop never changed a location and the new setup gave it a different value.
+
+        Args:
+            name: The location's attribute name or item key.
+            part: The captured part at the location.
+            live: The current value at the location.
+            baseline: The location's parts in both baselines.
+        """
         if not compare.is_unchanged(self._graph, part, self.old, baseline.old):
             return False
         if live is None:
@@ -225,17 +252,20 @@ class _Baselines:
         return is_untouched and not same_value(part, baseline.new) and not self._rules.forces_write(name, part, live)
 
     def has_new_size(self, node: GraphNode, baseline: _BaselineNodes) -> bool:
-        """Return whether a container has other keys or another length because of a new setting."""
+        """Return whether a changed setting has given a container different keys or a different length."""
         if baseline.old is None or baseline.new is None or Kind.LONG in (baseline.old.kind, baseline.new.kind):
             return False
-        if baseline.new.kind is not baseline.old.kind:  # the loop has replaced it before its first forward
+        if baseline.new.kind is not baseline.old.kind:  # the loop replaced it before the first forward pass
             return False
         is_resized = list(node.item_keys()) == list(baseline.old.item_keys()) != list(baseline.new.item_keys())
         return is_resized and bool(baseline.new.items or not self._is_from_first_iteration(node))
 
     def lacks_constant(self, node: GraphNode, live: Any) -> bool:
-        """Return whether the set-up has not made this constant. Then the first round had, such as a row in a shuffle
-        buffer, and what stands in its place now may be another one."""
+        """Return whether this process lacks a tensor or array that was captured as a constant.
+
+        This happens if the first iteration created the constant instead of the setup, as with a row in a shuffle
+        buffer. The live object at that location may then hold different values.
+        """
         if live is MISSING:
             return True
         if id(live) in self.ids:
@@ -247,8 +277,11 @@ class _Baselines:
         return bool(digest != TensorNodeData(*node.data).where)
 
     def _is_from_first_iteration(self, node: GraphNode) -> bool:
-        """Return whether the loop has made this for a place that is empty now. The earlier baseline is from the first
-        forward, so it has the buffers, numbers and generators that the first round makes before that."""
+        """Return whether a node whose location is now empty appears to come from the first iteration.
+
+        The old baseline was taken at the first forward pass, so it includes the buffers, numbers and random generators
+        that the first iteration created before that point.
+        """
         children = [self._graph[item[0]] for item in node.items if is_node(item)]
         value_sources = [
             member.data[SOURCE_FIELD] for member in (node, *children) if member.kind in (Kind.TENSOR, Kind.ARRAY)
@@ -261,9 +294,20 @@ class _Baselines:
 
 
 class GraphWriter:
-    """Writes one captured graph into this process, as often as asked. It holds all objects of the set-up.
+    """Restores one captured object graph into this process.
 
-    ``first``, ``fresh``: the baselines of the earlier process and of this one. Without them, all parts are written.
+    The graph can be written any number of times. The writer keeps all objects from the setup alive. Without baselines,
+    every location is restored.
+
+    Args:
+        graph: The captured graph.
+        tensors: Restores the graph's tensors and arrays.
+        rules: The options of the restore.
+        old_baseline: The baseline of the captured process.
+        new_baseline: The walk at the end of this process's setup.
+
+    Attributes:
+        problems: The errors that were caught during the most recent write.
     """
 
     def __init__(
@@ -279,30 +323,44 @@ class GraphWriter:
         self._rules = rules
         self._baselines = _Baselines(graph, rules, old_baseline, new_baseline)
         self._libraries = names.libraries_of(node.label for node in self._baselines.new if node.data != views.NAMED)
-        # By node, the objects that earlier writes have made or found.
+        # The objects that earlier writes created or found, by node index.
         self._built: dict[int, Any] = {}
         self._model_tensors: dict[int, object] = {}
-        # The rest describes the present or the last write.
+        # The remaining attributes describe the current or most recent write.
         self._depth = _Depth.PLAIN
         self._sweep = 0
         self.problems: list[str] = []
         self.lost: set[int] = set()
-        """The nodes of constants that have other values now. A walk does not show that."""
+        """The node indices of constants whose values could not be restored. Another walk would not reveal these."""
         self._restored: dict[int, object] = {}
         self._used_ids: set[int] = set()
         self._deferred: deque[Callable[[], None]] = deque()
-        self._may_build = False  # models, optimizers and loaders may be made
-        self._has_moved = False  # an iterator has run code of the program
-        self._is_outermost = False  # the next loop gets the length that it has in this process
+        self._may_build = False  # whether models, optimizers and data loaders may be created
+        self._has_moved = False  # whether advancing an iterator has run program code
+        self._is_outermost = False  # whether the next loop keeps the length that it has in this process
 
     def write_early(self, roots: Mapping[str, object], *, is_deep: bool = True) -> dict[str, Any]:
-        """Write what the head of a loop may look at, but no iterator, data set or random generator, and build nothing
-        that the program may be about to build. Without ``is_deep`` only plain variables are written."""
+        """Restore the values that a loop head may read, ahead of the full restore.
+
+        This skips iterators, datasets and random generators. It also creates no models, optimizers or data loaders,
+        because the program may be about to create them.
+
+        Args:
+            roots: The live scopes and other root objects, by name.
+            is_deep: Whether to restore objects and tensors in addition to plain variables.
+
+        Returns:
+            The restored object for each root.
+        """
         self._depth = _Depth.OBJECTS if is_deep else _Depth.PLAIN
         return self._write(roots)
 
     def write(self, roots: Mapping[str, object]) -> dict[str, Any]:
-        """Write everything. Return for each root what is in its place now. Raises TooShort."""
+        """Restore the entire graph, and return the restored object for each root.
+
+        Raises:
+            TooShort: If the outermost loop now ends before the captured iteration.
+        """
         self._depth = _Depth.ALL
         for sweep in range(MAX_SWEEPS):
             self._sweep = sweep
@@ -316,8 +374,14 @@ class GraphWriter:
         return restored
 
     def write_optimizer_aliases(self, roots: Mapping[str, object], states: Mapping[Any, torch.Tensor]) -> None:
-        """Write once more if variables hold tensors of the optimizers' states, as ``state_dict()`` gives them. These
-        exist only after the restore. ``states``: the tensors by their ``where``."""
+        """Write the graph again if any variable aliases optimizer state, as the result of ``state_dict()`` does.
+
+        The state tensors only exist after the optimizers have been restored.
+
+        Args:
+            roots: The live scopes and other root objects, by name.
+            states: The optimizers' state tensors, keyed by their ``TensorNodeData.where`` value.
+        """
         aliases = {}
         for index, node in enumerate(self._graph):
             if node.kind is Kind.TENSOR:
@@ -329,20 +393,21 @@ class GraphWriter:
             self._write(roots)
 
     def on_first_forward(self) -> None:
-        """Call it when a warm-up iteration reaches the program's first forward."""
+        """Align the baselines. Must be called when a warm-up iteration reaches the program's first forward pass."""
         self._baselines.align_at_first_forward()
 
     def has_used(self, value: object) -> bool:
-        """Return whether the last write has used this object for a captured one."""
+        """Return whether the most recent write used this object to restore a captured node."""
         return id(value) in self._used_ids
 
     def make(self, part: Part) -> Any:
-        """Return a new object for this part."""
+        """Restore a single part that has no live counterpart, and return the object."""
         self._restored = {}
         self._depth = max(self._depth, _Depth.OBJECTS)
         return self._restore_fully(part, MISSING)
 
     def _write(self, roots: Mapping[str, object]) -> dict[str, Any]:
+        """Run one sweep over the graph at the current depth, and return the restored roots."""
         self._restored = {}
         self._used_ids = set()
         self._has_moved = False
@@ -368,11 +433,12 @@ class GraphWriter:
             self._run_guarded(self._deferred.popleft())
 
     def _run_guarded(self, work: Callable[[], object]) -> object:
+        """Run one restore operation. On a non-fatal error, add it to ``problems`` and return ``MISSING``."""
         try:
             return work()
         except (TooShort, *OUT_OF_MEMORY_ERRORS):
             raise
-        except Exception as error:  # code of the program, or a graph that does not fit it
+        except Exception as error:  # raised by program code, or the graph does not match the program
             reraise_if_from_signal(error)
             self.problems.append(f"{explain_error(error):.200}")
             return MISSING
@@ -382,7 +448,15 @@ class GraphWriter:
     def _restore_unless_setting(
         self, name: object, part: Part, live: object, baseline: _BaselineParts, *, is_member: bool = False
     ) -> object:
-        """Return what must stand in a place that has ``live`` now; ``MISSING`` if that cannot be had."""
+        """Restore a part like ``_restore_part``, but keep the live value if it is a changed setting.
+
+        Args:
+            name: The location's attribute name or item key.
+            part: The captured part at the location.
+            live: The current value at the location, or ``MISSING``.
+            baseline: The location's parts in both baselines.
+            is_member: Whether the location is a parameter or buffer of a module.
+        """
         if (
             live is not MISSING
             and baseline.new is not MISSING
@@ -394,7 +468,17 @@ class GraphWriter:
     def _restore_part(
         self, part: Part, live: object, baseline: _BaselineParts = _NOT_IN_BASELINES, *, is_member: bool = False
     ) -> object:
-        """Return the object for a part, or ``MISSING``. ``is_member``: it is a parameter or buffer of a module."""
+        """Restore the value of one location. The contents of an object may only be filled in by ``_run_deferred``.
+
+        Args:
+            part: The captured part at the location.
+            live: The current value at the location, or ``MISSING``.
+            baseline: The location's parts in both baselines.
+            is_member: Whether the location is a parameter or buffer of a module.
+
+        Returns:
+            The value to store at the location, or ``MISSING`` if it cannot be restored.
+        """
         if not is_node(part):
             if type(part) is str:
                 return self._renamed(part)
@@ -440,7 +524,7 @@ class GraphWriter:
         return restored
 
     def _restore_record(self, index: int, node: GraphNode) -> object:
-        """Return a plain list or dictionary of atoms, by a short way: a log may have very many."""
+        """Restore a plain list or dict of atoms. This is a fast path, because a log can contain very many of them."""
         if index not in self._restored:
             container = self._built.setdefault(index, [] if node.keys is None else {})
             self._restored[index] = container
@@ -453,17 +537,28 @@ class GraphWriter:
         return self._restored[index]
 
     def _find_target(self, node: GraphNode, old_node: GraphNode, live: object, baseline: _BaselineParts) -> int | None:
-        """Return the node of this process's set-up whose object gets the captured node, or None."""
+        """Find the object from this process's setup into which a captured node should be restored.
+
+        Args:
+            node: The captured node.
+            old_node: The same object's node in the old baseline.
+            live: The current value at the node's location.
+            baseline: The location's parts in both baselines.
+
+        Returns:
+            The index of the object's node in the new baseline, or None if there is no suitable object.
+        """
         match = self._baselines.find_match(node)
-        # The head of a loop may have made this object. The earlier baseline is from the first forward, so it has it.
+        # The loop head may have created the live object. The old baseline contains such objects, because it was taken
+        # at the first forward pass.
         is_new_here = baseline.old == [node.first] and id(live) not in self._baselines.ids
         if match is None or (is_new_here and _matching_node(live, node, with_parts=False) is not None):
             return None
         candidate = self._baselines.objects[match]
         if candidate is live or type(candidate) not in (dict, list) or node.kind is not Kind.OBJECT:
             return match
-        # A container in a new place may only have the address of one that the set-up had made and the program had
-        # dropped. Here that one may still be in use.
+        # A container at a new location may merely have reused the id of a setup container that was freed. In this
+        # process, that setup container may still be in use.
         has_other_keys = bool(node.keys and old_node.keys) and set(node.item_keys()).isdisjoint(old_node.item_keys())
         if self._depth is _Depth.ALL and not has_other_keys:
             return match
@@ -479,6 +574,7 @@ class GraphWriter:
         return {self._restore_part(key, MISSING): self._restore_part(value, MISSING) for key, value in record.items()}
 
     def _restore_immutable(self, node: GraphNode, live: Any, baseline: _BaselineNodes) -> object:
+        """Restore a scope, value or tuple node. The live object is reused if it already matches."""
         if node.kind is Kind.SCOPE:
             self._deferred.append(lambda: self._fill_scope(node, live, baseline))
             return live
@@ -496,7 +592,7 @@ class GraphWriter:
         _, items = self._restore_items(node, view, baseline)
         if view and len(items) == len(view.items) and all(map(_is_same, items, view.items)):
             return live
-        self._run_deferred()  # a partial copies its keywords
+        self._run_deferred()  # fill the keywords first, because a partial copies them
         is_complete = len(items) == len(node.items) or node.label in (views.WEAK_REFERENCE, views.FINISHED_FUTURE)
         if is_complete:
             return views.create_from_items(node, items, live)
@@ -505,7 +601,15 @@ class GraphWriter:
     def _restore_mutable(
         self, index: int, live: object, template: object, baseline: _BaselineNodes, is_member: bool
     ) -> object:
-        """Write an object that can change. ``live``: the one that may be changed. ``like``: one whose parts may be."""
+        """Restore a mutable object according to its kind. Return the object, or ``MISSING``.
+
+        Args:
+            index: The index of the captured node.
+            live: The object that may be updated in place, or ``MISSING``.
+            template: An object whose attributes and items may be reused, even if the object itself may not.
+            baseline: The object's nodes in both baselines.
+            is_member: Whether the object is a parameter or buffer of a module.
+        """
         node = self._graph[index]
         target = live if _matching_node(live, node, with_parts=False) is not None else MISSING
         match node.kind:
@@ -518,10 +622,10 @@ class GraphWriter:
             case Kind.STATE if (
                 values.is_dataframe(node) and baseline.old is not None and baseline.old.data == node.data
             ):
-                pass  # the set-up has made it
+                pass  # unchanged since the setup
             case Kind.STATE if not (
                 self._sweep and node.label == values.SHARED_VALUE_LABEL
-            ):  # loader workers count on in it
+            ):  # restore a shared value only once, because data loader workers keep updating it
                 return values.restore_state(node, target)
             case Kind.FILE:
                 path, *_ = node.data
@@ -542,6 +646,7 @@ class GraphWriter:
         return target
 
     def _restore_fully(self, part: Part, live: object) -> Any:
+        """Restore a part and run the deferred work, so that the returned object is complete."""
         restored = self._restore_part(part, live)
         self._run_deferred()
         return restored
@@ -549,6 +654,14 @@ class GraphWriter:
     # -- objects -------------------------------------------------------------------------------------------------------
 
     def _restore_object(self, index: int, live: object, template: object, baseline: _BaselineNodes) -> object:
+        """Find or create the object for a ``Kind.OBJECT`` node, and defer filling it. Return it, or ``MISSING``.
+
+        Args:
+            index: The index of the captured node.
+            live: The object that may be updated in place, or ``MISSING``.
+            template: An object whose class, attributes and items may be reused for a new object.
+            baseline: The object's nodes in both baselines.
+        """
         node = self._graph[index]
         can_overwrite = self._built.get(index) is live or id(live) in self._rules.in_place
         if baseline.old is None and type(live) in views.CONTAINERS and not can_overwrite:
@@ -567,7 +680,8 @@ class GraphWriter:
         ):
             live = views.create_empty(node, template)
             self._built[index] = live
-            if names.libraries_of([node.label]) & self._libraries:  # it holds functions of its base classes too
+            # The object may also hold functions from the libraries of its base classes.
+            if names.libraries_of([node.label]) & self._libraries:
                 self._libraries |= names.libraries_of(map(names.label_of, type(live).__mro__))
             if not self._may_build and isinstance(live, _BUILT_BY_PROGRAM):
                 return MISSING
@@ -591,8 +705,17 @@ class GraphWriter:
         return names.new_closure(node.label, str(code), self._libraries)
 
     def _fill(self, node: GraphNode, target: object, template: object, baseline: _BaselineNodes) -> None:
+        """Restore the attributes and items of an object.
+
+        Args:
+            node: The captured node.
+            target: The object to fill.
+            template: The object that provides the live attributes and items. This is ``target`` unless ``target`` was
+                newly created.
+            baseline: The object's nodes in both baselines.
+        """
         view = _matching_node(template, node)
-        if view is not None and view.kind is Kind.STATE:  # formats 5 and 6 have the parts of Grain's iterators
+        if view is not None and view.kind is Kind.STATE:  # formats 5 and 6 stored Grain iterators as attributes
             return
         self._fill_attributes(node, target, view, baseline, is_new=target is not template)
         if not isinstance(target, views.CONTAINERS):
@@ -605,7 +728,7 @@ class GraphWriter:
                 records = [self._renamed_record(record) for record in records]
             items[:1] = records
 
-        # An object is hashed by its parts, which may have changed since it was put in.
+        # A key's hash can depend on its attributes, which may have changed since the key was inserted.
         needs_rehash = False
         if isinstance(target, set):
             if any(map(is_node, node.items)):
@@ -626,6 +749,15 @@ class GraphWriter:
     def _fill_attributes(
         self, node: GraphNode, target: object, view: GraphNode | None, baseline: _BaselineNodes, *, is_new: bool = False
     ) -> None:
+        """Restore the attributes of an object or scope, and delete object attributes that the loop had removed.
+
+        Args:
+            node: The captured node.
+            target: The object or scope to fill.
+            view: The view that provides the live attributes, if any.
+            baseline: The object's nodes in both baselines.
+            is_new: Whether ``target`` was newly created, so that every attribute must be set.
+        """
         live_attributes = {}
         if view is not None:
             live_attributes = dict(zip(view.names, view.values, strict=True))
@@ -653,7 +785,7 @@ class GraphWriter:
     def _restore_items(
         self, node: GraphNode, view: GraphNode | None, baseline: _BaselineNodes
     ) -> tuple[list[object] | None, list[Any]]:
-        """Return the keys and the items that a container must have, without those that cannot be had."""
+        """Return the restored keys and items of a container, omitting entries that cannot be restored."""
         is_from_loop = baseline.old is None or bool(node.items and not baseline.old.items)
         if is_from_loop and node.keys is None and not self._rules.renames and list not in map(type, node.items):
             return None, list(node.items)
@@ -699,7 +831,18 @@ class GraphWriter:
     def _restore_model_tensor(
         self, index: int, node: GraphNode, live: object, old_node: GraphNode | None, *, is_member: bool
     ) -> object:
-        """Return a tensor of a model. The model shows best which is which: a variable may be elsewhere in its list."""
+        """Find the live tensor for a node whose values are restored with the model. Return it, or ``MISSING``.
+
+        A tensor's location in its module identifies it most reliably, because a variable may currently refer to a
+        different element of a parameter list.
+
+        Args:
+            index: The index of the captured node.
+            node: The captured node.
+            live: The current value at the node's location.
+            old_node: The tensor's node in the old baseline, if any.
+            is_member: Whether the location is a parameter or buffer of a module.
+        """
         match = self._baselines.find_match(node)
         if is_member:
             if not isinstance(live, torch.Tensor):
@@ -717,7 +860,7 @@ class GraphWriter:
         info = TensorNodeData(*node.data)
         is_setting = False
         if old_node is not None and not info.is_parameter and info.dtype != TensorNodeData(*old_node.data).dtype:
-            live.data = live.data.to(DTYPES[info.dtype])  # the first forward has converted this buffer
+            live.data = live.data.to(DTYPES[info.dtype])  # the first forward pass had converted this buffer
         if old_node is not None and match is not None and TensorNodeData(*old_node.data).grad == info.grad:
             is_setting = info.grad != TensorNodeData(*self._baselines.new[match].data).grad
         if info.is_parameter and live.is_leaf and live.requires_grad != bool(info.grad) and not is_setting:
@@ -727,6 +870,15 @@ class GraphWriter:
     def _restore_tensor(
         self, index: int, live: Any, template: object, baseline: _BaselineNodes, is_member: bool
     ) -> object:
+        """Restore a tensor or array that is not captured with a model. Return it, or ``MISSING``.
+
+        Args:
+            index: The index of the captured node.
+            live: The tensor or array that may be updated in place, or ``MISSING``.
+            template: An object whose device is used for a new CUDA tensor.
+            baseline: The tensor's nodes in both baselines.
+            is_member: Whether the tensor is a parameter or buffer of a module.
+        """
         node = self._graph[index]
         baselines = self._baselines
         info = TensorNodeData(*node.data)
@@ -776,6 +928,14 @@ class GraphWriter:
     # -- frames and iterators ------------------------------------------------------------------------------------------
 
     def _fill_scope(self, node: GraphNode, scope: Scope, baseline: _BaselineNodes, *, with_loops: bool = True) -> None:
+        """Restore the variables and loop iterators of a scope or generator.
+
+        Args:
+            node: The captured node.
+            scope: The live scope.
+            baseline: The scope's nodes in both baselines.
+            with_loops: Whether a full write also replaces the iterators of the running loops.
+        """
         variables = scope.variables()
         view = GraphNode(node.kind, "", list(variables), list(variables.values()))
         self._fill_attributes(node, scope, view, baseline)
@@ -785,7 +945,7 @@ class GraphWriter:
 
         flow = control_flow(frame.f_code)
         assigned, unread = flow.assigned_and_dead(frame.f_lasti)
-        for name, value in variables.items():  # the first round's batch would need memory beside the captured one
+        for name, value in variables.items():  # free the warm-up batch, to make room for the captured batch
             is_stale = name in assigned and name in unread and name not in node.names
             if is_stale and issubclass(type(value), torch.Tensor) and value.is_cuda:
                 scope.assign(name, None)
@@ -807,6 +967,7 @@ class GraphWriter:
                 self._is_outermost = False
 
     def _restore_iterator(self, node: GraphNode, template: object) -> object:
+        """Recreate a built-in iterator at its captured position, or return ``MISSING``."""
         view = _matching_node(template, node)
         _, arguments = self._restore_items(node, view, _BaselineNodes())
         live_state = view.values[0] if view is not None else MISSING
@@ -824,13 +985,14 @@ class GraphWriter:
             return MISSING
         if node.label.endswith(_EAGER_ITERATORS) and any(hasattr(type(argument), "__next__") for argument in arguments):
             return MISSING
-        self._run_deferred()  # an iterator of a list takes no place beyond its end
+        self._run_deferred()  # fill the lists first, because a list iterator clamps its position to the length
         iterator = views.ITERATORS[node.label](*arguments)
         if state is not None:
             itertools_state.set_state(iterator, state)
         return iterator
 
     def _restore_generator(self, index: int, live: Any, baseline: _BaselineNodes) -> object:
+        """Bring the live generator, or else a new generator, to the captured state. Return it, or ``MISSING``."""
         node = self._graph[index]
         if node.data == views.EXHAUSTED:
             if type(live) is not types.GeneratorType:
@@ -852,6 +1014,7 @@ class GraphWriter:
         return MISSING
 
     def _run_to_yield(self, node: GraphNode, generator: Any, baseline: _BaselineNodes) -> bool:
+        """Advance a generator to the captured ``yield`` and restore its variables. Return whether that succeeded."""
         for _ in range(MAX_YIELDS):
             current_yield = views.yield_number(generator)
             frame = generator.gi_frame
@@ -876,7 +1039,10 @@ class GraphWriter:
 
 
 def _new_generator(label: str, libraries: Collection[str]) -> object:
-    """Return a generator of this function that has not begun. Its arguments are written like its other variables."""
+    """Create an unstarted generator from the function with this label, or return ``MISSING``.
+
+    All arguments are None at first, and are later restored like the generator's other variables.
+    """
     if label.startswith("torch."):
         function = names.find(label)
     else:
@@ -894,7 +1060,10 @@ def _new_generator(label: str, libraries: Collection[str]) -> object:
 
 
 def _matching_node(live: object, node: GraphNode, *, with_parts: bool = True) -> GraphNode | None:
-    """Return the node of an object if it is of the same class as this one. Without ``looks`` it may lack its parts."""
+    """Return the view of a live object if it has the same class as a captured node, or else None.
+
+    If ``with_parts`` is False, ``node`` itself may be returned to avoid building the view.
+    """
     if live is MISSING or (type(live) in ATOMS and node.label not in ("str", "builtins:str")):
         return None
     if not with_parts and node.label == names.label_of(type(live)) and node.data != views.NAMED:

@@ -1,4 +1,4 @@
-"""Give the tensors, arrays and files of a new process what a graph has for them."""
+"""Restores the tensors, arrays and open files of an object graph, on behalf of ``GraphWriter``."""
 
 import array
 import contextlib
@@ -20,8 +20,13 @@ from lmres.adapters.variables.tensors import HAS_GRAD_FN, TensorNodeData, ValueS
 
 
 class TensorWriter:
-    """Writes the tensors and arrays of one graph, which are ``stored`` by name. Those that were not contiguous have
-    ``strides``. ``on_backward`` is called if a backward reaches a tensor whose autograd graph was lost."""
+    """Restores the tensors and arrays of one object graph.
+
+    Args:
+        stored: The captured tensors by name.
+        strides: The original strides of the tensors that were not contiguous, by name.
+        on_backward: Called if a backward pass reaches a restored tensor whose autograd graph was lost.
+    """
 
     def __init__(
         self,
@@ -30,7 +35,7 @@ class TensorWriter:
         on_backward: Callable[[], None] = lambda: None,
     ) -> None:
         self.shards: dict[str, torch.Tensor] = {}
-        """The sharded tensors that must get the values of these names. Only ``capture.restore`` can join shards."""
+        """The live tensors that ``capture.restore`` must fill, by stored name. Only that module can combine shards."""
         self._stored = stored
         self._strides = strides or {}
         self._on_backward = on_backward
@@ -38,7 +43,16 @@ class TensorWriter:
         self._parameters: list[torch.Tensor] = []
 
     def model_tensor(self, node: GraphNode, live: object, *, may_build: bool) -> torch.Tensor:
-        """Return the tensor of a model. The restore of the model fills it. ``may_build``: the loop has made it."""
+        """Find or allocate a model's tensor. Its values are filled in when the model is restored.
+
+        Args:
+            node: The captured node.
+            live: The current value at the node's location.
+            may_build: Whether a missing or resized tensor may be allocated, because the training loop had created it.
+
+        Returns:
+            The tensor, or ``MISSING``.
+        """
         info = TensorNodeData(*node.data)
         is_plain = type(live) in (torch.Tensor, torch.nn.Parameter) and not hasattr(live, "ds_tensor")
         needs_new_tensor = not isinstance(live, torch.Tensor) or (is_plain and list(live.shape) != info.shape)
@@ -52,7 +66,7 @@ class TensorWriter:
         return live
 
     def restore_constant(self, baseline_node: GraphNode) -> object:
-        """Return a constant that the set-up has not made, from its node in the baseline."""
+        """Recreate a constant that this process lacks from the bytes in its baseline node, or return ``MISSING``."""
         info = TensorNodeData(*baseline_node.data)
         if info.raw is None:
             return MISSING
@@ -66,6 +80,7 @@ class TensorWriter:
         return _apply_type_and_grad(tensor.to(_device(info, None)), info)
 
     def restore_view(self, node: GraphNode, base: object) -> torch.Tensor:
+        """Recreate a view of the restored base tensor, or return ``MISSING`` if the base is not a tensor."""
         if not isinstance(base, torch.Tensor):
             return MISSING
         info = TensorNodeData(*node.data)
@@ -73,21 +88,33 @@ class TensorWriter:
         source = base.detach() if base.requires_grad else base
         view = source.as_strided(info.shape, strides, offset)
         if view.shape == base.shape:
-            return view.detach()  # ``detach_`` refuses a view
+            return view.detach()  # ``detach_`` fails on a view
         return view
 
     def restore_tensor(
         self, index: int, node: GraphNode, live: Any, *, in_place: bool, keeps_shape: bool, rebinds: bool
     ) -> torch.Tensor:
-        """Return a tensor with the stored values: ``live`` if it may be changed ``in_place``. ``keeps_shape``: its
-        shape follows from a new setting. ``rebinds``: the program is about to use this very object."""
+        """Restore a tensor from its stored values. A sharded tensor is only registered in ``shards``.
+
+        Args:
+            index: The index of the captured node.
+            node: The captured node.
+            live: The current value at the node's location.
+            in_place: Whether ``live`` may be overwritten.
+            keeps_shape: Whether a changed setting determines the shape of ``live``. If so, only the overlapping region
+                is copied.
+            rebinds: Whether the program is about to use ``live`` itself, so that its ``data`` must be replaced.
+
+        Returns:
+            ``live`` or a new tensor, or ``MISSING`` if no layout is known for a sharded tensor.
+        """
         info = TensorNodeData(*node.data)
         name, bundle_row = info.where
         if isinstance(live, torch.Tensor) and is_freed(live):
             live = None
         has_same_shape = isinstance(live, torch.Tensor) and list(live.shape) == info.shape
         if in_place and has_same_shape and bundle_row is None and info.is_sharded != (shard_spec_of(live) is not None):
-            self.shards[name] = live  # another number of ranks may have another layout
+            self.shards[name] = live  # the layout may differ with a different world size
             return live
         if info.is_sharded:
             return self._shard_target(info, live)
@@ -120,7 +147,7 @@ class TensorWriter:
         tensor = torch.empty(source.shape, dtype=source.dtype, device=_device(info, live))
         name, _ = info.where
         strides = self._strides.get(name)
-        if strides is not None:  # kernels are chosen by the layout
+        if strides is not None:  # preserve the memory layout, which affects kernel selection
             order = sorted(range(source.dim()), key=lambda dim: -strides[dim])
             tensor = torch.empty_permuted(source.shape, order, dtype=source.dtype, device=tensor.device)
         copy_all([tensor], [source])
@@ -129,14 +156,16 @@ class TensorWriter:
         return tensor.expand(info.shape)
 
     def _attach_grad_fn(self, tensor: torch.Tensor, info: TensorNodeData) -> torch.Tensor:
+        """Give a placeholder ``grad_fn`` that calls ``on_backward`` to a tensor that had an autograd graph."""
         if info.grad < HAS_GRAD_FN:
             return tensor
         on_backward = self._on_backward
         tensor.register_hook(lambda _: on_backward())
         with torch.enable_grad():
-            return tensor.clone()  # the program may add to it in place, which a leaf does not allow
+            return tensor.clone()  # the program may modify the tensor in place, which a leaf does not allow
 
     def _shard_target(self, info: TensorNodeData, live: object) -> torch.Tensor:
+        """Register and return a sharded tensor of the right shape to restore into, or return ``MISSING``."""
         name, _ = info.where
         previous = self.shards.get(name)
         for template in (previous, live, *self._parameters):
@@ -150,6 +179,15 @@ class TensorWriter:
         return MISSING
 
     def restore_array(self, node: GraphNode, live: Any, *, in_place: bool, keeps_shape: bool) -> object:
+        """Restore an array from its stored bytes, and return ``live`` or a new array.
+
+        Args:
+            node: The captured node.
+            live: The current value at the node's location.
+            in_place: Whether ``live`` may be overwritten.
+            keeps_shape: Whether a changed setting determines the shape of ``live``. If so, only the overlapping region
+                of a NumPy array is copied.
+        """
         info = TensorNodeData(*node.data)
         if info.source != ValueSource.STORED:
             return live
@@ -171,7 +209,7 @@ class TensorWriter:
 
 
 def _overlap(shape: Sequence[int], other_shape: Sequence[int]) -> tuple[slice, ...]:
-    """Return the index of the region that arrays of both shapes have."""
+    """Return the slices that select the region common to two shapes."""
     return tuple(slice(min(sizes)) for sizes in zip(shape, other_shape, strict=False))
 
 
@@ -197,15 +235,18 @@ def _apply_type_and_grad(tensor: torch.Tensor, info: TensorNodeData) -> torch.Te
 
 
 restarted_files: set[tuple[int, int]] = set()
-"""The device and the inode of each file that a resume has begun anew. A captured position does not apply to it."""
+"""The (device, inode) of each file that a resume has started from scratch. Captured positions do not apply to them."""
 
 
 def restore_file(node: GraphNode, path: str, live: Any) -> object:
-    """Return the open file of a node, at its position. A log that is not appended to loses the lines of lost steps."""
+    """Restore an open file to its captured position, reopening it if necessary, and return the file object.
+
+    A write-only file that is not in append mode is truncated at that position, which removes the output of lost steps.
+    """
     saved_path, mode, encoding, position, *size = node.data
     is_open = not getattr(live, "closed", True) and (not path or getattr(live, "name", None) == path)
     if "r" in mode and "+" not in mode:
-        with contextlib.suppress(OSError):  # the comparison names it
+        with contextlib.suppress(OSError):  # the comparison after the restore reports this file
             if not is_open:
                 live = open(path, "rb" if "b" in mode else "r", encoding=encoding)  # noqa: SIM115
             live.seek(position)
