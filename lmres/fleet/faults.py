@@ -1,4 +1,4 @@
-"""Which host fails when: drawn from rates, or taken from a trace of real faults."""
+"""Generate the faults of a simulated run, by sampling from fault rates or by replaying a trace of real faults."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -11,28 +11,38 @@ from lmres.drill.outages import TRACE_DAYS, TRACE_SERVERS, TracedFault
 DAY_S: Final = 86_400.0
 KINDS: Final = ("node_lost", "node_unhealthy", "process_crash", "hang", "run_lost")
 HOST_FAULT_KINDS: Final = frozenset({"node_lost", "node_unhealthy"})
-"""After these faults the host needs a repair. The others need only a restart, unless the node has too many strikes."""
+"""Faults after which the host needs repair. Other faults need only a restart, unless the node has too many strikes."""
 
 REPAIR_S: Final = 5.5 * DAY_S
-"""The mean time that a server of the trace was out of use."""
+"""The default mean repair time, which is the mean downtime of a server in the trace."""
 OUTAGE_S: Final = 1800.0
-"""The time until a lost run is started again."""
+"""The downtime after the loss of the whole run."""
 _LLAMA3 = {"node_lost": 318, "node_unhealthy": 38, "process_crash": 56, "hang": 7}
-"""The 419 unexpected interruptions of 2,048 hosts in 54 days: Llama Team, "The Llama 3 Herd of Models", arXiv
-2407.21783, table 5. Unhealthy: maintenance, temperature. Crashes: bugs, dependencies. Hangs: watchdog timeouts."""
+"""The 419 unexpected interruptions of 2,048 hosts in 54 days of Llama 3 training.
+
+Source: Llama Team, "The Llama 3 Herd of Models", arXiv 2407.21783, table 5. Maintenance and temperature count as
+unhealthy nodes, bugs and dependencies as crashes, and watchdog timeouts as hangs.
+"""
 
 RUN_LOSS_RATE: Final = {"run_lost": 1 / 30}
-"""Per day and run: an assumption."""
+"""The assumed number of losses of the whole run per day, independent of its size."""
 RATES: Final[Mapping[str, Mapping[str, float]]] = {
     "llama3": {kind: count / 54 / 2048 for kind, count in _LLAMA3.items()} | RUN_LOSS_RATE,
-    "trace": RUN_LOSS_RATE,  # the faults of hosts are in the trace itself
+    "trace": RUN_LOSS_RATE,  # host faults come from the trace
 }
-"""Faults per day and node."""
+"""Presets of fault rates by kind, in faults per node and day. ``run_lost`` is per run and day."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fault:
-    """``repair_s``: how long the host is out of use, if it is taken out. ``node`` has no meaning for ``run_lost``."""
+    """A fault in a simulated run.
+
+    Attributes:
+        at_s: The time since the start of the run.
+        node: The index of the affected host. Ignored for ``run_lost``.
+        kind: One of ``KINDS``.
+        repair_s: How long the host is unavailable if it is taken out of service. For ``run_lost``, the run's downtime.
+    """
 
     at_s: float
     node: int
@@ -43,7 +53,18 @@ class Fault:
 def drawn(
     rates: Mapping[str, float], *, hosts: int, days: float, random: Random, repair_s: float = REPAIR_S
 ) -> list[Fault]:
-    """Return independent faults in order of time. Repairs take ``repair_s`` on average."""
+    """Sample independent faults from a Poisson process.
+
+    Args:
+        rates: Faults per host and day, by kind. The rate of ``run_lost`` is per run and day.
+        hosts: The number of hosts, including standbys.
+        days: The duration of the run.
+        random: The random number generator.
+        repair_s: The mean of the exponentially distributed repair times.
+
+    Returns:
+        The faults in chronological order.
+    """
     kinds = [kind for kind, rate in rates.items() if rate > 0]
     if not kinds:
         return []
@@ -70,10 +91,19 @@ def drawn(
 
 
 def replay_trace(trace: Sequence[TracedFault], *, hosts: int, days: float, random: Random) -> list[Fault]:
-    """Return the faults of the shipped trace, for this number of hosts.
+    """Scale a trace of real outages to a cluster of the given size.
 
-    Each group of ``TRACE_SERVERS`` hosts repeats the whole trace from a day of its own, so faults at the same moment stay
-    together. A smaller group has some of its servers.
+    Each block of ``TRACE_SERVERS`` hosts loops through the whole trace from a random start day, so simultaneous faults
+    stay simultaneous. A smaller block gets a random subset of the trace's servers.
+
+    Args:
+        trace: The outages of the bundled trace (``lmres.drill.outages``).
+        hosts: The number of hosts, including standbys.
+        days: The duration of the run.
+        random: The random number generator.
+
+    Returns:
+        The outages as ``node_lost`` faults, not sorted by time.
     """
     names = sorted({outage.node for outage in trace})
     faults = []

@@ -1,4 +1,4 @@
-"""Take fault rates and recovery times from the events of an earlier run."""
+"""Measure fault rates and recovery times from the events of an earlier run, as inputs for the simulation."""
 
 import statistics
 from collections import Counter
@@ -11,7 +11,14 @@ from lmres.scout.failures import failure_traits
 
 
 def measure_rates(events: Sequence[AgentEvent]) -> tuple[dict[str, float], float | None]:
-    """Return the faults per day and node, and the seconds of a restart. Raises ConfigError if there are no faults."""
+    """Measure the fault rates and the restart time of the newest run in an event log.
+
+    Returns:
+        The faults per node and day by kind, and the median restart time in seconds (None if it was never measured).
+
+    Raises:
+        ConfigError: If the run had no faults.
+    """
     _, events = choose_run(events, None)
     replicas = len({e.replica for e in events if e.is_of_own_run}) or 1
     node_counts = [replicas * len(e.plan.active_map()) + len(e.plan.standby) for e in events if e.plan is not None]

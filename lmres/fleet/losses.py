@@ -1,7 +1,7 @@
-"""Add up the time that a run loses, by its source, in seconds. What is left was used for training.
+"""Compute how many seconds a simulated run loses, by source. The remaining time is useful training.
 
-Restart mode follows Young (CACM 1974) and Daly (FGCS 2006): between two captures the program works for ``interval_s``,
-a capture holds it up for ``capture_s``, and a fault takes back the work since the last one.
+The model for restart mode follows Young (CACM 1974) and Daly (FGCS 2006): the program trains for ``interval_s`` between
+snapshots, each capture blocks it for ``capture_s``, and a fault discards the work since the last snapshot.
 """
 
 import math
@@ -24,20 +24,23 @@ SOURCES: Final = (
     "slower steps",
 )
 DETECT_S: Final[Mapping[str, float]] = {"node_lost": 0.7, "process_crash": 0.1, "hang": AUTO_MIN_MS / 1000}
-"""Measured, except for a hang: that is the shortest time limit of ``detection.hang_timeout_s: auto``."""
+"""Measured detection times by fault kind. For a hang, the minimum of ``detection.hang_timeout_s: auto`` is used."""
 QUORUM_SLOWDOWN: Final = 0.12
-"""How much longer a step takes in quorum mode, where gradients go through the hosts' memory (measured on CPUs)."""
+"""The relative increase in step time in quorum mode, where gradients pass through host memory. Measured on CPUs."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Times:
-    """Times of the program, in seconds.
+    """The durations that determine the cost of snapshots and recoveries, in seconds.
 
-    - ``detect_s``: from a fault to its detection, by kind; ``restart_s``: from there to the next new step.
-    - ``interval_s``: work between two captures; ``capture_s``: how long a capture holds up the program.
-    - ``lag_s``: from a capture until it can be restored.
-    - ``durable_s``: work between two states in files.
-    - ``join_s``: in quorum mode, how long the others wait to hand their state to a new replica.
+    Attributes:
+        detect_s: The time from a fault to its detection, by fault kind.
+        restart_s: The time from detection to the next new step.
+        interval_s: The training time between two snapshots.
+        capture_s: How long a capture blocks the program.
+        durable_s: The training time between two checkpoints.
+        lag_s: The time from a capture until the snapshot can be restored.
+        join_s: In quorum mode, how long the quorum is blocked while it heals a joining replica.
     """
 
     detect_s: Mapping[str, float]
@@ -50,12 +53,21 @@ class Times:
 
 
 def overhead_of(lost: Mapping[str, float]) -> float:
-    """Return the sum of the losses, without the waits for hosts. Those depend on the repairs, not on the software."""
+    """Sum the lost time, excluding the waits for hosts, which depend on repair times rather than on the software."""
     return math.fsum(share for source, share in lost.items() if source not in ("no standby", "run lost"))
 
 
 def restarting(stops: Sequence[Interruption], times: Times, *, end_s: float) -> dict[str, float]:
-    """Return the losses in ``mode: restart``. ``stops`` are in order of time."""
+    """Compute the time lost in ``mode: restart``, where every interruption restarts all workers.
+
+    Args:
+        stops: The interruptions in chronological order.
+        times: The durations of snapshots and recoveries.
+        end_s: The duration of the run.
+
+    Returns:
+        The seconds lost to each of ``SOURCES``.
+    """
     lost = dict.fromkeys(SOURCES, 0.0)
     recovery: list[tuple[str, float, float]] = []  # source, begin and end of each phase
     cycle_s = times.interval_s + times.capture_s
@@ -68,12 +80,12 @@ def restarting(stops: Sequence[Interruption], times: Times, *, end_s: float) -> 
         if at_s >= end_s:
             break
         if at_s < resumes_s and stop.kind not in HOST_FAULT_KINDS and stop.kind != "run_lost":
-            continue  # no worker runs that could fail
+            continue  # no worker is running, so none can crash or hang
 
         _add_phases(lost, recovery, until_s=at_s)
         worked_s = max(0.0, at_s - resumes_s)
         repeated_s = min(worked_s, (worked_s - times.lag_s) % cycle_s + times.lag_s)
-        if stop.kind == "node_unhealthy":  # all pause first, so no step is lost
+        if stop.kind == "node_unhealthy":  # the workers pause first, so no step is lost
             repeated_s = 0.0
         trained_s += worked_s - repeated_s
         if stop.kind == "run_lost":
@@ -101,14 +113,24 @@ def restarting(stops: Sequence[Interruption], times: Times, *, end_s: float) -> 
 
 
 def _add_phases(lost: dict[str, float], phases: Sequence[tuple[str, float, float]], *, until_s: float) -> None:
+    """Add the duration of each recovery phase to ``lost``, counting only the time before ``until_s``."""
     for source, begin_s, phase_end_s in phases:
         lost[source] += max(0.0, min(phase_end_s, until_s) - begin_s)
 
 
 def quorum_mode_losses(stops: Sequence[Interruption], times: Times, *, end_s: float, replicas: int) -> dict[str, float]:
-    """Return the losses in ``mode: quorum``, where the other replicas continue.
+    """Compute the time lost in ``mode: quorum``, where the unaffected replica groups keep training.
 
-    Of two nodes that are away at the same time, each counts as a replica of its own.
+    Nodes that are down at the same time are assumed to belong to different replica groups.
+
+    Args:
+        stops: The interruptions in chronological order.
+        times: The durations of snapshots and recoveries.
+        end_s: The duration of the run.
+        replicas: The number of replica groups.
+
+    Returns:
+        The seconds lost to each of ``SOURCES``.
     """
     lost = dict.fromkeys(SOURCES, 0.0)
     for stop in stops:

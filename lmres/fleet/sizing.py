@@ -1,7 +1,8 @@
-"""Choose the number of standbys, the intervals and the mode for a planned run.
+"""Recommend the number of standbys, the snapshot and checkpoint intervals, and the mode for a planned run.
 
-One more standby is worth it if the run gains more than this host could have done as an active node. So the best number
-is the one with which all hosts together do the most work. A bad run decides, because a person plans only one run.
+An extra standby pays off if it saves more work than the same host would contribute as an active node. The best count
+therefore maximizes the useful work per host, including standbys. Counts are compared at the 5th percentile of goodput,
+because the user plans a single run, which may be an unlucky one.
 """
 
 import math
@@ -17,33 +18,40 @@ from lmres.gemini.protocol.interval import SAMPLE_WINDOW, CostSample, IntervalCo
 from lmres.policy.schema import Policy
 
 MIN_SAVING: Final = 0.005
-"""A setting other than the default must save at least this part of the time."""
+"""The fraction of the run's time that a non-default setting must save to be recommended."""
 
 CAPTURE_S: Final = 0.015
 COPY_S_PER_GIB: Final = 0.4
-"""Measured on CPUs. The copy runs beside the program, which waits only if the copy takes longer than a step."""
+"""The capture time per GiB, measured on CPUs. The copy blocks the program only if it takes longer than a step."""
 RESTART_S: Final = 0.3
 RESTORE_S_PER_GIB: Final = 0.6
-"""Measured on CPUs, with a tiny program that starts at once."""
+"""The restore time per GiB. Like ``RESTART_S``, measured on CPUs with a tiny program that starts immediately."""
 WRITE_S_PER_GIB: Final = 1.0
-"""An assumption: it depends on the file system."""
+"""The assumed checkpoint write time per GiB. The real value depends on the file system."""
 TRANSFER_S_PER_GIB: Final = 0.7
-"""An assumption: eight workers share 100 Gb/s to another host."""
+"""The assumed time per GiB to copy a snapshot to another host, with eight workers sharing 100 Gb/s."""
 REPLAY_STEPS: Final = 0.02
-"""An assumption: the replay of one layer, at each snapshot, takes this part of a step."""
+"""The assumed cost of replaying one layer at each snapshot, as a fraction of a step."""
 REQUEUE_S: Final = 600.0
-"""An assumption: the scheduler starts a failed job again, and its processes import their modules."""
+"""The assumed time for the scheduler to restart a failed job, and for its processes to import their modules."""
 
 Mode = Literal["restart", "quorum"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PlannedRun:
-    """A run to size.
+    """The parameters of the training run to simulate.
 
-    ``state_gib``: the state of one worker. ``restart_s``: from the detection of a fault to the next new step.
-    ``run_loss_interval_s``: the mean time between losses of the whole run. ``replicas``: copies of the model that can train in
-    quorum mode, 0 if it can not be used. ``requeue_s``: how much longer the restart of a plain job takes.
+    Attributes:
+        nodes: The number of active nodes.
+        days: The duration of the run.
+        step_s: The duration of one step.
+        state_gib: The size of one worker's training state.
+        restart_s: The time from the detection of a fault to the next new step.
+        run_loss_interval_s: The mean time between losses of the whole run.
+        policy: The run's policy.
+        replicas: The number of replica groups in quorum mode, or 0 if that mode cannot be used.
+        requeue_s: The additional restart time of a job without lmres.
     """
 
     nodes: int
@@ -59,11 +67,17 @@ class PlannedRun:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SimulationResult:
-    """The result for one number of standbys, over all random runs. Shares are parts of the run's time.
+    """Statistics over all simulated runs with one standby count.
 
-    ``goodput``: the median; nine of ten runs are between ``low`` and ``high``. ``work``: the part of the time of all
-    hosts, standbys too, that is used for training in a run with the goodput ``low``. ``ends``, ``lost``: how often a
-    run ends, and what it loses by source, on average.
+    Attributes:
+        standbys: The number of standbys.
+        mode: The usable mode that lost the least time. The statistics refer to this mode.
+        goodput: The median fraction of the run's time that is spent on useful training.
+        low: The 5th percentile of the goodput.
+        high: The 95th percentile of the goodput.
+        work: The useful fraction of all hosts' time, including the standbys, at the goodput ``low``.
+        ends: The mean number of times that the job exits and must be restarted.
+        lost: The mean fraction of the run's time that is lost, by source.
     """
 
     standbys: int
@@ -78,7 +92,13 @@ class SimulationResult:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BaselineJob:
-    """A job that waits ``write_s`` for a checkpoint after each ``interval_s``. ``cost``: as in ``SizingAdvice``."""
+    """The result for a job without lmres that writes blocking checkpoints, for comparison.
+
+    Attributes:
+        cost: The fraction of time lost to checkpoints and failures, excluding the waits for hosts.
+        interval_s: The training time between two checkpoints.
+        write_s: How long each checkpoint blocks the job.
+    """
 
     cost: float
     interval_s: float
@@ -87,10 +107,19 @@ class BaselineJob:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SizingAdvice:
-    """``capture_steps``: None if ``auto`` is as good. ``durable_steps``: None if no files are needed, because the whole
-    run is never lost. ``rows``: one for each number of standbys. ``cost``: the share of the time that protection and
-    failures take in the ``best`` row, without the waits for hosts. ``snapshot_s``, ``interval_s``: the cost of one
-    snapshot, and the work between two."""
+    """The recommended settings for a planned run, with the simulation results behind them.
+
+    Attributes:
+        best: The result for the recommended standby count.
+        capture_steps: The recommended snapshot interval, or None if ``auto`` is about as good.
+        durable_steps: The recommended checkpoint interval, or None if the whole run is never lost and so needs none.
+        faults_per_day: The mean number of faults per day, without standbys.
+        rows: The result for each simulated standby count, in ascending order.
+        cost: The fraction of time that ``best`` loses to snapshots and failures, excluding the waits for hosts.
+        snapshot_s: The training time that one snapshot costs.
+        interval_s: The training time between two snapshots.
+        plain: The result for the same job without lmres.
+    """
 
     best: SimulationResult
     capture_steps: int | None
@@ -104,14 +133,20 @@ class SizingAdvice:
 
 
 def _rounded_steps(interval_s: float, step_s: float) -> int:
-    """Return the interval in steps, with two digits: more would look exact."""
+    """Convert an interval to steps, rounded to two significant digits to avoid false precision."""
     return max(1, int(float(f"{interval_s / step_s:.2g}")))
 
 
 def advise(
     run: PlannedRun, sample_runs: Callable[[int], Sequence[Sequence[Fault]]], standbys: Sequence[int] = ()
 ) -> SizingAdvice:
-    """Play the run with several numbers of standbys. ``draw`` returns the faults of so many hosts in each run."""
+    """Simulate a run with several standby counts, and recommend the best settings.
+
+    Args:
+        run: The run to simulate.
+        sample_runs: Takes a number of hosts, and returns one fault timeline per simulated run.
+        standbys: The standby counts to compare. If empty, search for the best count.
+    """
     end_s = run.days * DAY_S
     baseline_runs = sample_runs(run.nodes)
     times, capture_steps = _choose_timings(run, baseline_runs)
@@ -119,7 +154,8 @@ def advise(
         min(fault.repair_s, end_s) for faults in baseline_runs for fault in faults if fault.kind in HOST_FAULT_KINDS
     )
     hosts_in_repair = repair_s / end_s / len(baseline_runs)
-    # From too few standbys to too many: the average number of hosts in repair, and more.
+    # By default, span the range from too few standbys to too many: 0, then the mean number of hosts in repair plus an
+    # increasing number of standard deviations.
     counts = sorted(set(standbys))
     if not counts:
         estimates = (
@@ -129,7 +165,7 @@ def advise(
 
     runs = sample_runs(run.nodes + counts[-1])
     rows = {count: simulate_runs(run, runs, times, standbys=count) for count in counts}
-    if not standbys:  # look closer around the best
+    if not standbys:  # refine the search around the best count
         best_index = counts.index(max(rows, key=lambda count: rows[count].work))
         low = counts[max(0, best_index - 1)]
         high = counts[min(best_index + 1, len(counts) - 1)]
@@ -154,14 +190,18 @@ def advise(
 
 
 def _choose_timings(run: PlannedRun, runs: Sequence[Sequence[Fault]]) -> tuple[Times, int | None]:
-    """Return the times of the run with the best intervals, and ``capture_steps``."""
+    """Choose the snapshot and checkpoint intervals for the sampled fault timelines.
+
+    Returns:
+        The durations to simulate with, and the recommended snapshot interval in steps (None to keep ``auto``).
+    """
     end_s = run.days * DAY_S
     step_s = run.step_s
     checkpoint = run.policy.checkpoint
     rollback_count = sum(1 for faults in runs for fault in faults if fault.kind not in ("node_unhealthy", "run_lost"))
     mtbf_s = end_s * len(runs) / max(1, rollback_count)
 
-    # As ``interval_steps: auto`` chooses in the middle of the run, halfway between two faults.
+    # Find the interval that ``interval_steps: auto`` would choose in the middle of the run, halfway between two faults.
     rules = IntervalConfig(
         overhead_budget=checkpoint.overhead_budget,
         max_interval_s=checkpoint.max_interval_s,
@@ -204,7 +244,7 @@ def _choose_timings(run: PlannedRun, runs: Sequence[Sequence[Fault]]) -> tuple[T
 
 
 def _simulate_baseline(run: PlannedRun, runs: Sequence[Sequence[Fault]], standbys: int) -> BaselineJob:
-    """Play the same faults, with the same spare hosts, for a job without ``lmres``. It notices a fault as soon."""
+    """Simulate a job without lmres, assuming the same faults, spare hosts and detection times."""
     end_s = run.days * DAY_S
     write_s = WRITE_S_PER_GIB * run.state_gib
     stops_by_run = [
@@ -224,7 +264,16 @@ def _simulate_baseline(run: PlannedRun, runs: Sequence[Sequence[Fault]], standby
 
 
 def simulate_runs(run: PlannedRun, runs: Sequence[Sequence[Fault]], times: Times, *, standbys: int) -> SimulationResult:
-    """Play the run once for each list of faults. If quorum mode can be used, the better mode counts."""
+    """Simulate the run once per fault timeline, and summarize the results.
+
+    If quorum mode can be used, both modes are simulated and the better one is reported.
+
+    Args:
+        run: The run to simulate.
+        runs: The fault timelines, each in chronological order.
+        times: The durations of snapshots and recoveries.
+        standbys: The number of standbys.
+    """
     end_s = run.days * DAY_S
     recovery = run.policy.recovery
     stops_by_run = [interruptions(faults, nodes=run.nodes, standbys=standbys, policy=recovery) for faults in runs]
@@ -252,7 +301,7 @@ def simulate_runs(run: PlannedRun, runs: Sequence[Sequence[Fault]], times: Times
 
 
 def _count_job_exits(stops: Sequence[Interruption], end_s: float) -> int:
-    """Return how often the run ends. While it waits to be started again, it can not end once more."""
+    """Count how often the job exits before ``end_s``, ignoring faults that occur while it is already down."""
     count = 0
     restarted_s = 0.0
     for stop in stops:

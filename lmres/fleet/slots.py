@@ -1,8 +1,10 @@
-"""Let a run of any size meet its faults, and find out when a slot is empty.
+"""Simulate how a run's slots are vacated and refilled as hosts fail and are repaired.
 
-The shipped decision says who keeps a slot (``reaction``). A healthy node takes no part in a decision about another
-one. So the question is asked in a run of two nodes, and most answers are remembered. The decision can not know when a
-repaired host comes back. Such a host takes an empty slot, else that of an unhealthy node, else it is a standby.
+The real planner decides the reaction to each fault (``planner_reaction``). Healthy nodes do not affect that decision,
+so the planner runs on a two-node model regardless of the run's size, and its answers are cached.
+
+Repairs are simulated here, because the planner cannot know when a host returns. A repaired host takes an empty slot if
+there is one, otherwise replaces an unhealthy node, and otherwise becomes a standby.
 """
 
 import heapq
@@ -34,9 +36,12 @@ _STANDBY = "standby"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PlannerReaction:
-    """``slot``: the same node restarts, a standby takes over, it stays empty, the run ends, or training goes on.
+    """The planner's reaction to a fault on an active node.
 
-    ``strikes_s``: the age of each strike that the node has from now on.
+    Attributes:
+        slot: What happens to the node's slot: the same node ``restarts``, the slot is ``taken`` by a standby, it stays
+            ``empty``, the run ``ends``, or the node ``trains`` on without interruption.
+        strike_ages_s: The age of each strike that the node has after the fault.
     """
 
     slot: Literal["restarts", "taken", "empty", "ends", "trains"]
@@ -47,9 +52,14 @@ class PlannerReaction:
 def planner_reaction(
     policy: Recovery, kind: str, *, has_standby: bool, strike_ages_s: tuple[int, ...] = (), wait_over: bool = False
 ) -> PlannerReaction:
-    """Return what the agents decide.
+    """Run the real planner on a two-node run in which one node has a fault, and summarize its decision.
 
-    ``strikes_s``: the age of each strike of the node. ``wait_over``: no standby has come within ``join_timeout``.
+    Args:
+        policy: The ``recovery`` section of the policy.
+        kind: The kind of fault.
+        has_standby: Whether a standby is available.
+        strike_ages_s: The age of each strike that the faulty node already has.
+        wait_over: Whether ``join_timeout`` has passed without a standby joining.
     """
     names = [_OTHER, _VICTIM]
     if has_standby:
@@ -110,7 +120,7 @@ def _initial_records(names: Sequence[str], strike_ages_s: tuple[int, ...]) -> It
 
 
 def _fault_record(kind: str) -> Gone | HostHealth | Evidence:
-    """Return the record that reports this fault of the victim."""
+    """Build the store record that reports a fault of this kind on the victim node."""
     if kind == "node_lost":
         return Gone(node_id=_VICTIM, incarnation=_VICTIM, how="lost", reason=kind, by=_OTHER)
     if kind == "node_unhealthy":
@@ -124,9 +134,13 @@ def _fault_record(kind: str) -> Gone | HostHealth | Evidence:
 
 @dataclass(frozen=True, slots=True)
 class Interruption:
-    """A fault that stops the workers. ``filled_s``: when the slot has a node again, ``at_s`` if it never was empty.
+    """A stop of the workers that a fault causes.
 
-    ``ends``: the run ends, and its scheduler must start it again.
+    Attributes:
+        at_s: When the workers stop.
+        kind: The kind of fault.
+        filled_s: When the slot has a node again. Equal to ``at_s`` if the slot was never empty.
+        ends_job: Whether the job exits, so that the scheduler must restart it.
     """
 
     at_s: float
@@ -137,9 +151,17 @@ class Interruption:
 
 @dataclass(slots=True, kw_only=True)
 class _HostPool:
-    """``spare``: the standbys in order of registration. ``repaired_at_s``: when a host that is out of use returns.
+    """The state of all hosts during one simulated run.
 
-    ``empty``: the faults that left a slot without a node. ``ailing``: unhealthy nodes that still train.
+    Attributes:
+        policy: The ``recovery`` section of the policy.
+        standbys: The standby hosts, as an ordered set in order of registration.
+        repaired_at_s: When each host under repair returns.
+        repair_heap: The pending repairs as (completion time, host). May contain superseded entries.
+        strike_times_s: When each host received its strikes.
+        unfilled: The faults whose slots are still empty, oldest first.
+        unhealthy: The unhealthy hosts that are still training, with their faults.
+        interruptions: The interruptions recorded so far.
     """
 
     policy: Recovery
@@ -152,6 +174,7 @@ class _HostPool:
     interruptions: list[Interruption] = field(default_factory=list)
 
     def on_fault(self, fault: Fault) -> None:
+        """Apply a fault to the whole run, an idle host or an active node."""
         node = fault.node
         until_s = fault.at_s + fault.repair_s
         if fault.kind == "run_lost":
@@ -165,7 +188,8 @@ class _HostPool:
     def _on_active_fault(self, fault: Fault) -> None:
         node = fault.node
         at_s = fault.at_s
-        max_age_s = int(self.policy.strikes_window_s) + 1  # no older strike counts, so all of them are one question
+        # Strikes outside the window do not count, so clamp their ages to share one cached reaction.
+        max_age_s = int(self.policy.strikes_window_s) + 1
         ages = tuple(min(max_age_s, int(at_s - strike_s)) for strike_s in self.strike_times_s.get(node, ()))
         outcome = planner_reaction(self.policy, fault.kind, has_standby=bool(self.standbys), strike_ages_s=ages)
 
@@ -190,12 +214,13 @@ class _HostPool:
         heapq.heappush(self.repair_heap, (until_s, node))
 
     def finish_repairs(self, now_s: float) -> None:
+        """Put the hosts whose repairs end by ``now_s`` back into service."""
         while self.repair_heap:
             at_s, node = self.repair_heap[0]
             if at_s > now_s:
                 break
             heapq.heappop(self.repair_heap)
-            if self.repaired_at_s.get(node) != at_s:  # it has failed again before its return
+            if self.repaired_at_s.get(node) != at_s:  # the host failed again during its repair
                 continue
 
             del self.repaired_at_s[node]
@@ -215,14 +240,21 @@ class _HostPool:
 
 
 def interruptions(faults: Iterable[Fault], *, nodes: int, standbys: int, policy: Recovery) -> list[Interruption]:
-    """Return what stops a run of ``nodes`` active nodes, in order of time.
+    """Simulate a run's reaction to a timeline of faults.
 
-    ``faults`` are in order of time. Those of hosts that this run does not have are ignored.
+    Args:
+        faults: The faults in chronological order. Faults of hosts beyond ``nodes + standbys`` are ignored.
+        nodes: The number of active nodes.
+        standbys: The initial number of standbys.
+        policy: The ``recovery`` section of the policy.
+
+    Returns:
+        The interruptions of training in chronological order.
     """
     hosts = _HostPool(policy=policy, standbys=dict.fromkeys(range(nodes, nodes + standbys)))
     for fault in faults:
         if fault.node < nodes + standbys or fault.kind == "run_lost":
             hosts.finish_repairs(fault.at_s)
             hosts.on_fault(fault)
-    hosts.finish_repairs(math.inf)  # then every slot has a node again
+    hosts.finish_repairs(math.inf)  # records the interruptions of the slots that are still empty
     return sorted(hosts.interruptions, key=lambda stop: stop.at_s)

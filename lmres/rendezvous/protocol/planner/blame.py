@@ -1,13 +1,16 @@
-"""Find the first cause of a failure, and the node that it counts against.
+"""Find the first cause of a failure, and the node to blame for it.
 
-A witness is a piece of evidence, or a node that has gone. The first cause is the witness with the most weight, and of
-these the earliest. A worker that is killed after another one on its host has exited is not the cause: launchers and
-containers kill what is left. The cause is *clear* only if no other witness of the same weight could have been first;
-an unclear cause gives no node a strike. A failure that keeps coming back at the same step is counted (``FailureStreak``), so
-that a program that always fails comes to an end.
+A fault is observed either as evidence or as the loss of a node. The first cause is the earliest of the faults with the
+highest weight. A worker that is killed after another worker on its host has exited is not the cause, because launchers
+and containers kill the remaining processes.
 
-An error of a GPU that may be the program's or the hardware's (``unclear`` in ``scout.device_errors``) counts against a
-node only while no other node has such errors too. If it comes at the same step on a second node, it is the program's.
+The cause is *conclusive* only if no other fault of the same weight could have come first. An inconclusive cause gives
+no node a strike. Failures that recur at the same step are counted in a ``FailureStreak``, so that a program that always
+fails is eventually stopped.
+
+Some GPU errors can come from either the program or the hardware (``unclear`` in ``scout.device_errors``). They count
+against a node only while no other node has them too. If such an error recurs at the same step on a second node, it is
+attributed to the program.
 """
 
 import re
@@ -25,22 +28,33 @@ from lmres.scout.evidence import LMRES_MEMORY_MARKER, WEIGHT_ORDER
 from lmres.scout.failures import failure_traits
 
 EARLY_FAILURE_MS = 120_000
-"""A failure this soon after the start of its generation may count as "the same" even if its step is not known."""
+"""A failure at an unknown step can extend a streak if it occurs within this time of the generation's start."""
 RESTORE_WINDOW_STEPS = 1000
-"""A failure that first comes more steps than this after a restore is the program's own."""
+"""A failure that first occurs more than this many steps after a restore is not attributed to the restore."""
 LOW_PROGRESS_STEPS = 2
-"""A run that gains no more with each restart does not get anywhere."""
+"""A restart that gains at most this many steps does not count as real progress."""
 _NUMBER = re.compile(r"0x[0-9a-fA-F]+|[0-9]+")
 _STEP_SEPARATOR = " | step "
 _DEVICE_ERROR_SIGNATURE = "an error on the device"
 _HOST_LEAD_STEPS = 2
-"""The host learns of a kernel's error when it next looks. By then it may be this many steps ahead of the device."""
+"""Kernel errors are reported asynchronously. The host may be this many steps ahead of the device when it sees one."""
 
 
 @dataclass(frozen=True, slots=True)
 class ObservedFault:
-    """One observation of a failure. ``slot``: set if a whole node has gone. ``is_network``: as in ``HangDiagnosis``.
-    The other fields are those of ``Evidence``."""
+    """A candidate for the first cause of a failure: evidence, a lost or late node, or a diagnosed hang.
+
+    Attributes:
+        weight: How directly the observation shows a cause: ``primary``, ``ambiguous`` or ``secondary``.
+        revision: The store revision at which the fault became known.
+        cause: What failed, and where.
+        boot_id: The boot id of the reporting host. Empty unless the fault comes from ``Evidence``.
+        at_ms: The reporter's monotonic time. Comparable only between faults with the same ``boot_id``.
+        fit: False if the affected node cannot continue to train.
+        slot: The node's slot if the fault is the loss of a whole node, otherwise None.
+        attributed: Whether the faulty node is known.
+        is_network: Whether a hang diagnosis points to the network.
+    """
 
     weight: str
     revision: int
@@ -54,7 +68,7 @@ class ObservedFault:
 
 
 def device_error_source(cause: Cause | None) -> ErrorSource | None:
-    """Return the source of a cause that is an error of a GPU or of NCCL, else None."""
+    """Classify a GPU or NCCL error by its source. Return None for any other cause."""
     if cause is None or cause.exception is None:
         return None
     is_memory = cause.exception.type_name.startswith("torch.") and cause.failure_class == "out_of_memory"
@@ -64,7 +78,10 @@ def device_error_source(cause: Cause | None) -> ErrorSource | None:
 
 
 def observed_faults(view: StoreView, newest: Plan, done: frozenset[str]) -> list[ObservedFault]:
-    """Return the evidence of this generation and the nodes that have gone, in order of arrival."""
+    """Collect the current generation's failure evidence and node losses, in order of arrival.
+
+    The loss of a node in ``done`` is ignored, because its workers have already succeeded.
+    """
     faults = [
         ObservedFault(e.weight, stored.create_revision, e.cause, e.boot_id, e.at_ms, fit=e.fit, attributed=e.attributed)
         for stored, e in view.scan(Evidence, newest.generation)
@@ -79,7 +96,7 @@ def observed_faults(view: StoreView, newest: Plan, done: frozenset[str]) -> list
 
 
 def node_loss_fault(view: StoreView, node: ActiveNode) -> ObservedFault | None:
-    """Return a witness if this node's agent has left, was declared lost or was restarted."""
+    """Return a fault if the node's agent has left, was declared lost or was restarted; otherwise None."""
     if not node.node_id or view.is_live(node.node_id, node.incarnation):
         return None
     gone = view.gone(node.node_id)
@@ -97,7 +114,7 @@ def node_loss_fault(view: StoreView, node: ActiveNode) -> ObservedFault | None:
 
 
 def late_node_faults(view: StoreView, newest: Plan, late: frozenset[str]) -> list[ObservedFault]:
-    """Return a witness for each live node that did not become ready in time. It counts as unfit until it is ready."""
+    """Return a fault for each live node that was not ready in time. The node counts as unfit until it is ready."""
     detail = f"was not ready for generation {newest.generation} in time"
     nodes = (n for n in newest.active if n.node_id in late and view.is_live(n.node_id, n.incarnation))
     return [
@@ -106,13 +123,16 @@ def late_node_faults(view: StoreView, newest: Plan, late: frozenset[str]) -> lis
 
 
 def first_cause(faults: list[ObservedFault]) -> ObservedFault | None:
-    """Return the first cause. On one boot of one host its own clock decides, which is more precise than the arrival."""
+    """Pick the fault that caused the others: the earliest one with the highest weight. Return None without faults.
+
+    Faults with the same boot id are ordered by their host's clock, which is more precise than the order of arrival.
+    """
     if not faults:
         return None
-    if any(device_error_source(w.cause) in ("hardware", "program") for w in faults):  # that explains the unclear errors
+    if any(device_error_source(w.cause) in ("hardware", "program") for w in faults):  # these explain "unclear" errors
         faults = [w for w in faults if device_error_source(w.cause) != "unclear"]
     numerical_faults = [w for w in faults if w.cause.trouble]
-    if numerical_faults:  # NaN explains the exception that it raises
+    if numerical_faults:  # non-finite values explain the exceptions that follow them
         faults = numerical_faults
     strongest = min(faults, key=lambda w: (WEIGHT_ORDER[w.weight], w.revision))
     if not strongest.boot_id:
@@ -128,10 +148,10 @@ def first_cause(faults: list[ObservedFault]) -> ObservedFault | None:
 
 
 def is_conclusive(first_fault: ObservedFault | None, faults: list[ObservedFault]) -> bool:
-    """Return whether the first witness really shows the cause, and not only a consequence.
+    """Return whether the first fault is known to be the cause of the failure, rather than a consequence.
 
-    A broken connection blames no node. If workers on several nodes ended with ambiguous exits, all but one are
-    consequences, and it is not known which one is the cause. The same holds for unclear errors of GPUs.
+    A broken connection is never conclusive. If workers on several nodes have ambiguous exits, any one of them could be
+    the cause. The same holds for ``unclear`` GPU errors on several nodes.
     """
     if first_fault is None:
         return True
@@ -147,11 +167,18 @@ def is_conclusive(first_fault: ObservedFault | None, faults: list[ObservedFault]
 def next_streak(
     newest: Plan, first_fault: ObservedFault | None, conclusive: bool, generation_ms: int, resume_step: int
 ) -> FailureStreak:
-    """Return the count of equal failures. ``resume_step``: the step that the next generation restores, 0 for none.
+    """Extend the streak of identical failures with this failure, or start a new streak.
 
-    A failure at an unknown step counts as the same only soon after the start of its generation. No failure counts as
-    the same if the run has made progress, that is if the next generation restores a later step than this one did. But
-    a newer state on the way to the same failing step is no progress.
+    A failure at an unknown step extends the streak only early in its generation or during setup, and only if the run
+    has made no progress. Progress means that the next generation restores a later step than the current one did. A
+    newer snapshot does not count as progress if the program still fails at the same known step.
+
+    Args:
+        newest: The newest committed plan.
+        first_fault: The first cause of the failure, or None if nothing failed.
+        conclusive: Whether ``first_fault`` is known to be the cause.
+        generation_ms: How long the current generation has lasted.
+        resume_step: The step that the next generation restores, or 0 if there is no snapshot.
     """
     if first_fault is None:
         return FailureStreak()
@@ -176,10 +203,11 @@ def next_streak(
 
 
 def _is_same_failure(signature: str, step: int | None, newest: Plan) -> bool:
-    """Return whether the last failure had the same signature.
+    """Return whether a failure's signature matches that of the previous failure.
 
-    The step is not compared if the program started by itself without our parts, because its first step is then not
-    known. Without seeking (``direct``) the loop begins anew, so it comes to the same place that many steps later.
+    Steps are not compared if the program ran without lmres and without a snapshot, because its starting step is then
+    unknown. After a restore without seeking (``Fallback.direct``), the loop starts from its beginning, so the failing
+    step is offset by the restored step.
     """
     previous = newest.streak.signature
     if signature == previous:
@@ -203,21 +231,30 @@ def _is_same_failure(signature: str, step: int | None, newest: Plan) -> bool:
 
 
 def _signature(fault: ObservedFault, conclusive: bool, *, restored: bool) -> str:
-    """Return a text that is equal for equal failures at the same step, or "" if failures can not be compared.
+    """Build a string that is equal for identical failures at the same step.
 
-    A signal or a lost node says little by itself, so it counts only at a known step. Numbers in a message (ports,
-    process ids, addresses) are left out because they change. So is the rank, where which of several ranks is heard
-    first is chance. ``restored``: the next generation restores a state, so steps are counted from the start of the run,
-    not of the generation.
+    A signal or a node loss carries little information, so it gets a signature only if its step is known. Numbers in
+    exception messages (ports, process ids, addresses) are masked because they vary. The rank is omitted where any of
+    several ranks could have reported first.
+
+    Args:
+        fault: The first cause of the failure.
+        conclusive: Whether ``fault`` is known to be the cause.
+        restored: Whether the next generation restores a snapshot, so that steps count from the start of the run instead
+            of the start of the generation.
+
+    Returns:
+        The signature, or an empty string if this failure cannot be compared with others.
     """
     cause = fault.cause
     traits = failure_traits(cause.failure_class)
     if traits.accumulates and cause.step and not restored:
         return ""  # a leak ends every generation after the same number of steps
     if device_error_source(cause) in ("program", "unclear"):
-        return f"{_DEVICE_ERROR_SIGNATURE}{_STEP_SEPARATOR}{cause.step}"  # which call, library or thread meets the error first is chance
+        # Leave out the message: any call, library or thread may be the first to hit the error.
+        return f"{_DEVICE_ERROR_SIGNATURE}{_STEP_SEPARATOR}{cause.step}"
     if cause.after_loop:
-        return f"after the loop{_STEP_SEPARATOR}"  # an upload may fail in another way each time
+        return f"after the loop{_STEP_SEPARATOR}"  # an upload, for example, may fail differently each time
 
     if not conclusive:
         description = "several workers, no clear cause"
@@ -241,7 +278,7 @@ def _signature(fault: ObservedFault, conclusive: bool, *, restored: bool) -> str
 
 
 def charged_node(first_fault: ObservedFault | None, newest: Plan, missing: frozenset[str]) -> ActiveNode | None:
-    """Return the node whose worker was at fault, None if no worker was."""
+    """Return the node whose worker caused the failure, or None if no worker did or the node is in ``missing``."""
     if first_fault is None or first_fault.weight == "secondary" or first_fault.cause.rank is None:
         return None
     if first_fault.cause.after_loop or first_fault.cause.exit_status == 0:
@@ -257,22 +294,31 @@ def next_strikes(
     run_ms: int,
     policy: Recovery,
 ) -> tuple[Strike, ...]:
-    """Return the strikes that still count, with a new one for the ``charged`` node if there is one."""
+    """Drop expired strikes, and add one for the charged node if the failure may be that node's fault.
+
+    Args:
+        newest: The newest committed plan.
+        first_fault: The first cause of the failure, or None if nothing failed.
+        charged: The node whose worker caused the failure, or None to add no strike.
+        streak: The failure streak, including this failure.
+        run_ms: The total duration of all generations so far, which serves as the timestamp of a strike.
+        policy: The ``recovery`` section of the policy.
+    """
     window_ms = int(policy.strikes_window_s * 1000)
     strikes = [s for s in newest.strikes if run_ms - s.at_run_ms <= window_ms]
     if charged is not None and first_fault is not None and _counts_as_strike(first_fault.cause, newest, streak):
-        # A strike for bad numbers stays only if the same steps were finite when they were repeated.
+        # A strike for non-finite values is kept only if the repeated steps are finite, which points to the hardware.
         is_hardware = device_error_source(first_fault.cause) == "hardware" or first_fault.cause.trouble is not None
         strikes.append(Strike(node_id=charged.node_id, at_run_ms=run_ms, is_hardware=is_hardware))
     return tuple(strikes)
 
 
 def _counts_as_strike(cause: Cause, newest: Plan, streak: FailureStreak) -> bool:
-    """Return whether this failure may come from the node on which it happened."""
+    """Return whether the node on which a failure occurred may have caused it."""
     if recurs_across_nodes(cause, newest, streak):
         return False
     if newest.group is not None and cause.exit_status == ExitCode.INFRASTRUCTURE_LOST:
-        return False  # the worker must start again because of another replica
+        return False  # another replica group forced this worker to restart
     source = device_error_source(cause)
     previous_cause = newest.cause
     if source == "unclear" and previous_cause is not None and device_error_source(previous_cause) == "unclear":
@@ -283,8 +329,10 @@ def _counts_as_strike(cause: Cause, newest: Plan, streak: FailureStreak) -> bool
 
 
 def recurs_across_nodes(cause: Cause, newest: Plan, streak: FailureStreak) -> bool:
-    """Return whether this is an unclear error of a GPU that two nodes have had at the same step, one after the other.
-    ``streak`` includes it."""
+    """Return whether an ``unclear`` GPU error occurred at the same step on two nodes in succession.
+
+    Such an error is attributed to the program. ``streak`` must already include this failure.
+    """
     previous_cause = newest.cause
     if (
         previous_cause is None

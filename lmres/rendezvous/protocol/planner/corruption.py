@@ -1,20 +1,23 @@
-"""Turn the differences that the vaults find between replicas (``lmres.gemini.protocol.certify``) into evidence.
+"""Convert mismatches between replicas into evidence of silent data corruption.
 
-======= ============================================================ =================================================
-check   what was found                                               what follows
-======= ============================================================ =================================================
-state   replicas have different parameters or optimizer state        restore the newest state on which they agree
-replay  replicas computed a part of the model twice, and differ      restore the newest state that a replay verified
-once    one computation gave two results, and then the same again    an event; no rank is accused
-again   the same steps were repeated and now all replicas agree, so  replace the node if there is a standby
-        the ranks that differed the first time were wrong
-======= ============================================================ =================================================
+The vaults find the mismatches (``lmres.gemini.protocol.certify``); in quorum mode the workers report them.
 
-If a majority agrees, the node of the others is replaced too. Without a majority no node gets a strike or is
-quarantined. But a faulty device computes wrongly again when the steps are repeated. So if two replicas differ in a
-replay, a standby takes the higher slot of the two, as a third opinion. If they differ again, the node that stayed is
-wrong. If the part passes twice (``cleared``), the node that was replaced is wrong. If the policy says ``report``, there
-are only events.
+======= ======================================================== ====================================================
+check   finding                                                  reaction
+======= ======================================================== ====================================================
+state   replicas have different parameters or optimizer state    restore the newest snapshot on which they agree
+replay  replicas recomputed a module and got different results   restore the newest snapshot certified by replay
+once    a computation gave two results, but this did not recur   log an event; no rank is blamed
+again   all replicas agree after repeating the steps, so the     replace their nodes if standbys are available
+        ranks that differed the first time were wrong
+======= ======================================================== ====================================================
+
+If a majority agrees, the nodes of the minority are also replaced. Without a majority, no node gets a strike or is
+quarantined. A faulty device, however, computes wrong results again when the steps are repeated. So if two replicas
+differ in a replay, a standby takes the higher of their slots as a tiebreaker. If the mismatch recurs, the node that
+stayed is faulty. If the module passes twice (``cleared``), the replaced node was faulty.
+
+If the policy says ``report``, all findings only produce events.
 """
 
 from collections.abc import Mapping, Sequence
@@ -39,7 +42,7 @@ _UNCERTIFIED_WARNING = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CorruptionEvidence:
-    """One piece of evidence to publish. The fields are those of ``Evidence``."""
+    """A corruption finding for the agent to publish. The fields have the same meaning as in ``Evidence``."""
 
     cause: Cause
     reaction: Literal["recover", "replace", "report"]
@@ -61,9 +64,17 @@ def comparison_disabled_reason(policy: Policy) -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VaultDifference:
-    """What the vaults have found. ``groups``: the ranks that agree with each other. ``ranks``: those that were wrong or
-    unsteady. ``what``: the part that was replayed. ``then``: the origin in which the difference was first seen.
-    ``trusted``: the newest state (step, origin) that may be restored; None: no state is known to be good."""
+    """A vault's report of a mismatch between replicas.
+
+    Attributes:
+        check: The kind of finding; see the module docstring.
+        step: The step at which the replicas were compared.
+        groups: The compared ranks, grouped by identical results.
+        ranks: The ranks whose results were wrong or not reproducible.
+        what: The module that was replayed.
+        then: The origin of the generation in which the mismatch was first seen.
+        trusted: The newest snapshot key (step, origin) that may be restored, or None if none is known to be good.
+    """
 
     check: str
     step: int
@@ -77,9 +88,18 @@ class VaultDifference:
 def evidence_from_vault(
     event: Mapping[str, object], *, view: StoreView, plan: Plan, reporter: Member, local_world_size: int, replace: bool
 ) -> tuple[CorruptionEvidence, ...]:
-    """Return the evidence that follows from a vault's event.
+    """Convert a vault's mismatch report into evidence, blaming the faulty nodes if they can be identified.
 
-    ``plan``: of the generation that the event is about. ``replace``: the policy replaces nodes, and not only reports.
+    Args:
+        event: The vault's event, with the fields of ``VaultDifference``.
+        view: The records read from the store.
+        plan: The plan of the generation that the event refers to.
+        reporter: The agent that publishes the evidence.
+        local_world_size: The number of workers per node.
+        replace: Whether the policy allows recovering and replacing nodes. If False, findings are only reported.
+
+    Returns:
+        One item per faulty node, or a single unattributed item. Empty if there is nothing to act on.
     """
     difference = msgspec.convert(event, VaultDifference)
     check = difference.check
@@ -111,7 +131,7 @@ def evidence_from_vault(
         return tuple(
             CorruptionEvidence(cause=cause_for_rank(rank, fault_plan, detail), reaction=reaction, attributed=True)
             for rank in _one_per_node(difference.ranks, fault_plan, local_world_size)
-            if fault_plan.active[rank // local_world_size] in plan.active  # a node that has left can not be replaced
+            if fault_plan.active[rank // local_world_size] in plan.active  # a node that has left cannot be replaced
         )
     if check == "once":
         return (
@@ -130,9 +150,8 @@ def evidence_from_vault(
         cause = cause_for_rank(replaced.slot * local_world_size, previous_plan, detail)
         return (CorruptionEvidence(cause=cause, reaction=reaction, attributed=True),)
 
-    is_nonfinite = (
-        check == "state" and difference.ranks and correct_ranks
-    )  # values that are not finite need no majority
+    # Ranks with non-finite values are wrong regardless of the majority.
+    is_nonfinite = check == "state" and difference.ranks and correct_ranks
     if is_nonfinite:
         verdict = MajorityVote(wrong=difference.ranks, right=correct_ranks)
     else:
@@ -142,7 +161,7 @@ def evidence_from_vault(
             side for side in difference.groups if any(rank // local_world_size == replaced.slot for rank in side)
         ]
         old_sides = [side for side in difference.groups if side not in new_sides]
-        if len(new_sides) == len(old_sides) == 1:  # the same two differ again after one was replaced
+        if len(new_sides) == len(old_sides) == 1:  # the mismatch recurred, so the node that stayed is faulty
             verdict = MajorityVote(wrong=old_sides[0], right=new_sides[0])
 
     warning = _UNCERTIFIED_WARNING if check == "replay" and trusted is None else ""
@@ -162,7 +181,15 @@ def evidence_from_vault(
 def evidence_from_worker(
     difference: ReplicasDiverged, reporter: Member, *, rank: int, local_rank: int, pid: int
 ) -> CorruptionEvidence:
-    """Return the evidence that follows from the report of this node's worker. A worker reports no other one."""
+    """Convert a local worker's mismatch report into evidence. A worker never accuses another rank.
+
+    Args:
+        difference: The worker's report.
+        reporter: The worker's agent, which publishes the evidence.
+        rank: The worker's rank.
+        local_rank: The worker's local rank.
+        pid: The worker's process id.
+    """
     subject = _describe_subject(difference.check, difference.what)
     reaction: Literal["recover", "report"] = "recover" if difference.leaves else "report"
     if difference.check == "once":
@@ -207,7 +234,7 @@ def _describe_tie(groups: Sequence[Sequence[int]], subject: str, step: int) -> s
 
 
 def _replaced_for_tiebreak(plan: Plan, previous_plan: Plan | None) -> ActiveNode | None:
-    """Return the node whose slot ``plan`` gave to another one for a third opinion, or None."""
+    """Return the node that ``plan`` replaced to break a tie between two mismatching replicas, or None."""
     if previous_plan is None or plan.failure_class != "silent_corruption" or plan.verdict != "inconclusive":
         return None
     changed = [old for old, new in zip(previous_plan.active, plan.active, strict=False) if old != new]
@@ -217,6 +244,7 @@ def _replaced_for_tiebreak(plan: Plan, previous_plan: Plan | None) -> ActiveNode
 
 
 def _describe_subject(check: str, part: str, nonfinite_ranks: Sequence[int] = ()) -> str:
+    """Describe the values that were compared, for use in a message."""
     if check in ("state", "again"):
         if nonfinite_ranks:
             return "non-finite parameters"
@@ -226,7 +254,7 @@ def _describe_subject(check: str, part: str, nonfinite_ranks: Sequence[int] = ()
 
 
 def _one_per_node(faulty_ranks: tuple[int, ...], plan: Plan, local_world_size: int) -> list[int]:
-    """Return the lowest of these ranks on each node."""
+    """Return the lowest faulty rank of each node."""
     lowest_by_slot: dict[int, int] = {}
     for rank in sorted(faulty_ranks):
         slot = rank // local_world_size
@@ -236,7 +264,14 @@ def _one_per_node(faulty_ranks: tuple[int, ...], plan: Plan, local_world_size: i
 
 
 def _unattributed_cause(reporter: Member, detail: str, step: int, suspects: tuple[Suspect, ...] = ()) -> Cause:
-    """Return a cause without a guilty node. ``suspects``: the ranks that differ, where a third opinion is wanted."""
+    """Build a ``silent_corruption`` cause that blames no node.
+
+    Args:
+        reporter: The agent that publishes the evidence.
+        detail: A description of the mismatch.
+        step: The step at which the mismatch was found.
+        suspects: The mismatching ranks, if a tiebreaker is needed.
+    """
     return Cause(
         failure_class="silent_corruption",
         node_id="",

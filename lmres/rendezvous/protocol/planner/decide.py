@@ -1,19 +1,26 @@
-"""Turn the records into the next plan and its reason. All agents get the same result from the same records.
+"""Compute the next plan for one worker group. All agents get the same result from the same inputs.
 
-``decide`` is called after every change. It returns one of
+``decide`` is called after every change to the records. It returns one of:
 
-- ``Wait``: there is nothing to do, or something is missing (the reason says what);
-- ``Commit``: this plan should be committed; ``settle`` says how long to wait for more evidence first;
-- ``Finished``: every slot has ended with exit code 0, or the run can not start.
+- ``Wait``: nothing needs to be done, or something is still missing;
+- ``Commit``: a plan should be committed, possibly after a short wait for more evidence;
+- ``Finished``: all workers exited with code 0, or the run cannot start.
 
-It checks in this order: Is the run over? Has every slot succeeded? Which slots are vacant (``vacancies.py``)? What was
-the first cause (``blame.py``)? Which state can be restored (``resume.py``)? Does the same failure keep coming back?
-Which standbys take the vacant slots? If nothing is wrong: Is a rollback, a rehearsal or a growth due (``restarts.py``)?
+The planner asks these questions in order:
 
-A node is blamed only on primary evidence, or on ambiguous evidence after every other active node has sent a heartbeat.
-A broken connection alone blames no node, nor the program (``network.py``).
+1. Is the run over, or have the workers of all slots succeeded?
+2. Which slots need another node (``vacancies.py``)?
+3. What was the first cause of the failure (``blame.py``)?
+4. Which snapshot can be restored (``resume.py``)?
+5. Does the same failure keep recurring (``fallback.py``)?
+6. Which standbys take the vacant slots?
 
-These are the rules for one group of workers. In ``mode: quorum`` they apply to each replica (``replicas.py``).
+If nothing is wrong, it checks for a planned restart: a rollback, a rehearsal or a growth attempt (``restarts.py``).
+
+A node is blamed only on primary evidence, or on ambiguous evidence once every other active node has sent a heartbeat. A
+broken connection alone is blamed on neither a node nor the program (``network.py``).
+
+In ``mode: quorum``, ``replicas.py`` applies these rules to each replica group.
 """
 
 from collections.abc import Collection, Sequence
@@ -58,7 +65,7 @@ from lmres.system.formatting import pluralize
 
 _NO_CHECKPOINTING = Checkpointing()
 MIN_LOST_WORK_MS = 10_000
-"""Where its steps are not known, a generation without a state counts as a loss if it ran at least this long."""
+"""A generation with no snapshot and no known step count is assumed to have lost work if it ran at least this long."""
 STANDBY_WAIT = "waiting for a standby to join"
 _MAX_NAMED = 3
 
@@ -71,9 +78,19 @@ def decide(
     *,
     watched: bool = False,
 ) -> Decision:
-    """Return the next step for these records. Raises nothing; unreadable records count as absent.
+    """Decide what a run with a single worker group does next.
 
-    ``watched``: agents can report what their workers are doing.
+    Never raises. Unreadable records are treated as absent.
+
+    Args:
+        view: The records read from the store.
+        policy: The ``recovery`` section of the policy.
+        observed: The timeouts and heartbeats that this agent has observed with its local clock.
+        checkpointing: The run's snapshot and checkpoint settings.
+        watched: Whether agents can report what their workers are doing, which enables hang diagnosis.
+
+    Returns:
+        ``Wait`` if no plan is due yet, ``Commit`` with the next plan, or ``Finished`` with the result of the run.
     """
     config = view.config
     newest = view.newest_plan()
@@ -115,12 +132,20 @@ def decide(
 
 
 class RecoveryRules(PlannerContext):
-    """The facts, with the rules that may end the run or fill its slots."""
+    """The planner's inputs, extended with the rules for missing inventories and vacant slots.
+
+    ``replicas.py`` subclasses this for quorum mode.
+    """
 
     def wait_for_state(self, newest: Plan | None, needed: Collection[str] | None = None) -> Decision | None:
-        """Return a ``Wait``, and in the end a stop, if a node may have a state that is not known.
+        """Wait for nodes that may hold unreported snapshots or checkpoints, and stop the run on timeout.
 
-        ``needed``: only these nodes count.
+        Args:
+            newest: The newest committed plan, or None before the first plan.
+            needed: The nodes to wait for, or None for all nodes.
+
+        Returns:
+            None if these nodes' inventories are complete. Otherwise a ``Wait``, or the decision that ends the run.
         """
         pending = incomplete_inventories(self.view, self.reports)
         names = sorted(n for n in pending if needed is None or n in needed)
@@ -147,7 +172,18 @@ class RecoveryRules(PlannerContext):
     def wait_if_state_lost(
         self, newest: Plan, state: ResumePoint | None, steps_made: int, *, has_failed: bool
     ) -> Decision | None:
-        """Wait until every report is there if ``state`` would lose all steps. ``has_failed``: training has stopped."""
+        """Wait for missing inventories before accepting that all training progress is lost.
+
+        Args:
+            newest: The newest committed plan.
+            state: The resume point according to the inventories so far, or None if snapshots are disabled.
+            steps_made: The number of steps that the run has completed.
+            has_failed: Whether a failure has already stopped training. If so, also wait for overdue inventories, and
+                stop the run if they never arrive.
+
+        Returns:
+            A decision to wait or to stop the run, or None if planning can proceed.
+        """
         if state is None or state.step or not (state.is_lost or steps_made) or self.donors:
             return None
         if wait := self.wait_for_inventories():
@@ -157,7 +193,7 @@ class RecoveryRules(PlannerContext):
         return None
 
     def fill_slots(self, newest: Plan, case: RecoveryCase) -> Decision:
-        """Decide what happens to the vacant slots, and wait for what the plan needs."""
+        """Assign standbys to the vacant slots, wait for any pause and for the inventories, and plan the restart."""
         view = self.view
         silent = self.observed.silent
         steps_made = self.steps_made(newest, case.first_fault)
@@ -187,9 +223,13 @@ class RecoveryRules(PlannerContext):
 
 
 def plan_final_checkpoint(rules: RecoveryRules, newest: Plan) -> Wait | Plan | None:
-    """Return the orders that write the state of workers that have ended well. None: there is no directory or no state.
+    """Plan the checkpoint that is written after all workers have succeeded.
 
-    The files are marked as finished only if they have the last step, and the program has not stopped itself.
+    The checkpoint is marked as finished only if it contains the last step and the program did not exit early.
+
+    Returns:
+        A plan that names the writers, a ``Wait`` for missing inventories, or None if there is no checkpoint directory
+        or no snapshot.
     """
     if rules.checkpointing.directory is None:
         return None
@@ -211,6 +251,7 @@ def plan_final_checkpoint(rules: RecoveryRules, newest: Plan) -> Wait | Plan | N
 
 
 def success_record(newest: Plan, reason: str, files: Plan | None) -> Finished:
+    """Build the result of a successful run, with the plan for its final checkpoint if there is one."""
     if files is not None:
         reason += files.reason
     return Finished(outcome="succeeded", exit_code=0, reason=reason, generation=newest.generation, files=files)
@@ -228,7 +269,7 @@ def _fresh_start_advice(rules: RecoveryRules) -> str:
 
 
 def _cannot_resume_message(rules: RecoveryRules, cause: str) -> str:
-    """Return the last message of a new job that can not continue from the files under its id."""
+    """Build the error message for a new job that cannot resume from the checkpoints stored under its run id."""
     return (
         "the job cannot resume from the checkpoint files under its id, and left them unchanged; "
         f"{_fresh_start_advice(rules)}. Cause: {cause}"
@@ -236,6 +277,7 @@ def _cannot_resume_message(rules: RecoveryRules, cause: str) -> str:
 
 
 def _decide_start(rules: RecoveryRules) -> Decision:
+    """Decide for a run that has no plan yet: wait for nodes, commit the first plan, or fail."""
     if (stop := rules.view.stop_request()) is not None:
         if stop.store_host:
             return _startup_failure(f"the run did not start: {stop.reason}", ExitCode.INFRASTRUCTURE_LOST)
@@ -252,7 +294,12 @@ def _decide_start(rules: RecoveryRules) -> Decision:
 
 
 def select_initial_nodes(rules: RecoveryRules) -> Wait | tuple[list[Member], str]:
-    """Return the nodes in the order in which they get the slots of the first plan, and its reason."""
+    """Choose the nodes for the first generation, preferring healthy ones.
+
+    Returns:
+        The nodes in slot order with the standbys last, and the plan's reason; or a ``Wait`` if it is too early to
+        start.
+    """
     view = rules.view
     min_nodes = elastic.nodes_needed(rules.config)
     usable = view.usable_members()
@@ -263,7 +310,7 @@ def select_initial_nodes(rules: RecoveryRules) -> Wait | tuple[list[Member], str
         names = format_names([m.node_id for m in ready]) or "none"
         reason = f"{len(ready)} of {pluralize(min_nodes, 'node has', 'nodes have')} joined ({names})"
         reason += "".join(f"; {m.node_id} is unhealthy ({view.unhealthy_reason(m.node_id)})" for m in unhealthy)
-        has_room = len(usable) < rules.config.max_nodes  # else no healthy node can join
+        has_room = len(usable) < rules.config.max_nodes  # a full run cannot admit a healthy node
         if len(usable) < min_nodes or (has_room and not rules.observed.healthy_overdue):
             return Wait(reason=reason, freeze=True)
         # Training on unhealthy nodes is better than not training.
@@ -284,7 +331,18 @@ def select_initial_nodes(rules: RecoveryRules) -> Wait | tuple[list[Member], str
 
 
 def plan_start(rules: RecoveryRules, active: tuple[ActiveNode, ...], standby: tuple[str, ...], reason: str) -> Decision:
-    """Start these nodes, from the files of an earlier job if there are any."""
+    """Plan the first generation, which resumes from an earlier job's checkpoint if one exists.
+
+    Args:
+        rules: The planner's inputs.
+        active: The nodes that get a slot.
+        standby: The ids of the remaining nodes.
+        reason: The beginning of the plan's reason.
+
+    Returns:
+        A ``Commit``, a ``Wait`` while the checkpoint directory is being read, or ``Finished`` if the existing
+        checkpoints cannot be read or restored.
+    """
     state = rules.resume_point(None, active)
     fallback = Fallback()
     if state is not None and rules.checkpointing.directory is not None:
@@ -293,7 +351,7 @@ def plan_start(rules: RecoveryRules, active: tuple[ActiveNode, ...], standby: tu
             return _startup_failure(
                 _cannot_resume_message(rules, f"on {node_id}, {unreadable[node_id]}"), ExitCode.BAD_CONFIGURATION
             )
-        # A node with a slot must read its state there. A standby matters only if no other node has found one.
+        # Every active node must be able to read the checkpoint. Standbys matter only if no node has found one.
         needed = {n.node_id for n in active} if state.step else None
         if wait := rules.wait_for_state(None, needed):
             return wait
@@ -327,13 +385,26 @@ def plan_start(rules: RecoveryRules, active: tuple[ActiveNode, ...], standby: tu
 
 
 def may_pause(rules: RecoveryRules, newest: Plan, shutdown: preemption.Shutdown) -> bool:
-    """Return whether the workers can still pause at one step whose state is kept. Then no step is lost."""
+    """Return whether the workers can still pause and save a common step, so that the shutdown loses no steps."""
     has_time = rules.observed.leaving in ("gather", "pause")
     return has_time and shutdown.keeps_state(rules.checkpointing) and pausing.can_pause(rules.view, newest)
 
 
 def wait_to_leave(rules: RecoveryRules, newest: Plan, shutdown: preemption.Shutdown, *, pause: bool) -> Wait | None:
-    """Decide for nodes that leave without a replacement. None: the last plan is due."""
+    """Handle the stages of a shutdown that need no plan.
+
+    Wait until it is known whether the whole job is terminating, and until the workers have paused. If only some nodes
+    are leaving, then allow them to exit.
+
+    Args:
+        rules: The planner's inputs.
+        newest: The newest committed plan.
+        shutdown: The pending shutdown.
+        pause: Whether the workers should pause at a common step first.
+
+    Returns:
+        A ``Wait``, or None if the stop plan is due.
+    """
     if shutdown.is_undecided:
         return Wait(reason=shutdown.reason)
     if pause:
@@ -347,7 +418,17 @@ def wait_to_leave(rules: RecoveryRules, newest: Plan, shutdown: preemption.Shutd
 
 
 def plan_shutdown(rules: RecoveryRules, newest: Plan, shutdown: preemption.Shutdown, *, pause: bool) -> Decision:
-    """Stop the workers for good, and order the newest state to be written. ``pause``: they are paused until then."""
+    """Build the stop plan for a shutdown, and have the newest snapshot written to files if it is to be kept.
+
+    Args:
+        rules: The planner's inputs.
+        newest: The newest committed plan.
+        shutdown: The pending shutdown, which provides the reason and the exit code.
+        pause: Whether the workers stay paused until the plan is committed.
+
+    Returns:
+        A ``Commit``, or a ``Wait`` for inventories while the grace period allows it.
+    """
     observed = rules.observed
     checkpointing = rules.checkpointing
     steps_made = rules.steps_made(newest, None)
@@ -362,7 +443,7 @@ def plan_shutdown(rules: RecoveryRules, newest: Plan, shutdown: preemption.Shutd
         if wait is not None:
             return replace(wait, pause=pause)
     state = rules.resume_point(newest, newest.active)
-    if state is not None and state.is_suspect and has_time:  # the next job would continue from it
+    if state is not None and state.is_suspect and has_time:  # the next job would resume from a suspect step
         wait = rules.wait_for_checkpoint_scan(newest, state)
         if wait is not None:
             return replace(wait, pause=pause)
@@ -382,10 +463,19 @@ def _with_state_preserved(
     *,
     is_requested: bool = False,
 ) -> Plan:
-    """Return the stop plan with the orders that keep the newest state. ``is_asked``: say so even if there is none.
+    """Extend a stop plan so that the newest training state outlives the run.
 
-    The state from which the next run continues goes to the directory. Without a directory it is set aside. So is a
-    newer one that is banned, and one that only a silent node could complete.
+    The snapshot that the next job will resume from is persisted to the checkpoint directory. Without a directory, the
+    vaults set it aside in files (``Plan.set_aside``). They also set aside a newer snapshot that is banned, or one whose
+    missing parts may be on a node that has not reported.
+
+    Args:
+        rules: The planner's inputs.
+        newest: The newest committed plan.
+        plan: The stop plan to extend.
+        state: The resume point, or None if snapshots are disabled.
+        steps_made: The number of steps that the run has completed.
+        is_requested: Whether a checkpoint is expected, so that the plan's reason must also say if there is no snapshot.
     """
     if state is None:
         return plan
@@ -409,14 +499,22 @@ def _with_state_preserved(
 
 
 def _key_to_set_aside(newest_key: tuple[int, int] | None, resume_state: ResumePoint | None) -> tuple[int, int] | None:
-    """Return the state to set aside: the newest one, unless the run continues from it."""
+    """Return the newest snapshot's key if the run does not resume from it, so that it must be set aside."""
     if resume_state is not None and newest_key == (resume_state.step, resume_state.from_origin):
         return None
     return newest_key
 
 
 def _with_checkpoint(rules: RecoveryRules, newest: Plan, plan: Plan, state: ResumePoint, steps_made: int) -> Plan:
-    """Return the stop plan with the order to write this state to files, from which the next run continues."""
+    """Extend a stop plan to persist a snapshot for the next job. Requires a checkpoint directory.
+
+    Args:
+        rules: The planner's inputs.
+        newest: The newest committed plan, whose nodes are the preferred writers.
+        plan: The stop plan to extend.
+        state: The snapshot to persist.
+        steps_made: The number of steps that the run has completed.
+    """
     directory = rules.checkpointing.directory
     local_world_size = rules.config.local_world_size
     assert directory is not None
@@ -437,7 +535,7 @@ def _with_checkpoint(rules: RecoveryRules, newest: Plan, plan: Plan, state: Resu
 
 
 def _decide_healthy(rules: RecoveryRules, newest: Plan) -> Decision:
-    """Decide for a generation in which nothing is wrong."""
+    """Keep a generation without faults running, unless a rehearsal or a growth attempt is due."""
     view = rules.view
     observed = rules.observed
     policy = rules.policy
@@ -475,7 +573,15 @@ def _decide_healthy(rules: RecoveryRules, newest: Plan) -> Decision:
 
 
 def recover(rules: RecoveryRules, newest: Plan, done: frozenset[str]) -> Decision:
-    """Find out what has failed, if anything, and wait for the reports that a plan needs. ``done``: nodes that ended."""
+    """Check the current generation for faults and vacancies, and plan a recovery if there are any.
+
+    Before planning, wait for the hang reports, heartbeats and inventories that the plan depends on.
+
+    Args:
+        rules: The planner's inputs.
+        newest: The newest committed plan.
+        done: The nodes whose workers have all exited with code 0.
+    """
     view = rules.view
     observed = rules.observed
     newest = numerical_faults.with_retry_outcome(view, newest)
@@ -534,7 +640,14 @@ def recover(rules: RecoveryRules, newest: Plan, done: frozenset[str]) -> Decisio
 
 
 def _handle_numerical_fault(rules: RecoveryRules, newest: Plan, case: RecoveryCase, fault: NumericalFault) -> Decision:
-    """Go back for bad numbers, or end the run (``numerical_faults.py``)."""
+    """Roll back or stop the run after non-finite values or a loss spike, as ``numerical_faults.respond`` chooses.
+
+    Args:
+        rules: The planner's inputs.
+        newest: The newest committed plan.
+        case: The recovery that is being planned.
+        fault: The numerical fault that a worker reported.
+    """
     restore_step = case.state.step if case.state is not None else 0
     response = numerical_faults.respond(newest, fault, rules.policy, restore_step)
     newest = response.base_plan
@@ -564,7 +677,11 @@ def _handle_numerical_fault(rules: RecoveryRules, newest: Plan, case: RecoveryCa
 
 
 def _handle_failure(rules: RecoveryRules, newest: Plan, case: RecoveryCase) -> Decision:
-    """Count the failure against the program, a node or the network. End the run if it has come too often."""
+    """Attribute a failure to the program, a node or the network, and plan the restart.
+
+    This chooses the resume strategy and the restart delay, or stops the run if the failure has recurred too often.
+    Replacements without a failure also take this path.
+    """
     view = rules.view
     policy = rules.policy
     generation_ms = rules.observed.generation_ms
@@ -585,7 +702,7 @@ def _handle_failure(rules: RecoveryRules, newest: Plan, case: RecoveryCase) -> D
         case = replace(case, remark=mismatched_hosts.describe_mismatches(view, newest, cause))
 
     failed_host_check = newest.checks_hosts and first_fault is not None and not first_fault.fit
-    is_avoided = reverted or mismatched or failed_host_check  # by the next plan
+    is_avoided = reverted or mismatched or failed_host_check  # the next plan removes the cause
     has_progress = restore_step > newest.recovery_step
     if is_avoided or (is_network and has_progress):
         choice = fallback.reset_fallback(newest)
@@ -605,7 +722,8 @@ def _handle_failure(rules: RecoveryRules, newest: Plan, case: RecoveryCase) -> D
             pause_ms = network.backoff_ms(outage)
         outage = replace(outage, pause_ms=pause_ms)
     if cause is not None and choice.is_counted and streak.count > 1 and not fallback.is_external(cause):
-        # Its cause may pass by itself, so this warm attempt and the next must not end sooner than cold ones would.
+        # The cause may be transient. Add a delay, so that this attempt and the next one do not use up the failure
+        # limit faster with warm starts than they would with cold starts.
         pause_ms = max(0, min(2 * (cause.cold_start_ms - generation_ms), network.MAX_BACKOFF_MS))
 
     if cause is not None:
@@ -635,7 +753,15 @@ def _handle_failure(rules: RecoveryRules, newest: Plan, case: RecoveryCase) -> D
 def _with_strikes(
     rules: RecoveryRules, newest: Plan, case: RecoveryCase, streak: FailureStreak, *, may_charge: bool
 ) -> RecoveryCase:
-    """Update the strikes, and vacate the slot of a faulty node that has too many strikes or no restarts left."""
+    """Update the strikes, and vacate the slot of a faulty node that has too many strikes or no restarts left.
+
+    Args:
+        rules: The planner's inputs.
+        newest: The newest committed plan.
+        case: The recovery that is being planned.
+        streak: The failure streak, including this failure.
+        may_charge: Whether this failure may cost its node a restart and a strike.
+    """
     charged = None
     if may_charge:
         lost = frozenset(v.node.node_id for v in case.vacancies if v.hard)
@@ -651,7 +777,17 @@ def _with_strikes(
 def _stop_without_progress(
     rules: RecoveryRules, newest: Plan, case: RecoveryCase, reason: str, code: ExitCode
 ) -> Decision:
-    """Stop a run that keeps failing. First wait for missing inventories, because a snapshot there may be progress."""
+    """Stop a run that keeps failing.
+
+    If all steps would be lost, first wait for missing inventories, because an unreported snapshot may show progress.
+
+    Args:
+        rules: The planner's inputs.
+        newest: The newest committed plan.
+        case: The recovery that is being planned.
+        reason: The stop plan's reason.
+        code: The run's exit code.
+    """
     plan = planning.stop_plan(newest, rules.observed.generation_ms, reason, code, case)
     steps_made = rules.steps_made(newest, case.first_fault)
     if wait := rules.wait_if_state_lost(newest, case.state, steps_made, has_failed=True):
@@ -662,7 +798,18 @@ def _stop_without_progress(
 def _check_progress_limits(
     rules: RecoveryRules, cause: Cause, streak: FailureStreak | None, outage: Outage | None, low_progress_count: int
 ) -> tuple[str, ExitCode] | None:
-    """Return the reason and the exit code if this failure has come too often. It is counted in one of the three."""
+    """Check whether the run has failed too often without making progress.
+
+    Args:
+        rules: The planner's inputs.
+        cause: The first cause of the failure.
+        streak: The failure streak, or None if this failure does not count against the program or a node.
+        outage: The ongoing outage, or None if this is not a network failure.
+        low_progress_count: The number of consecutive restarts that each gained only a step or two.
+
+    Returns:
+        The reason and the exit code for stopping the run, or None if it may restart.
+    """
     limit = rules.policy.no_progress_limit
     if outage is not None:
         reason = network.give_up_reason(rules.view, outage, min_failures=limit)
@@ -679,9 +826,18 @@ def _check_progress_limits(
 
 
 def _diagnose_hang(rules: RecoveryRules, newest: Plan, *, is_ambiguous: bool) -> Wait | list[blame.ObservedFault]:
-    """Find the cause in the workers' own progress marks, after an alarm or after vague evidence (``is_vague``).
+    """Find the cause of a hang alarm or an ambiguous failure from the workers' progress reports.
 
     An alarm alone does not freeze the vaults, because it may be withdrawn.
+
+    Args:
+        rules: The planner's inputs.
+        newest: The newest committed plan.
+        is_ambiguous: Whether workers have already failed, but without primary evidence.
+
+    Returns:
+        A ``Wait`` for missing reports, or a list with the diagnosed fault. The list is empty if no rank is considered
+        hung.
     """
     view = rules.view
     overdue = rules.observed.inspections_overdue
@@ -706,7 +862,10 @@ def _diagnose_hang(rules: RecoveryRules, newest: Plan, *, is_ambiguous: bool) ->
 
 
 def _defer_replacement(rules: RecoveryRules, slots: SlotChanges, steps_made: int) -> Wait | None:
-    """Return a ``Wait`` if nodes that still train are not replaced now. Nothing has failed, so there is no hurry."""
+    """Postpone replacing a node that still trains if there is no standby, or if a restart would lose too many steps.
+
+    Nothing has failed, so the replacement is not urgent. Returns None if it can proceed.
+    """
     if slots.empty or not slots.filled:
         vacancy = (slots.kept or slots.empty)[0]
         return Wait(reason=f"{vacancy.reason}; training continues until a standby joins")
@@ -723,7 +882,20 @@ def _defer_replacement(rules: RecoveryRules, slots: SlotChanges, steps_made: int
 def plan_restart(
     rules: RecoveryRules, newest: Plan, case: RecoveryCase, slots: SlotChanges, steps_made: int, *, pause: bool
 ) -> Decision:
-    """Decide which state the workers restore, and commit the plan. ``made``: the steps that the run has made."""
+    """Choose the snapshot to restore, and build the plan that restarts the workers.
+
+    Args:
+        rules: The planner's inputs.
+        newest: The newest committed plan.
+        case: The recovery that is being planned.
+        slots: The assignment of standbys to the vacant slots.
+        steps_made: The number of steps that the run has completed.
+        pause: Whether the workers stay paused until the plan is committed.
+
+    Returns:
+        A ``Commit`` with the recovery plan, or with a stop plan if the run must not continue without a snapshot. A
+        ``Wait`` if inventories are missing, or if an optional replacement would lose the training state.
+    """
     active = slots.nodes_after(newest)
     resume_failed = bool(case.fallback.reason)
     drops_state = bool(slots.empty) and not rules.may_reshard(newest)
@@ -739,7 +911,7 @@ def plan_restart(
     if wait := rules.wait_if_state_lost(newest, state, steps_made, has_failed=case.first_fault is not None):
         return wait
 
-    is_optional = case.first_fault is None and newest.group is None  # a replica leaves only if others have the state
+    is_optional = case.first_fault is None and newest.group is None  # a replica group leaves only if it has a donor
     if state is not None and state.is_lost and not case.fallback.reason:
         if is_optional:
             reason = (
@@ -782,7 +954,17 @@ def plan_restart(
 def _stop_if_out_of_restarts(
     rules: RecoveryRules, newest: Plan, case: RecoveryCase, steps_made: int
 ) -> Decision | None:
-    """End the run if it may not start its program from the beginning again. Return None if it may."""
+    """Stop the run if it has used up its restarts without a snapshot (``restart_budget.py``).
+
+    Args:
+        rules: The planner's inputs.
+        newest: The newest committed plan.
+        case: The recovery that is being planned.
+        steps_made: The number of steps that the run has completed.
+
+    Returns:
+        The stop decision, a ``Wait`` for other replica groups' inventories, or None if the run may restart.
+    """
     reason = restart_budget.exhausted_reason(rules, newest, case)
     if not reason:
         return None
@@ -800,7 +982,19 @@ def _describe_lost_steps(steps_made: int) -> str:
 def _stop_instead_of_fallback(
     rules: RecoveryRules, newest: Plan, case: RecoveryCase, steps_made: int, *, resume_failed: bool, shrinks: bool
 ) -> Commit | None:
-    """Return the last plan of a run that may not go on without its state. ``has_failed``: the resume has."""
+    """Stop the run if it must not fall back to starting the program without a snapshot.
+
+    Args:
+        rules: The planner's inputs.
+        newest: The newest committed plan.
+        case: The recovery that is being planned.
+        steps_made: The number of steps that the run has completed.
+        resume_failed: Whether the snapshot is being abandoned because resuming from it failed.
+        shrinks: Whether the next generation would have fewer nodes.
+
+    Returns:
+        The stop decision, or None if the fallback is allowed.
+    """
     cause = case.cause
     reason = case.fallback.reason
     exact = rules.checkpointing.exact
@@ -814,7 +1008,7 @@ def _stop_instead_of_fallback(
     code = fallback.exit_code_instead_of_fallback(resume_failure, case.streak, exact=exact, is_new_job=is_new_job)
 
     has_only_copy = case.state is not None and case.state.step > 0 and not rules.donors and not is_inherited_state
-    # A program that has started again has shown whether it loads what it saves.
+    # After a failed resume the program has been restarted, so it is known whether it loads the checkpoints it saves.
     if resume_failed and not is_by_policy:
         user_checkpoint = rules.view.get(UserCheckpointUse, "loaded")
     else:
@@ -827,7 +1021,7 @@ def _stop_instead_of_fallback(
 
     if code == ExitCode.TRAINING_FAILED:
         reason += f"; stopping the run after step {steps_made}, because workers.resume is exact"
-    is_refused = code == ExitCode.BAD_CONFIGURATION and is_new_job  # it has no state but those files
+    is_refused = code == ExitCode.BAD_CONFIGURATION and is_new_job  # its only state is the existing checkpoint
     if is_refused:
         reason = _cannot_resume_message(rules, reason)
     plan = planning.stop_plan(newest, rules.observed.generation_ms, reason, code, case)
@@ -839,7 +1033,15 @@ def _stop_instead_of_fallback(
 def handle_no_standby(
     newest: Plan, rules: RecoveryRules, case: RecoveryCase, empty: Sequence[Vacancy], steps_made: int
 ) -> Decision:
-    """Wait for a standby, or end the run. The newest state is then written to files."""
+    """Wait for a standby to fill the empty slots, or stop the run and write its newest snapshot to files.
+
+    Args:
+        newest: The newest committed plan.
+        rules: The planner's inputs.
+        case: The recovery that is being planned.
+        empty: The vacancies whose nodes cannot continue and have no replacement.
+        steps_made: The number of steps that the run has completed.
+    """
     details = "; ".join(v.reason for v in empty)
     cause = case.cause
     code = fallback.exit_code_for(cause, ExitCode.TRAINING_FAILED)
@@ -865,7 +1067,7 @@ def handle_no_standby(
         return Wait(reason=reason, for_standby=True, needs_operator=bool(advice), freeze=case.is_final)
 
     if cause is not None and cause.exception is not None and code != ExitCode.TRAINING_FAILED:
-        reason += f"; first cause: {cause.headline()}"  # torch prints no summary of it
+        reason += f"; first cause: {cause.headline()}"  # torchrun prints no failure summary for this exit code
     plan = planning.stop_plan(newest, rules.observed.generation_ms, reason, code, case)
     if steps_made:
         wait = rules.wait_for_inventories(rules.observed.silent)

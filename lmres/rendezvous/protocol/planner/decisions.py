@@ -1,4 +1,4 @@
-"""What a decision takes (``PlannerContext``) and what it returns (``Decision``). The rules are in ``decide.py``."""
+"""The planner's input (``PlannerContext``) and result (``Decision``). The rules are in ``decide.py``."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -24,26 +24,30 @@ from lmres.rendezvous.protocol.view import StoreView
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClockObservations:
-    """What this agent knows from its own clock, as facts.
+    """The time-dependent inputs of the planner, as measured by one agent's local clock.
 
-    - ``unconfirmed``: active nodes without a heartbeat since the evidence arrived.
-    - ``silent``: nodes whose heartbeat is late, but whose lease has not expired.
-    - ``unreadable``: nodes whose registration can not be read, but whose lease has not expired.
-    - ``late``: active nodes that did not become ready in time.
-    - ``generation_ms``: how long the newest generation has lasted.
-    - ``wait_over``: the time limit for a standby to join is over.
-    - ``holdings_overdue``: members that did not report in time what state they hold.
-    - ``state_overdue``: the time limit for learning whether there is any state is over.
-    - ``files_overdue``: the time limit for learning whether files hold a newer state is over.
-    - ``inspections_overdue``: nodes that did not report in time what their workers are doing.
-    - ``pause_overdue``: the time limit for pausing the workers is over.
-    - ``step``: the newest step in the leases of active nodes.
-    - ``abandoned``: an optional replacement that was given up a moment ago.
-    - ``leaving``: the part of leaving that there is still time for, where nodes were told to end.
-    - ``healthy_overdue``: healthy nodes did not join in time for the first generation.
-    - ``awaits_order``: the first generation may still wait for nodes that come first in the scheduler's order.
-    - ``standby_ms``: in a group that has shrunk, how long each standby has been healthy.
-    - ``reconnects``: in ``mode: quorum``, how often and how long the same replicas have connected without a step.
+    The planner never reads a clock, so the agent evaluates the timeouts and passes in the results.
+
+    Attributes:
+        unconfirmed: Active nodes that have sent no heartbeat since the evidence arrived.
+        silent: Nodes whose heartbeat is late, but whose lease has not expired.
+        unreadable: Nodes whose registration cannot be read, but whose lease has not expired.
+        late: Active nodes that did not become ready in time.
+        generation_ms: How long the current generation has lasted.
+        wait_over: Whether the wait for a standby has timed out.
+        holdings_overdue: Members that did not report their inventory in time.
+        state_overdue: Whether the wait to learn if any snapshot or checkpoint exists has timed out.
+        files_overdue: Whether the search for a newer checkpoint has timed out.
+        inspections_overdue: Nodes that did not publish their hang report in time.
+        pause_overdue: Whether the wait for the workers to pause has timed out.
+        step: The highest step in the leases of the active nodes.
+        abandoned: The ``SlotChanges.signature`` of an optional replacement that was recently abandoned.
+        leaving: The current phase of the grace period, if nodes are being preempted.
+        healthy_overdue: Whether the first generation's wait for healthy nodes has timed out.
+        awaits_order: Whether the first generation may still wait for nodes that come earlier in the scheduler's order.
+        standby_ms: How long each standby has been healthy, if the group has shrunk.
+        reconnects: In ``mode: quorum``, how often and for how long the same replica groups have reconnected without
+            completing a step.
     """
 
     unconfirmed: frozenset[str] = frozenset()
@@ -68,20 +72,26 @@ class ClockObservations:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Wait:
-    """Commit no plan yet.
+    """The decision not to commit a plan yet, with the actions that are needed in the meantime.
 
-    - ``for_standby``: training has stopped until a standby joins.
-    - ``needs_operator``: a slot is empty, and a person could fill it by readmitting a node.
-    - ``for_state``: a node or the directory may have a state that is not known, and has not answered.
-    - ``freeze``: a plan is coming, so vaults must report what they hold. ``unreported``: nodes that have not done so.
-    - ``uninspected``: nodes that have not reported what their workers are doing.
-    - ``pause``: workers must pause at ``pausing.target_step``. ``pause_at``: they must pause when they come to this step.
-      ``beyond``: they save that step, and pause so many steps later.
-    - ``record``: is to be written. It declines a restart, begins a growth, or lets workers get their signals.
-    - ``abandoned``: this optional replacement would lose too many steps, as all nodes have reported.
-    - ``going``: nodes that were told to end, and may end now.
-    - ``takes``: the nodes without a slot that this group will get. ``leave``: this record is to be written.
-    - ``is_steady``: the decision holds until a record changes, whatever the clocks and leases say.
+    Attributes:
+        reason: What the run is doing or waiting for, for display.
+        for_standby: Whether training is stopped until a standby joins.
+        needs_operator: Whether an operator could fill an empty slot by readmitting a node.
+        for_state: Whether the run waits for a node or the checkpoint directory, which may hold unreported state.
+        freeze: Whether the vaults must freeze and report their inventories, because a plan is imminent.
+        unreported: Nodes whose inventories are missing.
+        uninspected: Nodes whose hang reports are missing.
+        pause: Whether the workers must pause at ``pausing.target_step``.
+        pause_at: A future step at which the workers must pause.
+        extra_steps: The number of steps that the workers run between capturing the requested step and pausing.
+        record: A record to write. It declines a restart, begins a growth attempt, or releases deferred signals.
+        abandoned: The ``SlotChanges.signature`` of an optional replacement that would lose too many steps, according to
+            the inventories of all nodes.
+        may_exit: Preempted nodes that may exit now.
+        claimed_nodes: Nodes without a slot that this replica group will take.
+        leave_request: A request to write, which asks a replica group to leave the quorum.
+        is_steady: Whether the decision stays valid until a record changes, regardless of clocks and leases.
     """
 
     reason: str
@@ -111,9 +121,13 @@ class Wait:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Commit:
-    """Commit this plan. ``pause``: workers stay paused until then.
+    """The decision to commit a plan.
 
-    ``request``: what the plan answers. It is not committed if another agent has declined that.
+    Attributes:
+        plan: The proposed plan.
+        settle: How long to wait for more evidence before committing.
+        pause: Whether the workers stay paused until the plan is committed.
+        request: The restart request that the plan fulfills. The commit fails if another agent has declined it.
     """
 
     plan: Plan
@@ -127,7 +141,18 @@ Decision: TypeAlias = Wait | Commit | Finished
 
 @dataclass(frozen=True, slots=True)
 class PlannerContext:
-    """The input of a decision, and what follows from it alone."""
+    """The planner's inputs, with the queries that its rules share.
+
+    The members about other replica groups have trivial defaults here. ``replicas.py`` overrides them.
+
+    Attributes:
+        view: The records read from the store.
+        config: The settings that all agents of the run share.
+        policy: The ``recovery`` section of the policy.
+        observed: The timeouts and heartbeats that this agent has observed with its local clock.
+        checkpointing: The run's snapshot and checkpoint settings.
+        is_monitored: Whether agents can report what their workers are doing.
+    """
 
     view: StoreView
     config: RunConfig
@@ -138,20 +163,21 @@ class PlannerContext:
 
     @property
     def reports(self) -> InventoryReports:
+        """The inventories that the vaults have reported for the current generation."""
         return InventoryReports.from_view(self.view)
 
     @property
     def donors(self) -> tuple[int, ...]:
-        """The other groups that can give this one the training state."""
+        """The replica groups that can heal this group with their live training state."""
         return ()
 
     @property
     def has_state_elsewhere(self) -> bool:
-        """Whether another group trains, or has a saved state from which this one can be healed."""
+        """Whether another replica group is training, or has a snapshot from which this group can be healed."""
         return False
 
     def wait_for_other_groups(self) -> Wait | None:
-        """Return a ``Wait`` if another group has failed too, and has not yet reported what state it holds."""
+        """Return a ``Wait`` if another replica group has also failed and has not reported its inventories yet."""
         return None
 
     @property
@@ -159,7 +185,7 @@ class PlannerContext:
         return self.observed.pause_overdue
 
     def wait_for_inventories(self, silent: frozenset[str] = frozenset()) -> Wait | None:
-        """Return a ``Wait`` if a node, except those in ``silent``, has not yet reported what state it holds."""
+        """Return a ``Wait`` if an inventory is still missing. Overdue nodes and those in ``silent`` are skipped."""
         if not self.checkpointing.enabled:
             return None
         names = unreported_nodes(self.view, self.observed.holdings_overdue | silent)
@@ -169,7 +195,7 @@ class PlannerContext:
         return Wait(reason=reason, freeze=True, unreported=names)
 
     def wait_for_checkpoint_scan(self, newest: Plan, state: ResumePoint | None) -> Wait | None:
-        """Return a ``Wait`` if files that no vault has read may have a state that is newer or more trusted."""
+        """Return a ``Wait`` if a checkpoint that no vault has read yet may be newer or more trusted than ``state``."""
         if state is None or self.observed.files_overdue or self.donors:
             return None
         if state.is_suspect and self.reports.index.unlisted:
@@ -182,7 +208,7 @@ class PlannerContext:
         return Wait(reason=reason, for_state=True, freeze=True)
 
     def wait_for_pause(self, newest: Plan, purpose: str) -> Wait | None:
-        """Return a ``Wait`` if some workers have not yet stopped at the common step."""
+        """Return a ``Wait`` until all workers have paused at the same step, or the pause has timed out."""
         if self.is_pause_overdue:
             return None
         unpaused = pausing.unpaused_nodes(self.view, newest)
@@ -195,9 +221,15 @@ class PlannerContext:
     def resume_point(
         self, newest: Plan | None, active: tuple[ActiveNode, ...], *, without_snapshot: bool = False
     ) -> ResumePoint | None:
-        """Return what these nodes can restore, None where states are not kept.
+        """Choose the snapshot or checkpoint that the next generation restores.
 
-        ``by_itself``: the program starts by itself, and no captured state is used, now or later.
+        Args:
+            newest: The newest committed plan, or None before the first plan.
+            active: The active nodes of the next generation.
+            without_snapshot: Restore nothing, and exclude the existing snapshots from later restores too.
+
+        Returns:
+            The resume point, or None if snapshots are disabled.
         """
         if not self.checkpointing.enabled:
             return None
@@ -212,7 +244,10 @@ class PlannerContext:
         )
 
     def may_reshard(self, newest: Plan | None) -> bool:
-        """Return whether the workers may get a state of another number of ranks. Only they can tell whether it fits."""
+        """Return whether the workers may be asked to restore a snapshot from a different world size.
+
+        Only the workers can tell whether the snapshot can actually be resharded.
+        """
         checkpointing = self.checkpointing
         was_refused = newest is not None and newest.reshard_refused
         return checkpointing.enabled and not (checkpointing.exact or was_refused) and self.view.group is None

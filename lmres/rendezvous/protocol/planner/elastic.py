@@ -1,8 +1,8 @@
-"""Size the group of an elastic run, in which every node that joins trains, as under torch's ``c10d`` backend.
+"""Compute the group size of an elastic run, where every node that joins trains, as with torch's ``c10d`` backend.
 
-The run starts as soon as the expected nodes (``RunConfig.min_nodes``) and its standbys have joined. If fewer come, it
-starts after the last call, provided that ``ElasticRange.min_nodes`` can train. Later it shrinks and grows by the rules
-of ``recovery.on_no_standby: shrink``, but never below that minimum.
+The run starts as soon as the expected nodes (``RunConfig.min_nodes``) and the standbys have joined. With fewer nodes,
+it starts after ``last_call_timeout`` if at least ``ElasticRange.min_nodes`` can train. It then shrinks and grows as
+under ``recovery.on_no_standby: shrink``, but never below that minimum.
 """
 
 from lmres.rendezvous.protocol.records import RunConfig

@@ -1,27 +1,34 @@
-"""Choose how the workers start after a failure, so that a good state is given up last, and never without a copy.
+"""Choose the resume strategy after a failure.
 
-======== ========================================================= ====================================================
-failures what the workers do                                       when
-======== ========================================================= ====================================================
-0        seek the state's step in their loops, and restore it      after every failure
-1        the same, but match the call sites loosely                the resume has failed once
-2        restore the same state at the first forward (``direct``)  it has failed twice: the loop could not be found
-3        start from the program's own checkpoint; without one the  ``direct`` has failed too, or the state does not fit
-         run ends. Either way the state goes to files              the program
-======== ========================================================= ====================================================
+A good snapshot is abandoned only as a last resort, and never without writing it to files.
 
-A resume has failed if the workers fail before their first new step, or find that they do not continue the same training
-(``VERIFICATION_FAILED``). Then they choose the next way themselves, and none is ``direct``. That spends no restart. A new step
-sets the count back to 0. A later failure that follows each restore at the same step leads to the last row at once:
-``direct`` would only run the whole loop again on trained weights. So does a state of another number of ranks that the
-workers can not reshard; the run then never asks them again.
+============== =====================================================================================================
+failed resumes next strategy
+============== =====================================================================================================
+0              seek the snapshot's position in the training loop, and restore it there
+1              the same, but match call sites loosely
+2              assume that the loop cannot be found, and restore the snapshot at the first forward pass (``direct``)
+3              set the snapshot aside in files, and start from the user checkpoint; without one, stop the run
+============== =====================================================================================================
 
-A failure is the program's *own* if it came in a generation that restored nothing, if it first came long after its
-restore (``blame.RESTORE_WINDOW_STEPS``), or if the run has already given up a state for it. It never leads down, and neither does
-an error in the program's set-up or after its loop. Before an own failure ends the run with "no progress" (exit code
-76), one attempt runs with nothing captured or watched in the workers (``hands_off``). Failures from outside (a signal,
-a lost host, a stopped process) blame neither the program nor the resume, unless they keep coming. A broken GPU never
-does, nor does the network (``network.py``).
+A resume has failed if the workers fail before their first new step, or if verification fails. After a failed
+verification, the workers choose the next strategy themselves, and ``direct`` is not used. Failed resumes do not count
+against ``--max-restarts``. A new step resets the count to 0.
+
+These failures skip straight to the last row:
+
+- The snapshot does not fit the program.
+- The program fails at the same later step after each restore. ``direct`` would only rerun the whole loop on trained
+  weights.
+- The workers cannot reshard a snapshot from another world size. The run then never asks them to reshard again.
+
+A *program failure* (``Fallback.own_failure``) is one that occurred in a generation that restored nothing, that first
+occurred long after the restore (``blame.RESTORE_WINDOW_STEPS``), or for which a snapshot was already abandoned. It
+never triggers a fallback, and neither does an error during setup or after the training loop. Before a program failure
+stops the run for lack of progress (exit code 76), one attempt runs without snapshots or monitoring (``hands_off``).
+
+External failures (a signal, a lost host, a stopped process) are blamed on the program or the resume only if they keep
+recurring. GPU hardware errors and network failures (``network.py``) never are.
 """
 
 import signal
@@ -35,29 +42,31 @@ from lmres.scout.evidence import is_address_in_use
 from lmres.scout.failures import failure_traits
 
 RESUME_ERROR = "lmres.errors.ResumeError"
-"""The exception type in the report of a worker that could not restore its state in this attempt."""
+"""The exception type that a worker reports if this attempt could not restore the snapshot."""
 STATE_MISMATCH = "lmres.errors.StateMismatch"
-"""That of a worker whose parameters have other names or shapes than those in the state."""
+"""Reported if the program's parameters differ in names or shapes from those in the snapshot."""
 RESHARD_REFUSED = "lmres.errors.ReshardRefused"
-"""That of a worker whose state is of another number of ranks, in a layout that can not be resharded."""
+"""Reported if the snapshot is from another world size and its layout cannot be resharded."""
 NOT_EXACT = "lmres.errors.NotExact"
-"""That of a worker that would differ from a clean run, which the policy forbids."""
+"""Reported if the resumed training would differ from an uninterrupted run, and the policy forbids that."""
 VERIFICATION_FAILED = "lmres.errors.Unproved"
-"""That of a worker whose way to the step has failed its proof."""
+"""Reported if a resume fails verification."""
 STATE_DAMAGED = "lmres.errors.StateError"
-"""That of a worker that found no complete copy of its state."""
+"""Reported if a worker finds no complete copy of its snapshot."""
 _STATE_LOST = "lmres.quorum.epoch.StateLost"
-"""That of a worker that must begin again, because all other replicas do."""
+"""Reported if a worker must restart because all other replica groups are restarting."""
 _PROGRAM_ERROR = "lmres.errors.ProgramError"
 _CONFIG_ERROR = "lmres.errors.ConfigError"
 DIRECT_AFTER_FAILURES = 2
 MAX_FAILURES = 3
-"""After this many failed resumes in a row, the state is given up."""
+"""The number of consecutive failed resumes after which the snapshot is abandoned."""
 LOW_PROGRESS_LIMIT_FACTOR = 2
-"""So many times the limit for equal failures may each gain only a step or two."""
+"""Multiplies ``recovery.no_progress_limit`` for restarts that each gain only a step or two."""
 EXTERNAL_LIMIT_FACTOR = 5
-"""The limit for equal failures is this many times higher for failures from outside. They still count, because the
-kernel may kill a program that needs too much memory, and this can not always be detected."""
+"""Multiplies ``recovery.no_progress_limit`` for external failures.
+
+They need a limit too, because a kill by the kernel's OOM killer cannot always be recognized as such.
+"""
 _EXTERNAL_EXIT_STATUSES = frozenset(
     {0, *(-signal.Signals[f"SIG{name}"] for name in ("KILL", "TERM", "INT", "HUP", "QUIT", "XCPU"))}
 )
@@ -65,9 +74,13 @@ _EXTERNAL_EXIT_STATUSES = frozenset(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FallbackChoice:
-    """How the next generation starts.
+    """The resume strategy for the next generation, and how the failure is counted.
 
-    ``is_counted``: the failure is the program's or its node's, so it spends a restart and may end the run.
+    Attributes:
+        fallback: The resume strategy to store in the next plan.
+        streak: The failure streak to store in the next plan.
+        is_counted: Whether the failure counts against the program or its node, so that it uses up a restart and may
+            stop the run.
     """
 
     fallback: Fallback
@@ -78,10 +91,15 @@ class FallbackChoice:
 def next_fallback(
     newest: Plan, cause: Cause | None, streak: FailureStreak, state: tuple[int, int], *, limit: int, exact: bool = False
 ) -> FallbackChoice:
-    """Return how the workers start after this first cause; None if nothing has failed.
+    """Choose the next generation's resume strategy, escalating to the next fallback if the last resume failed.
 
-    ``streak`` includes this failure. ``state``: step and origin of the newest restorable state. ``limit``: the number
-    of equal failures after which the run ends. ``exact``: the policy allows no restore without seeking.
+    Args:
+        newest: The newest committed plan.
+        cause: The first cause of the failure, or None if nothing failed.
+        streak: The failure streak, including this failure.
+        state: The key (step, origin) of the newest restorable snapshot.
+        limit: The number of identical failures after which the run stops.
+        exact: Whether the policy forbids a restore without seeking.
     """
     previous = newest.fallback
     reached_step, _ = state
@@ -95,11 +113,11 @@ def next_fallback(
 
     is_outside_loop = cause.after_loop or (cause.in_set_up and newest.recovery_step)
     if is_outside_loop and not _is_resume_error(cause):
-        return FallbackChoice(fallback=fallback, streak=streak)  # another resume would not help
-    if is_verification_failure(cause):  # it may have repeated some steps well
+        return FallbackChoice(fallback=fallback, streak=streak)  # another resume strategy would not help
+    if is_verification_failure(cause):  # keep counting, even if some steps were repeated correctly
         return _escalate(newest, cause, FailureStreak(), previous.failures + 1, exact=True)
     if _has_raised(cause, STATE_DAMAGED) and state < (newest.recovery_step, newest.recovery_origin):
-        return reset_fallback(newest)  # the agent has banned that state, and the older one gets all attempts
+        return reset_fallback(newest)  # the damaged snapshot is banned, and the older one gets all attempts
     if is_reshard_refusal(cause) and newest.recovery_step:
         shape = describe_topology(str(newest.recovery_topology))
         return reset_fallback(
@@ -109,7 +127,7 @@ def next_fallback(
     follows_restores = streak.after_restore and streak.is_late and not is_external(cause)
     is_repeated = follows_restores and streak.count >= max(2, limit - 1)
     if is_repeated or _has_raised(cause, NOT_EXACT) or (_has_raised(cause, STATE_MISMATCH) and newest.recovery_step):
-        failures = MAX_FAILURES - 1  # another attempt would end in the same way
+        failures = MAX_FAILURES - 1  # another attempt would fail in the same way
     elif failures >= MAX_FAILURES or not resume_failed(newest, cause, streak, limit=limit):
         if streak.count and not is_external(cause):  # the program has failed
             program_failure = fallback.own_failure if streak.after_restore else streak.signature
@@ -119,23 +137,36 @@ def next_fallback(
 
 
 def reset_fallback(newest: Plan, reason: str = "") -> FallbackChoice:
-    """Return a start with all attempts, after a failure that the next plan avoids. ``reason``: as in ``Fallback``."""
+    """Go back to the first resume strategy, without counting a failure whose cause the next plan removes.
+
+    Args:
+        newest: The newest committed plan.
+        reason: Why the next generation restores no snapshot. Empty if it may restore one.
+    """
     fallback = Fallback(reason=reason, own_failure=newest.fallback.own_failure)
     return FallbackChoice(fallback=fallback, streak=FailureStreak(), is_counted=False)
 
 
 def full_headline(cause: Cause) -> str:
-    """Return the headline, with the whole message if the error is ours. The detail has only its beginning."""
+    """Return the cause's headline, with the full message of a resume error instead of the truncated detail."""
     if _is_resume_error(cause) and cause.exception is not None and cause.exception.message not in cause.detail:
         cause = replace(cause, detail=cause.exception.message)
     return cause.headline()
 
 
 def _escalate(newest: Plan, cause: Cause, streak: FailureStreak, failures: int, *, exact: bool) -> FallbackChoice:
-    """Return the fallback after a failed resume, which is number ``failures`` in a row."""
+    """Choose the next resume strategy after a failed resume, or abandon the snapshot if no strategy is left.
+
+    Args:
+        newest: The newest committed plan.
+        cause: The first cause of the failure.
+        streak: The failure streak, including this failure.
+        failures: The number of consecutive failed resumes, including this one.
+        exact: Whether a restore without seeking is forbidden.
+    """
     program_failure = newest.fallback.own_failure
     had_resumed = failed_after_restore(cause, streak)
-    # Failed resumes do not interrupt the count of the program's own failure, or the two would take turns for ever.
+    # A failed resume must not reset the streak of a program failure, or the two could alternate forever.
     program_streak = None
     if program_failure and newest.streak.signature == program_failure:
         program_streak = newest.streak
@@ -149,7 +180,7 @@ def _escalate(newest: Plan, cause: Cause, streak: FailureStreak, failures: int, 
             own_failure=program_failure,
         )
         return FallbackChoice(fallback=fallback, streak=program_streak or streak, is_counted=False)
-    if had_resumed:  # if it comes once more without a restore and without our parts, the run ends
+    if had_resumed:  # the run stops if the failure recurs without a restore and without lmres
         reason = f"the same failure occurred after each restore: {cause.headline()}"
         fallback = Fallback(
             reason=reason, failures=failures, hands_off=True, own_failure=streak.signature or program_failure
@@ -166,7 +197,16 @@ def _escalate(newest: Plan, cause: Cause, streak: FailureStreak, failures: int, 
 
 
 def resume_failed(newest: Plan, cause: Cause, streak: FailureStreak, *, limit: int) -> bool:
-    """Return whether the workers failed before their first new step, and not for a reason of the program's own."""
+    """Return whether the resume, rather than the program or the hardware, is to blame for a failure.
+
+    Unless a worker reports a ``ResumeError``, only a failure before the first new step qualifies.
+
+    Args:
+        newest: The newest committed plan.
+        cause: The first cause of the failure.
+        streak: The failure streak, including this failure.
+        limit: The streak length from which external failures and ``unclear`` GPU errors may be blamed on the resume.
+    """
     source = device_error_source(cause)
     if source == "hardware":
         return False
@@ -180,24 +220,31 @@ def resume_failed(newest: Plan, cause: Cause, streak: FailureStreak, *, limit: i
     if not newest.recovery_step or not is_early:
         return False
     if source == "unclear" and 0 < streak.count < limit:
-        return False  # the node gets its strikes first, so that a bad GPU does not cost the state
+        return False  # give the node strikes first, so that the snapshot is not abandoned because of a bad GPU
     if is_external(cause):
         return cause.on_way_back and streak.count >= limit
     return (streak.after_restore and not streak.is_late) or not streak.count
 
 
 def failed_after_restore(cause: Cause, streak: FailureStreak) -> bool:
-    """Return whether the state had been restored when the program failed, so that it fits the program."""
+    """Return whether the failure came after a completed restore, which shows that the snapshot fits the program."""
     return (streak.is_late or not cause.on_way_back) and not _is_resume_error(cause)
 
 
 def exit_code_instead_of_fallback(
     cause: Cause | None, streak: FailureStreak, *, exact: bool, is_new_job: bool
 ) -> ExitCode | None:
-    """Return the exit code of a run that must end instead of giving up its state, None if it goes on.
+    """Choose the exit code for a run that must stop rather than continue without its snapshot.
 
-    ``cause``: the failure of the last resume, None if no state is left. ``is_new_job``: the job found this state in
-    files and has made no step; it is refused only if the files are at fault.
+    Args:
+        cause: The cause of the last failed resume, or None if no usable snapshot is left.
+        streak: The failure streak, including this failure.
+        exact: Whether the policy requires an exact resume.
+        is_new_job: Whether the job started from an earlier job's checkpoint and has completed no step. Such a job gets
+            ``BAD_CONFIGURATION`` if the checkpoint is at fault.
+
+    Returns:
+        The exit code, or None if the run may continue.
     """
     if _has_raised(cause, NOT_EXACT):
         return ExitCode.TRAINING_FAILED
@@ -213,7 +260,7 @@ def exit_code_instead_of_fallback(
 
 
 def exit_code_for_unusable_state(cause: Cause | None) -> ExitCode:
-    """Return the exit code of a run that has trained, and can not go on with the state that it holds."""
+    """Choose the exit code for a run that has made progress but cannot resume from its snapshot."""
     if _has_raised(cause, STATE_MISMATCH):
         return ExitCode.BAD_CONFIGURATION
     if cause is not None:
@@ -222,8 +269,10 @@ def exit_code_for_unusable_state(cause: Cause | None) -> ExitCode:
 
 
 def exit_code_for(cause: Cause | None, default: ExitCode) -> ExitCode:
-    """Return the exit code of a run that this failure ends: ``of_program``, unless lmres or a GPU has failed,
-    or a port is taken."""
+    """Choose the exit code for a run that this failure stops.
+
+    The result is ``default``, unless lmres or a GPU has failed, or a port is already in use.
+    """
     if default == ExitCode.NO_PROGRESS and device_error_source(cause) == "hardware":
         return ExitCode.INFRASTRUCTURE_LOST
     if cause is None or cause.exception is None:
@@ -240,17 +289,20 @@ def exit_code_for(cause: Cause | None, default: ExitCode) -> ExitCode:
 
 
 def is_quorum_restart(newest: Plan, cause: Cause | None) -> bool:
-    """Return whether a worker has ended only because all replicas begin again. The second time in a row counts."""
+    """Return whether a worker exited only because all replica groups are restarting.
+
+    A second such exit in a row is treated as an ordinary failure.
+    """
     return _has_raised(cause, _STATE_LOST) and not _has_raised(newest.cause, _STATE_LOST)
 
 
 def is_reshard_refusal(cause: Cause | None) -> bool:
-    """Return whether a worker has reported that its state can not be resharded."""
+    """Return whether a worker reported that the snapshot cannot be resharded."""
     return _has_raised(cause, RESHARD_REFUSED)
 
 
 def is_state_mismatch(cause: Cause | None) -> bool:
-    """Return whether a worker has reported that the state belongs to another program or training."""
+    """Return whether a worker reported that the snapshot belongs to a different program or training run."""
     return _has_raised(cause, STATE_MISMATCH)
 
 
@@ -259,13 +311,16 @@ def is_verification_failure(cause: Cause | None) -> bool:
 
 
 def same_fallback(newest: Plan) -> FallbackChoice:
-    """Return the fallback of the newest plan again. What was captured since then is not given up."""
+    """Keep the current resume strategy and do not count the failure. Snapshots taken since the plan stay usable."""
     fallback = replace(newest.fallback, reason="", begins_again=False, steps_made=0)
     return FallbackChoice(fallback=fallback, streak=newest.streak, is_counted=False)
 
 
 def next_low_progress_count(newest: Plan, cause: Cause | None) -> int:
-    """Return ``Plan.crawls`` after this failure. One at the same step is counted by its streak."""
+    """Count the consecutive restarts that each gained only a step or two (``Plan.crawls``), including this one.
+
+    A failure at the same step leaves the count unchanged, because the failure streak covers it.
+    """
     if newest.cause is None or newest.cause.step is None:
         return 0
     if cause is None or cause.step is None or is_external(cause):
@@ -281,7 +336,7 @@ def next_low_progress_count(newest: Plan, cause: Cause | None) -> int:
 
 
 def has_no_progress(cause: Cause, streak: FailureStreak, *, limit: int) -> bool:
-    """Return whether this failure came too often without a new step. ``limit``: for those of the program itself."""
+    """Return whether the failure streak has reached ``limit``, or a multiple of it for external failures."""
     if is_external(cause):
         limit *= EXTERNAL_LIMIT_FACTOR
     return streak.count >= limit
@@ -299,7 +354,7 @@ def _is_resume_error(cause: Cause) -> bool:
 
 
 def is_external(cause: Cause) -> bool:
-    """Return whether neither the program nor our parts in it caused the failure."""
+    """Return whether the failure came from the host or from outside, rather than from the program or lmres."""
     traits = failure_traits(cause.failure_class)
     is_host_fault = device_error_source(cause) == "hardware" or traits.origin in ("node", "outside")
     return not traits.accumulates and (is_host_fault or cause.exit_status in _EXTERNAL_EXIT_STATUSES)

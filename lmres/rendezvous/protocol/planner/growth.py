@@ -1,13 +1,15 @@
-"""Let a group that has shrunk grow again, up to MIN of ``--nnodes``, without a lost step.
+"""Grow a group that has shrunk back to its target size, without losing a step.
 
-1. A healthy standby has waited for ``recovery.grow_after_s``. The first agent whose clock says so writes ``Growth``,
-   with all standbys that have come meanwhile. From here on the records decide.
-2. All workers pause at one step (``pausing``). One plan restores exactly that step, with the newcomers in new last
-   slots. If that is not possible, an agent writes ``GrowthDeclined``, and the workers continue.
-3. If the larger group fails before it has a state of its own, the next plan returns to the old size and the same state.
-   That failure is not counted: the workers may be unable to reshard, or a newcomer may lack what the program needs.
+The target is MIN of ``--nnodes``, or ``elastic.group_size`` in an elastic run.
 
-A node's wait doubles with each attempt that was declined or did not last, so a flapping host causes few restarts.
+1. Once a healthy standby has waited for ``recovery.grow_after_s``, the first agent to notice writes a ``Growth``
+   record, which includes the standbys that have joined in the meantime. From then on, that record drives the attempt.
+2. All workers pause at the same step (``pausing``). A plan restores exactly that step, and appends slots for the new
+   nodes. If that is impossible, an agent writes ``GrowthDeclined`` and the workers continue.
+3. If the larger group fails before its first snapshot, the next plan returns to the old size and the same snapshot.
+   That failure is not counted, because the workers may be unable to reshard, or a new node may lack a dependency.
+
+A node's wait doubles after each declined or short-lived attempt, so that a flapping host causes few restarts.
 """
 
 from collections import Counter
@@ -34,7 +36,7 @@ from lmres.rendezvous.protocol.view import StoreView
 
 
 def missing_node_count(view: StoreView, newest: Plan) -> int:
-    """Return how many nodes the group should gain. Replicas keep their slots, also empty ones."""
+    """Return how many nodes the group is below its target size; 0 for a replica group, which keeps empty slots."""
     config = view.config
     if config is None or newest.group is not None:
         return 0
@@ -45,7 +47,14 @@ def missing_node_count(view: StoreView, newest: Plan) -> int:
 
 
 def blocked_reason(view: StoreView, newest: Plan, policy: Recovery, checkpointing: Checkpointing) -> str:
-    """Return why this group does not grow even if standbys are there, or ""."""
+    """Return why the group cannot grow even if standbys are available, or an empty string if it can.
+
+    Args:
+        view: The records read from the store.
+        newest: The newest committed plan.
+        policy: The ``recovery`` section of the policy.
+        checkpointing: The run's snapshot and checkpoint settings.
+    """
     if not policy.grow:
         return "recovery.grow is false"
     if newest.reshard_refused or newest.growth_refused or checkpointing.exact:
@@ -61,7 +70,7 @@ def blocked_reason(view: StoreView, newest: Plan, policy: Recovery, checkpointin
 
 
 def last_declined_attempt(view: StoreView, newest: Plan) -> int:
-    """Return the number of the last attempt of this generation that was declined, 0 for none."""
+    """Return the number of this generation's last declined growth attempt, or 0 if there is none."""
     number = 0
     while view.revision_of(GrowthDeclined, newest.generation, number + 1):
         number += 1
@@ -69,7 +78,10 @@ def last_declined_attempt(view: StoreView, newest: Plan) -> int:
 
 
 def pending_attempt(view: StoreView, newest: Plan) -> Growth | None:
-    """Return the attempt that is under way, or None. One that can not be read has no nodes, and so is declined."""
+    """Return the growth attempt in progress, or None.
+
+    An unreadable record yields an attempt without nodes, which ``grow`` declines.
+    """
     number = last_declined_attempt(view, newest) + 1
     if not view.revision_of(Growth, newest.generation, number):
         return None
@@ -82,7 +94,18 @@ def pending_attempt(view: StoreView, newest: Plan) -> Growth | None:
 def due_attempt(
     view: StoreView, newest: Plan, policy: Recovery, waited_ms: Mapping[str, int], silent: Collection[str]
 ) -> Growth | None:
-    """Return the attempt that begins now, or None. ``waited_ms``: how long each standby has been healthy."""
+    """Create a growth attempt if a standby has waited long enough.
+
+    Args:
+        view: The records read from the store.
+        newest: The newest committed plan.
+        policy: The ``recovery`` section of the policy.
+        waited_ms: How long each standby has been healthy, by node id.
+        silent: The nodes whose heartbeats are late.
+
+    Returns:
+        The record to write, or None if no attempt is due.
+    """
     base_delay_ms = round(policy.grow_after_s * 1000)
     attempts = view.memoize("growth attempts", lambda: _failed_attempts(view, newest, policy))
     remaining_ms = {}
@@ -101,7 +124,7 @@ def due_attempt(
 
 
 def _failed_attempts(view: StoreView, newest: Plan, policy: Recovery) -> Counter[str]:
-    """Return for each node the attempts that have failed since it last kept a new slot for ``strikes_window_s``."""
+    """Count each node's failed growth attempts since it last held a new slot for ``strikes_window_s``."""
     attempts = Counter[str]()
     joined_at_ms = dict[str, int]()
     for plan in view.plans_after(0):
@@ -117,7 +140,7 @@ def _failed_attempts(view: StoreView, newest: Plan, policy: Recovery) -> Counter
 
 
 def grow(context: PlannerContext, newest: Plan, attempt: Growth) -> Decision:
-    """Start the larger group at the step at which all workers are paused, or decline."""
+    """Pause the workers and restart them at the same step with the additional nodes, or decline the attempt."""
     view = context.view
     unresponsive = context.observed.silent | context.observed.holdings_overdue
     available = {(m.node_id, m.incarnation): m for m in healthy_standbys(view) if m.node_id not in unresponsive}
@@ -148,9 +171,9 @@ def grow(context: PlannerContext, newest: Plan, attempt: Growth) -> Decision:
 
 
 def slots_to_revert(context: PlannerContext, newest: Plan, case: RecoveryCase) -> tuple[Vacancy, ...]:
-    """Return the slots that a group gives back, because it has failed before it had a state of its new size.
+    """Return the slots to remove if a group that has just grown fails before taking a snapshot at its new size.
 
-    A lost node says nothing about that size, so the usual rules apply to it.
+    A node loss says nothing about whether the new size works, so it reverts nothing and is handled as usual.
     """
     first_fault = case.first_fault
     state = case.state
@@ -161,9 +184,8 @@ def slots_to_revert(context: PlannerContext, newest: Plan, case: RecoveryCase) -
     is_same_topology = state.topology == newest.recovery_topology
     if shape is None or not is_same_topology or not (policy.grow and policy.on_no_standby == "shrink"):
         return ()
-    if (
-        shape.local_world_size != context.config.local_world_size
-    ):  # of an earlier job: fewer nodes would not be its group
+    # The checkpoint of an earlier job may have another local world size. Dropping nodes cannot recreate that topology.
+    if shape.local_world_size != context.config.local_world_size:
         return ()
 
     vacant = {v.node.slot: v for v in case.vacancies}

@@ -1,12 +1,13 @@
-"""Collect reports on what the workers are doing when an agent raises an alarm, to find the rank that blocks the others.
+"""Combine the agents' hang reports to find the rank that blocks the others.
 
-An agent sees only its own workers. If one of them makes no progress, the agent raises an alarm. Every active agent then
-reports once what its workers are doing, and ``lmres.scout.hangs.localize`` finds the suspects in these records. An
-alarm that ends before the plan is committed is withdrawn and does not count. The same reports are collected when
-workers fail as if a peer had gone, because ranks that call different collectives also end like that. So does
-a hang if NCCL's watchdog is quicker than the alarm.
+An agent sees only its local workers, and raises an alarm if one of them makes no progress. Every active agent then
+reports once what its workers are doing, and ``lmres.scout.hangs.localize`` finds the suspects in these reports. An
+alarm that clears before the plan is committed is withdrawn and ignored.
 
-Agents have ``HANG_REPORT_TIMEOUT_MS`` to report. The ranks of an agent that does not report count as unheard.
+Reports are also collected when workers fail as if they had lost a peer. Mismatched collectives cause such failures, and
+so does a hang if NCCL's watchdog fires before the alarm.
+
+Agents have ``HANG_REPORT_TIMEOUT_MS`` to report. After that, the diagnosis treats their ranks as unreported.
 """
 
 import signal
@@ -31,7 +32,7 @@ def first_alarm_revision(view: StoreView, newest: Plan) -> int | None:
 
 
 def current_reports(view: StoreView, newest: Plan) -> dict[str, HangReport]:
-    """Return the reports since the first alarm or failure, by node id. The ranks have moved since older ones."""
+    """Return the hang reports written since the first alarm or failure, by node id. Older reports are stale."""
     min_revision = min_report_revision(view, newest)
     reports = _active_reports(view, newest)
     return {
@@ -42,14 +43,14 @@ def current_reports(view: StoreView, newest: Plan) -> dict[str, HangReport]:
 
 
 def nodes_without_report(view: StoreView, newest: Plan) -> tuple[str, ...]:
-    """Return the active nodes that are alive, still train, and have not reported yet."""
+    """Return the live active nodes that are still training and have no current hang report."""
     accounted_for = {*current_reports(view, newest), *view.by_node(Done, newest.generation)}
     live = (n.node_id for n in newest.active if view.is_live(n.node_id, n.incarnation))
     return tuple(node_id for node_id in live if node_id not in accounted_for)
 
 
 def diagnose(view: StoreView, newest: Plan) -> HangDiagnosis:
-    """Find the suspects in the reports received so far."""
+    """Find the ranks that are suspected of causing a hang, from the reports received so far."""
     reports = current_reports(view, newest)
     return localize(
         reports.values(), unreported=_unreported_ranks(view, newest, reports), is_replica=view.group is not None
@@ -57,9 +58,10 @@ def diagnose(view: StoreView, newest: Plan) -> HangDiagnosis:
 
 
 def diagnose_timeout(view: StoreView, newest: Plan) -> HangDiagnosis | None:
-    """Return the hang for which the backend has ended workers, unless a failure explains itself.
+    """Diagnose a hang that made the communication backend abort workers.
 
-    A node without a report may be lost, which its heartbeat will show. So this needs the reports of all.
+    Returns None if primary evidence already explains the failure, or if a report is missing. A node without a report
+    may be lost, which its heartbeat will show.
     """
     failures = view.failures(newest.generation)
     ranks = {e.cause.rank for e in failures if e.weight == "secondary" or e.cause.exit_status in ABORT_STATUSES}
@@ -72,8 +74,11 @@ def diagnose_timeout(view: StoreView, newest: Plan) -> HangDiagnosis | None:
 
 
 def is_caused_by_peer(view: StoreView, newest: Plan) -> bool:
-    """Return whether a rank that has not failed, and does not communicate, explains the broken connections of others:
-    it has ended, it has closed its connections, or it is stuck where they wait for it."""
+    """Return whether another rank, rather than the network, explains the failed workers' broken connections.
+
+    Such a rank has reported no failure and is not communicating: it has exited, has closed its connections, or is
+    stalled while the other ranks wait for it.
+    """
     failures = [e.cause for e in view.failures(newest.generation)]
     failed_ranks = {cause.rank for cause in failures}
     reports = current_reports(view, newest)
@@ -95,12 +100,12 @@ def is_caused_by_peer(view: StoreView, newest: Plan) -> bool:
 
 
 def _unreported_ranks(view: StoreView, newest: Plan, reports: dict[str, HangReport]) -> dict[str, tuple[int, ...]]:
-    """Return the ranks of the nodes that still train and have not reported."""
+    """Return the ranks of each node that is still training and has no report, by node id."""
     config = view.config
     done = view.by_node(Done, newest.generation)
     local_world_size = config.local_world_size if config is not None else 1
 
-    # The program of a replica may count the ranks of all replicas, or only its own.
+    # In quorum mode, the program may number its ranks across all replica groups, or only within its own group.
     first_rank = newest.first_slot * local_world_size
     if newest.first_slot:
         for node in newest.active:
@@ -118,7 +123,7 @@ def _unreported_ranks(view: StoreView, newest: Plan, reports: dict[str, HangRepo
 
 
 def to_fault(view: StoreView, newest: Plan, diagnosis: HangDiagnosis) -> ObservedFault:
-    """Return the verdict in the form of a witness."""
+    """Convert a hang diagnosis into a primary fault, which names a node and a rank if they are unambiguous."""
     workers = {w.rank: w for report in current_reports(view, newest).values() for w in report.workers}
     is_attributed = diagnosis.verdict == "attributed"
     nodes = {s.node_id for s in diagnosis.suspects}
@@ -171,7 +176,10 @@ def _active_reports(view: StoreView, newest: Plan) -> dict[str, HangReport]:
 
 
 def min_report_revision(view: StoreView, newest: Plan) -> int:
-    """Return the revision of the first active alarm, else of the first failure, else 0."""
+    """Return the store revision from which hang reports count as current.
+
+    This is the revision of the first active alarm, otherwise that of the first failure, otherwise 0.
+    """
     if alarm_revision := first_alarm_revision(view, newest):
         return alarm_revision
     revisions = (

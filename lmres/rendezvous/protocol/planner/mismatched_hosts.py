@@ -42,6 +42,10 @@ def describe_mismatches(view: StoreView, newest: Plan, cause: Cause | None) -> s
 
 
 def _relevant_differences(view: StoreView, newest: Plan, cause: Cause | None) -> dict[str, str]:
+    """Describe each active node's fingerprint differences that could explain a failed verification.
+
+    The result is empty unless an earlier resume attempt has failed too.
+    """
     if not fallback.is_verification_failure(cause) or not newest.fallback.failures:
         return {}
     differences = vacancies.fingerprint_differences(view)

@@ -1,11 +1,13 @@
-"""Decide about failures that name no host: broken connections, collectives that no rank completes, and outages of the
-program's servers and file systems (``lmres.scout.evidence``).
+"""Handle network failures, which cannot be attributed to a host.
 
-Such a failure is not the program's, so it spends no restart and is no failed resume. The workers start
-again after a pause that doubles. After ``join_timeout`` without a newer state, the run ends and asks for a new job.
+These are broken connections, collectives that no rank completes, and outages of the servers and file systems that the
+program uses (``lmres.scout.evidence``). They are not the program's fault, so they count neither against
+``--max-restarts`` nor as failed resumes. The workers restart with exponential backoff. After ``join_timeout`` without
+progress, the run stops with an exit code that asks for a new job.
 
-If two failures in a row name no host, the plan has ``checks_hosts``: before the group forms, its hosts try a collective
-in pairs (``lmres.scout.health.pairs``). A host that fails reports that as evidence, and the next plan replaces it.
+After two consecutive failures without a faulty host, the plan sets ``checks_hosts``. The hosts then run pairwise test
+collectives before the group forms (``lmres.scout.health.pairs``). A host that fails the test publishes evidence, and
+the next plan replaces it.
 """
 
 from lmres.rendezvous.protocol.plan import Cause, FailureStreak, Outage, Plan
@@ -18,11 +20,20 @@ INITIAL_BACKOFF_MS = 1_000
 MAX_BACKOFF_MS = 60_000
 DEFAULT_OUTAGE_TIMEOUT_S = 600
 HOST_CHECK_TIMEOUT_MS = 420_000
-"""The longest time that a host may take for the checks of a plan."""
+"""The time limit for a host to complete the pairwise checks that a plan requests."""
 
 
 def is_at_fault(view: StoreView, newest: Plan, first_fault: blame.ObservedFault | None, streak: FailureStreak) -> bool:
-    """Return whether the network explains this cause. A rank that has ended or is stuck breaks connections too."""
+    """Return whether the network or an external service caused the failure.
+
+    A broken connection alone is not enough, because a rank that has exited or is stuck also breaks connections.
+
+    Args:
+        view: The records read from the store.
+        newest: The newest committed plan.
+        first_fault: The first cause of the failure, or None if nothing failed.
+        streak: The failure streak, including this failure.
+    """
     if first_fault is None:
         return False
     if first_fault.is_network:
@@ -31,7 +42,7 @@ def is_at_fault(view: StoreView, newest: Plan, first_fault: blame.ObservedFault 
     if is_service_error and first_fault.weight == "primary":
         return True
     if newest.fallback.hands_off and streak.count > 1:
-        return False  # the workers are not watched now, but the same failure was the program's when they were
+        return False  # monitoring is off now, but the same failure was blamed on the program while it was on
 
     error = first_fault.cause.exception
     if error is not None and error.type_name in PYTHON_CONNECTION_TYPES and not is_service_error:
@@ -45,6 +56,7 @@ def is_at_fault(view: StoreView, newest: Plan, first_fault: blame.ObservedFault 
 
 
 def is_service_outage(cause: Cause | None) -> bool:
+    """Return whether the cause is an outage of a server or a file system that the program uses."""
     if cause is None or cause.exception is None:
         return False
     error = cause.exception
@@ -54,10 +66,21 @@ def is_service_outage(cause: Cause | None) -> bool:
 def next_outage(
     newest: Plan, restore_step: int, cause: Cause | None, generation_ms: int, *, is_network: bool
 ) -> Outage | None:
-    """Return the network's failures since the last progress. ``restored``: the step of the next generation."""
+    """Update the count and the duration of the network failures since training last made progress.
+
+    Args:
+        newest: The newest committed plan.
+        restore_step: The step that the next generation restores, or 0 if there is no snapshot.
+        cause: The first cause of the failure, or None if nothing failed.
+        generation_ms: How long the current generation has lasted.
+        is_network: Whether this is a network failure.
+
+    Returns:
+        The ongoing outage, or None if the network has not failed since the last progress.
+    """
     if restore_step:
         has_progress = restore_step > newest.recovery_step + blame.LOW_PROGRESS_STEPS
-    elif cause is not None and cause.step:  # the program may have checkpoints of its own
+    elif cause is not None and cause.step:  # the program may be advancing through user checkpoints
         is_new_step = newest.cause is None or cause.step != newest.cause.step
         has_progress = generation_ms > blame.EARLY_FAILURE_MS and is_new_step
     else:
@@ -73,6 +96,7 @@ def next_outage(
 
 
 def backoff_ms(outage: Outage) -> int:
+    """Return the delay before the next restart: 0 after the first failure, then doubling up to ``MAX_BACKOFF_MS``."""
     if outage.failures > 1:
         doublings = min(outage.failures - 2, 16)
         return min(INITIAL_BACKOFF_MS << doublings, MAX_BACKOFF_MS)
@@ -80,7 +104,10 @@ def backoff_ms(outage: Outage) -> int:
 
 
 def give_up_reason(view: StoreView, outage: Outage, *, min_failures: int) -> str:
-    """Return why the run gives up if it has tried for long enough, and at least ``least`` times. Else return ""."""
+    """Return why the run must stop because of an outage, or an empty string if it should keep retrying.
+
+    The run stops once the outage has lasted for ``join_timeout`` and has caused at least ``min_failures`` failures.
+    """
     limit_s = max((member.join_timeout_s for member in view.live_members()), default=0) or DEFAULT_OUTAGE_TIMEOUT_S
     is_over = outage.failures >= min_failures and outage.lasted_ms >= limit_s * 1000
     if not is_over:
@@ -97,9 +124,9 @@ def describe_outage(outage: Outage) -> str:
 
 
 def needs_host_check(newest: Plan, first_fault: blame.ObservedFault | None, *, conclusive: bool) -> bool:
-    """Return whether this failure and the one before it have named no host."""
+    """Return whether pairwise host checks are due, because two failures in a row identified no faulty host."""
     if first_fault is None or first_fault.cause.failure_class in ("collective_desync", "silent_corruption"):
-        return False  # the ranks have reached each other
+        return False  # these failures show that the ranks can communicate
     if conclusive or is_service_outage(first_fault.cause):
         return False
     return newest.verdict == "inconclusive" or newest.outage is not None

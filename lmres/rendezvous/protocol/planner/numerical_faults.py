@@ -1,19 +1,21 @@
-"""Answer bad numbers that a worker has found (``lmres.adapters.numbers``). A repeat tells bad hardware from bad data.
+"""Choose the response to non-finite values or a loss spike that a worker reports (``lmres.adapters.numbers``).
+
+Repeating the affected steps distinguishes a hardware fault from bad data.
 
 ==================== ================================================================================================
-trouble              the next plan
+fault                response
 ==================== ================================================================================================
-NaN at a new step    repeats the steps from the last snapshot. The node where it began gets a strike
-NaN at the same step takes that strike back. It leaves out the update (``on_nonfinite: skip``), or ends the run
-                     (``retry``). With ``auto`` the workers train on, and need no plan
-NaN that was left to ends the run if its steps were repeated, and otherwise repeats them. The workers stop for it if the
-the program          program has not recovered in time (``auto``)
-a spike              goes back to before it, and leaves out the updates until its cause has ended
-a spike soon after   leaves out at least twice as many
+NaN at a new step    Repeat the steps since the last snapshot. The node where the NaN originated gets a strike.
+NaN at the same step Revoke that strike. Skip the update (``on_nonfinite: skip``) or stop the run (``retry``). With
+                     ``auto``, the workers leave the NaN to the program and keep training, without a new plan.
+NaN that was left to With ``auto``, the workers stop if the program does not recover in time. Repeat the steps, or
+the program          stop the run if they were already repeated.
+loss spike           Roll back to before the spike, and skip the updates until its cause has passed.
+recurring loss spike Skip at least twice as many updates.
 ==================== ================================================================================================
 
-None of these spends one of torch's restarts. ``recovery.bad_numbers_limit`` and ``MAX_SKIPPED_UPDATES`` bound them. With ``auto``,
-NaN that reaches this limit is left to the program.
+These restarts do not count against ``--max-restarts``. They are limited by ``recovery.bad_numbers_limit`` and
+``MAX_SKIPPED_UPDATES``. With ``auto``, NaN beyond ``bad_numbers_limit`` is left to the program.
 """
 
 from collections.abc import Iterable
@@ -27,10 +29,12 @@ from lmres.rendezvous.protocol.planner.vacancies import without_strike_quarantin
 from lmres.rendezvous.protocol.view import StoreView
 
 WINDOW_STEPS = 1000
+"""The number of recent steps whose faults count against ``recovery.bad_numbers_limit``."""
 MIN_SKIPPED_UPDATES = 8
 MAX_SKIPPED_UPDATES = 500
-"""The updates that are left out for one spike."""
+"""The maximum number of optimizer updates that are skipped for one loss spike."""
 SPIKE_RECURRENCE_STEPS = 32
+"""A loss spike within this many steps after a skipped range counts as a recurrence."""
 _RETRY_MESSAGE = "the steps are repeated to distinguish a hardware fault from bad data"
 _POLICY_HINTS = {
     "auto": "auto (keep training for a limited time, so that the program can recover)",
@@ -41,8 +45,15 @@ _POLICY_HINTS = {
 
 @dataclass(frozen=True, slots=True)
 class NumericalFaultResponse:
-    """``before``: the newest plan, with the troubles and the skipped steps for the next one. ``words``: what is done.
-    ``is_new``: NaN at a new step, for which a node may be at fault. ``is_recurrence``: the last plan's node was not."""
+    """The planner's response to a numerical fault.
+
+    Attributes:
+        base_plan: The newest plan, updated with the fault history and the skipped steps that the next plan inherits.
+        description: The action taken, for the plan's reason.
+        stops_run: Whether the run must stop.
+        is_new: Whether non-finite values occurred at a new step, so that a node may be at fault.
+        is_recurrence: Whether they recurred in the repeated steps, which clears the node that the last plan blamed.
+    """
 
     base_plan: Plan
     description: str
@@ -52,7 +63,7 @@ class NumericalFaultResponse:
 
 
 def merge_step_ranges(ranges: Iterable[tuple[int, int]]) -> StepRanges:
-    """Return the same steps in order, as the fewest stretches."""
+    """Sort inclusive step ranges, and merge those that overlap or are adjacent."""
     merged: list[tuple[int, int]] = []
     for first, last in sorted(ranges):
         if merged:
@@ -74,7 +85,7 @@ def describe_skipped(ranges: StepRanges) -> str:
 
 
 def without_blame(newest: Plan) -> Plan:
-    """Take back the strike and the quarantine that this plan gave for NaN, which has come again in the repeat."""
+    """Revoke the strike and the quarantine that a plan imposed for non-finite values, once these have recurred."""
     if newest.cause is None or newest.cause.trouble is None:
         return newest
     strikes = tuple(strike for strike in newest.strikes if strike.at_run_ms != newest.run_ms)
@@ -82,7 +93,10 @@ def without_blame(newest: Plan) -> Plan:
 
 
 def with_retry_outcome(view: StoreView, newest: Plan) -> Plan:
-    """Return the newest plan, corrected if its workers have met NaN again and have left it to the program."""
+    """Update the newest plan if its workers hit the same non-finite values again and left them to the program.
+
+    That outcome causes no new plan, so the blamed node is cleared here.
+    """
     for evidence in view.evidence(newest.generation):
         trouble = evidence.cause.trouble
         if trouble is not None and trouble.is_left_to_program and _is_recurrence(newest, trouble):
@@ -91,7 +105,14 @@ def with_retry_outcome(view: StoreView, newest: Plan) -> Plan:
 
 
 def respond(newest: Plan, fault: NumericalFault, policy: Recovery, restore_step: int) -> NumericalFaultResponse:
-    """Return what follows from a trouble. ``restored``: the step to which the run can go back."""
+    """Add a numerical fault to the history, and choose whether to repeat steps, skip updates or stop the run.
+
+    Args:
+        newest: The newest committed plan.
+        fault: The numerical fault that a worker reported.
+        policy: The ``recovery`` section of the policy.
+        restore_step: The step that the next generation restores, or 0 if there is no snapshot.
+    """
     is_recurrence = _is_recurrence(newest, fault)
     earlier = newest.troubles
     if is_recurrence:
@@ -107,7 +128,7 @@ def respond(newest: Plan, fault: NumericalFault, policy: Recovery, restore_step:
 
 
 def _is_recurrence(newest: Plan, fault: NumericalFault) -> bool:
-    """Return whether this is the NaN for which the run has last gone back."""
+    """Return whether the fault repeats the non-finite values for which the run last rolled back."""
     if not newest.troubles:
         return False
     last = newest.troubles[-1]
@@ -119,6 +140,7 @@ def _is_recurrence(newest: Plan, fault: NumericalFault) -> bool:
 
 
 def _defer_to_program(plan: Plan) -> Plan:
+    """Mark the plan's latest numerical fault as left to the program, so that training continues through it."""
     last = replace(plan.troubles[-1], is_left_to_program=True)
     return replace(plan, troubles=(*plan.troubles[:-1], last))
 
@@ -128,7 +150,7 @@ def _advice(*values: str) -> str:
 
 
 def _respond_auto(plan: Plan, policy: Recovery, is_recurrence: bool) -> NumericalFaultResponse:
-    """Only a program that has had its time to recover is ended."""
+    """Apply ``on_nonfinite: auto``, which stops the run only after the program has had time to recover."""
     if is_recurrence:
         diagnosis = (
             "the non-finite values recurred when the steps were repeated, so the data or the program is the cause"
@@ -152,6 +174,14 @@ def _limit_message(plan: Plan) -> str:
 
 
 def _respond_by_policy(plan: Plan, policy: Recovery, restore_step: int, is_recurrence: bool) -> NumericalFaultResponse:
+    """Choose the response to a loss spike, or to non-finite values when ``on_nonfinite`` is not ``auto``.
+
+    Args:
+        plan: The newest plan, with the current fault appended to ``troubles``.
+        policy: The ``recovery`` section of the policy.
+        restore_step: The step that the next generation restores, or 0 if there is no snapshot.
+        is_recurrence: Whether the non-finite values recurred when the steps were repeated.
+    """
     trouble = plan.troubles[-1]
     step = trouble.step
     if len(plan.troubles) > policy.bad_numbers_limit:
@@ -180,6 +210,7 @@ def _respond_by_policy(plan: Plan, policy: Recovery, restore_step: int, is_recur
 
 
 def _respond_to_spike(plan: Plan, spike: NumericalFault, restore_step: int) -> NumericalFaultResponse:
+    """Choose the updates to skip to avoid a loss spike, or stop the run if there would be too many."""
     if restore_step >= spike.step:
         return NumericalFaultResponse(
             plan, "no snapshot predates the loss spike, so training continues without undoing it"
@@ -189,7 +220,7 @@ def _respond_to_spike(plan: Plan, spike: NumericalFault, restore_step: int) -> N
     last = max(spike.until, first + MIN_SKIPPED_UPDATES - 1)
     for skipped_first, skipped_last in plan.skipped:
         if skipped_first <= last and first <= skipped_last + SPIKE_RECURRENCE_STEPS and skipped_last > skipped_first:
-            if restore_step <= skipped_last:  # else the state has the updates in between
+            if restore_step <= skipped_last:  # otherwise the snapshot already contains the updates in between
                 first = min(skipped_first, first)
             last = max(last, first + 2 * (skipped_last - skipped_first) + 1)
     if last - first >= MAX_SKIPPED_UPDATES:
@@ -202,5 +233,13 @@ def _respond_to_spike(plan: Plan, spike: NumericalFault, restore_step: int) -> N
 
 
 def _skip_updates(plan: Plan, first: int, last: int, prefix: str = "") -> NumericalFaultResponse:
+    """Build a response that skips the optimizer updates of a range of steps.
+
+    Args:
+        plan: The plan whose skipped ranges are extended.
+        first: The first step to skip.
+        last: The last step to skip, inclusive.
+        prefix: Text to prepend to the response's description.
+    """
     plan = replace(plan, skipped=merge_step_ranges((*plan.skipped, (first, last))))
     return NumericalFaultResponse(plan, prefix + describe_skipped(((first, last),)))

@@ -1,8 +1,8 @@
-"""Put nodes in the scheduler's order, so that neighbouring ranks are on neighbouring hosts.
+"""Sort nodes in the scheduler's order, so that neighbouring ranks run on neighbouring hosts.
 
-The order comes from the first of these in which no two nodes have the same number: torchrun's ``--node-rank``, then
-the scheduler's index of the host. Nodes without such a number follow, by host name, with ``gpu2`` before ``gpu10``.
-Agents of one host keep the order in which they have registered.
+Nodes are ordered by torchrun's ``--node-rank`` or else by the scheduler's host index, whichever is the first to have no
+duplicates. Nodes without such an index follow, sorted by host name with ``gpu2`` before ``gpu10``. Agents on the same
+host keep their order of registration.
 """
 
 import re
@@ -11,20 +11,20 @@ from collections.abc import Mapping, Sequence
 from lmres.rendezvous.protocol.records import Member, RunConfig
 
 ORDER_WAIT_MS = 3_000
-"""How long a first start that has enough nodes waits for those that may come before them in the order."""
+"""How long the first generation, once it has enough nodes, waits for nodes that may come earlier in the order."""
 _DIGITS = re.compile(r"([0-9]{1,18})")
 
 
 def in_scheduler_order(members: Sequence[Member]) -> list[Member]:
-    """Return these members in the scheduler's order. They are given in order of registration."""
+    """Sort members in the scheduler's order. The input must be in order of registration, which breaks ties."""
     return _sorted(members, _scheduler_indices(members))
 
 
 def first_slots(members: Sequence[Member], config: RunConfig) -> list[Member]:
-    """Return these members in the order of the first plan: one for each slot, then the standbys.
+    """Order the members for the first plan: one per slot, followed by the standbys.
 
-    If the nodes are numbered from 0, each gets the slot of its number, and later ones stand in for those that are
-    missing. Otherwise one missing node would move all after it, and no rack would begin at the intended rank.
+    If the nodes are numbered from 0, each node gets the slot with its number, and spare nodes fill the gaps. Otherwise
+    one missing node would shift all later nodes, and racks would no longer begin at the intended ranks.
     """
     numbers = _scheduler_indices(members)
     ordered = _sorted(members, numbers)
@@ -45,7 +45,7 @@ def first_slots(members: Sequence[Member], config: RunConfig) -> list[Member]:
 
 
 def may_change(members: Sequence[Member], config: RunConfig) -> bool:
-    """Return whether a node that has not joined yet may belong to the first ``min_nodes``."""
+    """Return whether a node that has not joined yet could still change the first plan's slot assignment."""
     if len(members) >= config.max_nodes:
         return False
     if config.elastic is not None:
@@ -56,7 +56,7 @@ def may_change(members: Sequence[Member], config: RunConfig) -> bool:
 
 
 def _scheduler_indices(members: Sequence[Member]) -> dict[str, int]:
-    """Return the numbers that give the order, by node id."""
+    """Return the node ranks, or else the host indices, by node id. Empty if neither is a unique numbering."""
     node_ranks = {m.node_id: m.node_rank for m in members if m.node_rank is not None}
     host_indices = {m.node_id: m.host_index for m in members if m.host_index is not None}
     for numbers in (node_ranks, host_indices):

@@ -1,6 +1,6 @@
-"""Write the next plan of a run: who holds which slot, what is restored, and why.
+"""Build ``Plan`` records: the slot assignment, the snapshot to restore, and the reason shown to the user.
 
-What a recovery is about was found by ``decide``; nothing is decided here but how long to wait for more evidence.
+``decide.py`` analyzes the failure. The only decision made here is how long to wait for more evidence.
 """
 
 import hashlib
@@ -39,15 +39,30 @@ from lmres.rendezvous.protocol.view import StoreView
 from lmres.scout.failures import failure_traits
 
 EvidenceWait = Literal["now", "brief", "window"]
+"""How long to wait for more evidence before a commit: not at all, briefly, or for ``recovery.evidence_window_s``."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RecoveryCase:
-    """The facts of one recovery.
+    """The planner's findings about one recovery, from which the next plan is built.
 
-    ``final``: the evidence requires a plan, whatever arrives later. ``state``: what the nodes of the newest plan could
-    restore. ``fallback``: what the next generation gives up. ``undone``: as in ``SlotChanges``.
-    ``outage``, ``pause_ms``, ``checks_hosts``, ``crawls``: as in ``Plan``. ``remark``: for its reason.
+    Attributes:
+        strikes: The strikes to store in the next plan.
+        streak: The failure streak to store in the next plan.
+        run_ms: The total duration of all generations so far.
+        vacancies: The slots whose nodes must or should be replaced.
+        state: What the nodes of the newest plan could restore, or None if snapshots are disabled.
+        fallback: The next generation's resume strategy.
+        first_fault: The first cause of the failure, or None if nothing failed.
+        is_final: Whether the evidence requires a new plan, regardless of what is reported later.
+        is_conclusive: Whether ``first_fault`` is known to be the cause.
+        charged: The node whose worker was at fault, and which uses up one of torchrun's restarts.
+        reverted: The slots to remove because the group failed right after growing.
+        outage: The network failures since the last progress.
+        pause_ms: The delay before the workers restart.
+        checks_hosts: Whether the hosts run pairwise network checks first.
+        low_progress_count: The number of consecutive restarts that each gained only a step or two.
+        remark: An additional clause for the plan's reason.
     """
 
     strikes: tuple[Strike, ...]
@@ -75,7 +90,14 @@ class RecoveryCase:
 def case_without_failure(
     newest: Plan, generation_ms: int, state: ResumePoint | None, vacancies: list[Vacancy]
 ) -> RecoveryCase:
-    """Return the facts of a new start without a failure."""
+    """Create the ``RecoveryCase`` for a restart in which nothing has failed.
+
+    Args:
+        newest: The newest committed plan.
+        generation_ms: How long the current generation has lasted.
+        state: The resume point, or None if snapshots are disabled.
+        vacancies: The slots whose nodes must or should be replaced.
+    """
     run_ms = newest.run_ms + generation_ms
     fallback = Fallback(own_failure=newest.fallback.own_failure)
     return RecoveryCase(
@@ -91,7 +113,15 @@ def case_without_failure(
 def recovery_plan(
     view: StoreView, newest: Plan, case: RecoveryCase, active: tuple[ActiveNode, ...], slots: SlotChanges
 ) -> Plan:
-    """Return the plan for these active nodes. The run continues without the slots that stay empty."""
+    """Build the next ``restart``, ``replace`` or ``shrink`` plan, still without a resume point and a plan id.
+
+    Args:
+        view: The records read from the store.
+        newest: The newest committed plan.
+        case: The recovery that is being planned.
+        active: The active nodes of the next generation.
+        slots: The assignment of standbys to the vacant slots. The run continues without the slots that stay empty.
+    """
     generation = newest.generation + 1
     vacated = (*slots.filled, *slots.empty, *slots.reverted)
     quarantined = _next_quarantined(view, newest, slots)
@@ -113,7 +143,7 @@ def recovery_plan(
     elif vacated:
         failure_class = vacated[0].failure_class
         cause = vacated[0].cause
-    else:  # without a failure and without a vacancy, it is a rehearsal
+    else:  # a planned restart, such as a rehearsal
         failure_class = "none"
 
     return Plan(
@@ -171,13 +201,21 @@ def _next_quarantined(view: StoreView, newest: Plan, slots: SlotChanges) -> list
 
     handled = {q.node_id for q in quarantined} | {n.node_id for n in newest.active}
     for node_id, cause in sorted(faulty.items()):
-        if node_id not in handled:  # accused after another node had taken its slot
+        if node_id not in handled:  # blamed after another node had taken its slot
             reason = f"{node_id} was at fault ({cause.headline()})"
             quarantined.append(Quarantined(node_id=node_id, generation=generation, reason=reason))
     return quarantined
 
 
 def _reason(view: StoreView, case: RecoveryCase, slots: SlotChanges, first_slot: int) -> str:
+    """Describe the failure, the slot changes and any restart delay, for the plan's reason.
+
+    Args:
+        view: The records read from the store.
+        case: The recovery that is being planned.
+        slots: The assignment of standbys to the vacant slots.
+        first_slot: The run-wide number of this group's slot 0.
+    """
     parts = []
     if case.cause and case.cause.headline() not in case.fallback.reason:
         parts.append(case.cause.headline())
@@ -219,10 +257,10 @@ def _reason(view: StoreView, case: RecoveryCase, slots: SlotChanges, first_slot:
 
 
 def evidence_wait(view: StoreView, case: RecoveryCase, slots: SlotChanges) -> EvidenceWait:
-    """Return how long to wait for more evidence, or for a standby if a slot is empty.
+    """Choose how long to delay the commit for more evidence, or for a standby if a slot is empty.
 
-    A node that comes back may register just after an early standby. So the whole window applies if a standby that
-    joined after the loss would take the slot of another node.
+    A returning node may register just after another standby. The full window therefore also applies if a lost node's
+    slot would go to a different node that joined after the loss.
     """
     if slots.empty or (case.first_fault is not None and case.first_fault.weight != "primary"):
         return "window"
@@ -243,11 +281,20 @@ def _is_still_quarantined(view: StoreView, entry: Quarantined) -> bool:
 
 
 def active_nodes(members: list[Member]) -> tuple[ActiveNode, ...]:
+    """Assign consecutive slots to the members, starting at 0."""
     return tuple(active_node(slot, member) for slot, member in enumerate(members))
 
 
 def stop_plan(newest: Plan, generation_ms: int, reason: str, code: ExitCode, case: RecoveryCase | None = None) -> Plan:
-    """Return the last plan. ``lasted_ms``: the duration of the generation of ``newest``. ``case``: of its failure."""
+    """Build the plan that stops the run.
+
+    Args:
+        newest: The newest committed plan.
+        generation_ms: How long the current generation has lasted.
+        reason: Why the run stops.
+        code: The run's exit code.
+        case: The failure that stops the run, or None if nothing failed.
+    """
     cause = None
     streak = newest.streak
     if case is not None:
@@ -276,9 +323,13 @@ def stop_plan(newest: Plan, generation_ms: int, reason: str, code: ExitCode, cas
 
 
 def merge_group_plans(view: StoreView, parts: Mapping[int, Plan], lead: int, *, heal_step: int | None = None) -> Plan:
-    """Return the plan of the whole run that has these plans of its groups as parts.
+    """Combine the plans of one or more replica groups into a plan for the whole run.
 
-    It has the cause and the reason of the group ``lead``. ``joins_at``: the step of the replicas that train meanwhile.
+    Args:
+        view: The records of the whole run.
+        parts: The new plan of each affected group, by group number. Other groups keep their current plans.
+        lead: The group whose action, cause and reason the combined plan adopts.
+        heal_step: The current step of the groups that keep training and will heal the restarted ones, if any.
     """
     newest = view.newest_plan()
     lead_plan = parts[lead]
@@ -364,7 +415,10 @@ def merge_group_plans(view: StoreView, parts: Mapping[int, Plan], lead: int, *, 
 
 
 def _merge_quarantines(parts: Iterable[Plan], active: Collection[str]) -> dict[str, Quarantined]:
-    """Merge the quarantines of several groups. Only one of them may know that a reserve is accused, or has a slot."""
+    """Merge the quarantine lists of several replica groups, by node id.
+
+    The lists can disagree: only one group may know that a reserve was blamed for a fault or was given a slot.
+    """
     by_node: dict[str, Quarantined] = {}
     for part in parts:
         for entry in part.quarantined:
@@ -376,6 +430,7 @@ def _merge_quarantines(parts: Iterable[Plan], active: Collection[str]) -> dict[s
 
 
 def with_plan_id(plan: Plan) -> Plan:
+    """Return the plan with an id derived from its generation and a hash of its contents."""
     digest = hashlib.sha256(encode(plan).encode()).hexdigest()[:10]
     return replace(plan, plan_id=f"g{plan.generation}-{digest}")
 
@@ -386,7 +441,7 @@ def describe_set_aside(key: tuple[int, int]) -> str:
 
 
 def with_resume_point(plan: Plan, state: ResumePoint | None) -> Plan:
-    """Return the plan with the state that it restores."""
+    """Add the snapshot to restore to a plan, and describe the resume in the plan's reason."""
     if state is None:
         return plan
 

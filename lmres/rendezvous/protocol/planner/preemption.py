@@ -1,20 +1,20 @@
-"""What happens when nodes are told to end, and how long each part may take.
+"""Plan the shutdown of preempted nodes, and divide the grace period among its phases.
 
-A scheduler that stops a job sends a signal to every agent within a second or two. It kills the remaining processes
-after a grace period (often 30 s). By then the newest state must be in files, because the memory of the hosts is lost:
+A scheduler that stops a job signals every agent within a second or two, and kills the remaining processes after a grace
+period (often 30 s). The newest snapshot must be persisted by then, because the hosts' memory is lost:
 
-    signal ─▶ gather ─▶ pause ─▶ tell ─▶ last plan ─▶ write ─▶ end
-              │         │        │       │            └ each vault writes the state of its ranks (``SaveResult``)
-              │         │        │       └ ``stop``, with the step and its writers; workers are stopped
-              │         │        └ vaults report what they hold; the newest state that all ranks have is chosen
-              │         └ all ranks pause at one captured step (``pausing``)
-              └ was the whole job told to end, or can a standby take over?
+    signal ─▶ gather ─▶ pause ─▶ tell ─▶ stop plan ─▶ write ─▶ exit
+              │         │        │       │            └ each vault persists its ranks' snapshots (``SaveResult``)
+              │         │        │       └ names the step and its writers; the workers are stopped
+              │         │        └ vaults report their inventories; the newest step that all ranks have is chosen
+              │         └ all ranks capture the same step and pause (``pausing``)
+              └ is the whole job being preempted, or can a standby take over?
 
-Each part ends as soon as it is done, or when its share of the grace period is over. The next part then uses what there
-is: if the workers did not pause, the newest captured step is written.
+Each phase ends when its work is done or its share of the grace period runs out. The next phase proceeds with whatever
+is available. For example, if the workers did not pause in time, the newest existing snapshot is persisted.
 
-In a container the store ends with the agent that started it. No standby can help then: if that agent must end, it asks
-the whole run to stop (``StopRequest``). The same parts follow, and the exit code asks for a new start of the job.
+In a container, the store exits with the agent that started it, so a standby cannot replace that agent. If it must exit,
+it asks the whole run to stop (``StopRequest``). The same phases follow, and the exit code asks for a new job.
 """
 
 import math
@@ -32,25 +32,24 @@ from lmres.rendezvous.protocol.view import StoreView
 from lmres.system.formatting import pluralize
 
 Phase = Literal["gather", "pause", "tell", "over"]
-"""The latest part of leaving that there is still time for."""
+"""The phase of the grace period. In ``tell`` the vaults report their inventories; ``over`` means wait no longer."""
 
 GATHER_MS = 2_500
-"""The agents of one job get the signal within a second or two of each other."""
+"""How long to wait for other agents' notices. All agents of a job get the signal within a second or two."""
 PAUSE_SHARE = 0.4
 REPORT_SHARE = 0.6
 WRITE_SHARE = 0.9
-"""When each part is over, as a share of the grace. The rest is for the agent's own end."""
+"""The deadlines for pausing, reporting and writing, as fractions of the grace period. The rest is for exiting."""
 MIN_REPORT_SHARE = 0.05
-"""The least time for the vaults' reports, if an outage of the store has used up all the time before writing."""
+"""The fraction of the grace period that the vaults get for reporting, even if a store outage used up their phase."""
 EXTENDED_GRACE_MS = 600_000
-"""The time limit if no kill follows soon: after the operator's stop, and after a warning signal."""
+"""The grace period when no kill is imminent: after an operator's stop request, or after a warning signal."""
 STORE_HOST_LINGER_MS = 30_000
-"""How long an agent whose store ends with it waits for the others to leave a run that is over."""
+"""How long an agent whose exit would end the store waits for the other agents to leave a finished run."""
 WARNING_SIGNALS = frozenset({"SIGUSR1"})
 """Signals that a scheduler sends some time before the final one (``sbatch --signal``)."""
 DUPLICATE_SIGNAL_MS = 1_000
-"""Launchers may forward a signal that the agent already got. A second one this soon after the first counts as the
-same."""
+"""A second signal within this time is ignored, because launchers may forward a signal that the agent already got."""
 _MAX_PROBLEMS = 32
 
 
@@ -59,8 +58,14 @@ _MAX_PROBLEMS = 32
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Notice:
-    """A signal told this agent to end ``within_ms``, at ``at_ms`` of its own clock. ``is_warning``: the final one is
-    yet to come."""
+    """The local record of a signal that asked this agent to terminate.
+
+    Attributes:
+        reason: A description that names the signal.
+        at_ms: When the signal arrived, by the agent's clock.
+        within_ms: The grace period, counted from ``at_ms``.
+        is_warning: Whether this is an advance warning, with the final signal still to come.
+    """
 
     reason: str
     at_ms: int
@@ -72,12 +77,22 @@ class Notice:
         return self.at_ms + self.within_ms
 
     def is_expired(self, now_ms: int) -> bool:
-        """Return whether the agent must end now, even if its work is not done."""
+        """Return whether the agent must exit now, even if the shutdown is incomplete."""
         return now_ms - self.at_ms >= WRITE_SHARE * self.within_ms
 
 
 def notice_after_signal(previous: Notice | None, signal: str, now_ms: int, grace_ms: int) -> Notice | None:
-    """Return the notice that counts after this signal, or None if the agent must end at once."""
+    """Update the agent's termination notice when a signal arrives.
+
+    Args:
+        previous: The notice from an earlier signal, if any.
+        signal: The name of the signal, such as ``SIGTERM``.
+        now_ms: The current time on the agent's clock.
+        grace_ms: The grace period for a signal that is not a warning.
+
+    Returns:
+        The notice now in effect, or None if this is a repeated termination request and the agent must exit immediately.
+    """
     is_warning = signal in WARNING_SIGNALS
     within_ms = EXTENDED_GRACE_MS if is_warning else grace_ms
     notice = Notice(reason=f"{signal} received", at_ms=now_ms, within_ms=within_ms, is_warning=is_warning)
@@ -90,11 +105,11 @@ def notice_after_signal(previous: Notice | None, signal: str, now_ms: int, grace
     return None
 
 
-# -- time -------------------------------------------------------------------------------------------------------------
+# -- the grace period -------------------------------------------------------------------------------------------------
 
 
 def phase_of(waited_ms: int, within_ms: int) -> Phase:
-    """Return the part of leaving that there is time for, ``waited_ms`` after a signal."""
+    """Return the phase that a grace period of ``within_ms`` has reached ``waited_ms`` after the signal."""
     if waited_ms < min(GATHER_MS, PAUSE_SHARE / 2 * within_ms):
         return "gather"
     if waited_ms < PAUSE_SHARE * within_ms:
@@ -105,7 +120,7 @@ def phase_of(waited_ms: int, within_ms: int) -> Phase:
 
 
 def slow_write_warning(write_s: float | None, leave_within_s: float) -> str:
-    """Return a warning if a checkpoint that takes so long may not be complete after a signal, else ""."""
+    """Return a warning if a checkpoint write of ``write_s`` may not fit in the grace period, or an empty string."""
     share = WRITE_SHARE - PAUSE_SHARE
     if write_s is None or write_s <= share * leave_within_s:
         return ""
@@ -119,7 +134,10 @@ def slow_write_warning(write_s: float | None, leave_within_s: float) -> str:
 
 @dataclass(slots=True)
 class PreemptionTimer:
-    """When this agent first read each node's notice, and when it first had to ask the vaults, on its own clock."""
+    """Tracks the grace period of each preemption notice on this agent's clock.
+
+    It records when the agent first read each notice, and when the vaults' inventories first became due.
+    """
 
     _first_seen_ms: dict[tuple[str, int], int] = field(default_factory=dict)
     _reports_requested_ms: dict[tuple[str, int], int] = field(default_factory=dict)
@@ -149,18 +167,18 @@ class PreemptionTimer:
         return max(phases, key=get_args(Phase).index)
 
 
-# -- nodes that leave -------------------------------------------------------------------------------------------------
+# -- preempted nodes --------------------------------------------------------------------------------------------------
 
 
 def preempted_nodes(view: StoreView, newest: Plan) -> tuple[str, ...]:
-    """Return the live active nodes that were told to end."""
+    """Return the live active nodes that have published a preemption notice."""
     return tuple(
         n.node_id for n in newest.active if view.is_live(n.node_id, n.incarnation) and view.preemption_notice(n.node_id)
     )
 
 
 def was_preempted(view: StoreView) -> bool:
-    """Return whether a scheduler stopped the job. The next job may then start before these agents have ended."""
+    """Return whether a scheduler stopped the job. The next job may then start before this job's agents exit."""
     newest = view.newest_plan()
     stop = view.stop_request()
     if newest is None or newest.action != "stop":
@@ -169,7 +187,7 @@ def was_preempted(view: StoreView) -> bool:
 
 
 def was_stopped(view: StoreView, exit_code: int | None) -> bool:
-    """Return whether an operator or a scheduler has ended the run. It has the exit code of a failure even so."""
+    """Return whether an operator or a scheduler stopped the run, which gives the same exit code as a failure."""
     newest = view.newest_plan()
     was_requested = view.stop_request() is not None or was_preempted(view)
     return was_requested and exit_code == ExitCode.TRAINING_FAILED and (newest is None or newest.cause is None)
@@ -177,8 +195,16 @@ def was_stopped(view: StoreView, exit_code: int | None) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Shutdown:
-    """Nodes leave and no standby can take over. ``whole``: the run ends with them. ``gathering``: this is not known
-    yet. ``sets_aside``: the state goes to files even without a durable directory."""
+    """A pending exit of the whole run, or of nodes that no standby can replace.
+
+    Attributes:
+        reason: Why the nodes are exiting.
+        nodes: The preempted active nodes.
+        stops_run: Whether the whole run stops.
+        is_undecided: Whether it is still unknown if the whole job is being preempted.
+        exit_code: The run's exit code if it stops.
+        sets_aside: Whether the newest snapshot is written to files even without a checkpoint directory.
+    """
 
     reason: str
     nodes: tuple[str, ...] = ()
@@ -188,13 +214,22 @@ class Shutdown:
     sets_aside: bool = False
 
     def keeps_state(self, checkpointing: Checkpointing) -> bool:
+        """Return whether the training state outlives the shutdown, in files or on the remaining nodes."""
         return checkpointing.enabled and (checkpointing.directory is not None or self.sets_aside or not self.stops_run)
 
 
 def pending_shutdown(view: StoreView, newest: Plan, *, spare: int, phase: Phase, others_wait: bool) -> Shutdown | None:
-    """Return which nodes leave, or None if none does or the ``spare`` standbys take over.
+    """Determine whether a stop request or preemption notices require a shutdown.
 
-    ``others_wait``: nodes that were not told to end wait for a new standby.
+    Args:
+        view: The records read from the store.
+        newest: The newest committed plan.
+        spare: The number of nodes that are available as replacements.
+        phase: The current phase of the grace period.
+        others_wait: Whether the run continues when only some nodes are preempted and no standby is available.
+
+    Returns:
+        The shutdown, or None if no node is exiting or the spare nodes can take over.
     """
     stop = view.stop_request()
     if stop is not None and stop.store_host:
@@ -226,7 +261,7 @@ def pending_shutdown(view: StoreView, newest: Plan, *, spare: int, phase: Phase,
     return Shutdown(details, nodes=nodes)
 
 
-# -- the last plan ----------------------------------------------------------------------------------------------------
+# -- the stop plan ----------------------------------------------------------------------------------------------------
 
 
 def with_checkpoint(
@@ -239,9 +274,18 @@ def with_checkpoint(
     directory: str,
     steps_made: int,
 ) -> Plan:
-    """Return the stop plan with the state to write to files.
+    """Extend a stop plan with the snapshot to persist and the node that writes each rank's files.
 
-    ``homes``: rank to node. ``silent``: nodes that have not reported what they hold. ``made``: steps completed so far.
+    If no complete snapshot is available, only the plan's reason changes, to explain why.
+
+    Args:
+        plan: The stop plan to extend.
+        state: The snapshot to persist.
+        inventories: The inventories that the vaults have reported.
+        node_by_rank: The preferred writer for each rank.
+        silent: The nodes that have not reported their inventories.
+        directory: The checkpoint directory, for the plan's reason.
+        steps_made: The number of steps that the run has completed.
     """
     if not state.step:
         if silent:
@@ -277,7 +321,10 @@ def with_checkpoint(
 def shared_part_writers(
     inventories: Iterable[SnapshotInventory], key: SnapshotKey, ranks: Iterable[int]
 ) -> dict[int, int]:
-    """Return the ``sharing_ranks`` among those of these ranks whose shared part all vaults report alike."""
+    """Map each rank that need not write its shared part to the lower rank that writes an identical part.
+
+    A rank is considered only if all vaults agree on its shared part.
+    """
     parts: dict[int, set[StatePart]] = {}
     for inventory in inventories:
         for copy in inventory.copies:
@@ -290,9 +337,15 @@ def shared_part_writers(
 def choose_writers(
     inventories: Collection[SnapshotInventory], key: SnapshotKey, node_by_rank: Mapping[int, str]
 ) -> dict[int, str | None]:
-    """Return for each rank a node that has its complete state in memory or in files, None if there is none.
+    """Choose a node to write each rank's checkpoint files.
 
-    ``homes``: rank to the node that is preferred.
+    Args:
+        inventories: The inventories that the vaults have reported.
+        key: The snapshot to persist.
+        node_by_rank: The preferred writer for each rank.
+
+    Returns:
+        For each rank, a node that has all its parts in memory or in files, or None if there is no such node.
     """
     holders: dict[int, set[str]] = {}
     holders_of_all: set[str] = set()
@@ -321,7 +374,7 @@ def choose_writers(
 
 
 def describe_lost_progress(steps_made: int) -> str:
-    """Return the end of the reason for a stop that writes no files."""
+    """Return a clause for a stop plan's reason, warning that the completed steps are not saved."""
     if not steps_made:
         return ""
     return (
@@ -331,11 +384,11 @@ def describe_lost_progress(steps_made: int) -> str:
     )
 
 
-# -- after the last plan ----------------------------------------------------------------------------------------------
+# -- after the stop plan ----------------------------------------------------------------------------------------------
 
 
 def final_checkpoint_plan(view: StoreView) -> Plan | None:
-    """Return the plan that may have ``writers``: the newest one, or that of a run that has succeeded."""
+    """Return the plan that may name checkpoint writers: ``Finished.files`` if the run finished, else the newest."""
     if view.finished is not None:
         return view.finished.files
     return view.newest_plan()
@@ -349,7 +402,7 @@ def pending_writers(view: StoreView, newest: Plan) -> tuple[str, ...]:
 
 
 def describe_checkpoint_result(view: StoreView, newest: Plan) -> str:
-    """Return whether the last plan's files were written, as the end of the agents' last message."""
+    """Return a clause for the agent's exit message that says whether the final checkpoint was written."""
     if not newest.writers:
         return ""
     saved = view.by_node(SaveResult, newest.generation)
@@ -369,7 +422,7 @@ def describe_checkpoint_result(view: StoreView, newest: Plan) -> str:
                     text += " or can reshard the state"
         return text
 
-    if newest.parts or (config is not None and config.is_large):  # no vault may have read the files of all ranks
+    if newest.parts or (config is not None and config.is_large):  # the inventories may not cover all ranks' files
         resume_point = "from the newest complete checkpoint, if there is one"
     elif older_step := _newest_checkpoint_step(view, newest):
         resume_point = f"from the checkpoint of step {older_step}"
@@ -383,7 +436,7 @@ def describe_checkpoint_result(view: StoreView, newest: Plan) -> str:
 
 
 def _newest_checkpoint_step(view: StoreView, newest: Plan) -> int:
-    """Return the newest step of which every rank had a file when the last plan was made, 0 if there is none."""
+    """Return the newest step for which the inventories list checkpoint files of all ranks, or 0 if there is none."""
     default_world_size = len(newest.active)
     if view.config is not None:
         default_world_size *= view.config.local_world_size

@@ -1,16 +1,21 @@
-"""Decide for all groups of a run. ``decide.py`` has the rules for one group; here are those between groups.
+"""Plan for all replica groups of a run.
 
-- A group starts again by itself, and no other is stopped for that. A standby goes to one group, a broken one first.
-- A group whose node is only to be replaced leaves between two steps, and only while another has the training state.
-  If a person or a scheduler asked for it, it also leaves without a standby, as long as ``min_replicas`` others train.
-  So does a slow one, which all would wait for, unless it has rank 0: only that rank may save the program's results.
-- A slot may stay empty. The wait for a standby has a limit only while the training needs that slot.
-- A group that fails for good gives up its node. That ends the run only if too few others train, or if it calls other
-  collectives than they do: then the program is wrong, and it may be wrong in those that are left.
-- The run succeeds with one result. A group that comes after the others have finished does not train. If it had work to
-  do at the end, because it has rank 0 or has failed by its own fault, all groups start again together. If
-  rank 0 can not come back, or none of those that have finished, the run ends with its state in files, and asks for a
-  new job.
+``decide.py`` has the rules for a single group. This module adds the rules between groups for ``mode: quorum``:
+
+- Each group restarts independently, without stopping the others. A standby goes to only one group, and groups with a
+  missing node have priority.
+- To replace a node that has not failed, its group leaves the quorum at a step boundary, and only while another group
+  has the training state.
+- After a drain or a preemption, a group leaves even without a standby, provided that ``min_replicas`` other groups are
+  training. So does a straggler's group, which would slow down all groups, unless it contains rank 0: that may be the
+  only rank that saves the program's results.
+- A slot may stay empty. The wait for a standby times out only while training cannot continue without that slot.
+- If a group fails permanently, its faulty node is dismissed. The run stops if too few other groups are training, or if
+  the failure affects them too. Mismatched collectives, for example, are a bug that the remaining groups may share.
+- One group that completes the program is enough for success, and a group that rejoins afterwards does not train. If the
+  late group had final work to do, because it contains rank 0 or failed by its own fault, all groups restart together.
+- If rank 0 cannot return, or none of the groups that completed the training can, the run writes its state to files and
+  stops with an exit code that asks for a new job.
 """
 
 from __future__ import annotations
@@ -69,10 +74,12 @@ from lmres.rendezvous.protocol.view import StoreView
 from lmres.system.formatting import pluralize
 
 Decisions: TypeAlias = dict[int | None, Decision]
-"""The decision for the whole run under None, and what each group needs under its number. A ``Wait`` without a reason
-stands for a group that has decided, and waits for the others."""
+"""Decisions by replica group number, with the decision for the whole run under the key None.
+
+A ``Wait`` with an empty reason marks a group that is ready and is waiting for the other groups.
+"""
 _RUN_WIDE_FAILURES = ("collective_desync", "bad_numbers")
-"""If one of these ends a group, the others cannot go on either."""
+"""Failure classes that stop the whole run if they stop one replica group."""
 _FROZEN = Wait(reason="", freeze=True)
 
 
@@ -85,10 +92,19 @@ def decide_run(
     *,
     is_monitored: bool = False,
 ) -> Decisions:
-    """Return the next steps for these records. ``quorum``: None in ``mode: restart``, whose run is one group.
+    """Decide what the run and each of its replica groups do next. Agents call this in both modes.
 
-    ``observed`` returns what this agent's clock knows of a group, or of the run. Each ``Commit`` has a plan of the
-    whole run, so at most one of them can be committed.
+    Args:
+        view: The records of the whole run.
+        quorum: The ``quorum`` section of the policy, or None in ``mode: restart``, where the run is a single group.
+        policy: The ``recovery`` section of the policy.
+        observed: Returns this agent's clock observations for a group number, or for the whole run if given None.
+        checkpointing: The run's snapshot and checkpoint settings.
+        is_monitored: Whether agents can report what their workers are doing.
+
+    Returns:
+        The decisions for the run and its groups. Each ``Commit`` holds a plan for the whole run, so at most one of them
+        can be committed.
     """
     config = view.config
     newest = view.newest_plan()
@@ -112,7 +128,7 @@ def decide_run(
         return ending
     if run_observed.reconnects:
         reason = network.give_up_reason(view, run_observed.reconnects, min_failures=policy.no_progress_limit)
-        if reason:  # the checks of the hosts have named none
+        if reason:  # the host checks found no faulty host
             return _fail(run, f"{reason}: the replicas cannot connect to each other")
 
     delivery = signals.deliver(run, newest)
@@ -123,7 +139,12 @@ def decide_run(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _RunRules(RecoveryRules):
-    """The rules with the records of the whole run. ``observations_for`` returns what the clock knows of a group."""
+    """The planner's inputs for a whole run in quorum mode.
+
+    Attributes:
+        quorum: The ``quorum`` section of the policy.
+        observations_for: Returns this agent's clock observations for a replica group.
+    """
 
     quorum: Quorum
     observations_for: Callable[[int | None], ClockObservations]
@@ -133,6 +154,7 @@ class _RunRules(RecoveryRules):
         return all(self.observations_for(n).pause_overdue for n in training_groups(self.view))
 
     def for_group(self, group: int) -> _GroupRules:
+        """Return the planner's inputs restricted to one replica group."""
         view = group_view(self.view, group)
         observed = self.observations_for(group)
         policy = replace(self.policy, rehearse_at_step=None)
@@ -141,7 +163,7 @@ class _RunRules(RecoveryRules):
         )
 
     def staying_groups(self) -> tuple[int, ...]:
-        """Return the groups that train, and were neither asked to leave nor told to end."""
+        """Return the training groups that have neither a leave request nor a preempted node."""
 
         def stays(replica_view: StoreView) -> bool:
             return not has_leave_request(replica_view) and not preemption.preempted_nodes(
@@ -156,7 +178,14 @@ class _RunRules(RecoveryRules):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _GroupRules(RecoveryRules):
-    """``taken``: the standbys that other groups get. ``any_group_has_state``: in a new job, another group has found a state."""
+    """The planner's inputs and rules for one replica group, which other groups can heal.
+
+    Attributes:
+        run: The planner's inputs for the whole run.
+        group: The number of this group.
+        taken: The standbys that other groups have claimed.
+        any_group_has_state: At the start of a job, whether any group has found a checkpoint to restore.
+    """
 
     run: _RunRules
     group: int
@@ -192,7 +221,7 @@ class _GroupRules(RecoveryRules):
     def resume_point(
         self, newest: Plan | None, active: tuple[ActiveNode, ...], *, without_snapshot: bool = False
     ) -> ResumePoint | None:
-        """Return what the group's own vaults offer. That is used only if no replica has a newer state."""
+        """Choose a resume point from this group's vaults. It is used only if no other group has a newer state."""
         state = RecoveryRules.resume_point(self, newest, active, without_snapshot=without_snapshot)
         if state is None or (len(group_views(self.run.view)) == 1 and newest is not None):
             return state
@@ -211,11 +240,19 @@ class _GroupRules(RecoveryRules):
         return replace(state, is_lost=False, description=description)
 
     def with_claimed_nodes(self, nodes: tuple[str, ...]) -> _GroupRules:
-        """Return the rules for which the vaults of these nodes must report what they have for this group, too."""
+        """Return a copy that also expects the given nodes to report their inventories for this group."""
         return replace(self, view=self.view.with_vault_members(self.run.view.live_among(nodes)))
 
     def fill_slots(self, newest: Plan, case: RecoveryCase, *, has_ended: bool = False) -> Decision:
-        """``has_ended``: the workers do not train any more, although nothing has failed."""
+        """Assign standbys to this group's vacant slots and restart it, or leave the slots empty.
+
+        A group that is still training is first asked to leave the quorum.
+
+        Args:
+            newest: The newest committed plan.
+            case: The recovery that is being planned.
+            has_ended: Whether the workers have already stopped training, although nothing has failed.
+        """
         slots = assign_standbys(self.view, newest, case.vacancies, self.observed.silent, self.taken, self.run.view)
         has_all_nodes = all(n.node_id for n in newest.active)
         is_training = case.first_fault is None and not has_ended
@@ -223,11 +260,11 @@ class _GroupRules(RecoveryRules):
         may_stop = self.policy.on_no_standby != "fail"
         may_leave = may_stop and (case.first_fault is None or not has_all_nodes)
         if has_ended and may_leave and not self.donors:
-            may_leave = False  # an empty slot would hold up the start of all
+            may_leave = False  # an empty slot would block the restart of all groups
         is_dispensable = self.group != 0 or self.run.quorum.world == "dynamic"
         leave_classes = ("drain", "straggler") if is_dispensable else ("drain",)
         leaving = tuple(v for v in slots.kept if may_leave and v.failure_class in leave_classes)
-        if may_stop and self.view.formed(newest.generation):  # the others would wait for the workers of an unfit node
+        if may_stop and self.view.formed(newest.generation):  # an unfit node's workers would stall other groups
             unfit = (v for v in slots.empty if v.quarantine)
             leaving += tuple(v for v in unfit if self.view.is_live(v.node.node_id, v.node.incarnation))
 
@@ -254,7 +291,16 @@ class _GroupRules(RecoveryRules):
         return decision
 
     def _request_leave(self, newest: Plan, slots: SlotChanges, leaving: tuple[Vacancy, ...]) -> Wait | None:
-        """Return a ``Wait`` while the workers train. Nothing has failed, so they leave between two steps."""
+        """Ask this group to leave the quorum at a step boundary, once the run can spare it.
+
+        Args:
+            newest: The newest committed plan.
+            slots: The assignment of standbys to the vacant slots.
+            leaving: The vacancies whose nodes should leave even without a replacement.
+
+        Returns:
+            A ``Wait`` while the workers are still training, or None once the group is out of the quorum.
+        """
         vacancies = (*leaving, *slots.filled, *slots.kept, *slots.empty)
         reason = vacancies[0].reason
         if has_leave_request(self.view):
@@ -278,7 +324,10 @@ class _GroupRules(RecoveryRules):
         return Wait(reason=f"{reason}; its replica leaves the quorum at a step boundary", leave_request=request)
 
     def _handle_empty_slots(self, newest: Plan, case: RecoveryCase, slots: SlotChanges) -> Decision:
-        """Wait for a standby. A slot that a plan has left empty is no failure."""
+        """Apply the no-standby policy to this group, without a timeout while enough other groups can train.
+
+        A slot that an earlier plan left empty does not count as a failure.
+        """
         if any(v.node.node_id for v in slots.empty):
             policy = self.policy
         else:
@@ -298,7 +347,7 @@ class _GroupRules(RecoveryRules):
         return decision
 
     def restart_workers(self, reason: str, *, is_rehearsal: bool = False) -> Decision:
-        """Decide for workers that have ended or left without a failure."""
+        """Plan the restart of a group whose workers exited or left the quorum without a failure."""
         newest = _newest_plan(self.view)
         if blame.observed_faults(self.view, newest, frozenset()):
             return recover(self, newest, frozenset())
@@ -322,22 +371,31 @@ def _newest_plan(view: StoreView) -> Plan:
 
 
 def _count_complete_groups(view: StoreView) -> int:
+    """Count the replica groups that have a live node in every slot."""
     return sum(1 for group in group_views(view) if all_slots_live(group))
 
 
 def has_leave_request(view: StoreView) -> bool:
+    """Return whether the view's replica group was asked to leave the quorum in its current generation."""
     return view.group is not None and view.get(LeaveRequest, view.generation, view.group) is not None
 
 
 def _vacate_slots(view: StoreView, newest: Plan, case: RecoveryCase, vacancies: tuple[Vacancy, ...]) -> Plan:
-    """Return the part that stops the workers of a group and leaves these slots empty."""
+    """Build a replica group's plan that stops its workers and leaves the given slots empty.
+
+    Args:
+        view: The group's records.
+        newest: The group's newest plan.
+        case: The recovery that is being planned.
+        vacancies: The slots to leave empty.
+    """
     slots = SlotChanges(empty=vacancies)
     plan = recovery_plan(view, newest, case, slots.nodes_after(newest), slots)
     return replace(plan, doubts=newest.doubts, dismissed={v.node.node_id: v.reason for v in vacancies if v.dismissed})
 
 
 def _wait_for_all(outcomes: Mapping[int, Decision | Plan | None], *, pause: bool = False) -> Decisions | None:
-    """Return the waits if one of these groups waits. The vaults of the others stay frozen until it has decided."""
+    """Make all groups wait if any of them is waiting; otherwise return None. Ready groups keep their vaults frozen."""
     waits: dict[int | None, Wait] = {
         group: outcome if isinstance(outcome, Wait) else _FROZEN for group, outcome in outcomes.items()
     }
@@ -350,9 +408,13 @@ def _wait_for_all(outcomes: Mapping[int, Decision | Plan | None], *, pause: bool
 def _merge_decisions(
     run: _RunRules, decisions: Mapping[int, Decision], *, lead: int | None = None, pause: bool = False
 ) -> Decisions:
-    """Return one plan for all these groups, once each has decided.
+    """Combine the decisions of several replica groups into one commit, once no group is waiting.
 
-    ``lead``: the group whose reason counts; by default one with the newest state.
+    Args:
+        run: The planner's inputs for the whole run.
+        decisions: The decision of each group. A ``Finished`` from any group ends the run.
+        lead: The group whose cause and reason the plan adopts. Defaults to the group that restores the highest step.
+        pause: Whether the workers stay paused until the plan is committed.
     """
     for decision in decisions.values():
         if isinstance(decision, Finished):
@@ -368,7 +430,7 @@ def _merge_decisions(
 
 
 def _decide_start(run: _RunRules) -> Decisions:
-    """Give all slots out, and let the vaults of each group look for its files."""
+    """Divide the nodes into replica groups, wait for each group's inventories, and plan the first generation."""
     config = run.config
     group_size = run.quorum.replica_nodes
     selection = select_initial_nodes(replace(run, checkpointing=Checkpointing()))
@@ -405,7 +467,10 @@ def _decide_start(run: _RunRules) -> Decisions:
 
 
 def _decide_shutdown(run: _RunRules, newest: Plan) -> Decisions | None:
-    """Decide for nodes that were told to end, unless their groups can leave while the others go on."""
+    """Handle a stop request or a preemption for the whole run.
+
+    Returns None if there is neither, or if the affected groups can leave while the other groups keep training.
+    """
     view = run.view
     staying = run.staying_groups()
     spare = spare_count(view) if staying else 0
@@ -425,24 +490,30 @@ def _decide_shutdown(run: _RunRules, newest: Plan) -> Decisions | None:
 
 
 def _last_parts(run: _RunRules, shutdown: preemption.Shutdown) -> dict[int, Decision]:
+    """Plan the shutdown of every replica group, and return the decisions by group number."""
     all_rules = map(run.for_group, range(len(group_views(run.view))))
     return {rules.group: plan_shutdown(rules, _newest_plan(rules.view), shutdown, pause=False) for rules in all_rules}
 
 
 def _decide_finish(run: _RunRules, newest: Plan) -> Decisions | None:
-    """Decide for a run in which the workers of each group have ended with exit code 0, or can not start."""
+    """Determine the outcome once every replica group has either exited with code 0 or lacks the nodes to start.
+
+    Returns:
+        Decisions that end the run or restart all groups to repeat the end of the program. None if the run is not ready
+        to finish.
+    """
     views = group_views(run.view)
     epoch = run.view.get(Epoch)
     ended = [n for n, view in enumerate(views) if all_nodes_reported(view, Done)]
     absent = [n for n, view in enumerate(views) if n not in ended and not all_slots_live(view)]
-    finished = epoch.finished if epoch is not None else ()  # from the final state, no step is left to make
+    finished = epoch.finished if epoch is not None else ()  # after restoring the final step, none is left to run
     late = [n for n in ended if not all_nodes_reported(views[n], Stepped) and n not in finished]
     has_result = len(late) < len(ended)
     is_last = has_result or not absent or epoch is None or epoch.is_training_finished
     if not ended or len(ended) + len(absent) < len(views) or not is_last:
         return None
 
-    if finished and not has_result:  # those that have ended relied on these
+    if finished and not has_result:  # the groups that exited relied on finished groups, which are now lost
         if any(spare_count(views[n]) >= run.quorum.replica_nodes for n in absent):
             return None
         problem = f"replica {format_names(sorted(finished))} completed the training"
@@ -459,7 +530,8 @@ def _decide_finish(run: _RunRules, newest: Plan) -> Decisions | None:
     if has_result and is_fixed and run.checkpointing.enabled:
         if absent == [0] and spare_count(views[0]) >= run.quorum.replica_nodes:
             return None
-        # The end of the others may not be that of a replica that has failed by itself. A signal may have ended all.
+        # A group that failed by its own fault may have final work that the other groups did not do. Exit status 0 means
+        # that a signal interrupted training, and that signal may have ended all groups.
         failed = {n for n, c in causes.items() if c and (c.exit_status == 0 or not fallback.is_external(c))}
         must_repeat = [n for n in late if n == 0 or n in failed]
         if must_repeat and all(map(all_slots_live, views)):
@@ -495,7 +567,14 @@ def _restart_together(run: _RunRules, groups: list[int], reason: str) -> Decisio
 
 
 def _succeed(run: _RunRules, newest: Plan, groups: list[int], reason: str) -> Decisions:
-    """Finish the run successfully, and persist the final snapshots of these groups."""
+    """Finish the run successfully, and persist its final snapshots.
+
+    Args:
+        run: The planner's inputs for the whole run.
+        newest: The newest committed plan.
+        groups: The replica groups that completed the program, whose snapshots are persisted.
+        reason: The description of the run's result.
+    """
     views = group_views(run.view)
     outcomes = {group: plan_final_checkpoint(run.for_group(group), _newest_plan(views[group])) for group in groups}
     if waits := _wait_for_all(outcomes):
@@ -510,12 +589,16 @@ def _succeed(run: _RunRules, newest: Plan, groups: list[int], reason: str) -> De
 
 
 def _fail(run: _RunRules, reason: str, code: ExitCode = ExitCode.INFRASTRUCTURE_LOST) -> Decisions:
-    """End a run that is no success although no worker has failed. Its state goes to files."""
+    """Stop the run with an error although no worker has failed, and write its newest snapshots to files."""
     shutdown = preemption.Shutdown(reason=reason, stops_run=True, exit_code=code, sets_aside=True)
     return _merge_decisions(run, _last_parts(run, shutdown))
 
 
 def _recover(run: _RunRules, newest: Plan) -> Decisions:
+    """Decide for each replica group separately, giving groups with missing nodes the first pick of standbys.
+
+    If a group fails permanently, dismiss its faulty nodes or stop the whole run.
+    """
     views = group_views(run.view)
     taken = frozenset(newest.dismissed)
     decisions: Decisions = {}
@@ -528,9 +611,8 @@ def _recover(run: _RunRules, newest: Plan) -> Decisions:
                 code = ExitCode(decision.plan.exit_code or ExitCode.TRAINING_FAILED)
                 shutdown = preemption.Shutdown(reason=f"replica {group} failed", stops_run=True, exit_code=code)
                 return _merge_decisions(run, {**_last_parts(run, shutdown), group: decision}, lead=group)
-            decision = Commit(
-                plan=_dismissal_plan(views[group], decision.plan), settle="window"
-            )  # others may fail alike
+            # Wait for the full evidence window, because other groups may fail in the same way.
+            decision = Commit(plan=_dismissal_plan(views[group], decision.plan), settle="window")
 
         taken |= _claimed_standbys(run, decision)
         if isinstance(decision, Commit):
@@ -547,7 +629,7 @@ def _recover(run: _RunRules, newest: Plan) -> Decisions:
 
 
 def _claimed_standbys(run: _RunRules, decision: Decision) -> set[str]:
-    """Return the standbys that a group gets by this decision."""
+    """Return the standbys that a group's decision uses or reserves."""
     if isinstance(decision, Commit):
         return {n.node_id for n in decision.plan.active if group_of(run.view, n.node_id) is None}
     if isinstance(decision, Wait):
@@ -556,7 +638,10 @@ def _claimed_standbys(run: _RunRules, decision: Decision) -> set[str]:
 
 
 def _with_rehearsal(run: _RunRules, newest: Plan, wait: Wait) -> Wait:
-    """Ask the last replica to leave and come back, if a rehearsal is due and no other is on its way."""
+    """Start a due rehearsal by asking the highest-numbered training group to leave the quorum and rejoin.
+
+    The rehearsal is postponed while another group is leaving or joining, and declined if too few groups would remain.
+    """
     view = run.view
     staying = run.staying_groups()
     min_replicas = run.quorum.min_replicas
@@ -580,9 +665,10 @@ def _with_rehearsal(run: _RunRules, newest: Plan, wait: Wait) -> Wait:
 
 
 def _decide_group(run: _RunRules, group: int, taken: frozenset[str]) -> Decision:
+    """Decide what one replica group does next, without using the standbys in ``taken``."""
     view = group_view(run.view, group)
     epoch = run.view.get(Epoch)
-    cached: list[Wait] = view.memoize("steady", list)  # so a large run decides only for the groups that have news
+    cached: list[Wait] = view.memoize("steady", list)  # lets a large run skip groups whose records are unchanged
     if cached:
         return cached[0]
 
@@ -604,7 +690,10 @@ def _decide_group(run: _RunRules, group: int, taken: frozenset[str]) -> Decision
 
 
 def _dismissal_plan(view: StoreView, stop: Plan) -> Plan:
-    """Return the part that ends the node at fault, or all of this group, with the reason and the code of ``stop``."""
+    """Convert a replica group's stop plan into a plan that dismisses only the faulty node.
+
+    If no node is blamed, all nodes of the group are dismissed. They exit with the reason and the exit code of ``stop``.
+    """
     newest = _newest_plan(view)
     nodes = [n for n in newest.active if n.node_id]
     faulty = [n for n in nodes if stop.cause is not None and n.node_id == stop.cause.node_id]

@@ -14,7 +14,7 @@ _NOT_SEEN_BY_TORCHRUN = frozenset({"bad_numbers", "silent_corruption"})
 
 
 def is_counted(context: PlannerContext, newest: Plan, case: RecoveryCase) -> bool:
-    """Return whether a restart for this case, which restores no snapshot, counts against the limit."""
+    """Return whether restarting without a snapshot in this case counts against ``restarts_without_state``."""
     if context.config.restarts_without_state is None or context.has_state_elsewhere:
         return False
     if context.view.formed(newest.generation) is None and not newest.recovery_step:

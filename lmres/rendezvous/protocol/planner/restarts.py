@@ -1,16 +1,18 @@
-"""Restart the workers although nothing has failed: for a rehearsal, a rollback or a growth (``growth.py``).
+"""Plan restarts without a failure: rehearsals, rollbacks, and the steps that they share with ``growth.py``.
 
-Each begins with a request in the store (``RestartRequest``). It ends with a plan, or with the record that declines the
-request, and then the workers continue. Each of these two writes compares the key of the other, so only one happens.
+Each restart begins with a request in the store (``RestartRequest``). A decider answers with either a plan or a record
+that declines the request, in which case the workers continue. Each of the two writes is conditional on the other's key,
+so only one can succeed.
 
-A *rehearsal* tests the resume before it is needed. The operator asks for one, or ``recovery.rehearse_at_step``. All
-workers save one step (``pausing``) and make a few more. The plan restores that step, so the others are repeated and
-compared. In ``mode: quorum`` one replica leaves and comes back instead (``replicas.py``).
+A *rehearsal* tests the resume before it is needed. It is requested by the operator or by ``recovery.rehearse_at_step``.
+All workers capture the same step (``pausing``) and run a few more. The plan restores the captured step, so the extra
+steps are repeated and verified. In ``mode: quorum``, one replica group leaves and rejoins instead (``replicas.py``).
 
-A *rollback* takes the run back to an older state, as after a spike of the loss. The workers are not paused first: the
-steps that they make meanwhile are given up anyway, and NaN can not be captured. The plan sets the newest state aside,
-and has a ``SuspectStepRange`` about all states after the step. Later plans inherit it. A new job has no plans, so the vault of
-slot 0 marks the files of these states as banned (``gemini.vault.persisting``).
+A *rollback* returns the run to an older step, for example after a loss spike. The workers are not paused first, because
+their further steps are discarded anyway, and a state with NaN cannot be captured. The plan sets the newest snapshot
+aside in files, and excludes all snapshots after the target step with a ``SuspectStepRange``, which later plans inherit.
+A new job does not see these plans, so the vault of slot 0 also marks the affected checkpoints as banned
+(``gemini.vault.persisting``).
 """
 
 from dataclasses import replace
@@ -35,12 +37,12 @@ from lmres.system.formatting import pluralize
 
 Request = TypeVar("Request", Rehearsal, Rollback)
 POLICY_REHEARSAL_NUMBER = 0
-"""The number of the rehearsal that the policy asks for. Those of the operator count from 1."""
+"""The request number of the ``recovery.rehearse_at_step`` rehearsal. The operator's requests are numbered from 1."""
 _MAX_LISTED = 20
 
 
 def pending_request(view: StoreView, kind: type[Request]) -> Request | None:
-    """Return the operator's request of this kind, unless it was declined or a plan has followed it."""
+    """Return the operator's open request of this kind, or None. A decline or a newer plan closes a request."""
     request = view.get(kind)
     if request is None or request.generation != view.generation or decline_reason(view, request) is not None:
         return None
@@ -48,7 +50,7 @@ def pending_request(view: StoreView, kind: type[Request]) -> Request | None:
 
 
 def decline_reason(view: StoreView, request: Rehearsal | Rollback) -> str | None:
-    """Return the reason with which this request was declined, None if it was not."""
+    """Return why the request was declined, or None if it was not."""
     record_type = type(request.declined(""))
     declined = view.get(record_type, request.number)
     if declined is None:
@@ -57,7 +59,7 @@ def decline_reason(view: StoreView, request: Rehearsal | Rollback) -> str | None
 
 
 def pause_blocked_reason(view: StoreView, newest: Plan, checkpointing: Checkpointing) -> str:
-    """Return why these workers can not restart without a loss, or ""."""
+    """Return why the workers cannot pause and restart without losing steps, or an empty string if they can."""
     if not checkpointing.enabled:
         return "the state is not protected: no policy is given, or it disables checkpoint or workers.resume"
     if newest.fallback.hands_off:
@@ -70,7 +72,18 @@ def pause_blocked_reason(view: StoreView, newest: Plan, checkpointing: Checkpoin
 def paused_state(
     context: PlannerContext, newest: Plan, active: tuple[ActiveNode, ...], purpose: str
 ) -> ResumePoint | Wait | str:
-    """Return the state of the step at which all workers are paused, a ``Wait`` for it, or why it will not come."""
+    """Pause all workers at the same step, and find the resume point for exactly that step.
+
+    Args:
+        context: The planner's inputs.
+        newest: The newest committed plan.
+        active: The active nodes of the next generation.
+        purpose: Why the workers pause, for status messages.
+
+    Returns:
+        The resume point, a ``Wait`` for the pause or the inventories, or a string that explains why the restart must be
+        declined.
+    """
     if unpaused := pausing.unpaused_nodes(context.view, newest):
         if wait := context.wait_for_pause(newest, purpose):
             return wait
@@ -89,21 +102,41 @@ def paused_state(
 def planned_restart(
     context: PlannerContext, newest: Plan, active: tuple[ActiveNode, ...], state: ResumePoint, reason: str
 ) -> Plan:
-    """Return a plan that starts these nodes although nothing has failed."""
+    """Build the plan for a restart without a failure. ``commit`` adds the resume point and the plan id.
+
+    Args:
+        context: The planner's inputs.
+        newest: The newest committed plan.
+        active: The active nodes of the next generation.
+        state: The snapshot to restore.
+        reason: Why the workers restart.
+    """
     case = case_without_failure(newest, context.observed.generation_ms, state, [])
     plan = recovery_plan(context.view, newest, case, active, SlotChanges())
     return replace(plan, reason=reason, steps_made=state.step)
 
 
 def commit(request: RestartRequest, plan: Plan, state: ResumePoint) -> Commit:
-    """Answer the request with this plan. A rollback does not pause the workers."""
+    """Return the decision that fulfills a restart request with this plan and resume point.
+
+    The workers stay paused until the commit, except in a rollback, which never pauses them.
+    """
     return Commit(
         plan=with_plan_id(with_resume_point(plan, state)), settle="now", pause=not plan.rollback, request=request
     )
 
 
 def decline(context: PlannerContext, newest: Plan, request: RestartRequest, reason: str) -> Wait:
-    """Decline the request. Paused workers go on only after that is written, because the plan may still come first."""
+    """Return a ``Wait`` with the record that declines a restart request.
+
+    Paused workers stay paused until the record is written, because another decider may still commit a plan first.
+
+    Args:
+        context: The planner's inputs.
+        newest: The newest committed plan.
+        request: The request to decline.
+        reason: Why the restart is not possible.
+    """
     is_paused = not isinstance(request, Rollback) and pausing.max_step_limit(context.view, newest) > 0
     return Wait(reason=f"generation {newest.generation} is running", pause=is_paused, record=request.declined(reason))
 
@@ -112,9 +145,9 @@ def decline(context: PlannerContext, newest: Plan, request: RestartRequest, reas
 
 
 def scheduled_rehearsal_step(view: StoreView, newest: Plan, at_step: int | None) -> int | None:
-    """Return the step at which the policy's rehearsal is still to come, or None.
+    """Return ``at_step`` if the rehearsal that the policy schedules for that step is still pending, otherwise None.
 
-    It comes once in a run, and not at all if a plan has followed or restored that step.
+    It happens at most once per run, and is skipped if the run has already restarted or resumed at or after that step.
     """
     if (
         at_step is None
@@ -128,7 +161,14 @@ def scheduled_rehearsal_step(view: StoreView, newest: Plan, at_step: int | None)
 
 
 def due_rehearsal(view: StoreView, newest: Plan, at_step: int | None, step: int) -> Rehearsal | None:
-    """Return the rehearsal that begins now, or None. ``at_step``: the appointment. ``step``: the newest one made."""
+    """Return the requested or scheduled rehearsal that should run now, or None.
+
+    Args:
+        view: The records read from the store.
+        newest: The newest committed plan.
+        at_step: The step of the policy's pending rehearsal, if any.
+        step: The newest step that the workers have completed.
+    """
     if view.formed(newest.generation) is None and not newest.parts:
         return None
     request = pending_request(view, Rehearsal)
@@ -141,7 +181,7 @@ def due_rehearsal(view: StoreView, newest: Plan, at_step: int | None, step: int)
 
 
 def rehearse(context: PlannerContext, newest: Plan, request: Rehearsal) -> Decision:
-    """Restart the workers at the step that all of them have saved, a few steps after it, or decline."""
+    """Have the workers capture a step, run a few more, and restart from the snapshot; or decline the rehearsal."""
     if problem := pause_blocked_reason(context.view, newest, context.checkpointing):
         return decline(context, newest, request, problem)
 
@@ -160,7 +200,7 @@ def rehearse(context: PlannerContext, newest: Plan, request: Rehearsal) -> Decis
 
 
 def roll_back(context: PlannerContext, newest: Plan, request: Rollback) -> Decision:
-    """Restart the workers at the step that the operator asks for, or decline."""
+    """Plan a restart from the step that the operator requested, or decline if that step cannot be restored."""
     view = context.view
     observed = context.observed
     reason = f"a rollback to step {request.step} ({request.reason})"
@@ -174,7 +214,7 @@ def roll_back(context: PlannerContext, newest: Plan, request: Rollback) -> Decis
     latest = context.resume_point(newest, newest.active)
     reshards = context.may_reshard(newest)
     problems = _rollback_candidates(newest, reports)
-    # Of a step that was made twice, the later one counts.
+    # If the step was executed more than once, use the snapshot with the latest origin.
     key = max((k for k, problem in problems.items() if k.step == request.step and not problem), default=None)
     state = None
     if key is not None:
@@ -205,7 +245,7 @@ def roll_back(context: PlannerContext, newest: Plan, request: Rollback) -> Decis
 
 
 def rollback_blocked_reason(view: StoreView, newest: Plan, checkpointing: Checkpointing) -> str:
-    """Return why this run can not go back to any step, or ""."""
+    """Return why the run cannot roll back to any step, or an empty string if rollbacks are possible."""
     if newest.generations:
         return (
             "in mode: quorum each replica keeps its own snapshots, so the replicas cannot roll back together;"
@@ -219,6 +259,14 @@ def rollback_blocked_reason(view: StoreView, newest: Plan, checkpointing: Checkp
 
 
 def _unusable_reason(key: SnapshotKey, newest: Plan, reports: InventoryReports, lineage: int) -> str:
+    """Return why the run cannot roll back to a snapshot, or an empty string if it can.
+
+    Args:
+        key: The snapshot to check.
+        newest: The newest committed plan.
+        reports: The inventories that the vaults have reported.
+        lineage: The lineage of the current training.
+    """
     copies = reports.index.copies[key]
     if any(suspect_range.covers(key) for suspect_range in newest.doubts) or any(copy.is_banned for copy in copies):
         return "an earlier rollback or recovery discarded it"
@@ -233,12 +281,12 @@ def _unusable_reason(key: SnapshotKey, newest: Plan, reports: InventoryReports, 
 
 
 def _rollback_candidates(newest: Plan, reports: InventoryReports) -> dict[SnapshotKey, str]:
-    """Return the reported keys, newest first, each with the reason why the run can not go back to it, or ""."""
+    """Map each reported snapshot key, newest first, to the reason why it is unusable, or to an empty string."""
     index = reports.index
     keys = newest_first(index.samples)
     restored_key = (newest.recovery_step, newest.recovery_origin)
     current = next((key for key in keys if key.origin == newest.origin or key == restored_key), None)
-    # Without a state of this generation, only a restored one shows that the files are of this history.
+    # With no snapshot from this generation, the checkpoints are known to be from its lineage only if it restored one.
     if current is None and newest.recovery_step:
         current = next(iter(keys), None)
 
@@ -250,7 +298,7 @@ def _rollback_candidates(newest: Plan, reports: InventoryReports) -> dict[Snapsh
 
 
 def _cannot_roll_back_message(problems: dict[SnapshotKey, str], step: int, reports: InventoryReports) -> str:
-    """Return why the run does not go back to this step, with the steps to which it can."""
+    """Explain why the run cannot roll back to ``step``, and list the steps that are available."""
     problem = next((problem for key, problem in problems.items() if key.step == step), None)
     if problem is None:
         message = f"step {step} has no snapshot or checkpoint"

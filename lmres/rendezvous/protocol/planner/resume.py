@@ -1,18 +1,19 @@
-"""Find the state that a new generation restores, from the reports of the vaults (``lmres.gemini.protocol.restore``).
+"""Choose the snapshot or checkpoint that a new generation restores (see also ``lmres.gemini.protocol.restore``).
 
-A plan that starts workers names the step to restore. So the decision must know what every live vault holds *after* the
-failure. Each agent freezes its vault as soon as it sees that a plan is coming, and publishes what it holds
-(``SnapshotInventory``). A report counts if it is from this generation and incarnation. If the group has formed, the report must
-also be newer than that, because before it the workers had not captured anything.
+A plan that starts workers names the step to restore, so the planner must know what every live vault holds *after* the
+failure. Each agent freezes its vault as soon as a plan is imminent, and publishes a ``SnapshotInventory``. An inventory
+is valid if it is from the current generation and incarnation. If the group has formed, the inventory must also be newer
+than the ``Formed`` record, because the workers had captured nothing before then.
 
-The wait for reports has a limit. A silent member is declared lost when its lease expires. A member that sends
-heartbeats but no report is skipped after ``INVENTORY_TIMEOUT_MS``. A silent standby is waited for only if the plan would use it,
-or if the state would be lost without it. But a missing report never counts as "no state": if nothing else can be
-restored, the run waits for it, and in the end stops (``unknown``).
+The wait for inventories is bounded. A member without heartbeats is declared lost when its lease expires. A member that
+sends heartbeats but no inventory is skipped after ``INVENTORY_TIMEOUT_MS``. A standby with late heartbeats is awaited
+only if the plan would use it, or if the training state would otherwise be lost. A missing inventory is never treated as
+empty, however. If nothing else can be restored, the run waits for it and eventually stops (``incomplete_inventories``).
 
-In a large run each vault reports only the files of its own ranks. If nothing can be restored from these reports, the
-run waits in the same way for the first decider, whose vault then reads the whole directory. If an older state can
-be restored, but the files of a departed node may complete a newer one, it waits too, but only for ``CHECKPOINT_SCAN_TIMEOUT_MS``.
+In a large run, each vault reports only the checkpoint files of its local ranks. If these inventories offer nothing to
+restore, the run waits in the same way for the first decider's vault to scan the whole directory. It also waits, for at
+most ``CHECKPOINT_SCAN_TIMEOUT_MS``, if an older step is restorable but a departed node's files may complete a newer
+one.
 """
 
 from __future__ import annotations
@@ -43,18 +44,22 @@ from lmres.rendezvous.protocol.view import StoreView
 from lmres.scout.failures import failure_traits
 
 INVENTORY_TIMEOUT_MS = 10_000
-"""How long a member that sends heartbeats may take to report what it holds."""
+"""How long a member that sends heartbeats may take to report its inventory."""
 CHECKPOINT_SCAN_TIMEOUT_MS = 60_000
-"""How long a job waits at least to learn what is in the durable directory."""
+"""The minimum time that a job allows for scanning the checkpoint directory."""
 TRUST_NOTHING = (0, 0)
-"""A limit (step, origin) for trusted snapshots that excludes all of them."""
+"""A value for the newest trusted snapshot key (step, origin) that excludes all snapshots."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Checkpointing:
-    """Whether and how states are kept. ``replicas``: as in the policy.
+    """The snapshot and checkpoint settings that the protocol needs from the policy.
 
-    ``exact``: end the run if it can not continue from its exact step. ``directory``: for files, None if there are none.
+    Attributes:
+        enabled: Whether snapshots are taken and restored.
+        replicas: The policy's ``checkpoint.replicas``.
+        exact: Whether the run must stop if it cannot resume exactly.
+        directory: The checkpoint directory, or None if snapshots are not persisted.
     """
 
     enabled: bool = False
@@ -64,31 +69,39 @@ class Checkpointing:
 
     @staticmethod
     def from_policy(policy: Policy | None) -> Checkpointing:
-        """Return the settings of a policy. Without a policy, workers run without our parts and no state is captured."""
+        """Extract the settings from a policy. Without a policy, the workers run without lmres and take no snapshots."""
         if policy is None:
             return Checkpointing()
         enabled = policy.checkpoint.enabled and policy.workers.resume != "none"
         return Checkpointing(
             enabled=enabled,
             replicas=policy.checkpoint.replicas,
-            exact=policy.workers.resume == "exact" and policy.mode != "quorum",  # a replica needs no stored state
+            exact=policy.workers.resume == "exact" and policy.mode != "quorum",  # replicas heal without a snapshot
             directory=policy.checkpoint.durable.directory if enabled else None,
         )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ResumePoint:
-    """The state that a plan restores. ``words``: the end of the plan's reason.
+    """The snapshot or checkpoint that a plan restores, or the reason why there is none.
 
-    - ``origin``: marks the states that the new generation will capture.
-    - ``silence``: names the nodes that have not reported what they hold; it is also part of ``words``.
-    - ``newest``: the newest complete state, also if it is banned; None if there is none.
-    - ``lost``: there was a state, but none can be restored; ``words`` say why.
-    - ``refused``: none can be restored because the states are from a group of another shape.
-    - ``incomplete``: newer states of which only parts are reported.
-    - ``topology``: the shape of the group that has captured the state, "" if it is the new group's.
-    - ``is_finished``: its files say that a job has ended well with it.
-    - ``is_suspect``: it is restored only because no trusted state is reported.
+    Attributes:
+        source: Where each slot restores its state from.
+        origin: The origin of the snapshots that the new generation will capture.
+        step: The step to restore, or 0 if nothing is restored.
+        from_origin: The origin of the snapshot to restore.
+        trust: How well the snapshot was checked for corruption.
+        description: What is restored, or why nothing is, for the plan's reason.
+        newest_key: The key of the newest complete snapshot, even if it is banned. None if there is none.
+        is_lost: Whether training state existed but cannot be restored.
+        has_topology_mismatch: Whether nothing can be restored because the snapshots have a different topology.
+        suspect_ranges: The snapshots that neither this plan nor a later one may restore.
+        unreported_note: A clause that names the nodes without an inventory. It is also part of ``description``.
+        holders: For each slot, the nodes whose vaults it needs for the restore (see ``Plan.holders``).
+        incomplete: Newer snapshots of which only some parts were reported.
+        topology: The topology of the group that captured the snapshot. Empty if it equals that of the new group.
+        is_finished: Whether the checkpoint is marked as the final state of a successful job.
+        is_suspect: Whether the snapshot is restored only because no trusted one was reported.
     """
 
     source: dict[str, str]
@@ -110,7 +123,7 @@ class ResumePoint:
 
 
 def valid_inventories(view: StoreView, generation: int) -> tuple[SnapshotInventory, ...]:
-    """Return the valid reports of the live vaults, sorted by node id."""
+    """Return the up-to-date inventories of the live vaults for a generation, sorted by node id."""
     live = (
         (stored.revision, h) for stored, h in view.scan(SnapshotInventory) if view.is_live(h.node_id, h.incarnation)
     )
@@ -119,32 +132,41 @@ def valid_inventories(view: StoreView, generation: int) -> tuple[SnapshotInvento
 
 
 def _is_fresh(view: StoreView, inventory: SnapshotInventory, revision: int, generation: int) -> bool:
+    """Return whether an inventory is from the given generation and does not predate the formation of its group.
+
+    Args:
+        view: The records read from the store.
+        inventory: The inventory to check.
+        revision: The store revision at which the inventory was written.
+        generation: The expected generation.
+    """
     return inventory.generation == generation and revision > view.revision_of(Formed, generation)
 
 
 def unreported_nodes(view: StoreView, excluded: frozenset[str] = frozenset()) -> tuple[str, ...]:
-    """Return the live members, except those in ``but``, that have not reported yet what they hold."""
+    """Return the live members that have no valid inventory yet, except those in ``excluded``."""
     accounted_for = {h.node_id for h in valid_inventories(view, view.generation)} | excluded
     return tuple(sorted(m.node_id for m in view.vault_members() if m.node_id not in accounted_for))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class InventoryReports:
-    """The reports received so far and their summary."""
+    """The valid inventories received so far, with an index of their snapshots and checkpoints."""
 
     inventories: tuple[SnapshotInventory, ...]
     index: SnapshotIndex
 
     @property
     def is_partial(self) -> bool:
-        """Whether there is a directory of which no vault has read all."""
+        """Whether every vault has read only part of the checkpoint directory."""
         return bool(self.inventories) and all(h.is_partial for h in self.inventories)
 
     def newer_checkpoint_candidate(self, view: StoreView, newest: Plan, state: ResumePoint) -> SnapshotKey | None:
-        """Return a state newer than ``state`` that files may complete which no vault of a large run has read.
+        """Find an incomplete snapshot, newer than ``state``, whose missing parts may be in unread checkpoint files.
 
-        A lost host usually leaves an incomplete step in memory, and the whole directory is slow to read. So a step
-        counts only if other ranks have it in files, or if a node was told to end, because it writes its own ranks.
+        This applies only to large runs, where scanning the whole directory is slow. A lost host usually leaves an
+        incomplete step in memory, so a step qualifies only if other ranks have persisted it, or if a node was preempted
+        and may have persisted its local ranks.
         """
         is_fully_listed = any(not h.is_partial and not h.unlisted for h in self.inventories)
         if not state.incomplete or is_fully_listed or not any(h.is_partial for h in self.inventories):
@@ -156,7 +178,10 @@ class InventoryReports:
         return next(persisted, None)
 
     def newest_partial_key(self) -> tuple[int, int] | None:
-        """Return the newest state of which each vault with any state has a part. A silent one may have the rest."""
+        """Return the newest snapshot key that all vaults with finite in-memory snapshots have in common, or None.
+
+        The snapshot may be incomplete, but a vault that has not reported may hold the rest.
+        """
         vault_copies = []
         for inventory in self.inventories:
             copies = [copy for copy in inventory.copies if copy.place == "memory" and copy.finite]
@@ -180,7 +205,7 @@ class InventoryReports:
 
 
 def incomplete_inventories(view: StoreView, reports: InventoryReports) -> dict[str, str]:
-    """Return the live members that may have a state that is not in the reports, each with the reason."""
+    """Map each live member that may hold unreported snapshots or checkpoints to a description of what is missing."""
     reasons = dict.fromkeys(unreported_nodes(view), "has not reported its snapshots")
     for node_id, error in reports.index.unlisted.items():
         reasons[node_id] = f"has not read the checkpoint directory ({error})"
@@ -191,7 +216,7 @@ def incomplete_inventories(view: StoreView, reports: InventoryReports) -> dict[s
 
 
 def is_from_previous_job(view: StoreView, newest: Plan, steps_made: int) -> bool:
-    """Return whether this job began with a state of an earlier one and has made no step. ``made``: the newest step."""
+    """Return whether this job resumed from an earlier job's checkpoint and has not completed a new step since."""
     first_plan = view.get(Plan, 1)
     if first_plan is None or not newest.recovery_step or newest.recovery_origin >= first_plan.origin:
         return False
@@ -199,17 +224,21 @@ def is_from_previous_job(view: StoreView, newest: Plan, steps_made: int) -> bool
 
 
 def newest_trusted(view: StoreView, newest: Plan) -> tuple[int, int] | None:
-    """Return the newest state that the evidence of this generation allows to restore. None: it allows any."""
+    """Return the newest snapshot key that this generation's evidence still trusts, or None if it sets no limit."""
     limits = [e.trusted for e in view.failures(newest.generation) if e.trusted is not None]
-    # Agents of earlier releases report (0, 0) if they trust nothing, but a doubt never leads back to step 0.
+    # Agents of earlier releases report (0, 0) if they trust no snapshot. Ignore that: suspected corruption must never
+    # send the run back to step 0.
     return min(((step, origin) for step, origin in limits if step), default=None)
 
 
 def next_suspect_ranges(newest: Plan | None, trusted: tuple[int, int] | None) -> tuple[SuspectStepRange, ...]:
-    """Return the states that must not be restored: those of the newest plan, and the new ones.
+    """Compute the ranges of snapshots that the next plan must not restore.
 
-    They stay in later plans because files of them may still exist. ``trusted``: the newest state of this generation
-    that may be restored.
+    Ranges carry over from plan to plan, because checkpoints of those steps may still exist.
+
+    Args:
+        newest: The newest committed plan, or None before the first plan.
+        trusted: The newest snapshot key that may be restored. Later snapshots become suspect. None adds no range.
     """
     if newest is None:
         return ()
@@ -231,11 +260,24 @@ def choose_resume_point(
     may_reshard: bool = False,
     is_requested: bool = False,
 ) -> ResumePoint:
-    """Return the state to restore, from the reports received so far.
+    """Pick the newest snapshot or checkpoint that all ranks can restore, from the inventories received so far.
 
-    ``trusted``: the newest state that may be restored, None for any. (0, 0): none may, and the run begins again.
-    ``reshards``: it may be of another number of ranks.
-    ``is_wanted``: the operator asks for that state, so it is restored even if it has led to a failure before.
+    A suspect snapshot is chosen only as a last resort, once all inventories have arrived.
+
+    Args:
+        view: The records read from the store.
+        config: The settings that all agents of the run share.
+        newest: The newest committed plan, or None before the first plan.
+        active: The active nodes of the next generation.
+        reports: The inventories that the vaults have reported.
+        trusted: The newest snapshot key that may be restored. None allows any snapshot, and ``TRUST_NOTHING`` starts
+            the program without one.
+        may_reshard: Whether the snapshot may be from a different world size.
+        is_requested: Whether the operator asked for ``trusted``, which is then restored even if it was banned after a
+            failure.
+
+    Returns:
+        The resume point. Its step is 0 if nothing can be restored.
     """
     slots = {n.slot: n.node_id for n in active}
     doubts = next_suspect_ranges(newest, trusted)
@@ -265,7 +307,7 @@ def choose_resume_point(
             trusted=trusted,
             suspect_ranges=doubts,
         )
-        choice = choose_snapshot(can_reshard=view.group is None)  # replicas heal each other, so they have one shape
+        choice = choose_snapshot(can_reshard=view.group is None)  # healing needs the same topology in all replicas
         if isinstance(choice, RestoreChoice) and not may_reshard:
             shape = parse_topology(choice.topology)
             if shape is not None and shape.world_size != len(slots) * config.local_world_size:
@@ -317,13 +359,23 @@ def choose_resume_point(
 def _explain_no_restore(
     empty_state: ResumePoint, choice: NothingToRestore, view: StoreView, index: SnapshotIndex, *, is_requested: bool
 ) -> ResumePoint:
-    """Say why no state is restored. If there was one, it counts as lost, unless none is trusted or that is asked."""
+    """Complete a resume point that restores nothing with the reason, and with whether training state was lost.
+
+    State does not count as lost if it is skipped on purpose, or if the run has started over and trusts none of it.
+
+    Args:
+        empty_state: The resume point to complete.
+        choice: The result of the unsuccessful search for a snapshot.
+        view: The records read from the store.
+        index: The snapshots and checkpoints in the reported inventories.
+        is_requested: Whether the caller asked to start without a snapshot.
+    """
     newest = view.newest_plan()
     unreported_note = empty_state.unreported_note
     was_complete = choice.is_state_lost
     if newest is None and not choice.is_incompatible:
-        # A history with a single incomplete step is what a job leaves that was killed while it wrote its first one.
-        # A rescue may leave more of them, so its steps do not count.
+        # A job that is killed while writing its first checkpoint leaves a lineage with one incomplete step, which is
+        # not lost state. A rescue may leave several incomplete steps, so rescued copies are not counted.
         lineages = [copies[0].lineage for copies in index.copies.values() if not copies[0].is_rescued]
         has_full_copy = any(copy.for_all for copies in index.copies.values() for copy in copies)
         has_several_steps = len(set(lineages)) < len(lineages)
@@ -362,7 +414,7 @@ def _explain_no_restore(
 
 
 def _last_set_aside(view: StoreView, plan: Plan | None) -> tuple[int, int] | None:
-    """Return the state that was set aside last, if no plan has restored one since."""
+    """Return the key of the snapshot that was last set aside in files, unless a plan has restored a snapshot since."""
     while plan is not None and not plan.recovery_step:
         if plan.set_aside is not None:
             return plan.set_aside

@@ -1,10 +1,10 @@
-"""Capture one step on all ranks before a program gets a signal that may end it.
+"""Take a snapshot on all ranks before the program receives a signal that may terminate it.
 
-A worker holds such a signal back (``lmres.adapters.runtime.signals``), and its agent publishes ``Signalled``. All
-workers pause at one step, and a decider writes ``SignalDelivery``. Then the program gets its signal, and the training goes
-on. If the signal ends a worker, that is a failure like any other, and it costs no step.
+The worker defers such a signal (``lmres.adapters.runtime.signals``), and its agent publishes ``Signalled``. All workers
+pause at the same step, and a decider writes ``SignalDelivery``. The program then receives the signal, and training
+continues. If the signal terminates a worker, the usual recovery follows and loses no steps.
 
-The signals of a node that was told to end are not delivered that way: its workers get them when they are stopped.
+Signals on a preempted node are not released here. Its workers receive them when they are stopped.
 """
 
 from lmres.rendezvous.protocol import pausing
@@ -16,7 +16,12 @@ from lmres.rendezvous.protocol.view import StoreView
 
 
 def deliver(context: PlannerContext, newest: Plan) -> Wait | None:
-    """Return a ``Wait`` for the pause, and then one with ``SignalDelivery``. None: no signal waits, or a plan is coming."""
+    """Pause the workers at a common step, then release their deferred signals.
+
+    Returns:
+        A ``Wait`` for the pause, or one that carries the ``SignalDelivery`` record. None if no signal is pending, or if
+        a failure already requires a new plan.
+    """
     view = context.view
     pending = []
     for stored, signalled in view.scan(Signalled):
@@ -38,6 +43,7 @@ def deliver(context: PlannerContext, newest: Plan) -> Wait | None:
 
 
 def is_delivered(view: StoreView, signalled: Signalled) -> bool:
+    """Return whether a decider has released this deferred signal to the program."""
     delivery = view.get(SignalDelivery)
     revision = view.mod_revision(view.keys.record_key(signalled))
     return delivery is not None and view.has_record(signalled) and revision <= delivery.revision

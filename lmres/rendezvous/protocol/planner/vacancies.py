@@ -1,7 +1,7 @@
-"""Find the slots that their nodes can not or should not keep, and the standbys that take them.
+"""Find the slots whose nodes must or should be replaced, and assign standbys to them.
 
 A node that was quarantined only for crashes and hangs is a *reserve*: it takes a slot that would otherwise stay empty.
-It never replaces a node that can still train, so two failing nodes cannot take turns for ever.
+It never replaces a node that can still train, so two failing nodes cannot alternate forever.
 """
 
 from collections import Counter
@@ -21,9 +21,19 @@ _MAX_NAMED = 3
 
 @dataclass(frozen=True, slots=True)
 class Vacancy:
-    """A slot that its node can not keep (``hard``) or should not keep.
+    """A slot whose node must or should be replaced.
 
-    ``is_reserve``: the quarantine leaves the node a reserve. ``is_leaving``: the node trains, but is about to end.
+    Attributes:
+        node: The slot and its current node.
+        reason: Why the node is being replaced.
+        hard: Whether the node cannot continue. If False, it may keep the slot while no standby is available.
+        quarantine: Whether the node is quarantined when it loses the slot.
+        dismissed: Whether the node's agent must exit.
+        since_revision: The store revision at which the node was lost, or 0 if it was not.
+        failure_class: The plan's failure class if this vacancy, rather than a failure, triggers the plan.
+        cause: The plan's cause in that situation.
+        is_reserve: Whether the quarantined node remains available as a reserve.
+        is_leaving: Whether the node is still training, but has been preempted.
     """
 
     node: ActiveNode
@@ -40,10 +50,14 @@ class Vacancy:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SlotChanges:
-    """What happens to the vacant slots.
+    """The result of assigning standbys to vacancies.
 
-    Those in ``filled`` go to the standbys in ``chosen``. There is no standby for the others: in ``kept`` the old node
-    stays, and in ``empty`` it can not. Those in ``undone`` are given back by a group that has failed to grow.
+    Attributes:
+        chosen: The replacement node for each filled slot.
+        filled: The vacancies that get a replacement.
+        kept: The vacancies without a replacement whose nodes keep their slots.
+        empty: The vacancies without a replacement whose nodes cannot continue.
+        reverted: The slots that are removed because the group failed right after growing.
     """
 
     chosen: dict[int, Member] = field(default_factory=dict)
@@ -54,16 +68,19 @@ class SlotChanges:
 
     @property
     def is_requested(self) -> bool:
-        """Return whether a person or a scheduler asked for one of the replacements."""
+        """Whether an operator or a scheduler requested one of the replacements."""
         return any(v.failure_class == "drain" for v in self.filled)
 
     @property
     def signature(self) -> str:
-        """Return a text that is the same for the same replacements."""
+        """A string that identifies this set of replacements across decisions."""
         return ", ".join(f"{v.failure_class} {v.node.node_id}" for v in self.filled)
 
     def nodes_after(self, newest: Plan) -> tuple[ActiveNode, ...]:
-        """Return the active nodes of the next plan. If a slot stays empty, only a replica keeps its numbers."""
+        """Return the active nodes after applying these changes to the newest plan.
+
+        Empty slots are dropped and the rest are renumbered, except in a replica group, which keeps its empty slots.
+        """
         empty = {v.node.slot for v in (*self.empty, *self.reverted)}
         nodes = []
         for node in newest.active:
@@ -87,10 +104,10 @@ def empty_slot(slot: int) -> ActiveNode:
 
 
 def merge_by_slot(vacancies: Iterable[Vacancy]) -> list[Vacancy]:
-    """Return one vacancy for each slot, so that only one standby takes it.
+    """Merge the vacancies for the same slot, so that each slot gets only one standby.
 
-    Of several, the hard one counts, else the first. Quarantine and dismissal apply if any of them asks for it.
-    The node is a reserve only if each reason for its quarantine allows that.
+    A hard vacancy takes precedence; otherwise the first one does. The node is quarantined or dismissed if any of the
+    vacancies requires it. It becomes a reserve only if every reason for its quarantine allows that.
     """
     slots: dict[int, Vacancy] = {}
     for vacancy in vacancies:
@@ -112,12 +129,12 @@ def merge_by_slot(vacancies: Iterable[Vacancy]) -> list[Vacancy]:
 
 
 def find_vacancies(view: StoreView, newest: Plan, faults: list[blame.ObservedFault]) -> list[Vacancy]:
-    """Return the slots whose node has gone, is unfit, or is to be drained or replaced."""
+    """Find the slots that are empty, or whose nodes are lost, unhealthy, drained, preempted or suspected of a fault."""
     unfit = {w.cause.node_id: w.cause for w in faults if not w.fit}
     replaced = nodes_to_replace(view, newest)
     slots = {n.node_id: n.slot for n in newest.active}
 
-    # If it is not known which of two is wrong, a standby takes the higher slot. Its node is not quarantined.
+    # To break a tie between two mismatching replicas, a standby takes the higher slot. No node is quarantined for this.
     swapped = set()
     for evidence in view.evidence(newest.generation):
         if evidence.evict and not evidence.attributed:
@@ -166,7 +183,18 @@ def nodes_to_replace(view: StoreView, newest: Plan) -> dict[str, Cause]:
 def evict_if_over_limit(
     view: StoreView, newest: Plan, charged: ActiveNode | None, strikes: tuple[Strike, ...], policy: Recovery
 ) -> list[Vacancy]:
-    """Return a vacancy if the charged node has no restarts left in torch's budget, or has too many strikes."""
+    """Vacate the charged node's slot if the node has used up ``--max-restarts`` or has too many strikes.
+
+    Args:
+        view: The records read from the store.
+        newest: The newest committed plan.
+        charged: The node whose worker caused the failure, if any.
+        strikes: The strikes of all nodes, including any for this failure.
+        policy: The ``recovery`` section of the policy.
+
+    Returns:
+        A list with the vacancy, or an empty list.
+    """
     if charged is None:
         return []
     ready = view.get(Ready, newest.generation, charged.node_id)
@@ -186,7 +214,7 @@ def evict_for_strikes(node: ActiveNode, strikes: tuple[Strike, ...], policy: Rec
 
 
 def without_strike_quarantine(newest: Plan) -> Plan:
-    """Return the newest plan without the quarantine for its cause, which has turned out to be the program's."""
+    """Revoke the quarantine that the newest plan imposed for strikes, once the program has proved to be at fault."""
     if newest.cause is None:
         return newest
     cleared = (newest.cause.node_id, newest.generation)
@@ -204,14 +232,24 @@ def assign_standbys(
     taken: Collection[str] = (),
     run_view: StoreView | None = None,
 ) -> SlotChanges:
-    """Choose standbys for the vacant slots, as far as there are any. Hard vacancies are served first.
+    """Assign the available standbys to vacant slots, serving hard vacancies first.
 
-    The node that held the slot comes first if it has returned. Then comes a standby of its failure domain, which keeps
-    the ranks close to their neighbours, unless that domain has failed. The other slots get the other standbys in the
-    scheduler's order; those in failed domains and those with late heartbeats (``silent``) come last. A node whose
-    equipment differs is taken only if there are too few others. Reserves get the slots that would still be empty.
+    The candidates for a slot, in order of preference, are:
 
-    ``taken``: by other groups. ``run``: the records of the whole run, if ``view`` is that of a group.
+    1. The slot's previous node, if it has rejoined.
+    2. A standby in the same failure domain, unless that domain has failed. This keeps neighbouring ranks close.
+    3. The other standbys in the scheduler's order. Those in failed domains or with late heartbeats come last.
+    4. A reserve, if the slot would otherwise be empty.
+
+    A node with a different host fingerprint is used only if there are too few other standbys.
+
+    Args:
+        view: The records read from the store.
+        newest: The newest committed plan.
+        vacancies: The slots to fill.
+        silent: The nodes whose heartbeats are late.
+        taken: The nodes that must not be used, for example because other replica groups have claimed them.
+        run_view: The records of the whole run, if ``view`` covers only one replica group.
     """
     ordered = sorted(vacancies, key=lambda v: (not v.hard, v.node.slot))
     free = [m for m in healthy_standbys(view) if m.node_id not in taken]
@@ -277,7 +315,7 @@ def spare_count(view: StoreView) -> int:
 
 
 def _eligible(view: StoreView, members: Iterable[Member]) -> list[Member]:
-    """Return the members that are not unhealthy, accused of a fault, or about to end."""
+    """Filter out the members that are unhealthy, blamed for a fault, or preempted."""
     newest = view.newest_plan()
     faulty = nodes_to_replace(view, newest) if newest is not None else {}
     healthy = (m for m in members if view.unhealthy_reason(m.node_id) is None and m.node_id not in faulty)
@@ -301,10 +339,13 @@ def readmit_advice(view: StoreView) -> str:
 
 
 def fingerprint_differences(view: StoreView) -> dict[str, tuple[str, ...]]:
-    """Return the live nodes whose equipment is not that of most active nodes, and how. In a tie the first slot counts.
+    """Describe how each live node's host fingerprint differs from that of most active nodes.
 
-    A node that was just lost still counts, and what a node has not reported is no difference. After a failed resume,
-    the nodes that took its snapshot count in place of the active ones.
+    The lowest slot breaks ties, and a node that was just lost still votes. Unreported values are not differences. After
+    a failed resume, the nodes that took the snapshot vote instead of the active nodes.
+
+    Returns:
+        One description per differing value, by node id. Nodes without differences are omitted.
     """
 
     def compare() -> dict[str, tuple[str, ...]]:
@@ -342,9 +383,15 @@ def plan_of_snapshot(view: StoreView, newest: Plan) -> Plan | None:
 
 
 def silent_neighbours(view: StoreView, newest: Plan, vacancies: list[Vacancy], silent: Collection[str]) -> list[str]:
-    """Return the active nodes whose heartbeats are late, in the failure domains of nodes that are lost.
+    """Return the active nodes that have late heartbeats and share a failure domain with a lost node.
 
-    The leases of a lost rack expire one after another. One plan covers them all if it waits for these nodes.
+    When a rack is lost, its leases expire one after another. Waiting for these nodes lets one plan replace them all.
+
+    Args:
+        view: The records read from the store.
+        newest: The newest committed plan.
+        vacancies: The vacant slots. The nodes of hard vacancies count as lost.
+        silent: The nodes whose heartbeats are late.
     """
     lost = {v.node.node_id for v in vacancies if v.hard}
     domains = {_domain(view, node_id) for node_id in lost}
