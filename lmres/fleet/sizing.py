@@ -202,38 +202,38 @@ def _choose_timings(run: PlannedRun, runs: Sequence[Sequence[Fault]]) -> tuple[T
     mtbf_s = end_s * len(runs) / max(1, rollback_count)
 
     # Find the interval that ``interval_steps: auto`` would choose in the middle of the run, halfway between two faults.
-    rules = IntervalConfig(
+    interval_config = IntervalConfig(
         overhead_budget=checkpoint.overhead_budget,
         max_interval_s=checkpoint.max_interval_s,
         run_s=end_s / 2,
         failures=int(end_s / 2 / mtbf_s),
     )
-    pace = IntervalTuner(rules)
+    tuner = IntervalTuner(interval_config)
     quiet_steps = math.ceil(min(mtbf_s, end_s) / 2 / SAMPLE_WINDOW / step_s)
     blocking_s = CAPTURE_S + max(0.0, COPY_S_PER_GIB * run.state_gib - step_s) + REPLAY_STEPS * step_s
     lag_s = TRANSFER_S_PER_GIB * run.state_gib
-    span = CostSample(
+    sample = CostSample(
         steps=quiet_steps, wall_s=quiet_steps * step_s + blocking_s, capture_s=blocking_s, safe_after_s=lag_s
     )
     for _ in range(SAMPLE_WINDOW):
-        pace.add_sample(span)
+        tuner.add_sample(sample)
 
     def overhead(steps: int) -> float:
-        return span.cost_s / (steps * step_s) + steps * step_s / (2 * mtbf_s)
+        return sample.cost_s / (steps * step_s) + steps * step_s / (2 * mtbf_s)
 
-    optimal_steps = _rounded_steps(young_interval_s(span.cost_s, mtbf_s), step_s)
-    if overhead(pace.choice.steps) - overhead(optimal_steps) > MIN_SAVING:
+    optimal_steps = _rounded_steps(young_interval_s(sample.cost_s, mtbf_s), step_s)
+    if overhead(tuner.choice.steps) - overhead(optimal_steps) > MIN_SAVING:
         capture_steps = optimal_steps
         interval_s = step_s * optimal_steps
     else:
         capture_steps = None
-        interval_s = step_s * pace.choice.steps
+        interval_s = step_s * tuner.choice.steps
 
     times = Times(
         detect_s=DETECT_S,
         restart_s=run.restart_s,
         interval_s=interval_s,
-        capture_s=span.cost_s,
+        capture_s=sample.cost_s,
         lag_s=lag_s,
         durable_s=max(
             interval_s, min(end_s, young_interval_s(WRITE_S_PER_GIB * run.state_gib, run.run_loss_interval_s))

@@ -225,7 +225,10 @@ def _suspects(groups: Sequence[Sequence[int]], plan: Plan, local_world_size: int
 
 
 def _describe_transient(affected_ranks: Sequence[int], subject: str) -> str:
-    return f"{format_ranks(affected_ranks)} got two different results in {subject}, but the mismatch did not recur; no rank is blamed"
+    return (
+        f"{format_ranks(affected_ranks)} got two different results in {subject}, "
+        "but the mismatch did not recur; no rank is blamed"
+    )
 
 
 def _describe_tie(groups: Sequence[Sequence[int]], subject: str, step: int) -> str:

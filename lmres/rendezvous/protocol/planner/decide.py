@@ -367,7 +367,10 @@ def plan_start(rules: RecoveryRules, active: tuple[ActiveNode, ...], standby: tu
         step_range for inventory in rules.reports.inventories for step_range in inventory.skipped
     )
     if skipped:
-        reason += f"; {numerical_faults.describe_skipped(skipped)}, as recorded by the skipped-FIRST-LAST files in the run's directory"
+        reason += (
+            f"; {numerical_faults.describe_skipped(skipped)}, "
+            "as recorded by the skipped-FIRST-LAST files in the run's directory"
+        )
     plan = Plan(
         generation=1,
         from_generation=0,
@@ -933,7 +936,10 @@ def plan_restart(
         if restart_budget.is_counted(rules, newest, case):
             newest = replace(newest, restarts_without_state=(newest.restarts_without_state or 0) + 1)
         if is_optional and not slots.is_requested and steps_made:
-            reason = f"{slots.filled[0].reason}; training continues without replacing the node, because {_describe_lost_steps(steps_made)}"
+            reason = (
+                f"{slots.filled[0].reason}; training continues without replacing the node, "
+                f"because {_describe_lost_steps(steps_made)}"
+            )
             return Wait(reason=reason, abandoned=slots.signature)
         if state is not None:
             begins_again = steps_made > 0 or rules.observed.generation_ms >= MIN_LOST_WORK_MS

@@ -98,8 +98,8 @@ def with_retry_outcome(view: StoreView, newest: Plan) -> Plan:
     That outcome causes no new plan, so the blamed node is cleared here.
     """
     for evidence in view.evidence(newest.generation):
-        trouble = evidence.cause.trouble
-        if trouble is not None and trouble.is_left_to_program and _is_recurrence(newest, trouble):
+        fault = evidence.cause.trouble
+        if fault is not None and fault.is_left_to_program and _is_recurrence(newest, fault):
             return _defer_to_program(without_blame(newest))
     return newest
 
@@ -182,12 +182,12 @@ def _respond_by_policy(plan: Plan, policy: Recovery, restore_step: int, is_recur
         restore_step: The step that the next generation restores, or 0 if there is no snapshot.
         is_recurrence: Whether the non-finite values recurred when the steps were repeated.
     """
-    trouble = plan.troubles[-1]
-    step = trouble.step
+    fault = plan.troubles[-1]
+    step = fault.step
     if len(plan.troubles) > policy.bad_numbers_limit:
         return NumericalFaultResponse(plan, _limit_message(plan), stops_run=True)
-    if trouble.kind == "spike":
-        return _respond_to_spike(plan, trouble, restore_step)
+    if fault.kind == "spike":
+        return _respond_to_spike(plan, fault, restore_step)
 
     may_skip = policy.on_nonfinite == "skip"
     if not is_recurrence:

@@ -275,8 +275,8 @@ def evidence_wait(view: StoreView, case: RecoveryCase, slots: SlotChanges) -> Ev
 
 
 def _is_still_quarantined(view: StoreView, entry: Quarantined) -> bool:
-    hold = view.node_override(entry.node_id)
-    is_readmitted = hold is not None and hold.kind == "readmit" and hold.generation >= entry.generation
+    override = view.node_override(entry.node_id)
+    is_readmitted = override is not None and override.kind == "readmit" and override.generation >= entry.generation
     return not is_readmitted
 
 

@@ -378,8 +378,8 @@ def describe_lost_progress(steps_made: int) -> str:
     if not steps_made:
         return ""
     return (
-        f"; the {pluralize(steps_made, 'completed step is', 'completed steps are')} lost, unless the program saved its own"
-        " checkpoint; to keep the progress of future runs, set checkpoint.durable.directory in the policy to a"
+        f"; the {pluralize(steps_made, 'completed step is', 'completed steps are')} lost, unless the program saved"
+        " its own checkpoint; to keep the progress of future runs, set checkpoint.durable.directory in the policy to a"
         " directory that all hosts share"
     )
 

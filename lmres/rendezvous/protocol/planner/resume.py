@@ -280,7 +280,7 @@ def choose_resume_point(
         The resume point. Its step is 0 if nothing can be restored.
     """
     slots = {n.slot: n.node_id for n in active}
-    doubts = next_suspect_ranges(newest, trusted)
+    suspect_ranges = next_suspect_ranges(newest, trusted)
     silent = unreported_nodes(view)
     last_origin = max((key.origin for key in reports.index.copies), default=0)
     if newest is not None:
@@ -293,7 +293,7 @@ def choose_resume_point(
         banned -= {trusted}
 
     def pick(
-        doubts: tuple[SuspectStepRange, ...],
+        suspect_ranges: tuple[SuspectStepRange, ...],
         trusted: tuple[int, int] | None = None,
         banned: frozenset[tuple[int, int]] = banned,
     ) -> RestoreChoice | NothingToRestore:
@@ -305,7 +305,7 @@ def choose_resume_point(
             topology=encode_topology(nodes=len(slots), local_world_size=config.local_world_size),
             banned=banned,
             trusted=trusted,
-            suspect_ranges=doubts,
+            suspect_ranges=suspect_ranges,
         )
         choice = choose_snapshot(can_reshard=view.group is None)  # healing needs the same topology in all replicas
         if isinstance(choice, RestoreChoice) and not may_reshard:
@@ -314,10 +314,10 @@ def choose_resume_point(
                 return choose_snapshot()
         return choice
 
-    choice = pick(doubts, trusted)
+    choice = pick(suspect_ranges, trusted)
     ignoring_bans = choice
     if banned:
-        ignoring_bans = pick(doubts, trusted, banned=frozenset())
+        ignoring_bans = pick(suspect_ranges, trusted, banned=frozenset())
     newest_key = None
     if isinstance(ignoring_bans, RestoreChoice):
         newest_key = (ignoring_bans.step, ignoring_bans.origin)
@@ -328,15 +328,19 @@ def choose_resume_point(
         if isinstance(choice, RestoreChoice):
             if trusted is None and is_corrupt:
                 choice = replace(choice, trust="unverified")
-        elif doubts and trusted != TRUST_NOTHING and has_all_reports:
-            last_resort = choose_suspect_step(pick, newest.doubts, doubts)
+        elif suspect_ranges and trusted != TRUST_NOTHING and has_all_reports:
+            last_resort = choose_suspect_step(pick, newest.doubts, suspect_ranges)
             if last_resort is not None:
-                choice, doubts = last_resort
+                choice, suspect_ranges = last_resort
 
     if isinstance(choice, NothingToRestore):
         source = {str(slot): "none" for slot in slots}
         empty_state = ResumePoint(
-            source=source, origin=origin, newest_key=newest_key, suspect_ranges=doubts, unreported_note=unreported_note
+            source=source,
+            origin=origin,
+            newest_key=newest_key,
+            suspect_ranges=suspect_ranges,
+            unreported_note=unreported_note,
         )
         return _explain_no_restore(empty_state, choice, view, reports.index, is_requested=trusted == TRUST_NOTHING)
     return ResumePoint(
@@ -347,7 +351,7 @@ def choose_resume_point(
         origin=origin,
         description=f"resumes at {choice.reason}{unreported_note}",
         newest_key=newest_key or (choice.step, choice.origin),
-        suspect_ranges=doubts,
+        suspect_ranges=suspect_ranges,
         holders={str(s): nodes for s, nodes in choice.holders.items()},
         incomplete=choice.incomplete,
         topology=choice.topology,

@@ -130,7 +130,7 @@ def merge_by_slot(vacancies: Iterable[Vacancy]) -> list[Vacancy]:
 
 def find_vacancies(view: StoreView, newest: Plan, faults: list[blame.ObservedFault]) -> list[Vacancy]:
     """Find the slots that are empty, or whose nodes are lost, unhealthy, drained, preempted or suspected of a fault."""
-    unfit = {w.cause.node_id: w.cause for w in faults if not w.fit}
+    unfit = {fault.cause.node_id: fault.cause for fault in faults if not fault.fit}
     replaced = nodes_to_replace(view, newest)
     slots = {n.node_id: n.slot for n in newest.active}
 
@@ -145,7 +145,7 @@ def find_vacancies(view: StoreView, newest: Plan, faults: list[blame.ObservedFau
     vacant = []
     for node in newest.active:
         name = node.node_id
-        hold = view.node_override(node.node_id)
+        override = view.node_override(node.node_id)
         if not name:
             reason = f"slot {newest.first_slot + node.slot} is empty"
             vacant.append(Vacancy(node, reason, hard=True, failure_class=newest.failure_class))
@@ -154,8 +154,8 @@ def find_vacancies(view: StoreView, newest: Plan, faults: list[blame.ObservedFau
             vacant.append(Vacancy(node, reason, hard=True, quarantine=name in unfit, since_revision=lost.revision))
         elif name in unfit:
             vacant.append(Vacancy(node, f"{name} is unfit ({unfit[name].detail})", hard=True, quarantine=True))
-        elif hold is not None and hold.kind == "drain":
-            vacant.append(Vacancy(node, f"{name} is drained by the operator ({hold.reason})", quarantine=True))
+        elif override is not None and override.kind == "drain":
+            vacant.append(Vacancy(node, f"{name} is drained by the operator ({override.reason})", quarantine=True))
         elif (notice := view.preemption_notice(name)) is not None:
             vacant.append(Vacancy(node, f"{name} was asked to terminate ({notice.reason})", is_leaving=True))
         elif (problem := view.unhealthy_reason(name)) is not None:
