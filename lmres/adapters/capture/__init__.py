@@ -1,4 +1,4 @@
-"""Take a snapshot of a PyTorch program's training state, and restore it. See the README.
+"""Serialize a PyTorch program's training state into a snapshot, and restore it. The README gives an overview.
 
-The modules that need torch import it; this one imports nothing.
+This module imports nothing, so importing the package does not import torch.
 """

@@ -1,11 +1,11 @@
-"""Read small results from a device without waiting for it.
+"""Read small results from a CUDA device without blocking the host.
 
-To read a value directly would wait for everything that the program has queued. So the value is copied to pinned memory
-by the stream that computes it, and read once an event behind that copy has passed.
+Reading a device tensor directly would wait for all work that the program has queued. Instead, the stream that computes
+a value also copies it to pinned memory, and the host reads it once an event recorded after the copy has completed.
 
-A snapshot is checked with such results: reductions of its tensors to a few numbers each. No tensor is converted or made
-contiguous for them, because that would need memory of its size. A reduction keeps the type of its input for the same
-reason: CUDA converts the whole tensor first for ``sum(dtype=torch.int64)``. The work is queued on the current stream.
+The ``read_*`` functions use this to check a snapshot. They reduce each tensor to a few numbers on the current stream.
+They neither convert a tensor nor make it contiguous, because that would allocate a temporary of the same size. For the
+same reason, a reduction keeps its input's dtype: for ``sum(dtype=torch.int64)``, CUDA first converts the whole tensor.
 """
 
 import math
@@ -20,14 +20,15 @@ from lmres.adapters.capture.tensors import float8_extremes, plain_tensor_ops, ra
 from lmres.adapters.runtime import device_waits
 
 REDUCTION_BATCH_SIZE = 32
-"""Tensors that are reduced together. Each result takes a block of 512 bytes until its batch is done."""
+"""Number of tensors reduced together. Each result occupies a 512-byte block until its batch is done."""
 _WORD_BYTES = 8
 
 
 class AsyncRead:
-    """A copy of a device tensor that arrives in pinned memory, after the work that the current stream has queued.
+    """A non-blocking copy of device tensors to pinned host memory, queued on the current stream.
 
-    Several tensors of one device arrive as one flat tensor. The host joins them, which needs no device memory.
+    Several tensors of the same device are returned as one flat tensor. They are concatenated on the host, which needs
+    no device memory.
     """
 
     def __init__(self, tensor: torch.Tensor, *more: torch.Tensor) -> None:
@@ -45,6 +46,7 @@ class AsyncRead:
         return bool(self._event.query())
 
     def wait(self) -> torch.Tensor:
+        """Block until the copy has completed, and return the host tensor."""
         if not self.is_ready:
             self._event.synchronize()
         if len(self._host_tensors) == 1:
@@ -55,12 +57,14 @@ class AsyncRead:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeviceAssumption:
-    """What a snapshot assumes of values on a device. The snapshot is valid only if they confirm it.
+    """An assumption about device values, made during a capture to avoid a synchronization.
+
+    The snapshot is valid only if the values later confirm the assumption.
 
     Attributes:
-        readings: The values, on their way to the host.
-        confirms: Asked for each reading.
-        on_wrong: Makes sure that the guess is not made again.
+        readings: The pending copies of the values to the host.
+        confirms: The predicate that the result of every reading must satisfy.
+        on_violation: Called if the assumption was wrong, so that later captures do not make it again.
     """
 
     readings: Sequence[AsyncRead]
@@ -72,7 +76,7 @@ class DeviceAssumption:
         return all(reading.is_ready for reading in self.readings)
 
     def verify(self) -> bool:
-        """Wait for the readings, and return whether the guess was right."""
+        """Wait for the readings and return whether the assumption holds. If not, call ``on_violation``."""
         is_confirmed = all(self.confirms(reading.wait()) for reading in self.readings)
         if not is_confirmed:
             self.on_violation()
@@ -80,7 +84,10 @@ class DeviceAssumption:
 
 
 class AsyncDigest:
-    """The ``checksum`` of tensors of which some may be on a device. ``str`` waits for it. None is left out."""
+    """A checksum of CPU and device tensors, whose device part is computed asynchronously.
+
+    ``str(digest)`` waits for the devices and returns the checksum. Entries that are None are ignored.
+    """
 
     def __init__(self, tensors: Iterable[torch.Tensor | None]) -> None:
         detached = [tensor.detach() for tensor in tensors if tensor is not None]
@@ -100,7 +107,7 @@ class AsyncDigest:
 
 
 def read_extremes(tensors: Iterable[torch.Tensor]) -> list[AsyncRead]:
-    """Return values that are all finite if, and only if, all values of the tensors are."""
+    """Queue reductions whose results are all finite if and only if all elements of the tensors are finite."""
     floats = [raw_real_view(tensor) for tensor in tensors if tensor.is_floating_point() or tensor.is_complex()]
     wider_floats = [tensor for tensor in floats if tensor.element_size() > 1]
     float8s = [tensor for tensor in floats if tensor.element_size() == 1]
@@ -111,20 +118,20 @@ def read_extremes(tensors: Iterable[torch.Tensor]) -> list[AsyncRead]:
 
 
 def read_bit_sums(tensors: Iterable[torch.Tensor]) -> list[AsyncRead]:
-    """Return sums of the tensors' bits. They wrap around, so the order of the additions does not matter."""
+    """Queue integer sums of the tensors' raw bits. The sums wrap around, so the order of addition does not matter."""
     words = [part for tensor in tensors for part in _view_as_words(tensor)]
     return _reduce_in_batches(words, lambda batch: [part.sum(dtype=part.dtype) for part in batch])
 
 
 def read_any_bits(tensors: Iterable[torch.Tensor]) -> list[AsyncRead]:
-    """Return values that are all zero if, and only if, no bit of the tensors is set."""
+    """Queue reductions whose results are all zero if and only if no bit of the tensors is set."""
     return _reduce_in_batches(
         [view_as_bits(raw_real_view(tensor)) for tensor in tensors], lambda batch: [part.any() for part in batch]
     )
 
 
 def read_checksums(tensors: Sequence[torch.Tensor]) -> list[AsyncRead]:
-    """Return the numbers by which replicas are compared (``checksum``), in the order of these tensors of one device."""
+    """Queue a checksum of each tensor, in order, for comparing replicas. All tensors must be on the same device."""
     return [
         AsyncRead(checksum.on_device(tensors[start : start + REDUCTION_BATCH_SIZE]))
         for start in range(0, len(tensors), REDUCTION_BATCH_SIZE)
@@ -132,7 +139,10 @@ def read_checksums(tensors: Sequence[torch.Tensor]) -> list[AsyncRead]:
 
 
 def _view_as_words(tensor: torch.Tensor) -> list[torch.Tensor]:
-    """Return a tensor's memory as integers, of 64 bits where possible: sums of short ones are often equal by chance."""
+    """Return integer views that together cover a tensor's memory.
+
+    The views are int64 where possible, because sums of narrower integers often collide.
+    """
     integers = view_as_bits(raw_real_view(tensor))
     integers = integers.permute(sorted(range(integers.dim()), key=integers.stride, reverse=True))
     elements_per_word = _WORD_BYTES // integers.element_size()
@@ -148,6 +158,7 @@ def _view_as_words(tensor: torch.Tensor) -> list[torch.Tensor]:
 def _reduce_in_batches(
     tensors: Iterable[torch.Tensor], reduce: Callable[[list[torch.Tensor]], Sequence[torch.Tensor]]
 ) -> list[AsyncRead]:
+    """Apply ``reduce`` to batches of non-empty tensors of equal device and dtype, and start reading the results."""
     groups: dict[tuple[torch.device, torch.dtype], list[torch.Tensor]] = {}
     for tensor in tensors:
         if tensor.numel():

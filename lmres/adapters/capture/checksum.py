@@ -1,12 +1,13 @@
-"""Compute a checksum of the shared part where its tensors are, so that a replica can be compared without a copy.
+"""Checksum a snapshot's shared part in place, so that replicas can be compared without copying their tensors.
 
-Replicas on one host may store their shared part once (``lmres/gemini/README.md``). The checksum then decides whether a
-rank is restored from another rank's bytes. So it must depend on the position of each value, which a sum does not.
+Replicas on the same host may store their shared part only once (see ``lmres/gemini/README.md``). The checksum then
+decides whether a rank is restored from another rank's bytes. Unlike a plain sum, it must therefore depend on the
+position of each value.
 
-* On the host it is the vault's own digest, xxh3_128 of the bytes.
-* On a device each tensor is a table of integers. The sums of its rows and of its columns are hashed with their
-  positions. Any change of up to three values changes a sum. The sums wrap around, so their order does not matter, and
-  they keep the type of the values, so the tensor is not copied. Only a tensor with gaps in its memory is.
+* For CPU tensors, the checksum is the digest that the vault uses: xxh3_128 of the bytes.
+* A device tensor is viewed as a matrix of integers, whose row and column sums are hashed with their positions. Any
+  change of up to three values changes a sum. The sums wrap around, so the order of addition does not matter. They keep
+  the dtype of the values, so a tensor is copied only if its memory has gaps.
 """
 
 import math
@@ -22,7 +23,7 @@ _LOW_32_BITS = 0xFFFFFFFF
 
 
 def on_host(tensors: Sequence[torch.Tensor]) -> str:
-    """Return the digest of the bytes of tensors on the CPU, one after the other."""
+    """Return the digest of the concatenated bytes of CPU tensors."""
     hasher = xxhash.xxh3_128()
     for tensor in tensors:
         if tensor.numel():
@@ -31,18 +32,19 @@ def on_host(tensors: Sequence[torch.Tensor]) -> str:
 
 
 def on_device(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
-    """Return one int64 for each of these tensors of one device, at least one. The work is only queued."""
+    """Queue the computation of one int64 hash per tensor. Requires at least one tensor, all on the same device."""
     return torch.stack([_hash_tensor(tensor) for tensor in tensors])
 
 
 def combine(host_digest: str, device_checksums: Sequence[torch.Tensor]) -> str:
-    """Return the checksum of a whole part, from ``on_host`` and the fetched results of ``on_device``."""
+    """Combine the result of ``on_host`` and host copies of the results of ``on_device`` into one checksum."""
     if device_checksums:
         return xxhash.xxh3_128_hexdigest(b"".join([host_digest.encode(), *map(as_bytes, device_checksums)]))
     return host_digest
 
 
 def _hash_tensor(tensor: torch.Tensor) -> torch.Tensor:
+    """Hash the row and column sums of a tensor's bits into an int64 scalar on the same device."""
     values = view_as_bits(tensor)
     memory_order = sorted(range(values.dim()), key=values.stride, reverse=True)
     values = values.permute(memory_order).reshape(-1)

@@ -1,15 +1,17 @@
-"""Find everything that belongs to a training state, without copying it.
+"""List the tensors and metadata of a training state, without copying the tensors. This is the first stage of a capture.
 
-* Each memory becomes one item: tied parameters share an item, and so do all references to one tensor. Two tensors are
-  the same if address, shape, strides and type are equal. Views that only overlap are separate items.
-* Names are built from positions (``r0.p.layer.weight``: root 0, parameter; ``o0.g1.3.exp_avg``: optimizer 0, group 1,
-  parameter 3). So names and order are the same after a restart, and on every replica.
-* Parameters come first, in the order of the roots, then those that only optimizers have, then the optimizer state.
-* A gradient is missing, all zero, or a tensor. Only a tensor becomes an item; a sparse one becomes two. The
-  gradients on a device count as zero only if all of them are, and that is guessed, so that the host does not wait.
-* Fully sharded modules may have their gathered parameters registered at this moment. The shards are captured instead.
-* The extra state of a module is asked for each time. If it is no plain value, only the reason is stored.
-* Functions in a scheduler's state or an optimizer's settings are code of the program and are not captured.
+* Each distinct tensor becomes one item, so tied parameters and repeated references share an item. Two tensors are the
+  same if their address, shape, strides and dtype are equal. Views that merely overlap are separate items.
+* Item names are derived from positions: ``r0.p.layer.weight`` is a parameter of root module 0, and ``o0.g1.3.exp_avg``
+  belongs to optimizer 0, group 1, parameter 3. Names and order are therefore the same after a restart and on every
+  replica.
+* Model parameters come first, in the order of the root modules. Parameters that only optimizers hold follow, and then
+  the optimizer state.
+* A gradient is recorded as missing, as all zero, or as an item (two items if it is sparse). Device gradients are
+  recorded as zero only if all of them are zero. This is assumed and verified later, so that the host does not block.
+* If a fully sharded module currently has its gathered parameters registered, the shards are captured instead.
+* ``get_extra_state`` is called in every capture. If its result cannot be encoded, only the reason is stored.
+* Functions in a scheduler's state or an optimizer's hyperparameters are program code, and are not captured.
 """
 
 from __future__ import annotations
@@ -36,18 +38,18 @@ SCALER_VALUES = ("_init_scale", "_init_growth_tracker", "_growth_factor", "_back
 SCALER_TENSORS = ("_scale", "_growth_tracker")
 _CACHEABLE_TYPES = (type(None), bool, str, torch.Tensor)
 MASKED_PARAMETER_IDS: set[int] = set()
-"""The ids of parameters with non-finite values that the program trains with. Snapshots do not check them."""
+"""Ids of parameters that contain non-finite values by design. Snapshots skip the finiteness check for them."""
 
 
 class Collector:
-    """Collects one state after the other, and reuses what does not change between steps.
+    """Collects the training state for successive snapshots, and caches the items that do not change between steps.
 
-    From one step to the next, modules, parameters and optimizer state are mostly the same objects at the same
-    addresses. If a check confirms that, their items are reused. Everything else is collected each time.
+    Modules, parameters and optimizer state usually remain the same objects at the same addresses. Their items are
+    reused while a guard confirms this. Everything else is collected for each snapshot.
 
-    The items keep the tensors alive, but not the models and optimizers. So the program can drop these, and then
-    ``forget`` must be called, since the program may need the memory at once. For the same reason, items on
-    a device are kept only once they were found twice: some optimizers replace their tensors in each step.
+    The cache keeps tensors alive, but not models or optimizers. When the program drops a model or an optimizer, call
+    ``clear_cache``, because the program may need the memory immediately. Some optimizers replace their tensors in every
+    step, so device tensors are cached only after two consecutive collections have found the same objects.
     """
 
     def __init__(self) -> None:
@@ -65,23 +67,29 @@ class Collector:
         *,
         discard_gradients: bool = False,
     ) -> CollectedState:
-        """Return a training state as items and meta data.
+        """Return the tensor items and the metadata of a training state.
 
-        Call it between two steps: after the optimizer step and what follows it, before the next forward. Raises
-        CaptureError, which names the place, when something cannot be captured exactly.
+        Call this at a step boundary: after the optimizer step and the updates that follow it, and before the next
+        forward pass.
 
-        With ``guesses`` it never waits for a device, and adds to that list what it assumes instead.
-        ``are_spent``: the program is about to drop its gradients, so they count as zero.
+        Args:
+            state: The program's objects to collect from.
+            assumptions: If given, the call never waits for a device. It appends its assumptions about device values to
+                this list instead, and the caller must verify them.
+            discard_gradients: Record the gradients as zero, because the program is about to clear them.
+
+        Raises:
+            CaptureError: A value cannot be captured exactly. The message names its location.
         """
         try:
             with plain_tensor_ops():
-                static_items = self._cached_items  # ``forget`` may be called at any moment
+                static_items = self._cached_items  # ``clear_cache`` may be called at any time
                 if static_items is None or not static_items.guard.is_valid(state):
                     static_items = None
                     self._cached_items = None
                     static_items = _StaticItems(state)
 
-                    # A weak reference to a parameter would keep ``Module.to`` from swapping it.
+                    # Parameters are excluded: a weak reference would prevent ``Module.to`` from swapping them.
                     on_device = (tensor for tensor, source in static_items.guard.sources if source.is_cuda)
                     tensors = [tensor for tensor in on_device if not isinstance(tensor, torch.nn.Parameter)]
                     previous_refs = self._device_tensor_refs
@@ -100,8 +108,11 @@ class Collector:
             raise CaptureError(message) from error
 
     def _are_gradients_zero(self, gradients: list[torch.Tensor], assumptions: list[DeviceAssumption] | None) -> bool:
-        """Return whether these gradients on a device are all zero. A program leaves them so at each boundary or at
-        none, as a rule. So after one wrong guess they are always copied."""
+        """Return whether the device gradients are all zero. If ``assumptions`` is given, assume so without waiting.
+
+        A program usually has zero gradients at every step boundary or at none. Once they were non-zero, this therefore
+        always returns False, and the gradients are copied.
+        """
         if not self._expects_zeros:
             return False
         guess = DeviceAssumption(
@@ -117,12 +128,19 @@ class Collector:
 
 
 def collect(state: TrainingState) -> CollectedState:
-    """Collect a single state, see ``Collector.collect``."""
+    """Collect a training state once, without a cache. See ``Collector.collect``."""
     return Collector().collect(state)
 
 
 class _ItemTable:
-    """Builds a list of items in which each memory and each name occurs once."""
+    """A list of items under construction, with unique names and no duplicate tensors.
+
+    Args:
+        base: Another table, whose tensors and names count as already added.
+
+    Attributes:
+        sources: Each added tensor, paired with the plain local tensor that holds its data.
+    """
 
     def __init__(self, base: _ItemTable | None = None) -> None:
         self.items: list[TensorItem] = []
@@ -145,7 +163,19 @@ class _ItemTable:
         device_rows: Sequence[torch.Tensor] = (),
         is_mask: bool = False,
     ) -> str:
-        """Return the name of the item with this tensor's memory. Create the item if there is none."""
+        """Add a tensor, unless an item for the same memory already exists.
+
+        Args:
+            name: The name for a new item. Apostrophes are appended until it is unique.
+            tensor: A plain tensor, a DTensor or a wrapper subclass.
+            where: A description of the tensor for error messages.
+            is_parameter: Whether the tensor is a parameter whose values must stay finite.
+            device_rows: Device tensors that supply the item's rows. See ``TensorItem``.
+            is_mask: Whether the tensor is a trainable parameter that contains non-finite values by design.
+
+        Returns:
+            The name of the new or existing item.
+        """
         source = primary_tensor(tensor, where)
         self.sources.append((tensor, source))
         view = unexpand(source)
@@ -188,7 +218,14 @@ class _ItemTable:
         return name
 
     def encode_value(self, prefix: str, value: object, path: ValuePath, *, with_objects: bool = False) -> Json:
-        """Return a value as JSON. Its tensors become items with names that begin with the prefix."""
+        """Encode a nested value as JSON, and add its tensors to the table.
+
+        Args:
+            prefix: The prefix for the names of the new items.
+            value: The value to encode.
+            path: The location of the value, for error messages.
+            with_objects: Also encode nested instances of plain classes.
+        """
         depth = len(path)
 
         def put(tensor: torch.Tensor, tensor_path: ValuePath) -> str:
@@ -199,7 +236,13 @@ class _ItemTable:
 
 
 class _CacheGuard:
-    """The objects that hold the fixed items, as they were when these were found. ``steady``: the optimizers' states."""
+    """Detects when cached ``_StaticItems`` no longer match the program's objects.
+
+    Args:
+        state: The training state from which the items were collected.
+        optimizer_states: The per-parameter optimizer state dicts whose items are cached.
+        tables: The tables of the cached items.
+    """
 
     def __init__(self, state: TrainingState, optimizer_states: list[dict[str, object]], *tables: _ItemTable) -> None:
         self.sources = [pair for items in tables for pair in items.sources]
@@ -212,7 +255,7 @@ class _CacheGuard:
         ]
         self._optimizer_states = optimizer_states
 
-        self._keep_alive = self._guarded_objects(state)  # they are kept alive, so that no id is reused
+        self._keep_alive = self._guarded_objects(state)  # prevents the reuse of their ids
         self._ids = list(map(id, self._keep_alive))
         self._local_tensors = [source for _, source in self.sources]
         self._sharded = [(tensor, source) for tensor, source in self.sources if tensor is not source]
@@ -221,7 +264,7 @@ class _CacheGuard:
     def is_valid(self, state: TrainingState) -> bool:
         """Return whether the same objects still hold the same tensors, at the same addresses."""
         return (
-            not self._has_subclasses  # anything may change inside them
+            not self._has_subclasses  # anything inside a tensor subclass may change
             and _refer_to(self._roots, state.roots)
             and _refer_to(self._optimizers, state.optimizers)
             and list(map(id, self._guarded_objects(state))) == self._ids
@@ -251,14 +294,14 @@ class _CacheGuard:
 
 
 class _StaticItems:
-    """The items of modules and optimizers, which later steps reuse while their ``holders`` are unchanged."""
+    """The items of the models and optimizers, which later captures reuse while ``guard`` is valid."""
 
     def __init__(self, state: TrainingState) -> None:
         self.shared = _ItemTable()
         self.buffers = _ItemTable()
         self.parameters: list[tuple[str, torch.Tensor]] = []
         self.dynamic_states: list[list[tuple[int, int, torch.Tensor]]] = []
-        """For each optimizer, the parameters whose state has numbers in it: group, position and tensor."""
+        """Per optimizer, ``(group, position, parameter)`` for each state that cannot be cached, such as numbers."""
         self.global_states: list[dict[object, object]] = []
         """For each optimizer, the state that belongs to no parameter."""
         self._by_parameter: dict[int, str] = {}
@@ -269,7 +312,7 @@ class _StaticItems:
         self.state_dicts = list(map(program.describe_state_dict, state.roots))
 
         optimizers = list(enumerate(state.optimizers))
-        groups = [self._add_param_groups(index, optimizer) for index, optimizer in optimizers]  # before any state
+        groups = [self._add_param_groups(index, optimizer) for index, optimizer in optimizers]  # before the state
         self.optimizers = [
             {
                 "class": class_name(optimizer),
@@ -298,6 +341,7 @@ class _StaticItems:
         return self._by_parameter[id(tensor)]
 
     def _add_model(self, index: int, root: torch.nn.Module, shards: dict[int, torch.Tensor]) -> Json:
+        """Add a root module's parameters and buffers, and return its header entry."""
         parameters = []
         buffers = []
         named_parameters, named_buffers = program.named_tensors(root, shards)
@@ -310,6 +354,7 @@ class _StaticItems:
         return {"class": class_name(root), "parameters": parameters, "buffers": buffers}
 
     def _add_param_groups(self, index: int, optimizer: torch.optim.Optimizer) -> list[list[str]]:
+        """Add an optimizer's parameters, and return their item names for each parameter group."""
         names_by_group: list[list[str]] = [[] for _ in optimizer.param_groups]
         for group, position, tensor in _enumerate_parameters(optimizer):
             where = f"parameter {position} of group {group} of optimizer {index}"
@@ -317,7 +362,11 @@ class _StaticItems:
         return names_by_group
 
     def _add_optimizer_state(self, index: int, optimizer: torch.optim.Optimizer) -> Json:
-        """Return the optimizer state that has only tensors. State with numbers in it is collected each time."""
+        """Add an optimizer's cacheable per-parameter states, and return them encoded.
+
+        Other state, such as Python numbers, is listed in ``dynamic_states`` or ``global_states``, to be encoded in
+        every capture.
+        """
         where = _optimizer_label(index, optimizer)
         static_states: list[Json] = []
         dynamic_states = []
@@ -352,12 +401,12 @@ class _StaticItems:
 
 
 def _refer_to(references: Sequence[weakref.ref[object]], objects: Sequence[object]) -> bool:
-    """Return whether these are references to exactly these objects."""
+    """Return whether the weak references point to exactly these objects, in order."""
     return len(references) == len(objects) and all(map(is_, [reference() for reference in references], objects))
 
 
 def _enumerate_parameters(optimizer: torch.optim.Optimizer) -> list[tuple[int, int, torch.Tensor]]:
-    """Return each parameter with its group and its position."""
+    """Return ``(group index, position in the group, parameter)`` for each parameter of an optimizer."""
     groups = enumerate(optimizer.param_groups)
     return [
         (group, position, tensor)
@@ -371,8 +420,14 @@ def _optimizer_label(index: int, optimizer: torch.optim.Optimizer) -> str:
 
 
 class _StateBuilder:
-    """Collects one state: the fixed items, and everything else as it is now. Without ``are_zero`` all dense
-    gradients count as zero."""
+    """Builds one ``CollectedState`` from the cached items and the current values of everything else.
+
+    Args:
+        state: The program's objects to collect from.
+        static_items: The cached items of the models and optimizers.
+        are_zero: Decides whether the device gradients are all zero. If None, every dense gradient with the layout of
+            its parameter is recorded as zero.
+    """
 
     def __init__(
         self, state: TrainingState, static_items: _StaticItems, are_zero: Callable[[list[torch.Tensor]], bool] | None
@@ -468,6 +523,7 @@ class _StateBuilder:
         return encoded_states
 
     def _encode_gradients(self) -> Json:
+        """Encode the existing gradients, keyed by the item names of their parameters."""
         gradients: dict[str, Json] = {}
         on_device: list[tuple[str, torch.Tensor, str]] = []
         for item, tensor in self._static_items.parameters:
@@ -478,7 +534,7 @@ class _StateBuilder:
                 continue
 
             where = f"the gradient of '{item}'"
-            if gradient.layout is torch.sparse_coo:  # of an embedding
+            if gradient.layout is torch.sparse_coo:  # from a sparse embedding
                 indices = self._rank_local.add_tensor(f"grad.{item}.indices", gradient._indices(), where)
                 values = self._rank_local.add_tensor(f"grad.{item}.values", gradient._values(), where)
                 gradients[item] = [indices, values, gradient.is_coalesced()]
@@ -529,7 +585,7 @@ class _StateBuilder:
         return self._rank_local.encode_value(f"u.{name}", state_dict(), (where,))
 
     def _encode_extra_state(self, index: int, prefix: str, module: torch.nn.Module) -> Json:
-        """Return the root, the prefix, the value, and why there is none."""
+        """Encode a module's extra state as ``[root index, prefix, value, error]``. The error is empty on success."""
         where = f"the extra state of '{prefix[:-1]}' in model {index}"
         try:
             value = module.get_extra_state()
@@ -539,7 +595,7 @@ class _StateBuilder:
                 self._rank_local.encode_value(f"r{index}.e.{prefix}_extra_state", value, (where,)),
                 "",
             ]
-        except Exception as error:  # the weights matter more
+        except Exception as error:  # still capture the weights, which matter more
             reraise_if_from_signal(error)
             if isinstance(error, CaptureError):
                 reason = str(error)

@@ -1,19 +1,20 @@
-"""Copy a snapshot into a vault's memory while the program continues.
+"""Copy the collected training state into a vault's buffers while the program keeps training.
 
-* The own part (random generators, buffers) may change at any moment, so it is copied at once. On a device, the copy
-  is queued before the program's next work.
-* The shared part (parameters, optimizer state) changes only in the optimizer step. A thread copies it during forward
-  and backward, and ``before_step`` waits for the thread. Tensors on a device are copied through a separate stream, and
-  only the device waits (``copy_cuda``).
-* A program may change its parameters at unexpected moments, so each copy is checked. The version counters of all
-  source tensors must be unchanged. A change through ``.data`` changes no counter, so values are compared too: a sample
-  of them for each copy on the host, and all of them for the first copy, every 64th and one in each hour. A torn copy is
-  reported and never used, and all later copies are made at once.
-  Only the program's thread can check: torch raises a counter *after* a change.
-* When the interpreter ends, it waits for the thread, since a thread that is stopped inside torch aborts the process.
+* The rank-local part (RNG states, module buffers) may change at any time, so it is copied immediately. On a device,
+  this copy is queued before the program's next kernel.
+* The shared part (parameters, optimizer state) changes only in the optimizer step. A background thread copies it during
+  the forward and backward passes, and ``PendingCopy.before_step`` waits for that thread. Device tensors are copied on a
+  side stream, so that only the device waits (see ``copy_cuda``).
+* A program may still modify its parameters during the copy, which makes the copy *torn*. Every copy therefore checks
+  that the version counters of its sources are unchanged. Writes through ``.data`` bypass these counters, so values are
+  compared too: a sample of the CPU tensors in every copy, and all values in a *full check*. A full check runs for the
+  first copy, for every 64th, and once an hour. Only the training thread can run the checks, because torch increments a
+  version counter *after* the write.
+* A torn copy is reported and never used, and all later copies are blocking.
+* At exit, the interpreter joins the background thread, because stopping a thread inside torch aborts the process.
 
-The thread also checks in the copy whether the parameters, and the rest of the shared part, are finite. If a replica on
-this host stores the shared part, that part is only read, for these checks and its ``checksum``.
+The background thread also checks whether the copied parameters and the rest of the shared part are finite. If another
+replica on this host stores the shared part, this rank only reads it, for these checks and for its checksum.
 """
 
 from __future__ import annotations
@@ -42,12 +43,14 @@ from lmres.errors import CaptureError
 FULL_CHECK_EVERY = 64
 FULL_CHECK_INTERVAL_S = 3600.0
 MAX_CACHED_BUFFERS = 8
-"""Of so many memories the tensors are kept."""
+"""Maximum number of snapshot buffers whose tensor views are cached."""
 MAX_MASK_BYTES = 16 << 20
-"""Larger masked parameters are not duplicated, since the program may need the memory."""
+"""Maximum size of a masked parameter that is cloned before a copy. Larger clones could exhaust the program's memory."""
 MAX_VECTOR_BYTES = 64 << 10
-"""Biases and other vectors up to this size are compared completely in each copy on the host. Programs mask or clamp
-single elements of them through ``.data``, which a sample would miss."""
+"""Maximum size of a 1-D CPU parameter, such as a bias, that every copy compares in full.
+
+Programs mask or clamp single elements of such parameters through ``.data``, which a sample would miss.
+"""
 UNTRACKED_CHANGE = (
     "changed during the copy, in a way that torch does not track (such as '.data'), before the optimizer step"
 )
@@ -56,15 +59,15 @@ _ViewCache: TypeAlias = dict[MemoryRegion, tuple[object, list[torch.Tensor]]]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CopyResult:
-    """The result of a copy.
+    """The outcome and the cost of one snapshot copy.
 
     Attributes:
-        torn: Why the snapshot must not be used; empty if it is valid.
-        finite: All parameters are finite.
-        all_finite: The optimizer state is finite too.
-        blocking_ms: How long the program has waited.
-        beside_s: The processor time of the copying thread.
-        checksum: Of the shared part, if it was requested.
+        torn_reason: Why the snapshot must not be used, or empty if it is valid.
+        finite: Whether all parameters are finite.
+        all_finite: Whether both the parameters and the optimizer state are finite.
+        blocking_ms: How long the copy blocked the training thread and its CUDA streams.
+        background_cpu_s: The CPU time of the background thread.
+        checksum: The checksum of the shared part, or empty if it was not computed.
     """
 
     torn_reason: str
@@ -76,14 +79,18 @@ class CopyResult:
 
 
 class Copier:
-    """Copies snapshots, one after the other. ``blocking``: copy everything at once, nothing in the background."""
+    """Copies collected training states into snapshot buffers, one at a time.
+
+    Args:
+        blocking: Complete each copy before training continues, instead of overlapping the two.
+    """
 
     def __init__(self, *, blocking: bool = False) -> None:
         self.blocking = blocking
         self._copy_count = 0
         self._last_full_check_s = 0.0
         self._view_cache: _ViewCache = {}
-        # One for each device. The class is looked up late, because a program may replace it after this.
+        # One side stream per device. The lambda looks up the class late, because the program may still replace it.
         self._stream_for = functools.cache(lambda device: torch.cuda.Stream(device))  # noqa: PLW0108
         self._pinner: MemoryPinner | None = None
         self._buffers: Sequence[memoryview] = ()
@@ -100,10 +107,19 @@ class Copier:
         stores_shared: bool = True,
         wants_checksum: bool = False,
     ) -> PendingCopy:
-        """Start to copy a state into two buffers of at least the layout's lengths. Raises CaptureError.
+        """Start copying a collected state into snapshot buffers.
 
-        The previous copy must be finished. Without ``stores_shared`` a replica stores that part: it is only checked,
-        and ``shared`` is not used. ``wants_checksum``: compute its checksum also if it is stored.
+        Args:
+            collected: The tensors to copy.
+            layout: The header, and the offset of each tensor.
+            shared: The buffer for the shared part, of at least ``layout.shared_bytes``.
+            own: The buffer for the rank-local part, of at least ``layout.own_bytes``.
+            stores_shared: False if another replica stores the shared part. That part is then only checked and
+                checksummed, and ``shared`` is not written.
+            wants_checksum: Compute the checksum of the shared part even if this rank stores it.
+
+        Raises:
+            CaptureError: The previous copy is unfinished, a buffer is too small, or copying failed.
         """
         start_s = time.perf_counter()
         if self._pending is not None and not self._pending.finished:
@@ -138,7 +154,15 @@ class Copier:
     def _begin(
         self, collected: CollectedState, layout: Layout, shared: memoryview, own: memoryview, options: CopyOptions
     ) -> PendingCopy:
-        """Copy what may change at any moment, and return the rest of the work."""
+        """Copy the rank-local and volatile items, and return the remaining work, not yet launched.
+
+        Args:
+            collected: The tensors to copy.
+            layout: The header, and the offset of each tensor.
+            shared: The buffer for the shared part.
+            own: The buffer for the rank-local part.
+            options: What to do with the shared part.
+        """
         own[: len(layout.header)] = layout.header
         own_views = self._buffer_views(own, collected.own, layout.own_offsets)
 
@@ -177,13 +201,14 @@ class Copier:
         return PendingCopy(self, items, deferred_on_host, device_copies, options)
 
     def prepare_for(self, collected: CollectedState) -> None:
-        """Note whether the state is on a device. If so, ``keep`` pins memories before their first copy."""
+        """Enable pinning if the state has CUDA tensors, so that ``set_buffers`` pins buffers before their first use."""
         for item in (*collected.shared, *collected.own):
             if item.tensor.is_cuda:
                 self._pin(item.tensor.device)
                 return
 
     def _pin(self, device: torch.device, *buffers: memoryview) -> MemoryPinner:
+        """Start pinning the buffers, and return the pinner, which is created on first use."""
         if self._pinner is None:
             self._pinner = MemoryPinner(device)
             self._buffers = ()
@@ -192,12 +217,14 @@ class Copier:
         return self._pinner
 
     def has_buffers(self, buffers: Sequence[memoryview]) -> bool:
-        """Return whether ``keep`` has nothing to do."""
+        """Return whether exactly these buffers are already set, so that ``set_buffers`` can be skipped."""
         return len(buffers) == len(self._buffers) and all(map(is_, buffers, self._buffers))
 
     def set_buffers(self, buffers: Sequence[memoryview]) -> None:
-        """Note that these are all memories that later copies will use: pin them now, and release the others. No copy
-        may be in progress."""
+        """Declare all buffers that later copies will use. Start pinning them, and release any other buffer.
+
+        Must not be called while a copy is in progress.
+        """
         self._buffers = buffers
         regions = [region_of(buffer) for buffer in buffers if buffer.nbytes]
         self._view_cache = {region: views for region, views in self._view_cache.items() if region in regions}
@@ -215,8 +242,10 @@ class Copier:
     def _buffer_views(
         self, buffer: memoryview, items: Sequence[TensorItem], offsets: Sequence[int]
     ) -> list[torch.Tensor]:
-        """Return a tensor over the memory for each item. They are kept, since there are few memories, and creating them
-        takes longer than a small copy."""
+        """Return a tensor view into ``buffer`` for each item, at the item's byte offset.
+
+        The views are cached, because there are few buffers and creating the views takes longer than a small copy.
+        """
         if not buffer.nbytes:
             return [torch.empty_like(item.tensor) for item in items]
 
@@ -248,17 +277,17 @@ class Copier:
         return views
 
     def abandon(self) -> None:
-        """Let an unfinished copy end in the background. Until it has, ``start`` refuses another."""
+        """Discard the pending copy without waiting. ``start`` raises until that copy has ended in the background."""
         if self._pending is not None and not self._pending.finished:
             self.executor.submit(self._pending.release)
 
     def release_buffers(self) -> None:
-        """Drop all references to the memories, which is needed before they can be unmapped."""
+        """Wait for the pending copy, then unpin and drop all buffers, so that they can be unmapped."""
         self.release_buffers_async()
         self._wait_for_threads()
 
     def release_buffers_async(self) -> None:
-        """Let the threads drop all references to the memories, as soon as they have ended their copies."""
+        """Unpin and drop all buffers in the background, as soon as the pending copy has ended."""
         pending = self._pending
         self._pending = None
         self._view_cache = {}
@@ -272,15 +301,18 @@ class Copier:
 
 
 def _clone_if_masked(item: TensorItem) -> TensorItem:
-    """Return a masked parameter as a duplicate. Programs renew masks through ``.data``, which would race with the copy
-    unnoticed, and make the snapshots of equal replicas differ."""
+    """Return the item with a cloned tensor if it is a small masked parameter, and unchanged otherwise.
+
+    Programs reapply masks through ``.data``. Such writes would race with the copy undetected, and make the snapshots of
+    identical replicas differ.
+    """
     if item.is_mask and item.tensor.nbytes <= MAX_MASK_BYTES:
         return replace(item, tensor=item.tensor.detach().clone())
     return item
 
 
 def _group_by_device(copies: Iterable[ItemCopy]) -> tuple[list[ItemCopy], dict[torch.device, list[ItemCopy]]]:
-    """Return the copies from the host, and those from each device."""
+    """Split copies by the location of their source: a list for the CPU, and a list for each CUDA device."""
     host_copies: list[ItemCopy] = []
     device_copies: dict[torch.device, list[ItemCopy]] = {}
     for item, view in copies:
@@ -308,7 +340,7 @@ def _copy(targets: list[torch.Tensor], sources: list[torch.Tensor]) -> None:
 
 @dataclass(eq=False)
 class PendingCopy:
-    """A copy in progress. Call ``before_step`` before the parameters may change, and then ``finish``."""
+    """A snapshot copy in progress. Call ``before_step`` before the parameters may change, and then ``finish``."""
 
     _copier: Copier
     _items: Sequence[TensorItem]
@@ -332,6 +364,7 @@ class PendingCopy:
         self.finished = False
 
     def launch(self) -> None:
+        """Start copying and checking the shared part. In blocking mode, also wait for that work."""
         blocking = self._copier.blocking
         if blocking:
             self._copy_host_tensors()
@@ -344,8 +377,11 @@ class PendingCopy:
             self.before_step()
 
     def _read_values(self) -> object:
-        """Return something that changes with the sources on the host. It is read before the thread starts, because a
-        comparison with the copy would miss a change that has come before the thread."""
+        """Return a checksum or a sample of the CPU source tensors, to detect writes that torch does not track.
+
+        The reference value is read before the background thread starts. Comparing the sources with the copy instead
+        would miss a write that happened before the thread read them.
+        """
         if self._options.full_check:
             return checksum.on_host([item.tensor for item, _ in self._host_copies])
         parameters = (item.tensor for item, _ in self._host_copies if item.is_parameter)
@@ -357,7 +393,11 @@ class PendingCopy:
             _copy([view for _, view in self._host_copies], [item.tensor for item, _ in self._host_copies])
 
     def _run(self, *, copies: bool) -> None:
-        """Copy in the thread. ``copies``: also the tensors that are not on a device."""
+        """Queue the device copies, and check the CPU tensors. Runs in the background thread.
+
+        Args:
+            copies: Also copy the CPU tensors. False if the training thread has already copied them.
+        """
         start_s = time.thread_time()
         with plain_tensor_ops():
             for device in self._device_copies:
@@ -381,14 +421,20 @@ class PendingCopy:
 
     @property
     def can_finish_early(self) -> bool:
-        """Return whether it is ``done``, and need not stay open until the step. One from the host stays open, so that a
-        resume has a step to repeat: only there do equal weights prove it."""
+        """Whether the copy is done and may be finished before the next optimizer step.
+
+        A full check stays open until that step. So does a background copy of CPU tensors only, which leaves a resume a
+        step to repeat: only on the CPU do equal weights verify a resume.
+        """
         if not self._device_copies and not self._copier.blocking:
             return False
         return not self._options.full_check and self.done
 
     def before_step(self) -> None:
-        """Check the copy, and return when the parameters may change. On CUDA the stream waits, not this thread."""
+        """Wait until the parameters may be modified, and check whether the copy is torn.
+
+        For CUDA tensors, the current stream waits instead of the calling thread. Repeated calls do nothing.
+        """
         if self._torn_reason is not None:
             return
 
@@ -403,12 +449,16 @@ class PendingCopy:
             self._error = error
             self._torn_reason = str(error)
 
-        self._items = ()  # the step may replace these tensors, and need their memory
+        self._items = ()  # the optimizer may replace these tensors and need their memory
         self._sample = []
         self.blocking_s += time.perf_counter() - start_s
 
     def finish(self) -> CopyResult:
-        """Wait for the end. After a torn copy, the copier copies everything at once. Raises CaptureError."""
+        """Wait for the copy and return its result. A torn copy switches the copier to blocking mode.
+
+        Raises:
+            CaptureError: Copying failed.
+        """
         self.before_step()
         checks: list[DeviceChecks] = []
         try:
@@ -438,7 +488,7 @@ class PendingCopy:
         )
 
     def release(self) -> None:
-        """Wait for the thread and the devices, and drop all references to the tensors."""
+        """Wait for the background thread and the devices, and drop all references to the tensors."""
         self.join()
         self.finished = True
         devices = self._device_copies
@@ -450,16 +500,17 @@ class PendingCopy:
         try:
             for device in devices:
                 device.wait()
-        except RuntimeError as error:  # the device has failed, and so writes no more
+        except RuntimeError as error:  # a failed device no longer writes to the buffers
             self._error = self._error or error
 
     def join(self) -> None:
-        """Wait for the thread, which no longer waits for a device."""
+        """Tell the background thread to queue its remaining device copies without pacing, and wait for it."""
         self._stop_pacing.set()
         if self._future is not None:
             self._error = self._error or self._future.exception()
 
     def _detect_torn_copy(self) -> str:
+        """Return a message if a source tensor changed during the copy, and an empty string otherwise."""
         versions = _versions([item.tensor for item in self._items])
         if versions != self._versions:
             changed = next(index for index, version in enumerate(versions) if version != self._versions[index])
@@ -467,7 +518,7 @@ class PendingCopy:
         if self._values_at_start is not None and self._read_values() != self._values_at_start:
             return f"a tensor {UNTRACKED_CHANGE}"
 
-        if self._options.full_check and self._error is None:  # a change may have been undone again
+        if self._options.full_check and self._error is None:  # detect a change that was reverted after the copy
             if not self._options.stores_shared:
                 if self._checksum == self._values_at_start:
                     return ""
@@ -479,8 +530,8 @@ class PendingCopy:
 
 
 def _versions(tensors: Sequence[torch.Tensor]) -> list[object]:
-    """Return what changes with each tensor. On a device that includes the address: the memory may have been freed."""
+    """Return each tensor's version counter, and for a CUDA tensor its address, since its memory may be freed."""
     try:
         return [(tensor._version, tensor.data_ptr()) if tensor.is_cuda else tensor._version for tensor in tensors]
-    except RuntimeError:  # tensors of inference mode have no version counter
+    except RuntimeError:  # inference tensors have no version counter
         return [-1 if tensor.is_inference() else tensor._version for tensor in tensors]

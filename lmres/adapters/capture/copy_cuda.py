@@ -1,16 +1,19 @@
-"""Copy tensors from a CUDA device into a vault's pinned memory, in parallel with the program's own work.
+"""Copy CUDA tensors into a vault's pinned buffers, overlapped with the program's kernels.
 
-1. The own part may change at any moment, so the program's stream copies it, before its next work.
-2. The shared part is copied by a separate stream, which first waits for the work that the program had queued when the
-   copy began. Before the optimizer changes anything, the program's stream waits for these copies (``block_current_stream``).
-3. The host waits for neither. The results of the checks arrive later (``arriving``), and the device measures how long
-   the program's stream was held up.
-4. The allocator does not know that another stream reads the shared part. So references keep its memory from being
-   reused, until ``block_current_stream`` and no longer: the optimizer may replace its tensors, and need their memory.
-5. Changes through ``.data`` are found by sums of the shared part: at the start, after the copy, and before the step.
-6. Streams share the device's work queues, and an operation that waits holds up all that are behind it in its queue.
-   With ``CUDA_DEVICE_MAX_CONNECTIONS=1`` the program's kernels are behind ours, and its copies too. So the checks are
-   queued before the copies, and each round of copies only when the last one has ended.
+1. The rank-local part may change at any time, so the program's stream copies it before its next kernel.
+2. A side stream copies the shared part, after the work that the program had queued when the copy began. The program's
+   stream waits for these copies before the optimizer step (``DeviceCopy.block_current_stream``).
+3. The host waits for neither copy. It reads the results of the checks later (see ``async_reads``), and CUDA events
+   measure how long the program's stream was blocked.
+4. The caching allocator does not know that the side stream reads the shared part, so references to the tensors prevent
+   the reuse of their memory. ``block_current_stream`` drops the references, because the optimizer may replace its
+   tensors and need the memory.
+5. To detect writes through ``.data``, a full check sums the shared part three times: at the start, after the copy, and
+   before the optimizer step.
+6. Streams share the device's hardware queues, and a waiting operation blocks everything behind it in its queue. With
+   ``CUDA_DEVICE_MAX_CONNECTIONS=1``, the program's kernels and copies queue up behind those of the side stream. The
+   checks are therefore queued before the copies, and the copies are *paced*: each batch is queued only after the
+   previous batch has completed.
 
 ``tests/device`` tests this module on a simulated device, and ``tests/gpu.sh`` on a real one.
 """
@@ -34,13 +37,23 @@ from lmres.adapters.capture.transfer import choose_chunk_bytes, copy_all, split_
 
 POLL_S = 0.0005
 BATCH_TIMEOUT_S = 10.0
-"""After a longer round the rest is queued at once. The device may hang, and the interpreter waits for the thread."""
+"""Maximum wait for one batch of copies, after which the remaining batches are queued without pacing.
+
+Otherwise a hung device would block the background thread, which the interpreter joins at exit.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeviceChecks:
-    """The results of the checks on one device. ``same``: the sources were unchanged until the step. ``waited_ms``:
-    how long the program's stream was held up."""
+    """The results of checking the shared part on one device.
+
+    Attributes:
+        parameters_finite: Whether all parameters are finite.
+        others_finite: Whether the remaining shared tensors are finite.
+        is_unchanged: False if a full check found that a source changed before the optimizer step.
+        waited_ms: How long the copies blocked the program's stream.
+        checksums: The per-tensor checksums in batches, if they were requested.
+    """
 
     parameters_finite: bool
     others_finite: bool
@@ -50,13 +63,24 @@ class DeviceChecks:
 
 
 def wait_for_streams(streams: Iterable[cuda.Stream]) -> None:
-    """Let the current streams wait for what these have queued, such as the next batch of a prefetcher."""
+    """Make each device's current stream wait for the work queued on ``streams``, such as a prefetched batch."""
     for stream in streams:
         cuda.current_stream(stream.device).wait_stream(stream)
 
 
 class DeviceCopy:
-    """One snapshot's copies from one device. ``queue`` runs in the copying thread, the rest in the program's."""
+    """The copies and checks of one snapshot on one CUDA device.
+
+    The constructor queues the rank-local copies. The background thread then calls ``enqueue``, and the training thread
+    calls the other methods.
+
+    Args:
+        stream: The side stream that copies the shared part.
+        pinner: Pins the destination buffers.
+        own: The items to copy immediately, on the current stream.
+        shared: The items to copy on the side stream.
+        options: What to do with the shared part.
+    """
 
     def __init__(
         self,
@@ -67,13 +91,12 @@ class DeviceCopy:
         shared: Sequence[ItemCopy],
         options: CopyOptions,
     ) -> None:
-        """Queue the copies of the own part. ``stream``: the separate one."""
         self._stream = stream
         self._device = stream.device
         self._pinner = pinner
         self._options = options
         self._views = [view for _, view in shared] if options.stores_shared else []
-        self._sources = [item.tensor.detach() for item, _ in shared]  # they keep the memory if ``.data`` is replaced
+        self._sources = [item.tensor.detach() for item, _ in shared]  # keeps the storage if ``.data`` is replaced
         self._is_parameter = [item.is_parameter for item, _ in shared]
         self._parameter_extremes: list[AsyncRead] = []
         self._other_extremes: list[AsyncRead] = []
@@ -98,7 +121,10 @@ class DeviceCopy:
                 self._sums.append(async_reads.read_bit_sums(self._sources))
 
     def enqueue(self, stop_pacing: threading.Event) -> None:
-        """Queue the checks and the copies of the shared part. Once ``hurry`` is set, do not wait for the device."""
+        """Queue the checks and the copies of the shared part on the side stream.
+
+        Waits for the device between batches, until ``stop_pacing`` is set.
+        """
         with cuda.device(self._device), cuda.stream(self._stream):
             self._stream.wait_event(self._local_copied_event)
             try:
@@ -122,11 +148,11 @@ class DeviceCopy:
                 if self._sums:
                     self._await_stream(stop_pacing)
                     self._sums.append(async_reads.read_bit_sums(self._sources))
-            finally:  # a part of the copies may be queued in spite of an error
+            finally:  # some copies may have been queued before an error
                 self._shared_copied_event = self._record_event()
 
     def block_current_stream(self) -> None:
-        """Let the program's stream wait for the copies. Call it once, after ``queue``."""
+        """Make the current stream wait for the copies, and release the source tensors. Call once, after ``enqueue``."""
         with cuda.device(self._device):
             if self._shared_copied_event is not None and not self._shared_copied_event.query():
                 self._blocked_event = self._record_event()
@@ -148,16 +174,15 @@ class DeviceCopy:
             last_event.synchronize()
 
     def finish(self) -> DeviceChecks:
-        """Wait for the end and return the results."""
+        """Wait for the copies, and return the results of the checks."""
         self.wait()
         parameters_finite = all(is_finite(reading.wait()) for reading in self._parameter_extremes)
         others_finite = all(is_finite(reading.wait()) for reading in self._other_extremes)
         sums = [[reading.wait() for reading in readings] for readings in self._sums]
 
         waited_ms = float(self._start_event.elapsed_time(self._local_copied_event))
-        if (
-            self._blocked_event is not None and self._blocked_event.query()
-        ):  # else the copies have ended before the stream gets there
+        # If the event is still pending, the copies completed before the program's stream reached the wait.
+        if self._blocked_event is not None and self._blocked_event.query():
             waited_ms += max(0.0, float(self._blocked_event.elapsed_time(self._shared_copied_event)))
 
         is_unchanged = all(all(map(torch.equal, sums[0], later_sums)) for later_sums in sums[1:])
@@ -171,6 +196,7 @@ class DeviceCopy:
         )
 
     def _await_stream(self, stop_pacing: threading.Event) -> None:
+        """Poll until the current stream has drained or ``stop_pacing`` is set. A timeout sets ``stop_pacing``."""
         event = self._record_event()
         deadline_s = time.monotonic() + BATCH_TIMEOUT_S
         while not event.query() and not stop_pacing.wait(POLL_S):

@@ -1,7 +1,8 @@
-"""Compute a quick number from the values of a program's parameters.
+"""Compute a cheap fingerprint of a model's parameter values.
 
-It shows whether a repeated step gives the same result, and which step a loaded checkpoint belongs to. It hashes a few
-elements at fixed positions of a few parameters, which nearly every optimizer step changes. It is not a digest.
+The fingerprint shows whether a repeated step gave the same result, and which step a loaded checkpoint belongs to. It
+hashes a few elements at fixed positions of a few parameters, so nearly every optimizer step changes it. Unlike a
+digest, it does not cover all values.
 """
 
 from __future__ import annotations
@@ -21,25 +22,31 @@ from lmres.adapters.capture.tensors import as_bytes, is_freed, plain_tensor_ops,
 
 MAX_TENSORS = 16
 MAX_ELEMENTS = 16
-"""Of each parameter. Every element costs a read of cold memory in each step."""
+"""Maximum number of elements sampled per parameter. Each element costs a read of cold memory in every step."""
 MAX_SIGNATURE_ELEMENTS = 64
 ALIGNMENT = 16
 _T = TypeVar("_T")
 
 
 def fingerprint(roots: Iterable[torch.nn.Module]) -> int:
-    """Return a 64-bit number that is equal for equal parameters. Raises CaptureError if they cannot be captured."""
+    """Return a 64-bit hash of sampled parameter values. Raises CaptureError if a parameter cannot be captured."""
     return ParameterSample(roots).number()
 
 
 class ParameterSample:
-    """The elements that are hashed. They are chosen once, and then read together each time."""
+    """A fixed selection of parameter elements, from which a fingerprint can be computed repeatedly.
+
+    Args:
+        roots: The models to sample.
+        extra_tensors: If not None, also sample the models' buffers and these tensors, and hash the mapping's keys.
+
+    Raises:
+        CaptureError: A sampled parameter cannot be captured.
+    """
 
     def __init__(
         self, roots: Iterable[torch.nn.Module], *, extra_tensors: Mapping[int, torch.Tensor] | None = None
     ) -> None:
-        """Choose the elements: of the parameters, and with ``beside`` also of the buffers and of these tensors, whose
-        keys are hashed too. Raises CaptureError for parameters that cannot be captured."""
         roots = tuple(roots)
         with plain_tensor_ops():
             shards = sharded_parameters(roots)
@@ -73,7 +80,7 @@ class ParameterSample:
             sizes = [len(parameters), *(part.numel() for part in local_tensors)]
             self._seed = zlib.crc32(repr([*sizes, *(extra_tensors or ())]).encode())
 
-            # Each device gathers its own elements, and has zeros in the places of the others.
+            # Each device gathers its elements into a separate buffer, in which the spans of other devices stay zero.
             self._spans = []
             end = 0
             for source in self._sources:
@@ -87,7 +94,7 @@ class ParameterSample:
             self._host_buffers = None if self._is_async else self._new_buffers()  # no GPU memory is held between reads
 
     def _new_buffers(self) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
-        """Return a buffer for each device, and for each source the view that takes its elements."""
+        """Allocate a gather buffer per device. Return the buffers, and the destination view of each sampled tensor."""
         buffers = {
             device: torch.zeros(self._buffer_bytes, dtype=torch.uint8, device=device) for device in self._devices
         }
@@ -103,13 +110,14 @@ class ParameterSample:
         return [part.data_ptr() for part in self._local_tensors] == self._addresses
 
     def number(self) -> int:
+        """Return the fingerprint of the current values, waiting for the device if necessary."""
         result = self.read()
         if isinstance(result, int):
             return result
         return result.number()
 
     def read(self) -> int | AsyncFingerprint:
-        """Return the number, or a ``AsyncFingerprint`` one for parameters on a device, so that the program does not wait."""
+        """Return the current fingerprint without blocking: an ``AsyncFingerprint`` if any tensor is on a GPU."""
         with plain_tensor_ops():
             gathered, views = self._host_buffers or self._new_buffers()
             if views:
@@ -123,7 +131,14 @@ class ParameterSample:
 
 
 class AsyncFingerprint:
-    """A number whose elements have not arrived from a device yet."""
+    """A fingerprint whose sampled elements are still being copied from the devices.
+
+    Args:
+        gathered: One byte buffer per device, with zeros in the spans of other devices' tensors.
+        seed: The seed of the hash.
+        spans: The byte range of each sampled tensor in the buffers, keyed by the tensor's index and address.
+        element_sizes: The element size of each sampled tensor, in the order of ``spans``.
+    """
 
     def __init__(
         self,
@@ -143,11 +158,11 @@ class AsyncFingerprint:
         return all(reading.is_ready for reading in self._device_reads)
 
     def number(self) -> int:
-        """Wait for the elements and return the number."""
+        """Wait for the sampled elements, and return the fingerprint."""
         return _hash_buffer(self._wait_and_merge(), self.seed)
 
     def elements_by_tensor(self) -> dict[tuple[int, int], list[int]]:
-        """Wait for the elements and return those of each tensor as integers, by its number and its address."""
+        """Wait for the sampled elements, and return their bits as integers, keyed by tensor index and address."""
         data = as_bytes(self._wait_and_merge())
         elements = {}
         for (key, span), width in zip(self._spans.items(), self._element_sizes, strict=True):
@@ -162,6 +177,7 @@ class AsyncFingerprint:
 
 
 def pick_evenly(candidates: list[_T]) -> list[_T]:
+    """Return at most ``MAX_TENSORS`` evenly spaced candidates."""
     stride = max(1, -(-len(candidates) // MAX_TENSORS))
     return candidates[::stride]
 
@@ -176,12 +192,16 @@ def _hash_buffer(gathered: torch.Tensor, seed: int) -> int:
 
 
 def value_signature(tensor: torch.Tensor) -> bytes:
-    """Return some elements of one tensor as bytes. Raises CaptureError if it cannot be captured."""
+    """Return the bytes of a fixed sample of a tensor's elements. Raises CaptureError for an unsupported tensor."""
     return as_bytes(signature_elements(tensor).cpu())
 
 
 def assume_signature(tensor: torch.Tensor, expected: bytes, on_violation: Callable[[], object]) -> DeviceAssumption:
-    """Guess the ``trace`` of a tensor on a device. Raises CaptureError if it cannot be captured."""
+    """Start a non-blocking check that the ``value_signature`` of a device tensor equals ``expected``.
+
+    Raises:
+        CaptureError: The tensor cannot be captured.
+    """
     with plain_tensor_ops():
         readings = [AsyncRead(signature_elements(tensor))]
     return DeviceAssumption(
@@ -190,7 +210,7 @@ def assume_signature(tensor: torch.Tensor, expected: bytes, on_violation: Callab
 
 
 def signature_elements(tensor: torch.Tensor) -> torch.Tensor:
-    """Return the elements of a ``trace``, on the tensor's device."""
+    """Return the elements that make up a tensor's ``value_signature``, on the tensor's device."""
     with plain_tensor_ops():
         return (
             strided_sample(unexpand(to_local(tensor, "a tensor")), MAX_SIGNATURE_ELEMENTS).resolve_conj().contiguous()
@@ -198,10 +218,10 @@ def signature_elements(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def strided_sample(tensor: torch.Tensor, max_elements: int = MAX_ELEMENTS) -> torch.Tensor:
-    """Return a view of at most ``most`` elements, evenly spread."""
+    """Return a 1-D view of at most ``max_elements`` evenly spaced elements."""
     if tensor.is_contiguous():
         tensor = tensor.view(-1)
-    else:  # along the longest dimension, at index 0 of the others
+    else:  # sample along the longest dimension, at index 0 of the other dimensions
         longest = max(range(tensor.dim()), key=lambda dim: tensor.shape[dim])
         tensor = tensor[tuple(slice(None) if dim == longest else 0 for dim in range(tensor.dim()))]
 

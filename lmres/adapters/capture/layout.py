@@ -1,16 +1,17 @@
-"""Lay out a snapshot as two byte strings that together are one safetensors file, and read such a snapshot.
+"""Define the byte layout of a snapshot, and parse snapshots.
 
-``own`` holds the header and the tensors that only this process has; ``shared`` holds the tensors that its replicas have
-too. ``own`` followed by ``shared`` is a file that any safetensors reader opens.
+A snapshot consists of two byte strings. The rank-local part (``own``) holds the header and the tensors that only this
+rank has. The shared part (``shared``) holds the tensors that are identical on all replicas. Concatenated in this order,
+they form a file that any safetensors reader can open.
 
-The format allows no gaps between tensors, so they are sorted by element size, largest first. This aligns each one for
-its type. One padding tensor makes ``own`` end on a multiple of 64 bytes. The header is padded with spaces to a multiple
-of 4 KiB, so that a value with one digit more does not move everything behind it.
+Safetensors allows no gaps between tensors, so they are sorted by descending element size, which aligns each tensor for
+its dtype. A padding tensor makes the rank-local part end on a multiple of 64 bytes. The header is padded with spaces to
+a multiple of 4 KiB, so that an additional digit in a value does not shift all tensors.
 
-Types that the format does not know are stored as bytes. Their true type and shape are in ``types`` of the meta data.
+Dtypes that safetensors does not support are stored as bytes. The metadata key ``types`` has their real dtype and shape.
 
-A snapshot that is read comes from the memory of this host's vault, or its digest was checked on its way there. So its
-fields are not checked again here. Nothing is unpickled.
+Reading does not validate the fields again, because a snapshot either was captured into this host's vault or had its
+digest checked on the way there. Nothing is unpickled.
 """
 
 import json
@@ -47,8 +48,15 @@ _DTYPE_NAME_BY_CODE = {code: name for name, code in SAFETENSORS_CODES.items()}
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Layout:
-    """The positions of all items. ``shared_offsets`` and ``own_offsets`` follow the order of the snapshot's items. They
-    count bytes from the start of each part, and the own part starts with the header."""
+    """The header of a snapshot, and the byte offsets of its items.
+
+    Attributes:
+        shared_bytes: The length of the shared part.
+        own_bytes: The length of the rank-local part, including the header.
+        header: The safetensors header, with which the rank-local part begins.
+        shared_offsets: The offset of each item of ``CollectedState.shared`` from the start of the shared part.
+        own_offsets: The offset of each item of ``CollectedState.own`` from the start of the rank-local part.
+    """
 
     shared_bytes: int
     own_bytes: int
@@ -62,7 +70,7 @@ class Layout:
 
 
 def plan_layout(collected: CollectedState) -> Layout:
-    """Return the positions of all items."""
+    """Assign a byte offset to each item, and build the header. Raises CaptureError if the header is too large."""
     entries: dict[str, object] = {}
     types: dict[str, object] = {}
     with plain_tensor_ops():
@@ -91,7 +99,17 @@ def plan_layout(collected: CollectedState) -> Layout:
 def _assign_offsets(
     items: Sequence[TensorItem], offset: int, entries: dict[str, object], types: dict[str, object]
 ) -> tuple[list[int], int]:
-    """Describe the items in ``entries``, from the offset ``at`` on. Return the offset of each one, and the end."""
+    """Place items back to back, widest dtype first.
+
+    Args:
+        items: The items of one part.
+        offset: The byte offset at which the part's data begins.
+        entries: Receives the safetensors header entry of each item.
+        types: Receives the real dtype and shape of each item that is stored as bytes.
+
+    Returns:
+        The offsets in the order of ``items``, and the offset at which the data ends.
+    """
     offsets = [0] * len(items)
     widest_first = sorted(range(len(items)), key=lambda index: -items[index].tensor.element_size())
     for index in widest_first:
@@ -114,8 +132,10 @@ def _assign_offsets(
 
 
 def to_byte_tensors(collected: CollectedState, layout: Layout) -> tuple[list[torch.Tensor], list[torch.Tensor]]:
-    """Return the own and the shared part as tensors of bytes that follow one another. They are the program's memory, so
-    they must be used before it continues."""
+    """Return the rank-local part and the shared part, each as a list of consecutive uint8 tensors.
+
+    The tensors alias the program's memory, so they must be consumed before training continues.
+    """
     with plain_tensor_ops():
         local_pieces = [torch.frombuffer(bytearray(layout.header), dtype=torch.uint8)]
         local_pieces += _bytes_in_layout_order(collected.own, layout.own_offsets)
@@ -136,15 +156,28 @@ def _bytes_in_layout_order(items: Sequence[TensorItem], offsets: Sequence[int]) 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoadedSnapshot:
-    """A snapshot that was read. ``tensors`` are views of its memory, which must stay mapped while they are used."""
+    """A parsed snapshot.
+
+    Attributes:
+        meta: The metadata from the header.
+        tensors: The items by name. They are views of the snapshot's memory, which must stay mapped while they are used.
+    """
 
     meta: dict[str, Any]
     tensors: Mapping[str, torch.Tensor]
 
 
 def read(own: memoryview, shared: memoryview, *, own_only: bool = False) -> LoadedSnapshot:
-    """Read a snapshot from its two parts of exactly their lengths, and return it in the present format (``upgrade``).
-    Raises CaptureError if it is not a snapshot. ``own_only``: leave out the tensors of the shared part."""
+    """Parse a snapshot, and upgrade it to the current format.
+
+    Args:
+        own: The rank-local part, without trailing bytes.
+        shared: The shared part, without trailing bytes.
+        own_only: Omit the tensors of the shared part.
+
+    Raises:
+        CaptureError: The bytes are not a complete snapshot of a supported format.
+    """
     try:
         own = own.cast("B")
         shared = shared.cast("B")
@@ -183,7 +216,7 @@ def read(own: memoryview, shared: memoryview, *, own_only: bool = False) -> Load
 
 
 class HeaderEntry(NamedTuple):
-    """An item in a header. ``begin`` and ``end`` count bytes from the end of the header."""
+    """The header's description of one item. ``begin`` and ``end`` are byte offsets from the end of the header."""
 
     dtype: torch.dtype
     shape: list[int]
@@ -192,7 +225,13 @@ class HeaderEntry(NamedTuple):
 
 
 def parse_header(text: bytes | bytearray) -> tuple[dict[str, Any], dict[str, HeaderEntry]]:
-    """Return the meta data, with the notes of its own format, and the items. Raises CaptureError for a newer format."""
+    """Parse the JSON of a snapshot header into the metadata and the entries by item name.
+
+    Only ``upgrade_header`` is applied, so the notes for resuming remain in the format in which they were written.
+
+    Raises:
+        CaptureError: The format is newer than this version supports.
+    """
     header = json.loads(text)
     meta = json.loads(header.pop("__metadata__")[METADATA_KEY])
     upgrade_header(meta)
@@ -214,7 +253,7 @@ def parse_header(text: bytes | bytearray) -> tuple[dict[str, Any], dict[str, Hea
 
 
 def _as_tensor(memory: memoryview) -> torch.Tensor:
-    """Return the memory as a tensor of bytes. The tensor keeps it mapped, and must not be written to."""
+    """Wrap memory in a uint8 tensor, which keeps the memory mapped and must not be written to."""
     if not memory.nbytes:
         return torch.empty(0, dtype=torch.uint8)
     with warnings.catch_warnings():
@@ -223,7 +262,7 @@ def _as_tensor(memory: memoryview) -> torch.Tensor:
 
 
 def replica_signature(collected: CollectedState, machine: str) -> str:
-    """Return a text that is the same on ranks that may have the same shared part: by layout and kind of machine."""
+    """Hash the shared part's structure and the machine type. Only ranks with equal hashes can be replicas."""
     items = []
     for item in collected.shared:
         note = collected.meta["items"].get(item.name)

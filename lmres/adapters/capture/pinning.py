@@ -1,13 +1,13 @@
-"""Register a vault's memories as pinned, so that a device can write to them while the host continues.
+"""Pin a vault's buffers with ``cudaHostRegister``, so that a device can write to them asynchronously.
 
-Registering takes about 0.1 s for each GB and holds a lock of the driver, which the program needs to launch its kernels.
-So a thread registers each memory in small pieces, with pauses. A copy that overtakes that thread registers the pieces
-that it needs. If a piece cannot be registered, the copies are still correct, but slower.
+Pinning takes about 0.1 s per GB, and holds a driver lock that the program needs to launch kernels. A background thread
+therefore pins each buffer in small chunks, with pauses in between. A copy that gets ahead of this thread pins the
+chunks that it needs. If a chunk cannot be pinned, copies are still correct, but slower.
 
-Unregistering waits for the device, so a memory stays registered until it is no longer used.
+Unpinning synchronizes with the device, so a buffer stays pinned for as long as it is in use.
 
-Other threads use the first device by default, which would cost each process some hundred megabytes on it. So every call
-names its device.
+Every CUDA call selects its device explicitly. Other threads default to device 0, on which each process would then
+allocate a few hundred megabytes.
 """
 
 import contextlib
@@ -30,13 +30,20 @@ MemoryRegion = tuple[int, int]
 
 
 def region_of(memory: memoryview) -> MemoryRegion:
-    """Return address and length of a memory that is not empty."""
+    """Return the address and the length of a non-empty buffer."""
     return torch.frombuffer(memory, dtype=torch.uint8).data_ptr(), memory.nbytes
 
 
 @dataclass(slots=True)
 class _PinnedBuffer:
-    """The addresses from ``untried`` to ``end`` are still to be registered. ``pieces``: those that are."""
+    """The progress of pinning one buffer.
+
+    Attributes:
+        mapped: The buffer. This reference keeps it mapped.
+        next_address: The first address for which pinning has not been attempted yet.
+        end: The address at which the buffer ends.
+        chunk_addresses: The start address of each pinned chunk.
+    """
 
     mapped: memoryview
     next_address: int
@@ -45,7 +52,11 @@ class _PinnedBuffer:
 
 
 class MemoryPinner:
-    """The pinned memories of one process. ``refused``: how many pieces could not be registered."""
+    """Pins and unpins the snapshot buffers of this process in a background thread.
+
+    Attributes:
+        failed_chunks: The number of chunks that could not be pinned.
+    """
 
     def __init__(self, device: torch.device) -> None:
         self.failed_chunks = 0
@@ -55,7 +66,7 @@ class MemoryPinner:
         self._buffers: dict[MemoryRegion, _PinnedBuffer] = {}
 
     def add(self, buffers: Sequence[memoryview]) -> None:
-        """Begin to register the memories that are new, the small ones first."""
+        """Start pinning the buffers that have not been added before, smallest first."""
         for memory in sorted(filter(len, buffers), key=len):
             region = region_of(memory)
             if region in self._buffers:
@@ -66,7 +77,12 @@ class MemoryPinner:
             self._executor.submit(self._register, buffer, buffer.end, time.sleep)
 
     def ensure_pinned(self, views: Sequence[torch.Tensor], pause: Callable[[float], object] = lambda _: None) -> None:
-        """Return when the pieces under these views were tried. ``pause`` is called between two of them. Any thread."""
+        """Block until pinning has been attempted for all memory behind the views. Thread-safe.
+
+        Args:
+            views: Tensors that point into the added buffers.
+            pause: Called between two chunks, with the number of seconds to wait.
+        """
         unfinished = [buffer for buffer in list(self._buffers.values()) if buffer.next_address < buffer.end]
         for buffer in unfinished:
             view_ends = (view.data_ptr() + view.nbytes for view in views)
@@ -74,8 +90,12 @@ class MemoryPinner:
             self._register(buffer, needed_end, pause)
 
     def unpin_except(self, regions: Sequence[MemoryRegion], after: Future[None] | None = None) -> None:
-        """Begin to unregister all other memories, so that they can be unmapped. ``after``: the end of a copy that
-        still writes to them."""
+        """Start unpinning the buffers that are no longer needed, so that they can be unmapped.
+
+        Args:
+            regions: The buffers that stay pinned.
+            after: A future to wait for first, if a copy still writes to the buffers.
+        """
         if after is not None:
             self._executor.submit(after.result)
         unused = [region for region in self._buffers if region not in regions]
@@ -83,10 +103,11 @@ class MemoryPinner:
             self._executor.submit(self._unregister, self._buffers.pop(region))
 
     def wait(self) -> None:
-        """Wait until everything that was begun is done."""
+        """Block until all requested pinning and unpinning has completed."""
         self._executor.submit(int).result()
 
     def _register(self, buffer: _PinnedBuffer, end: int, pause: Callable[[float], object]) -> None:
+        """Pin a buffer chunk by chunk, at least up to the address ``end``."""
         while buffer.next_address < end:
             with self._lock:
                 start = buffer.next_address
@@ -98,6 +119,7 @@ class MemoryPinner:
                 pause(PAUSE_S)
 
     def _register_chunk(self, address: int, size: int) -> bool:
+        """Pin one chunk, and return whether that succeeded. Only the first failure is logged."""
         try:
             with cuda.device(self._device):
                 error_code = int(cuda.cudart().cudaHostRegister(address, size, CUDA_HOST_REGISTER_PORTABLE))
@@ -124,6 +146,6 @@ class MemoryPinner:
                     self._clear_cuda_error()
 
     def _clear_cuda_error(self) -> None:
-        """Clear the error of a failed call, which would otherwise appear at the next kernel that this thread starts."""
+        """Consume the error of a failed CUDA call, which this thread's next kernel launch would otherwise raise."""
         with contextlib.suppress(RuntimeError):
             torch.zeros(1, device=self._device)

@@ -1,4 +1,4 @@
-"""Inspect a program's objects: its modules, the shards of its parameters, and functions in its state."""
+"""Inspect the program's modules, parameter shards and scheduler states, for both capture and restore."""
 
 import types
 from collections.abc import Iterable, Iterator, Mapping
@@ -17,12 +17,12 @@ from lmres.adapters.spi.registry import framework_of, model_files
 Tensors = dict[str, torch.Tensor]
 _CODE_TYPES = (types.FunctionType, types.MethodType, types.BuiltinFunctionType, types.MethodWrapperType, partial, type)
 WRAPPED_MODULE_NAMES = ("_orig_mod", "_checkpoint_wrapped_module", "_forward_module", "_original_module")
-"""What ``torch.compile``, activation checkpointing and Lightning Fabric call the module that they wrap."""
+"""Attributes in which ``torch.compile``, activation checkpointing and Lightning Fabric hold the wrapped module."""
 _STATE_DICT_METHODS = ("state_dict", "_save_to_state_dict", "get_extra_state")
 
 
 def walk_modules(root: Module) -> Iterator[tuple[str, Module]]:
-    """Return every module of a tree once, with its dotted prefix. Does not call methods that frameworks replace."""
+    """Yield each module of a tree once, with its dotted prefix, without calling methods that frameworks override."""
     seen = set()
     stack = [("", root)]
     while stack:
@@ -37,13 +37,18 @@ def walk_modules(root: Module) -> Iterator[tuple[str, Module]]:
 
 
 def sharded_parameters(roots: Iterable[Module]) -> dict[int, torch.Tensor]:
-    """Return the shards of parameters that are gathered at the moment, by the id of the gathered parameter."""
+    """Map the id of each currently gathered parameter to its shard."""
     modules = (module for root in roots for _, module in walk_modules(root))
     return {id(gathered): shard for module in modules for gathered, shard in framework_of(module).shards(module)}
 
 
 def named_tensors(root: Module, shards: Mapping[int, torch.Tensor]) -> tuple[Tensors, Tensors]:
-    """Return the parameters and the buffers by name, tied ones under each. ``shards``: see ``sharded_parameters``."""
+    """Return a model's parameters and its buffers, each by name. Tied tensors appear under all their names.
+
+    Args:
+        root: The model.
+        shards: The result of ``sharded_parameters``. These shards are returned instead of the gathered parameters.
+    """
     parameters = Tensors()
     buffers = Tensors()
     for prefix, module in walk_modules(root):
@@ -57,7 +62,7 @@ def named_tensors(root: Module, shards: Mapping[int, torch.Tensor]) -> tuple[Ten
 
 
 def modules_with_extra_state(root: Module) -> dict[str, Module]:
-    """Return the modules that load an extra state with their ``state_dict``, by prefix."""
+    """Return the modules that override ``set_extra_state``, by dotted prefix."""
     default = Module.set_extra_state
     return {prefix: module for prefix, module in walk_modules(root) if type(module).set_extra_state is not default}
 
@@ -74,7 +79,7 @@ def is_code(value: Any) -> bool:
 
 
 def without_code(state: Any) -> Any:
-    """Return a scheduler's state without functions, and without lists that contain one."""
+    """Copy a scheduler's nested state, omitting the dict entries for which ``is_code`` is true."""
     if type(state) is dict:
         return {key: without_code(value) for key, value in state.items() if not is_code(value)}
     if type(state) in (list, tuple):
@@ -83,9 +88,10 @@ def without_code(state: Any) -> Any:
 
 
 def describe_state_dict(root: Module) -> Json:
-    """Return the ``StateDictInfo`` of a model, so that an export needs no code of the program. They go into every header.
+    """Return a model's ``StateDictInfo`` as JSON.
 
-    ``state_dict`` itself is never called: its hooks may run collectives, or change the model.
+    Every snapshot header includes it, so that an export does not need the program's code. ``state_dict`` itself is
+    never called, because its hooks may run collectives or modify the model.
     """
     transient: list[str] = []
     names = StateDictInfo(class_name(root), transient=transient)
@@ -109,7 +115,7 @@ def describe_state_dict(root: Module) -> Json:
             )
         names.kind = _unwrapped_class_name(root)
         names.files = {prefixes[id(module)]: files for module, files in model_files(root)}
-    except Exception as error:  # only an export needs it, so the snapshot is still taken
+    except Exception as error:  # only exports need this information, so do not fail the snapshot
         reraise_if_from_signal(error)
         names.remarks.append(f"the export may lack tensor names or the model configuration: {error!r:.200}")
 
@@ -118,7 +124,10 @@ def describe_state_dict(root: Module) -> Json:
 
 
 def _find_aliases(module: Module, prefix: str, seen: dict[int, str]) -> Iterator[list[str]]:
-    """Yield them in the order of ``walk``, so those inside a module come before a second name of it."""
+    """Yield ``[alias prefix, original prefix]`` for each repeated registration of a module.
+
+    The order is that of ``walk_modules``, so the aliases inside a module precede an alias of the module itself.
+    """
     seen[id(module)] = prefix
     for name, child in module._modules.items():
         if child is None:
@@ -139,7 +148,7 @@ def _unwrapped_class_name(module: Module) -> str:
 
 
 def _is_wrapper(module: Module) -> bool:
-    """Return whether the child ``module`` is the program's model, or another wrapper of it."""
+    """Return whether this is a wrapper like DDP, whose child named ``module`` is the model or another wrapper."""
     if "module" not in module._modules:
         return False
     if isinstance(module, (torch.nn.parallel.DistributedDataParallel, torch.nn.DataParallel)):

@@ -1,15 +1,16 @@
-"""Give a rank its part of a state that another number of ranks has captured.
+"""Reshard a training state that was captured with a different world size.
 
-The rank has the snapshot of one old rank, its *donor*. The rules:
+Each new rank starts from the snapshot of one old rank, its *donor*, and reads missing shards from other old ranks. A
+*box* is a rectangular region of a global tensor (see ``shards``).
 
-1. A plain tensor is whole. The donor's one is used, if all old ranks that had it as a parameter or in an optimizer had
-   the same bytes. Otherwise it was a shard that does not tell its place, and the state is refused.
-2. A DTensor is joined from the boxes of the old ranks that overlap the box which this rank holds now. So the host needs
-   memory for this rank's share only.
-3. Old ranks with the same digest of the shared part were replicas, and need no comparison.
-4. The ranks share the check of the old ones, so a single rank may refuse a layout. Each reads the headers of its share,
-   of the ranks whose shards it needs, and a few more that show the mesh.
-5. No shard is used before the digest of its part is checked (``finish``).
+1. A plain tensor is treated as unsharded, and is taken from the donor. If it is a parameter or optimizer state, all old
+   ranks must have had the same bytes. Otherwise it was a shard of unknown position, and resharding is refused.
+2. A DTensor's new shard is assembled from the old shards that overlap its box. The host therefore needs memory only for
+   this rank's shards.
+3. Old ranks whose shared parts have the same digest were replicas, and need no comparison.
+4. The new ranks divide the validation of the old ranks among themselves, so a single rank may refuse a layout. Each
+   rank reads the headers of the old ranks that it validates or needs shards from, and a few more to infer the mesh.
+5. No shard is used before ``Resharding.finish`` has verified the digest of its part.
 """
 
 import contextlib
@@ -46,15 +47,28 @@ _CUSTOM_SHARDING_FRAMEWORKS = {
     "PipelineEngine": "DeepSpeed",
     "Megatron's random generators": "Megatron",
 }
-"""Classes and added states by which frameworks are known whose shards do not tell their place."""
+"""Frameworks whose shards do not record their position, keyed by a class or state name that identifies them."""
 _GRADIENT_PREFIX = "grad."
 _MODEL_AND_OPTIMIZER_PREFIXES = ("r", "o")
 _FIRST_FORMAT_WITH_GRAPH = 5
-"""The format from which the donor's graph says which variables are restored."""
+"""The first snapshot format in which the donor's object graph determines which variables are restored."""
 
 
 class Resharding:
-    """Finds and reads this rank's part of the old ranks' tensors. Give it and its ``loaded`` to ``restore.apply``."""
+    """Validates the old ranks' layout, and reads this rank's shards from their snapshots.
+
+    Pass the instance and its ``loaded`` snapshot to ``restore.apply``. Errors of ``source`` propagate to the caller.
+
+    Args:
+        source: Reads the snapshots of all old ranks.
+        donor: The snapshot of the old rank that this rank starts from.
+        rank: This rank in the new worker group.
+        world_size: The size of the new worker group.
+        on_progress: Called after each read from ``source``.
+
+    Raises:
+        ReshardRefused: The old layout cannot be resharded.
+    """
 
     def __init__(
         self,
@@ -64,16 +78,12 @@ class Resharding:
         world_size: int,
         on_progress: Callable[[], None] = lambda: None,
     ) -> None:
-        """Check the old layout for this ``rank`` of ``count``. Raises ReshardRefused, and what the source raises.
-
-        ``source`` reads the snapshots of all old ranks. ``on_progress`` is called after each read.
-        """
         self.old_world_size = source.snapshot_info(0).world_size
         self.world_size = world_size
         self.shares_donor = donor_rank(rank, self.old_world_size) != rank
-        """The donor's random numbers and data belong to another rank."""
+        """Whether the donor's RNG states and data belong to another new rank."""
         self._source = _ProgressReportingSource(source, on_progress)
-        # To check a digest means to read a whole part. That is done only for the parts whose tensors are used.
+        # Verifying a digest reads a whole part. Separate readers limit that to the parts whose tensors are used.
         self._layout_reader = StoredStep(self._source)
         self._shard_reader = StoredStep(self._source)
         self._missing_in_donor: set[str] = set()
@@ -97,8 +107,12 @@ class Resharding:
         return f"the number of ranks changed from {self.old_world_size} to {self.world_size}"
 
     def summary(self, batch_sizes: tuple[int, int] | None = None) -> str:
-        """Return the message for the user. ``batch``: the samples in one batch of all loaders, then and now, if the
-        ranks divide one order of the samples among themselves. How many batches make a step is not known here."""
+        """Return a message that tells the user how the new world size affects training.
+
+        Args:
+            batch_sizes: The old and the new batch size, summed over all ranks, if the ranks partition a common sample
+                order. Gradient accumulation is not included, because it is not known here.
+        """
         if batch_sizes is None:
             effect_on_data = (
                 "The global batch changes with the number of ranks, unless the program adapts its batch size or its"
@@ -115,6 +129,7 @@ class Resharding:
         return f"{self.change_text} after step {step}. Model and optimizer state are preserved. {effect_on_data}"
 
     def refusal(self, reason: str) -> ReshardRefused:
+        """Build the error that tells the user why the state cannot be resharded, and what to do."""
         return ReshardRefused(
             f"{self.change_text}, and the state of step {self._source.key.step} cannot be resharded: {reason}. Start the job"
             f" with {pluralize(self.old_world_size, 'rank')}, or use another checkpoint directory to start over"
@@ -122,7 +137,7 @@ class Resharding:
 
     @contextlib.contextmanager
     def _refuse_on_error(self) -> Iterator[None]:
-        """Refuse the state after a CaptureError, unless damaged bytes have caused it."""
+        """Convert a CaptureError into ReshardRefused, or into StateError if the bytes that were read are damaged."""
         try:
             with self._layout_reader.verify_on_error():
                 yield
@@ -132,8 +147,13 @@ class Resharding:
     # -- the old layout
 
     def _check_layout(self, rank: int) -> None:
-        """Raise CaptureError unless this rank's share of the old ranks had the tensors of rank 0, and the same bytes
-        as others with the same box. The last old rank shows most layouts that do not fit, so each rank looks at it."""
+        """Validate the old ranks that are assigned to the new rank ``rank``.
+
+        Every new rank also checks the last old rank, which reveals most unsupported layouts.
+
+        Raises:
+            CaptureError: An old rank had different tensors than rank 0, or two ranks had different bytes for one box.
+        """
         assigned_ranks = range(rank, self.old_world_size, self.world_size)
         ranks_to_check = dict.fromkeys((self.old_world_size - 1, *assigned_ranks))
         differing_ranks = [old_rank for old_rank in ranks_to_check if not self._are_replicas(0, old_rank)]
@@ -147,7 +167,7 @@ class Resharding:
         entries = functools.cache(self._validated_entries)
         for old_rank in (0, *differing_ranks):
             for item, entry in entries(old_rank).items():
-                box = entry.box  # raises if it is none, as with ``Partial``
+                box = entry.box  # raises if the shard is not a box, as with ``Partial``
                 if old_rank == 0 or old_rank not in assigned_ranks or box is None or not entry.nbytes:
                     continue
                 candidates: Iterable[int]
@@ -159,10 +179,11 @@ class Resharding:
                 self._check_equal(item, replica_rank, old_rank)
 
     def _check_equal(self, item: str, rank: int, other_rank: int) -> None:
+        """Raise CaptureError if two old ranks stored different bytes for an item."""
         digest = functools.partial(self._layout_reader.digest, item=item, is_checked=False)
         if self._are_replicas(rank, other_rank) or digest(rank) == digest(other_rank):
             return
-        for old_rank in (rank, other_rank):  # so that their digests are checked before the refusal
+        for old_rank in (rank, other_rank):  # rule out damaged bytes before refusing
             digest(old_rank, is_checked=True)
         raise CaptureError(
             f"ranks {rank} and {other_rank} had different values in '{item}', which is not sharded between them"
@@ -172,7 +193,7 @@ class Resharding:
         return self._source.snapshot_info(rank).shared == self._source.snapshot_info(other_rank).shared
 
     def _validated_entries(self, old_rank: int) -> dict[str, StoredItem]:
-        """Return the shared entries, parameters first. Raises CaptureError unless rank 0 had the same tensors."""
+        """Return an old rank's shared entries, parameters first. Raises CaptureError unless they match rank 0's."""
         expected = self._shared_entries(0)
         entries = self._shared_entries(old_rank)
         items = sorted(expected.keys() | entries.keys(), reverse=True)
@@ -184,9 +205,10 @@ class Resharding:
         return {item: entries[item] for item in items}
 
     def _candidate_ranks(self, item: str, spec: ShardSpec | None, box: Box) -> Iterator[int]:
-        """Yield all old ranks, and first those that have a part of the box if their mesh was numbered as usual.
+        """Yield the old ranks that overlap ``box`` in a conventionally numbered mesh, followed by all old ranks.
 
-        A header has only its own coordinate. In such a mesh, the stride of each axis divides the number of ranks.
+        The numbering has to be inferred, because a header records only its rank's mesh coordinate. In a conventional
+        mesh, the rank stride of each axis divides the world size.
         """
         if spec is not None:
             strides = self._infer_rank_strides(item, spec)
@@ -212,7 +234,7 @@ class Resharding:
 
     def _shared_entries(self, old_rank: int) -> dict[str, StoredItem]:
         entries = self._layout_reader.header(old_rank).entries
-        # An entry without bytes may count as shared only because it lies at the end of the own part.
+        # Filter by name too: an empty item at the end of the rank-local part looks like a shared item.
         return {
             item: entry
             for item, entry in entries.items()
@@ -220,8 +242,11 @@ class Resharding:
         }
 
     def _add_missing_items(self, donor: LoadedSnapshot) -> LoadedSnapshot:
-        """Return the snapshot with the sharded items that only other ranks may have. A rank leaves out a gradient that
-        is zero. In old formats it also left out a variable that never changes, as in an empty shard."""
+        """Return the donor's snapshot with placeholders for the sharded items that only other ranks may have stored.
+
+        A rank omits gradients that are zero. In old formats, it also omitted variables that never changed, such as
+        empty shards.
+        """
         meta = dict(donor.meta)
         tensors = dict(donor.tensors)
         extra = dict(meta["extra_tensors"])
@@ -249,7 +274,7 @@ class Resharding:
     # -- the new layout
 
     def can_fill(self, item: str, target: torch.Tensor) -> bool:
-        """Return whether ``read_shard`` can fill this tensor, or the donor's item does."""
+        """Return whether the item matches ``target`` in dtype and global shape, and the old shards cover its box."""
         if self.loaded.tensors[item].dtype != target.dtype or self._global_shape(item) != tuple(target.shape):
             return False
         try:
@@ -257,23 +282,31 @@ class Resharding:
             if box is None:
                 return False
             return self._donor_contains(item, box) or self._find_holders(item, box) is not None
-        except CaptureError:  # it is a partial sum
+        except CaptureError:  # a ``Partial`` placement has no box
             return False
 
     def has_shard_shape(self, item: str) -> bool:
-        """Return whether this is a plain tensor with the shape of what the donor held of a sharded parameter."""
+        """Return whether the item is a plain tensor with the same shape as one of the donor's parameter shards."""
         shapes = (self.loaded.tensors[name].shape for name in self._parameter_items() if self._spec(name) is not None)
         return self._spec(item) is None and self.loaded.tensors[item].shape in shapes
 
     def has_same_shards_as_donor(self, parameters: Iterable[torch.Tensor]) -> bool:
-        """Return whether this rank holds what its donor held, as when HSDP gets more or fewer replicas."""
+        """Return whether the parameters cover the same boxes as the donor's, as when HSDP changes its replica count."""
         with contextlib.suppress(CaptureError):
             donor_boxes = {local_box(self._global_shape(item), self._spec(item)) for item in self._parameter_items()}
             return donor_boxes == {local_box(parameter.shape, shard_spec_of(parameter)) for parameter in parameters}
         return False
 
     def find_gradient_item(self, item: str, parameter: torch.Tensor) -> str | None:
-        """Return the item of a gradient that was zero on the donor. None if this rank's part of it was zero too."""
+        """Look on the other old ranks for a gradient that was zero on the donor.
+
+        Args:
+            item: The item name of the parameter.
+            parameter: The live parameter, which determines this rank's box.
+
+        Returns:
+            The item name of the gradient, or None if the gradient was zero in this rank's box too.
+        """
         name = _GRADIENT_PREFIX + item
         if name not in self._missing_in_donor or self._global_shape(item) != tuple(parameter.shape):
             return None
@@ -290,8 +323,17 @@ class Resharding:
     def read_shard(
         self, item: str, template: torch.Tensor, *, is_reference: bool
     ) -> tuple[torch.Tensor, ShardSpec | None] | None:
-        """Return what this rank holds of an item that is laid out ``like`` this tensor, with its ``spec_of``. None: the
-        donor's item stays. ``is_near``: the tensor is only the item's parameter, and may have another shape."""
+        """Read this rank's new shard of an item.
+
+        Args:
+            item: The item name.
+            template: A live tensor whose sharding determines the box to read.
+            is_reference: True if ``template`` is not the destination but the parameter that the item belongs to. Its
+                shape may then differ from the item's.
+
+        Returns:
+            The shard on the CPU with its shard spec, or None if the donor's item should be kept.
+        """
         saved_spec = self._spec(item)
         spec = shard_spec_of(template)
         shape = self._global_shape(item)
@@ -317,10 +359,11 @@ class Resharding:
             return self._read(item, box), spec
 
     def finish(self) -> None:
-        """Raise StateError if a shard that was read differs from the one that was captured."""
+        """Verify the digests of all parts from which shards were read. Raises StateError on a mismatch."""
         self._shard_reader.finish()
 
     def _read(self, item: str, box: Box) -> torch.Tensor:
+        """Read a box of an item from the donor if possible, and otherwise assemble it from the old ranks' shards."""
         if self._donor_contains(item, box):
             donor_box = local_box(self._global_shape(item), self._spec(item))
             assert donor_box is not None
@@ -341,12 +384,12 @@ class Resharding:
         stored_dtypes = (self._layout_reader.header(old_rank).entries[item].dtype for old_rank in stored_boxes)
         dtype = next(stored_dtypes, self.loaded.tensors[item].dtype)
         joined = torch.zeros(shape_of(box), dtype=dtype, device="cpu")
-        for old_rank, sub_box in stored_boxes.items():  # on the other ranks it was zero
+        for old_rank, sub_box in stored_boxes.items():  # the gradient was zero on the other ranks
             joined[relative_index(sub_box, box)] = self._shard_reader.read(item, sub_box, [old_rank])
         return joined
 
     def _find_holders(self, item: str, box: Box) -> dict[int, Box] | None:
-        """Return the old ranks whose shards make up the box, each with its part of it. None if they do not."""
+        """Map old ranks to the regions of ``box`` that they supply. Return None if their shards do not cover it."""
         rank_by_box: dict[Box, int] = {}
         missing_elements = math.prod(shape_of(box))
         for old_rank in self._candidate_ranks(item, self._spec(item), box):
@@ -388,7 +431,7 @@ class Resharding:
 
 @dataclass(frozen=True, slots=True)
 class _ProgressReportingSource:
-    """A ``StepSource`` that reports each read, so that a long restore is not taken for a hang."""
+    """A ``StepSource`` that reports progress on each read, so that a long restore is not mistaken for a hang."""
 
     source: StepSource
     on_progress: Callable[[], None]
@@ -402,6 +445,14 @@ class _ProgressReportingSource:
         return self.source.snapshot_info(rank)
 
     def read(self, rank: int, part: str, offset: int, into: memoryview) -> None:
+        """Read a byte range of a snapshot, and report progress.
+
+        Args:
+            rank: The old rank whose snapshot is read.
+            part: ``"own"`` or ``"shared"``.
+            offset: The byte offset within the part.
+            into: The buffer to fill.
+        """
         self.source.read(rank, part, offset, into)
         self.on_progress()
 

@@ -1,14 +1,14 @@
-"""Write a captured state back into the program.
+"""Restore a snapshot into the program's live objects.
 
-First everything is compared and prepared, without changing the program: names, shapes, types, shards, and the classes
-and groups of the optimizers. Then the values are copied into the existing tensors, because the program or a compiled
-graph may hold references to them. Missing objects are created, such as the state that an optimizer creates in its first
-step. The random generators are restored last, since any other action could draw from them.
+A restore first validates and plans everything without modifying the program: names, shapes, dtypes, sharding, and the
+optimizers' classes and parameter groups. It then copies the values into the existing tensors, because the program or a
+compiled graph may hold references to them. Missing objects are created, such as the state that an optimizer initializes
+in its first step. The RNG states are restored last, because any other action could draw random numbers.
 
-The host waits for all streams of a device before the restore and after it. Otherwise work that a side stream has queued
-could overwrite a restored value, or read one that has not arrived.
+The host synchronizes with each device before and after the restore. Otherwise, work queued on a side stream could
+overwrite a restored value, or read a tensor before it is restored.
 
-If an optimizer has a setting that was not captured (from a newer torch), it keeps its value, and a note reports it.
+An optimizer hyperparameter that the snapshot lacks (because torch is newer) keeps its value, and causes a warning.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ _WRAPPER_PREFIX = re.compile(r"\b(module|_orig_mod|_checkpoint_wrapped_module)\.
 
 
 class Misfit(CaptureError):
-    """The state does not fit the program. Nothing was changed."""
+    """The snapshot does not match the program's objects. The program was not modified."""
 
 
 def apply(
@@ -64,21 +64,24 @@ def apply(
     resharding: Resharding | None = None,
     before_copy: Callable[[Sequence[torch.Tensor]], None] = lambda tensors: None,
 ) -> tuple[str, ...]:
-    """Replace this program's state by a snapshot.
+    """Overwrite the program's training state with a snapshot.
 
     Args:
-        left_out: With a list, only the parameters must fit. Any other part that does not is left as it is, and a
-            sentence about it is added to the list.
-        resharding: Given if another number of ranks has taken the snapshot. Then the optimizers must fit too.
-        before_copy: Gets the program's tensors that are about to be overwritten.
+        state: The program's objects to restore into.
+        loaded: The snapshot.
+        left_out: If given, only the parameters must match. Any other component that does not match is skipped, and a
+            message about it is appended to this list.
+        resharding: Supplies the shards if the snapshot has a different world size. The optimizers must then match too.
+        before_copy: Called with the program's tensors just before they are overwritten.
 
     Returns:
-        Notes about what could not be restored exactly.
+        Warnings about values that could not be restored exactly.
 
     Raises:
-        Misfit: With the first differences; ReshardRefused instead with ``resharding``. Nothing was changed.
-        VaultError: The shards cannot be read. Nothing was changed.
-        CaptureError: An object of the program has rejected its own state. The program must not continue.
+        Misfit: The snapshot does not match; the message lists the first differences. Nothing was modified.
+        ReshardRefused: Replaces Misfit if ``resharding`` is given.
+        VaultError: The shards cannot be read. Nothing was modified.
+        CaptureError: An object failed to load its state, so the restore is partial. The program must not continue.
     """
     with plain_tensor_ops():
         plan = _RestorePlan(state, loaded, left_out, resharding)
@@ -96,7 +99,7 @@ def apply(
             resharding.finish()
         plan.copy(before_copy)
 
-    # These are methods of the program and of torch, so they do not run in ``quiet``.
+    # The actions call methods of the program and of torch, so they run outside ``plain_tensor_ops``.
     for action in (*plan.actions, plan.set_rng, plan.wait_for_devices):
         try:
             with torch.no_grad():
@@ -111,7 +114,7 @@ def apply(
 
 
 def merge_functions(state: object, current: object) -> Any:
-    """Return a scheduler's captured state with the functions that ``current`` has, which are not captured."""
+    """Merge the functions of a scheduler's ``current`` state dict into its captured state, which omits them."""
     if type(state) is dict and isinstance(current, Mapping):
         merged = {key: merge_functions(value, current.get(key)) for key, value in state.items()}
         return merged | {key: value for key, value in current.items() if key not in state and program.is_code(value)}
@@ -124,7 +127,13 @@ def merge_functions(state: object, current: object) -> Any:
 
 @dataclass
 class _RestorePlan:
-    """One restore: ``prepare`` plans the copies and the further acts (``then``), or finds ``differences``."""
+    """The tensor copies and follow-up actions of one restore, as planned by ``prepare``.
+
+    Attributes:
+        differences: The mismatches that prevent the restore.
+        warnings: Messages about values that cannot be restored exactly.
+        actions: The callbacks to run after ``copy``, such as calls of ``load_state_dict``.
+    """
 
     _state: TrainingState
     _loaded: LoadedSnapshot
@@ -147,6 +156,7 @@ class _RestorePlan:
         self.actions: list[Callable[[], object]] = []
 
     def prepare(self) -> None:
+        """Compare the snapshot with the program's objects and plan the restore, without modifying them."""
         state = self._state
         meta = self._meta
         for category in ("roots", "optimizers", "schedulers", "scalers", "generators"):
@@ -166,7 +176,8 @@ class _RestorePlan:
                 self._plan_scheduler(index, scheduler, meta["schedulers"][index])
 
         for index, optimizer in enumerate(state.optimizers):
-            # It may hold parameters of higher precision, which would replace those of the model at the next step.
+            # An optimizer with higher-precision master weights cannot be skipped: they would overwrite the restored
+            # parameters in the next step.
             optimized_items = chain(*meta["optimizers"][index]["groups"])
             has_master_weights = any(item not in self._parameters for item in optimized_items)
             with self._skip_on_mismatch(unless=has_master_weights or self._resharding is not None):
@@ -200,7 +211,7 @@ class _RestorePlan:
             )
 
     def _cuda_generators(self) -> list[tuple[int, str]]:
-        """Return the item for the generator of each device. This rank may have another device than it had before."""
+        """Return ``(device index, item)`` for each CUDA RNG state, remapped if this rank now uses other devices."""
         captured = self._meta["rng"]["cuda"]
         current_devices = devices_in_use(tensor for tensors in self._parameters.values() for tensor in tensors.values())
         if len(current_devices) == len(captured):
@@ -210,13 +221,20 @@ class _RestorePlan:
         return [(index, item) for index, (_, item) in zip(indices, captured, strict=True)]
 
     def wait_for_devices(self) -> None:
-        """Wait for the devices of the tensors. The current one may be another, on which this would create a context."""
+        """Synchronize the devices of the destination tensors.
+
+        The current device may be a different one, and synchronizing it would create a CUDA context there.
+        """
         for device in {tensor.device for tensor in self._copy_targets if tensor.is_cuda}:
             torch.cuda.synchronize(device)
 
     @contextlib.contextmanager
     def _skip_on_mismatch(self, *, unless: bool = False) -> Iterator[None]:
-        """Leave out the part that is prepared meanwhile if it does not fit, where that is allowed."""
+        """Discard the work planned in the block if it finds a mismatch and the caller allows a partial restore.
+
+        Args:
+            unless: If true, the component is required, and a mismatch fails the restore.
+        """
         num_differences = len(self.differences)
         num_copies = len(self._copy_targets)
         num_actions = len(self.actions)
@@ -229,13 +247,14 @@ class _RestorePlan:
             del self.actions[num_actions:]
 
     def _record_optional_mismatch(self, text: str) -> None:
-        """Note a difference in a part that may be left out."""
+        """Record a mismatch as skipped if a partial restore is allowed, and as a fatal difference otherwise."""
         if self._skipped is None:
             self.differences.append(text)
         else:
             self._skipped.append(text)
 
     def copy(self, before_copy: Callable[[Sequence[torch.Tensor]], None]) -> None:
+        """Pass the destination tensors to ``before_copy``, and then run the planned copies."""
         before_copy(self._copy_targets)
         self.wait_for_devices()
         for is_inference in (True, False):
@@ -249,21 +268,22 @@ class _RestorePlan:
 
         for root in self._state.roots:
             for _, module in program.walk_modules(root):
-                # Gathered parameters would be used instead of the restored shards.
+                # Release gathered parameters, which would otherwise be used instead of the restored shards.
                 self.actions.append(partial(framework_of(module).release, module))
 
     def set_rng(self) -> None:
-        """Restore the random generators of the process."""
+        """Restore the global CPU and CUDA RNG states."""
         tensors = self._tensors
         captured = self._meta["rng"]
         set_rng(unpack(as_bytes(tensors[captured["cpu"]])))
         for index, item in self._cuda_generators():
-            torch.cuda.init()  # the generators do not exist before
+            torch.cuda.init()  # creates the default generators
             torch.cuda.default_generators[index].set_state(tensors[item].clone())
 
-    # ---- tensors
+    # Single tensors.
 
     def _describe(self, tensor: torch.Tensor, spec: ShardSpec | None) -> str:
+        """Format a tensor's dtype, shape and sharding for a mismatch message."""
         text = f"{str(tensor.dtype).removeprefix('torch.')} {list(tensor.shape)}"
         if spec is None:
             return text
@@ -271,8 +291,15 @@ class _RestorePlan:
         return f"{text} of {spec['shape']} as ({placements}) on mesh {spec['mesh']} at {spec['coordinate']}"
 
     def _reshard_item(self, item: str, target: object, reference: torch.Tensor | None = None) -> None:
-        """Replace an item of another number of ranks by the part that this rank holds now. ``into``: the tensor in its
-        place. ``near``: its parameter. If neither shows that part, the item stays, and does not fit later."""
+        """Replace the donor's item with this rank's new shard, if the world size has changed.
+
+        If neither tensor determines the shard, the item is kept, and causes a mismatch later.
+
+        Args:
+            item: The item name.
+            target: The value that the item will replace. If it is a tensor, its sharding is used.
+            reference: The parameter that the item belongs to, whose sharding is used otherwise.
+        """
         if self._resharding is None or item in self._resharded_items:
             return
 
@@ -300,7 +327,7 @@ class _RestorePlan:
         self._item_metadata[item] = new_note
 
     def _plan_tensor(self, item: str, tensor: torch.Tensor, where: str) -> None:
-        """Plan to copy an item into an existing tensor, or note how they differ."""
+        """Plan to copy an item into an existing tensor, or record how the two differ."""
         self._reshard_item(item, tensor)
         source = self._tensors[item]
         saved_spec = self._item_metadata.get(item, {}).get("shard")
@@ -322,7 +349,7 @@ class _RestorePlan:
         self._plan_inner_tensors(item, tensor, where)
 
     def _plan_inner_tensors(self, item: str, tensor: torch.Tensor, where: str) -> None:
-        """Plan the same for the further tensors inside a subclass. It may not have made all of them yet."""
+        """Plan to restore a wrapper subclass's inner tensors after the first, creating those that do not exist yet."""
         note = self._item_metadata.get(item, {}).get("wrapper")
         wrapper = wrapper_subclass_of(tensor)
         if mismatch := subclasses.describe_mismatch(note, tensor):
@@ -336,6 +363,7 @@ class _RestorePlan:
                     self.actions.append(partial(setattr, wrapper, name, value))
 
     def _plan_copy(self, item: str, target: torch.Tensor, where: str) -> None:
+        """Add a copy to the plan. Record a difference if another item is already copied to the same memory."""
         if target.numel():
             owner = self._item_by_memory.setdefault(_memory_key(target), item)
             if owner != item:
@@ -348,7 +376,14 @@ class _RestorePlan:
     def _plan_named_tensors(
         self, plural: str, singular: str, captured: Mapping[str, str], current: Mapping[str, torch.Tensor]
     ) -> None:
-        """Pair captured items with the tensors of the same name, and note names that only one side has."""
+        """Plan to copy items into the tensors of the same name, and report missing and unexpected names.
+
+        Args:
+            plural: What messages call the whole collection, such as "buffers of model 0".
+            singular: What messages call one tensor. If it is "parameter", mismatches cannot be skipped.
+            captured: The snapshot's item names, by tensor name.
+            current: The program's tensors, by name.
+        """
         is_required = singular == "parameter"
         report = self.differences.append if is_required else self._record_optional_mismatch
         missing = [name for name in captured if name not in current]
@@ -364,7 +399,10 @@ class _RestorePlan:
                     self._plan_tensor(item, current[name], f"{singular} '{name}'")
 
     def _create_tensor(self, item: str, reference: torch.Tensor | None) -> torch.Tensor:
-        """Return a new tensor with an item's values and strides, on the device of ``near`` if it came from one."""
+        """Create a tensor with an item's values, strides, subclass and sharding.
+
+        An item that was captured on a GPU is placed on the device of ``reference``, or else on the current CUDA device.
+        """
         source = self._tensors[item]
         note = self._item_metadata.get(item, {})
         device = torch.device("cpu")
@@ -375,7 +413,7 @@ class _RestorePlan:
                 device = torch.device("cuda", torch.cuda.current_device())
 
         stride = note.get("stride", contiguous_strides(source.shape))
-        # Elements that overlap or have gaps between them cannot be created in the same way.
+        # Strides with overlaps or gaps cannot be reproduced.
         if not torch.ops.aten.is_non_overlapping_and_dense(torch.empty_strided(source.shape, stride, device="meta")):
             stride = contiguous_strides(source.shape)
         tensor = torch.empty_strided(source.shape, stride, dtype=source.dtype, device=device)
@@ -403,7 +441,14 @@ class _RestorePlan:
     def _to_dtensor(
         self, local_tensor: torch.Tensor, shard: ShardSpec, reference: torch.Tensor | None, item: str
     ) -> torch.Tensor:
-        """Return a DTensor around a new shard, on the mesh of ``near``."""
+        """Wrap a local shard in a DTensor. If that is impossible, record a difference and return the shard.
+
+        Args:
+            local_tensor: This rank's shard.
+            shard: The global shape and the placements of the result.
+            reference: A live DTensor that provides the device mesh.
+            item: The item name, for messages.
+        """
         dtensor_cls = dtensor_class()
         current_spec = None if reference is None else shard_spec_of(reference)
         spec_on_mesh: ShardSpec | None = None
@@ -436,6 +481,13 @@ class _RestorePlan:
     def _tensor_getter(
         self, reference: torch.Tensor | None, *, in_place: bool = True
     ) -> Callable[[str, object], torch.Tensor]:
+        """Return the callback that ``decode`` uses to turn an item into a tensor.
+
+        Args:
+            reference: Provides the device and the mesh for new tensors.
+            in_place: If the existing tensor matches the item, plan a copy into it instead of creating a new tensor.
+        """
+
         def get(item: str, target: object) -> torch.Tensor:
             self._reshard_item(item, target, reference)
             source = self._tensors[item]
@@ -457,7 +509,7 @@ class _RestorePlan:
                     self._plan_inner_tensors(item, target, where)
                     return target
 
-            # References to one tensor stay references to one tensor.
+            # Preserve aliasing: all references to an item get the same new tensor.
             key = (item, None if reference is None else reference.device)
             if key not in self._created:
                 self._created[key] = self._create_tensor(item, reference)
@@ -465,7 +517,7 @@ class _RestorePlan:
 
         return get
 
-    # ---- the parts of a state
+    # Models, optimizers and the other components of the training state.
 
     def _plan_model(self, index: int, root: torch.nn.Module, shards: Mapping[int, torch.Tensor]) -> None:
         captured = self._meta["roots"][index]
@@ -473,7 +525,7 @@ class _RestorePlan:
         parameter_items = dict(captured["parameters"])
         buffer_items = dict(captured["buffers"])
         is_tolerant = self._skipped is not None or self._resharding is not None
-        if is_tolerant and parameter_items.keys() != parameters.keys():  # the model may be wrapped in another way
+        if is_tolerant and parameter_items.keys() != parameters.keys():  # the model's wrappers may differ
             parameter_items = _remap_names(parameter_items, parameters)
             buffer_items = _remap_names(buffer_items, buffers)
 
@@ -534,7 +586,7 @@ class _RestorePlan:
     def _plan_optimizer_parameter(self, item: str, tensor: torch.Tensor, where: str) -> bool:
         """Plan to restore a parameter that is not matched to its item yet. Return False if it is the wrong tensor."""
         if item in self._parameters:
-            # It may be another view of the memory that the item is copied to.
+            # The tensor may be another view of the memory that the item is copied to.
             memory_key = _memory_key(unexpand(primary_tensor(tensor, where)))
             if self._item_by_memory.get(memory_key) != item:
                 self.differences.append(f"{where} should be '{item}', but is a different tensor")
@@ -584,6 +636,7 @@ class _RestorePlan:
         self.actions.append(partial(setattr, parameter, "grad", gradient))
 
     def _check_class(self, label: str, instance: object, captured: str) -> bool:
+        """Return whether an object's class has the captured name, and record a difference if not."""
         if captured != class_name(instance):
             self.differences.append(f"{label} was captured as {captured}, but here it is {class_name(instance)}")
         return captured == class_name(instance)
@@ -666,30 +719,31 @@ class _RestorePlan:
         elif isinstance(user_state, torch.nn.Module) and any(
             parameter.is_cuda for parameter in user_state.parameters()
         ):
-            # In place, as its ``load_state_dict`` works: the device may have no room for a second copy.
+            # Restore in place, like ``Module.load_state_dict``: the device may have no memory for a second copy.
             self.actions.append(
                 partial(user_state.load_state_dict, decode(value, self._tensor_getter(None), user_state.state_dict()))
             )
         else:
             items: dict[str, torch.Tensor] = {}
             decode(value, lambda item, _: items.setdefault(item, self._tensors[item]))
-            # Only the object's present tensors show the mesh of a shard. Without shards it is not asked for them.
+            # Only the object's current tensors provide the device mesh, so ``state_dict`` is called if there are
+            # shards.
             has_shards = any("shard" in self._item_metadata.get(item, {}) for item in items)
             if self._resharding is not None and isinstance(user_state, torch.nn.Module):
-                has_shards = True  # it may have them now
+                has_shards = True  # the module may be sharded at the new world size
             current = user_state.state_dict() if has_shards else None
             restored = decode(value, self._tensor_getter(None, in_place=False), current)
             self.actions.append(partial(user_state.load_state_dict, restored))
 
 
 def _remap_names(items: Mapping[str, str], current_names: Iterable[str]) -> dict[str, str]:
-    """Return the items by the names that they have here, if those differ only in the names of wrappers."""
+    """Rekey ``items`` by the current tensor names, where the names differ only in wrapper prefixes."""
     names = {strip_wrapper_prefixes(name): name for name in current_names}
     return {names.get(strip_wrapper_prefixes(name), name): item for name, item in items.items()}
 
 
 def strip_wrapper_prefixes(name: str) -> str:
-    """Return the name of a parameter without those of the wrappers around its model."""
+    """Remove the components that wrappers add to a parameter name, such as ``module.`` and ``_orig_mod.``."""
     return _WRAPPER_PREFIX.sub("", name)
 
 
@@ -698,6 +752,14 @@ def _memory_key(tensor: torch.Tensor) -> Hashable:
 
 
 def _set_sparse_gradient(parameter: torch.Tensor, indices: torch.Tensor, values: torch.Tensor, coalesced: bool) -> None:
+    """Assign a sparse COO gradient to a parameter.
+
+    Args:
+        parameter: The parameter, which determines the gradient's shape.
+        indices: The indices of the stored elements.
+        values: The values of the stored elements.
+        coalesced: Whether the captured gradient was coalesced.
+    """
     parameter.grad = torch.sparse_coo_tensor(
         indices, values, parameter.shape, is_coalesced=coalesced, check_invariants=True
     )
@@ -706,6 +768,7 @@ def _set_sparse_gradient(parameter: torch.Tensor, indices: torch.Tensor, values:
 def _set_optimizer_state(
     optimizer: torch.optim.Optimizer, parameter: torch.Tensor, values: dict[str, object] | None
 ) -> None:
+    """Replace a parameter's optimizer state, reusing the existing dict. None removes the state."""
     if values is None:
         optimizer.state.pop(parameter, None)
     elif isinstance(current := optimizer.state.get(parameter), dict):
@@ -720,6 +783,7 @@ def _list_names(names: Iterable[str]) -> str:
 
 
 def _parse_placements(names: Sequence[str]) -> list[object] | None:
+    """Parse placements such as ``R`` and ``S(0)``. Return None if any is neither Replicate nor Shard."""
     from torch.distributed.tensor import Replicate, Shard
 
     placements: list[object] = []

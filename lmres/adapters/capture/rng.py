@@ -1,6 +1,6 @@
-"""Read, restore and pack the random generators of the process: torch's, Python's, and NumPy's if it is imported.
+"""Get, set and serialize the RNG states of torch, of Python's ``random``, and of NumPy if it is imported.
 
-Reading a state draws no numbers.
+Reading a state does not advance the generator.
 """
 
 import contextlib
@@ -18,7 +18,7 @@ from lmres.adapters.capture.upgrade import upgrade_packed_rng
 from lmres.adapters.capture.values import decode, encode
 
 RngState = tuple[torch.Tensor, tuple[Any, ...], Any]
-"""Of torch's CPU generator, of Python's, and of NumPy's; None if NumPy is not imported."""
+"""The global RNG states of torch (CPU), Python and NumPy. The last is None if NumPy is not imported."""
 
 
 def get_rng() -> RngState:
@@ -36,7 +36,7 @@ def set_rng(state: RngState) -> None:
 
 
 def devices_in_use(tensors: Iterable[torch.Tensor]) -> list[int]:
-    """Return the CUDA devices whose generators belong to a state with these tensors."""
+    """Return the CUDA devices whose RNG states are captured: those of the tensors, and the current device."""
     devices = {tensor.device.index for tensor in tensors if tensor.is_cuda}
     if torch.cuda.is_initialized():
         devices.add(torch.cuda.current_device())
@@ -45,7 +45,7 @@ def devices_in_use(tensors: Iterable[torch.Tensor]) -> list[int]:
 
 @contextlib.contextmanager
 def preserve_rng() -> Iterator[None]:
-    """Restore the generators at the end of the ``with`` block, also those of CUDA devices."""
+    """Restore the global CPU and CUDA RNG states when the ``with`` block exits."""
     host_state = get_rng()
     if torch.cuda.is_initialized():
         cuda_states = torch.cuda.get_rng_state_all()
@@ -60,16 +60,17 @@ def preserve_rng() -> Iterator[None]:
 
 
 def pack(state: RngState) -> bytes:
+    """Serialize the global RNG states as MessagePack."""
     torch_state, (version, words, gauss), numpy_state = state
     packed = None
-    if isinstance(numpy_state, tuple):  # otherwise it is of a type that the program has chosen
+    if isinstance(numpy_state, tuple):  # not a tuple if the program chose another bit generator
         _, key, *scalars = numpy_state
         packed = key.tobytes(), *scalars
     return msgspec.msgpack.encode((as_bytes(torch_state), version, array("I", words).tobytes(), gauss, packed))
 
 
 def unpack(data: bytes) -> RngState:
-    """Return the state that ``pack`` has packed, in any release. Raises MsgspecError if the data is damaged."""
+    """Deserialize RNG states that ``pack`` wrote in any release. Raises MsgspecError if the data is damaged."""
     data = upgrade_packed_rng(data)
     torch_bytes, version, words, gauss, packed = msgspec.msgpack.decode(
         data, type=tuple[bytes, int, bytes, float | None, Any]
@@ -93,7 +94,7 @@ def is_generator(value: Any) -> bool:
 
 
 def get_generator_state(generator: Any) -> Any:
-    """Return the state of a generator of ``random`` or NumPy that the program has made, as JSON."""
+    """Return the state of a ``random`` or NumPy generator object as JSON."""
     if isinstance(generator, random.Random):
         state: Any = generator.getstate()
     elif hasattr(generator, "bit_generator"):

@@ -1,8 +1,9 @@
-"""Compute which box of the whole tensor a shard is, from what ``tensors.shard_spec_of`` has noted.
+"""Compute the *box* of a DTensor shard: the rectangular region of the global tensor that the shard covers.
 
-DTensor splits a dimension as ``torch.chunk`` does: into pieces of the size rounded up, so the last ones may be short or
-empty. Dimensions of the mesh split in their order. A strided shard (FSDP2 over tensor parallelism) is the exception: it
-splits what later dimensions have left, and its factor is the number of their pieces.
+The input is the ``ShardSpec`` that ``tensors.shard_spec_of`` records. DTensor splits a dimension like ``torch.chunk``:
+the chunk size is rounded up, so the last chunks may be short or empty. Mesh axes are applied in order. The exception is
+a strided shard (FSDP2 over tensor parallelism), which splits the chunks of later axes. Its split factor is the number
+of these chunks.
 """
 
 import functools
@@ -16,7 +17,7 @@ from lmres.adapters.capture.state import ShardSpec
 from lmres.errors import CaptureError
 
 Box: TypeAlias = tuple[range, ...]
-"""The indices in each dimension of the whole tensor."""
+"""A rectangular region of a global tensor, as one index range per dimension."""
 _SHARD_PATTERN = re.compile(r"S\((?P<dim>\d+)\)|_S\((?P<strided_dim>\d+), (?P<split_factor>\d+)\)")
 
 
@@ -29,25 +30,28 @@ def shape_of(box: Box) -> tuple[int, ...]:
 
 
 def overlap(box: Box, other: Box) -> Box:
-    """Return the common part, which may have no element."""
+    """Return the intersection of two boxes, which may be empty."""
     return tuple(range(max(a.start, b.start), min(a.stop, b.stop)) for a, b in zip(box, other, strict=True))
 
 
 def relative_index(box: Box, outer: Box) -> tuple[slice, ...]:
-    """Return the index of ``box`` in a tensor that holds ``outer``."""
+    """Return the slices that select ``box`` from a tensor that holds the region ``outer``."""
     return tuple(slice(a.start - b.start, a.stop - b.start) for a, b in zip(box, outer, strict=True))
 
 
 def local_box(shape: Sequence[int], spec: ShardSpec | None) -> Box | None:
-    """Return the box of a shard, or all of a plain tensor of this shape."""
+    """Return ``box_of(spec)`` for a shard, or the full box of ``shape`` for a plain tensor, which has no spec."""
     if spec is None:
         return full_box(shape)
     return box_of(spec)
 
 
 def box_of(spec: ShardSpec) -> Box | None:
-    """Return the box of a shard; None on a rank outside its mesh. Raises CaptureError if the shard is no box of the
-    tensor, as with ``Partial``."""
+    """Return the region of the global tensor that a shard covers, or None on a rank outside the mesh.
+
+    Raises:
+        CaptureError: The placements do not describe a box, as with ``Partial``.
+    """
     mesh = spec["mesh"]
     coordinate = spec["coordinate"]
     if len(coordinate) != len(mesh):
@@ -82,7 +86,14 @@ def _unsupported_placements(spec: ShardSpec) -> CaptureError:
 
 
 class ShardGrid(NamedTuple):
-    """A sharded tensor. ``strides``: by how much the rank grows along each axis of the mesh; 0 leaves an axis out."""
+    """The distribution of a tensor's shards over the ranks.
+
+    Attributes:
+        shape: The global shape of the tensor.
+        placements: The placement on each mesh axis.
+        mesh: The size of each mesh axis.
+        strides: The rank difference between neighbors on each mesh axis. An axis with stride 0 is ignored.
+    """
 
     shape: tuple[int, ...]
     placements: tuple[str, ...]
@@ -92,7 +103,7 @@ class ShardGrid(NamedTuple):
 
 @functools.lru_cache(1024)  # a model has many tensors, but few shapes
 def overlapping_ranks(grid: ShardGrid, box: Box) -> tuple[int, ...]:
-    """Return the ranks whose shards overlap the box. Raises what ``box_of`` does."""
+    """Return the ranks whose shards overlap the box. Raises CaptureError for unsupported placements."""
     return tuple(rank for rank, shard_box in _boxes_by_rank(grid) if all(overlap(shard_box, box)))
 
 

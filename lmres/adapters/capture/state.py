@@ -1,4 +1,4 @@
-"""The records of a training state: the program's objects that it consists of, and the items found in them."""
+"""Data types shared by capture and restore: the objects of a training state, and the items collected from them."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -8,22 +8,22 @@ import msgspec
 import torch
 
 FORMAT = 12
-"""Of the snapshot and its notes. Any change of them needs a new number, and a step in ``upgrade``."""
+"""The format version of snapshots and their notes. Any format change needs a new version and a step in ``upgrade``."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TrainingState:
-    """The program's objects that make up the training state of this process, in an order that a restart keeps.
+    """The live objects that make up this rank's training state, in an order that is stable across restarts.
 
-    The random generators of the process (torch, each CUDA device in use, ``random``, NumPy) always belong to it.
+    The global RNG states (torch, each CUDA device in use, ``random`` and NumPy) are always included implicitly.
 
     Attributes:
-        roots: The outermost modules.
-        generators: The random generators that the program has made.
-        extra_tensors: The program's own tensors, such as moving averages and meters.
-        extra: Any JSON value.
-        states: What the program has added: tensors, or objects with ``state_dict`` and ``load_state_dict``.
-        parts: For some extra tensors, their rows on a device (see ``TensorItem``).
+        roots: The top-level modules.
+        generators: The torch generators that the program created.
+        extra_tensors: Other tensors of the program by name, such as moving averages and meters.
+        extra: Any JSON value to store in the header.
+        states: State that the program registered: tensors, or objects with ``state_dict`` and ``load_state_dict``.
+        device_rows: By name of an extra tensor, the device tensors that supply its rows. See ``TensorItem``.
     """
 
     roots: tuple[torch.nn.Module, ...] = ()
@@ -39,11 +39,18 @@ class TrainingState:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TensorItem:
-    """One tensor to copy: the local shard, without repeated elements. ``parameter``: its values must stay finite.
+    """One named tensor of a snapshot.
 
-    An own item may have ``parts``, its rows on a device. Then its tensor gives only shape and type.
-    ``is_volatile``: a shared item that may change at any moment, so it is copied like an own one, and is not checked.
-    ``is_mask``: a trained parameter with non-finite values, which the program may write again before each forward.
+    Attributes:
+        name: The key in the snapshot header.
+        tensor: The local shard, with expanded dimensions reduced to size 1.
+        is_parameter: Whether the tensor is a parameter whose values must stay finite.
+        device_rows: Device tensors that are stacked to form a rank-local item. If there are any, ``tensor`` provides
+            only the shape and the dtype.
+        is_volatile: Whether this shared item may change at any time. It is then copied immediately, like a rank-local
+            item, and is not checked.
+        is_mask: Whether the tensor is a trainable parameter with non-finite values, which the program may rewrite
+            before each forward pass.
     """
 
     name: str
@@ -55,7 +62,14 @@ class TensorItem:
 
 
 class ShardSpec(TypedDict):
-    """Where a shard belongs. ``shape``: of the whole tensor. ``coordinate``: empty on a rank outside the mesh."""
+    """The position of a DTensor's local shard in the global tensor.
+
+    Attributes:
+        shape: The global shape.
+        placements: The placement on each mesh axis, such as ``R`` or ``S(0)``.
+        mesh: The shape of the device mesh.
+        coordinate: This rank's mesh coordinate. Empty on a rank outside the mesh.
+    """
 
     shape: Sequence[int]
     placements: Sequence[str]
@@ -64,7 +78,14 @@ class ShardSpec(TypedDict):
 
 
 class ItemMetadata(TypedDict, total=False):
-    """What is unusual about an item. ``wrapper``: see ``subclasses``."""
+    """The properties in which an item differs from a plain contiguous CPU tensor.
+
+    Attributes:
+        shard: The position of a DTensor's shard.
+        stride: The strides of a non-contiguous tensor.
+        device: ``"cuda"`` for a GPU tensor.
+        wrapper: The description of a wrapper subclass. See ``subclasses``.
+    """
 
     shard: ShardSpec
     stride: list[int]
@@ -73,16 +94,19 @@ class ItemMetadata(TypedDict, total=False):
 
 
 class StateDictInfo(msgspec.Struct):
-    """How the ``state_dict`` of a model differs from its items. A prefix is the path of a module, with a final dot.
+    """The information that an export needs to rebuild a model's ``state_dict`` from its items.
+
+    A prefix is the path of a module, with a trailing dot.
 
     Attributes:
-        kind: The class of the model inside its wrappers.
-        wrapped: Prefixes that end with the ``module.`` of a wrapper such as DDP. A program may use that name too.
-        aliases: For each module that is registered a second time: that prefix, and the first one.
-        transient: Buffers that are not persistent. None in a snapshot that is too old to know.
-        shapes: Of the tensors that repeat their memory (``tensors.unexpand``).
-        files: By prefix, the texts that a framework needs beside the weights of that module, by their file names.
-        remarks: Sentences about what an export may lack.
+        kind: The class name of the unwrapped model.
+        wrapped: The prefixes whose final ``module.`` comes from a wrapper such as DDP. The name alone is ambiguous,
+            because a model may also have a child called ``module``.
+        aliases: ``[alias prefix, original prefix]`` for each repeated registration of a module.
+        transient: The names of non-persistent buffers, or None if the snapshot's format did not record them.
+        shapes: The full shapes of expanded tensors, which are stored without repetitions (``tensors.unexpand``).
+        files: The contents of the text files that a framework needs next to the weights, by prefix and file name.
+        remarks: Warnings about what an export may lack.
     """
 
     kind: str = msgspec.field(name="class")
@@ -95,12 +119,18 @@ class StateDictInfo(msgspec.Struct):
 
 
 ItemCopy: TypeAlias = tuple[TensorItem, torch.Tensor]
-"""An item, and the tensor in the vault's memory that it is copied to; its own tensor if it is not stored."""
+"""An item and its destination in the vault's buffer. An item that is not stored is paired with its source tensor."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CopyOptions:
-    """What one copy does with the shared part: store it, compute its checksum, look for changes through ``.data``."""
+    """What one snapshot copy does with the shared part.
+
+    Attributes:
+        stores_shared: Copy the shared part into the vault's buffer.
+        computes_checksum: Compute the checksum of the shared part.
+        full_check: Compare all values, to detect writes through ``.data`` during the copy.
+    """
 
     stores_shared: bool
     computes_checksum: bool
@@ -109,10 +139,14 @@ class CopyOptions:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CollectedState:
-    """The items found, which still are the program's own tensors. They must be copied before the program continues.
+    """The items and the metadata of one snapshot, before they are copied.
 
-    ``shared``: parameters and optimizer state, which are identical on replicas. ``own``: the rest. ``meta`` is JSON
-    that describes each item.
+    The items alias the program's tensors, so they must be copied before the program modifies them.
+
+    Attributes:
+        meta: The JSON metadata for the header, which describes each item.
+        shared: The parameters and the optimizer state, which are identical on all replicas.
+        own: The remaining, rank-local items.
     """
 
     meta: dict[str, Any]

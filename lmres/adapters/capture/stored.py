@@ -1,6 +1,7 @@
-"""Read tensors from the snapshots of all ranks of a step, and join their shards. No snapshot is loaded as a whole.
+"""Read single tensors from the snapshots of all ranks of one step, and assemble their shards.
 
-Headers are read when they are needed. Ranks have nearly the same header, so what is equal is kept once.
+No snapshot is loaded in full. Headers are read on demand. They are nearly identical across ranks, so equal values are
+interned to save memory.
 """
 
 import contextlib
@@ -24,14 +25,24 @@ from lmres.gemini.reading import CheckedReader, StepSource
 
 _MIN_READ_BUFFER_BYTES = 1 << 20
 RootMeta = TypedDict("RootMeta", {"class": str, "parameters": list[list[str]], "buffers": list[list[str]]})
-"""A model, with pairs of a name and its item."""
+"""A model's header entry. Parameters and buffers are listed as ``[tensor name, item name]``."""
 ParameterStates = list[tuple[int, int, Json]]
-"""Group and position of each parameter that has a state in an optimizer, and that state."""
+"""``(group index, position in the group, encoded state)`` for each parameter that has optimizer state."""
 OptimizerMeta = TypedDict("OptimizerMeta", {"class": str, "groups": list[list[str]], "state": ParameterStates})
 
 
 class StoredMeta(TypedDict):
-    """What the headers of all formats say (``collect`` writes it). ``settings`` to ``others``: for each optimizer."""
+    """The header metadata that is available for every snapshot format. ``collect`` writes it.
+
+    Attributes:
+        state_dicts: Per model, the encoded ``StateDictInfo``.
+        settings: Per optimizer, the hyperparameters of each parameter group.
+        changing: Per optimizer, the parameter states that ``optimizers`` omits, such as those with Python numbers.
+        others: Per optimizer, the state that belongs to no parameter.
+        extra_tensors: ``[tensor name, item name]`` for each extra tensor.
+        states: The name and the encoded value of each state that the program registered.
+        extra_states: ``(root index, prefix, value, error)`` for each module with extra state.
+    """
 
     format: int
     roots: list[RootMeta]
@@ -47,8 +58,15 @@ class StoredMeta(TypedDict):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoredItem:
-    """One item in the snapshot of one rank. ``shape``: of what is stored. ``spec``: see ``tensors.shard_spec_of``.
-    ``packed_by``: the tensor class that alone can give the values of these bytes."""
+    """The location and the type of one item in a rank's snapshot.
+
+    Attributes:
+        shape: The shape of the stored local tensor.
+        part: ``"own"`` (rank-local) or ``"shared"``.
+        offset: The byte offset within the part.
+        spec: The position of the shard, or None for a plain tensor.
+        packed_by: The tensor subclass that is needed to interpret the bytes, or empty if none is.
+    """
 
     dtype: torch.dtype
     shape: tuple[int, ...]
@@ -69,7 +87,7 @@ class StoredItem:
 
     @property
     def layout(self) -> tuple[object, ...]:
-        """What the shards of one tensor have in common."""
+        """The dtype, global shape and sharding, which must be equal for all shards of a tensor."""
         sharding = None
         if self.spec is not None:
             sharding = (self.spec["placements"], self.spec["mesh"])
@@ -77,22 +95,23 @@ class StoredItem:
 
     @property
     def box(self) -> Box | None:
-        """See ``shards.box_of``."""
+        """The region of the global tensor that this item covers, or None on a rank outside the mesh."""
         return local_box(self.shape, self.spec)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoredHeader:
-    """The header of one rank. ``meta`` is shared with other ranks, and must not be changed."""
+    """The parsed header of one rank's snapshot. The values of ``meta`` are interned, and must not be modified."""
 
     meta: StoredMeta
     entries: Mapping[str, StoredItem]
 
 
 class StoredStep:
-    """The snapshots of one step. Nothing that was read may be trusted before ``finish`` has returned.
+    """Reads headers and tensors from the snapshots of all ranks of one step.
 
-    The methods raise what the source raises, and CaptureError if the snapshots do not hold what is wanted.
+    The data is unverified until ``finish`` returns. The methods propagate the errors of ``source``, and raise
+    CaptureError if the snapshots lack the requested data.
     """
 
     def __init__(self, source: StepSource) -> None:
@@ -107,12 +126,12 @@ class StoredStep:
         return range(self.source.snapshot_info(any_rank).world_size)
 
     def finish(self) -> None:
-        """See ``CheckedReader.finish``."""
+        """Verify the digest of every part that was read from. Raises StateError on a mismatch."""
         self._reader.finish()
 
     @contextlib.contextmanager
     def verify_on_error(self) -> Iterator[None]:
-        """If the block fails because of what it has read, raise StateError instead if those bytes were damaged."""
+        """Verify the digests if the block raises, so that damaged bytes surface as StateError instead of a symptom."""
         try:
             yield
         except (VaultError, OSError):
@@ -131,10 +150,15 @@ class StoredStep:
         return self._headers[rank]
 
     def read(self, item: str, box: Box | None = None, ranks: Iterable[int] | None = None) -> torch.Tensor:
-        """Return a box of the whole tensor as a new contiguous one on the CPU; without ``box``, all of it.
+        """Assemble a region of a global tensor into a new contiguous CPU tensor.
 
-        Each shard comes from the first of ``ranks`` that has it, and later ranks are not looked at. A tensor that is no
-        DTensor counts as whole.
+        A tensor that was not a DTensor is treated as unsharded.
+
+        Args:
+            item: The item name.
+            box: The region to read. Defaults to the whole tensor.
+            ranks: The ranks to search, by default all. Each shard is read from the first rank that has it, and the
+                search stops when the region is complete.
         """
         with plain_tensor_ops(), self.verify_on_error():
             if ranks is None:
@@ -178,7 +202,13 @@ class StoredStep:
             raise CaptureError(f"the saved state lacks '{item}', or some of its shards")
 
     def digest(self, rank: int, item: str, *, is_checked: bool = True) -> str:
-        """Return a digest of the bytes that a rank has of an item. Unless ``is_checked``, no other bytes are read."""
+        """Return a digest of the bytes that one rank stored for an item.
+
+        Args:
+            rank: The rank whose snapshot is read.
+            item: The item name.
+            is_checked: Have ``finish`` verify the item's whole part. If false, only the item's bytes are read.
+        """
         read = self._reader.read if is_checked else self.source.read
         entry = self.header(rank).entries[item]
         hasher = xxhash.xxh3_128()
@@ -190,7 +220,16 @@ class StoredStep:
         return hasher.hexdigest()
 
     def _read_into(self, rank: int, entry: StoredItem, index: tuple[slice, ...], target: torch.Tensor) -> None:
-        """Copy a part of a shard. Only whole rows follow one another in the snapshot."""
+        """Read a slice of a stored shard.
+
+        Only whole rows are contiguous in the snapshot, so partial rows pass through a temporary buffer.
+
+        Args:
+            rank: The rank whose snapshot is read.
+            entry: The stored shard.
+            index: The slice to read, relative to the shard.
+            target: The CPU tensor to fill, which has the shape of the slice.
+        """
         if index:
             rows = index[0]
             row_bytes = entry.nbytes // entry.shape[0]
@@ -207,7 +246,7 @@ class StoredStep:
         for row in range(0, len(target), rows_per_chunk):
             chunk = buffer[: len(target) - row]
             self._reader.read(rank, entry.part, entry.offset + (rows.start + row) * row_bytes, writable_view(chunk))
-            # Torch cannot copy all types. So the bytes of an element are one more dimension.
+            # Torch cannot copy every dtype, so copy bytes, with an extra dimension for the bytes of an element.
             source = chunk[(slice(None), *index[1:])].unsqueeze(-1).view(torch.uint8)
             target[row : row + rows_per_chunk].unsqueeze(-1).view(torch.uint8).copy_(source)
 
@@ -251,6 +290,7 @@ class StoredStep:
         return StoredHeader(meta=interned_meta, entries=entries)
 
     def _intern(self, value: Any) -> Any:
+        """Return the canonical instance of a JSON value, so that equal values share memory."""
         if not value:
             return value
         digest = xxhash.xxh3_128_hexdigest(json.dumps(value).encode())

@@ -1,13 +1,13 @@
-"""Take a tensor subclass apart and put it together again, by torch's protocol ``__tensor_flatten__``.
+"""Flatten and rebuild wrapper tensor subclasses through torch's ``__tensor_flatten__`` protocol.
 
-Its first inner tensor stands in its place among the items. The note of that item has the *wrapper*:
+The first inner tensor represents the subclass among a snapshot's items. That item's metadata has a ``wrapper`` entry:
 
-| key | holds |
+| key | value |
 | --- | --- |
-| ``class``, ``shape``, ``stride`` | of the outer tensor |
-| ``inner`` | pairs of an attribute and its item; None for the first, which is this item |
-| ``context`` | a list with what the class needs to be made again; empty if that is no plain value |
-| ``is_packed`` | the first inner tensor alone may not hold the outer one's values, as with quantization |
+| ``class``, ``shape``, ``stride`` | the properties of the outer tensor |
+| ``inner`` | ``[attribute, item name]`` per inner tensor; the name is None for the first, which is this item |
+| ``context`` | a list with the context for ``__tensor_unflatten__``; empty if the context cannot be encoded |
+| ``is_packed`` | true if the first inner tensor alone may not hold the outer tensor's values, as with quantization |
 """
 
 from collections.abc import Callable, Mapping
@@ -22,7 +22,7 @@ from lmres.system.classes import subclasses
 
 
 def wrapper_subclass_of(tensor: torch.Tensor) -> Any:
-    """Return the tensor of such a subclass that this is, or that is its shard. None if there is none."""
+    """Return the tensor, or a DTensor's local shard, if it is a wrapper subclass. Otherwise return None."""
     cls = type(tensor)
     if not hasattr(cls, "__tensor_flatten__") or cls.__name__ == "AsyncCollectiveTensor":
         return None
@@ -37,7 +37,11 @@ def inner_tensors(wrapper: torch.Tensor) -> dict[str, Any]:
 
 
 def primary_tensor(tensor: torch.Tensor, where: str) -> torch.Tensor:
-    """Return ``local(tensor)``, or the plain tensor that stands for a subclass. Raises CaptureError."""
+    """Return the plain local tensor that holds a tensor's data: for a wrapper subclass, the first inner tensor.
+
+    Raises:
+        CaptureError: The tensor cannot be captured. The message refers to it as ``where``.
+    """
     wrapper = wrapper_subclass_of(tensor)
     if wrapper is None:
         return to_local(tensor, where)
@@ -52,7 +56,12 @@ def primary_tensor(tensor: torch.Tensor, where: str) -> torch.Tensor:
 
 
 def describe(wrapper: torch.Tensor, add_tensor: Callable[[str, torch.Tensor], str]) -> dict[str, Any]:
-    """Return the note. ``put`` stores a further inner tensor, and returns its item."""
+    """Build the ``wrapper`` metadata for an instance of a tensor subclass.
+
+    Args:
+        wrapper: The tensor to describe.
+        add_tensor: Called with the name and value of each inner tensor after the first. Returns the item name.
+    """
     (first_name, _), *remaining = inner_tensors(wrapper).items()
     return {
         "class": _qualified_name(type(wrapper)),
@@ -68,7 +77,7 @@ def _encode_context(wrapper: torch.Tensor) -> list[Json]:
     try:
         _, context = wrapper.__tensor_flatten__()
         return [encode(context, ())]
-    except (CaptureError, TypeError):  # it is needed only where the program has no such tensor yet
+    except (CaptureError, TypeError):  # the context is required only if a restore has to create the tensor
         return []
 
 
@@ -78,7 +87,7 @@ def _is_packed(wrapper: torch.Tensor) -> bool:
 
 
 def describe_mismatch(metadata: Mapping[str, Any] | None, tensor: torch.Tensor) -> str:
-    """Return why the item with this note cannot be copied into a tensor; empty if it can."""
+    """Return why an item with this ``wrapper`` metadata cannot be copied into ``tensor``, or an empty string."""
     wrapper = wrapper_subclass_of(tensor)
     saved_class = metadata["class"] if metadata else "plain tensor"
     current_class = "plain tensor" if wrapper is None else _qualified_name(type(wrapper))
@@ -96,7 +105,11 @@ def describe_mismatch(metadata: Mapping[str, Any] | None, tensor: torch.Tensor) 
 
 
 def rebuild(metadata: Mapping[str, Any], inner: dict[str, torch.Tensor]) -> torch.Tensor | None:
-    """Return a new tensor. None if that is not possible: nothing is imported for it."""
+    """Create an instance of a tensor subclass from its ``wrapper`` metadata and its inner tensors.
+
+    Returns:
+        The tensor, or None if its context was not captured or its class is not imported. This never imports a module.
+    """
     cls: Any = next(
         (subclass for subclass in subclasses(torch.Tensor) if _qualified_name(subclass) == metadata["class"]), None
     )

@@ -1,11 +1,11 @@
-"""Handle single tensors: which kinds can be captured, and which part of their memory counts.
+"""Utilities for single tensors: decide whether they can be captured, and access their memory.
 
-* A sharded tensor is represented by its local shard. Where the shard belongs (mesh, placements, full shape) is kept
-  for comparison.
-* A dimension with stride 0 repeats the same memory. Only the first repetition counts (``core``), since torch refuses to
-  write into the others.
-* Tensors that cannot be captured exactly raise an error: sparse ones (except gradients), quantized ones, those of
-  unknown size or on an unsupported device, and classes that define their own operations (but see ``subclasses``).
+* A DTensor is represented by its local shard. Its mesh, placements and global shape are recorded for comparison.
+* A dimension with stride 0 repeats the same memory. Only its first index is captured (``unexpand``), because torch
+  refuses to write to overlapping elements.
+* Tensors that cannot be captured exactly raise an error: sparse tensors other than gradients, quantized or
+  uninitialized tensors, tensors on an unsupported device, and subclasses that override operations. The ``subclasses``
+  module handles those that implement ``__tensor_flatten__``.
 """
 
 import contextlib
@@ -21,7 +21,7 @@ from torch.utils._python_dispatch import _disable_current_modes
 from lmres.adapters.capture.state import ShardSpec
 from lmres.errors import CaptureError, UnsupportedState
 
-# The types that safetensors supports since 0.4. Others are stored as bytes, with their true type in the meta data.
+# The dtypes that safetensors 0.4 supports. Other dtypes are stored as bytes, with the real dtype in the metadata.
 SAFETENSORS_CODES = {
     "float64": "F64",
     "float32": "F32",
@@ -52,12 +52,12 @@ DTYPES: dict[str, torch.dtype] = {
 }
 DTYPE_NAMES = {dtype: name for name, dtype in DTYPES.items()}
 REPLICATE = "R"
-"""The text of torch's ``Replicate``."""
+"""The string form of torch's ``Replicate`` placement."""
 SAME_SIZE_INTEGER = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 _PLAIN_FUNCTION = (torch.Tensor.__torch_function__.__func__, torch._C._disabled_torch_function_impl)
 _PLAIN_DISPATCH = torch.Tensor.__torch_dispatch__
-# ``ctypes.string_at`` takes its length as an int of 32 bits.
+# Used instead of ``ctypes.string_at``, whose length is a 32-bit int.
 _memory_at = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_void_p, ctypes.c_ssize_t, ctypes.c_int)(
     ("PyMemoryView_FromMemory", ctypes.pythonapi)
 )
@@ -66,7 +66,7 @@ _READ_ONLY = 0x100
 
 @contextlib.contextmanager
 def plain_tensor_ops() -> Iterator[None]:
-    """Run operations without gradients, tensor subclasses and torch modes, so that the program does not notice."""
+    """Disable autograd, ``__torch_function__`` and dispatch modes, to hide the block's operations from the program."""
     with torch._C.DisableTorchFunction(), torch.no_grad():
         if not torch._C._len_torch_dispatch_stack():  # the usual case, and much faster
             yield
@@ -76,17 +76,17 @@ def plain_tensor_ops() -> Iterator[None]:
 
 
 def scalar(tensor: torch.Tensor) -> Any:
-    """Return the value of a tensor of one element, without the patches that a program or lmres put on ``item``."""
+    """Return ``tensor.item()``, bypassing any patch of ``item`` by the program or by lmres."""
     return torch._C.TensorBase.item(tensor)
 
 
 def as_bytes(tensor: torch.Tensor) -> bytes:
-    """Return a copy of ``borrowed(tensor)``."""
+    """Return a copy of the bytes of a contiguous CPU tensor."""
     return readonly_view(tensor).tobytes()
 
 
 def readonly_view(tensor: torch.Tensor) -> memoryview:
-    """Return the memory of a contiguous tensor on the CPU, to read while the tensor lives. Works without NumPy."""
+    """Return a read-only view of a contiguous CPU tensor, without NumPy. The caller must keep the tensor alive."""
     if not tensor.numel():
         return memoryview(b"")
     view: memoryview = _memory_at(_address(tensor), tensor.nbytes, _READ_ONLY)
@@ -94,36 +94,41 @@ def readonly_view(tensor: torch.Tensor) -> memoryview:
 
 
 def writable_view(tensor: torch.Tensor) -> memoryview:
-    """Return the memory of a contiguous tensor on the CPU, as a writable view that keeps it. Works without NumPy."""
+    """Return a writable view of a contiguous CPU tensor, without NumPy. The view keeps the tensor alive."""
     memory = (ctypes.c_ubyte * tensor.nbytes).from_address(_address(tensor))
     memory.tensor = tensor
     return memoryview(memory).cast("B")
 
 
 def _address(tensor: torch.Tensor) -> int:
-    if not tensor.is_cpu or not tensor.is_contiguous():  # to read it would crash, or give other bytes
+    if not tensor.is_cpu or not tensor.is_contiguous():  # a raw read would crash or return the wrong bytes
         raise ValueError(f"expected a contiguous tensor on the CPU, found strides {tensor.stride()} on {tensor.device}")
     return int(tensor.data_ptr())
 
 
 def as_byte_tensor(tensor: torch.Tensor) -> torch.Tensor:
-    """Return the contents as a flat tensor of bytes: the same memory, unless the tensor is not contiguous."""
+    """Return a tensor's bytes as a flat uint8 tensor, which shares the memory if the tensor is contiguous."""
     dense = view_as_bits(tensor).contiguous()
-    return dense.as_strided((dense.numel(),), (1,)).view(torch.uint8)  # ``view`` keeps any stride of a single element
+    # ``view(-1)`` would keep the arbitrary stride of a single-element tensor.
+    return dense.as_strided((dense.numel(),), (1,)).view(torch.uint8)
 
 
 def dtensor_class() -> type[torch.Tensor] | None:
-    """Return the class DTensor, None if this process has not imported it and so has no such tensor."""
+    """Return the DTensor class, or None if it is not imported, in which case no DTensor exists."""
     module = sys.modules.get("torch.distributed.tensor")
     return getattr(module, "DTensor", None)
 
 
 _is_plain_class: dict[type, bool] = {torch.Tensor: True, torch.nn.Parameter: True}
-"""Whether tensors of a class behave like ``torch.Tensor``, as in a subclass that only adds attributes."""
+"""Caches whether a class behaves like ``torch.Tensor``, as a subclass that only adds attributes does."""
 
 
 def to_local(tensor: torch.Tensor, where: str) -> torch.Tensor:
-    """Return the part of a tensor that this process holds. Raises CaptureError if it cannot be captured exactly."""
+    """Return a DTensor's local shard, or a plain tensor itself, after checking that it can be captured.
+
+    Raises:
+        CaptureError: The tensor cannot be captured exactly. The message refers to it as ``where``.
+    """
     cls = type(tensor)
     is_plain = _is_plain_class.get(cls)
     if is_plain is None:
@@ -157,8 +162,10 @@ def to_local(tensor: torch.Tensor, where: str) -> torch.Tensor:
 
 
 def is_freed(tensor: torch.Tensor) -> bool:
-    """Return whether this tensor's storage was freed, as FSDP does with gathered parameters. Reading it would end the
-    process, or all work on its device."""
+    """Return whether a tensor's storage was freed, as FSDP does with gathered parameters.
+
+    Reading such a tensor would crash the process, or fail all work on its device.
+    """
     is_dense = type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout is torch.strided
     if not is_dense or tensor.is_meta:
         return False
@@ -171,7 +178,7 @@ def is_freed(tensor: torch.Tensor) -> bool:
 
 
 def unexpand(tensor: torch.Tensor) -> torch.Tensor:
-    """Return the tensor without repeated elements: a dimension with stride 0 gets size 1."""
+    """Undo ``expand``: return a view in which each dimension with stride 0 has size 1."""
     if tensor.is_contiguous() or 0 not in tensor.stride():
         return tensor
     for dim, (size, stride) in enumerate(zip(tensor.shape, tensor.stride(), strict=True)):
@@ -181,7 +188,7 @@ def unexpand(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def view_as_bits(tensor: torch.Tensor) -> torch.Tensor:
-    """Return the same memory as integers, so that a comparison distinguishes -0.0 from 0.0, and NaN equals itself."""
+    """View a tensor as integers for bitwise comparison, in which -0.0 differs from 0.0 and NaN equals itself."""
     tensor = tensor.resolve_conj().resolve_neg()
     if tensor.is_complex():
         tensor = torch.view_as_real(tensor)
@@ -189,7 +196,7 @@ def view_as_bits(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def raw_real_view(tensor: torch.Tensor) -> torch.Tensor:
-    """Return the real numbers in a tensor's memory, without a copy. Those of a lazy negation have the other sign."""
+    """View a tensor's memory as real numbers, without a copy. Lazy conjugation and negation are not applied."""
     if tensor.is_conj():
         tensor = tensor.conj()
     if tensor.is_neg():
@@ -200,17 +207,21 @@ def raw_real_view(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def float8_extremes(tensor: torch.Tensor) -> torch.Tensor:
-    """Return three values of a float8 tensor, as float32. If any of its values is not finite, one of these is not.
+    """Reduce a float8 tensor to three float32 values, which are all finite only if the whole tensor is finite.
 
-    torch cannot reduce these types. But each spells infinity and NaN with the highest bits of a sign, or with 0x80."""
+    Torch has no reductions for float8, so this reduces the bits. Every float8 dtype encodes infinity and NaN as the
+    highest bit patterns of either sign, or as 0x80.
+    """
     signed = tensor.view(torch.int8)
     extreme_bits = torch.stack([signed.amax(), signed.amin(), tensor.view(torch.uint8).amax().view(torch.int8)])
     return extreme_bits.view(tensor.dtype).float()
 
 
 def is_finite(tensor: torch.Tensor) -> bool:
-    """Return whether no value is infinite or NaN. A finite sum is the fastest proof. A sum that is not finite may have
-    overflowed, and then the smallest and largest value decide."""
+    """Return whether no element is infinite or NaN.
+
+    A finite sum is the fastest test. A non-finite sum may be an overflow, so the minimum and the maximum then decide.
+    """
     if not tensor.numel() or not (tensor.is_floating_point() or tensor.is_complex()):
         return True
     if tensor.is_complex():
@@ -229,13 +240,13 @@ def is_zero(tensor: torch.Tensor) -> bool:
         return True
     integers = view_as_bits(tensor)
     sample = integers[tuple(slice(None, None, size // 32 | 1) for size in integers.shape)]
-    if scalar(sample.any()):  # so most gradients need not be read completely
+    if scalar(sample.any()):  # avoids a full scan of most non-zero gradients
         return False
     return not scalar(integers.any())
 
 
 def shard_spec_of(tensor: torch.Tensor) -> ShardSpec | None:
-    """Return where a shard belongs, as JSON; None for a plain tensor."""
+    """Return the position of a DTensor's local shard in the global tensor, or None for any other tensor."""
     dtensor_cls = dtensor_class()
     if dtensor_cls is None or not isinstance(tensor, dtensor_cls):
         return None
@@ -249,7 +260,7 @@ def shard_spec_of(tensor: torch.Tensor) -> ShardSpec | None:
 
 
 def without_replica_axes(spec: ShardSpec | None) -> ShardSpec | None:
-    """Return what ``shard_spec_of`` does, without the coordinates that only tell replicas of the same shard apart."""
+    """Drop the coordinates of replicated mesh axes, so that the specs of all replicas of a shard compare equal."""
     if spec is None or len(spec["coordinate"]) != len(spec["placements"]):
         return spec  # not a shard, or this rank is not in the mesh
     axes = zip(spec["coordinate"], spec["placements"], strict=True)

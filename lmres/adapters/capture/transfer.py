@@ -1,10 +1,10 @@
-"""Copy tensors between a device and the host, with little memory on the device.
+"""Copy tensors between a device and the host, using little temporary device memory.
 
-CUDA copies only contiguous memory to and from the host. For any other tensor (channels last, transposed) torch makes a
-temporary of the full size on the device. So such a tensor is copied in pieces, each a small share of the total.
+CUDA transfers only contiguous memory. For any other tensor (channels-last, transposed), torch allocates a full-size
+temporary on the device. This module copies such a tensor in chunks instead, each a small fraction of the total size.
 
-A vault's memory is pinned in pieces, and CUDA refuses a copy that crosses the border of two. So every copy to the host
-is divided at the addresses that are multiples of ``PIN_BYTES``.
+A vault's buffers are pinned in chunks, and CUDA rejects a copy that spans two of them. Every copy to the host is
+therefore split at the addresses that are multiples of ``PIN_BYTES``.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -18,7 +18,7 @@ PIN_BYTES = 64 << 20
 
 
 def choose_chunk_bytes(tensors: Iterable[torch.Tensor]) -> int:
-    """Return how large a temporary may be while these tensors are copied."""
+    """Return the size limit for device temporaries while these tensors are copied."""
     total: int = sum(tensor.nbytes for tensor in tensors if tensor.is_cuda)
     return min(max(total // TARGET_CHUNK_COUNT, MIN_CHUNK_BYTES), MAX_CHUNK_BYTES)
 
@@ -30,8 +30,14 @@ def copy_all(
     chunk_bytes: int = 0,
     non_blocking: bool = False,
 ) -> None:
-    """Copy each source into a tensor of its shape and type. ``most_bytes``: of a temporary, by default
-    ``choose_chunk_bytes``. ``non_blocking``: only queue the copies on the current stream."""
+    """Copy each source tensor into the corresponding target.
+
+    Args:
+        targets: The destinations, with the shapes and dtypes of their sources.
+        sources: The tensors to copy.
+        chunk_bytes: The size limit for device temporaries. If 0, ``choose_chunk_bytes`` picks it.
+        non_blocking: Queue the copies on the current stream without waiting for them.
+    """
     by_direction: dict[tuple[bool, bool], tuple[list[torch.Tensor], list[torch.Tensor]]] = {}
     for target, source in zip(targets, sources, strict=True):
         to_cuda = target.is_cuda
@@ -58,7 +64,7 @@ def copy_all(
 def split_into_batches(
     targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]
 ) -> Iterator[tuple[list[torch.Tensor], list[torch.Tensor]]]:
-    """Divide the arguments of ``copy_all`` into rounds of at most ``PIN_BYTES``."""
+    """Yield ``(targets, sources)`` batches of at most ``PIN_BYTES`` for ``copy_all``, splitting larger tensors."""
     batch_targets: list[torch.Tensor] = []
     batch_sources: list[torch.Tensor] = []
     batch_bytes = 0
@@ -82,8 +88,16 @@ def next_pin_boundary(address: int) -> int:
 def stack_into(
     target: torch.Tensor, rows: Sequence[torch.Tensor], *, chunk_bytes: int = 0, non_blocking: bool = False
 ) -> None:
-    """Copy tensors of one device into the rows of a tensor on the host. Small ones are joined first, so that the copies
-    do not fill the launch queue. The other arguments are those of ``copy_all``."""
+    """Copy device tensors into the rows of a host tensor.
+
+    Small rows are first stacked on the device, so that their copies do not fill the launch queue.
+
+    Args:
+        target: The host tensor, with one row per source.
+        rows: The source tensors, all on the same device.
+        chunk_bytes: The size limit for device temporaries. If 0, ``choose_chunk_bytes`` picks it.
+        non_blocking: Queue the copies on the current stream without waiting for them.
+    """
     chunk_bytes = chunk_bytes or choose_chunk_bytes(rows)
     batch_size = max(1, chunk_bytes // max(1, rows[0].nbytes))
     for start in range(0, len(rows), batch_size):
@@ -93,11 +107,11 @@ def stack_into(
         else:
             stacked = batch[0][None]
         copy_all([target[start : start + batch_size]], [stacked], chunk_bytes=chunk_bytes, non_blocking=non_blocking)
-        del stacked  # the next one may need its memory
+        del stacked  # free the memory for the next batch
 
 
 def to_host(tensor: torch.Tensor) -> torch.Tensor:
-    """Return a contiguous tensor on the host with the same values; the tensor itself if it is one. Waits for them."""
+    """Copy a tensor to contiguous CPU memory, and wait for the copy. A contiguous CPU tensor is returned as is."""
     if not tensor.is_cuda or _can_copy_directly(tensor):
         return tensor.resolve_conj().resolve_neg().contiguous().cpu()
     host_tensor = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
@@ -112,6 +126,7 @@ def _can_copy_directly(tensor: torch.Tensor) -> bool:
 def _split_at_pin_boundaries(
     target: torch.Tensor, source: torch.Tensor
 ) -> tuple[Sequence[torch.Tensor], Sequence[torch.Tensor]]:
+    """Split a device-to-host copy so that no target piece spans two pinned chunks."""
     bytes_to_boundary = next_pin_boundary(target.data_ptr()) - target.data_ptr()
     element_size = target.element_size()
     if target.nbytes <= bytes_to_boundary or target.is_cuda or not source.is_cuda or not target.is_contiguous():
@@ -123,7 +138,10 @@ def _split_at_pin_boundaries(
 def _split_into_chunks(
     target: torch.Tensor, source: torch.Tensor, chunk_bytes: int
 ) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-    """Divide two tensors alike, along their first dimensions: the pieces of a contiguous one are contiguous."""
+    """Yield matching views of two tensors, each of at most ``chunk_bytes``.
+
+    The leading dimensions are split first, so the chunks of a contiguous tensor are contiguous.
+    """
     if source.nbytes <= chunk_bytes:
         yield target, source
         return

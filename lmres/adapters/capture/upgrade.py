@@ -1,28 +1,30 @@
-"""Bring a snapshot of an older format to the present one, when it is read. Its files are not changed.
+"""Upgrade a snapshot from an older format to the current one while it is read. Its files are not modified.
+
+The *notes* of a snapshot are the data that it stores for a resume, in ``extra`` and in named extra tensors.
 
 ====== =========== ===================================================================================================
-format release     differs from the next line in
+format release     differences from the next row
 ====== =========== ===================================================================================================
-1      ``f634b89`` the packing of random generators and of plain values; fewer notes, and fewer of the program's tensors
-1      ``c543680`` no notes about the set-up
-2      0.2.0       its log
+1      ``f634b89`` another encoding of RNG states and plain values; fewer notes, and fewer of the program's tensors
+1      ``c543680`` no notes about the setup
+2      0.2.0       a different log
 3      0.4.0       no description of the models' ``state_dict`` (``StateDictInfo``)
-4                  values and tensors by path, at a forward; no graph of the variables, and no route to the loop
+4                  values and tensors stored by path, captured at a forward pass; no object graph and no call path
 5                  no extra state of modules, and no tensor subclasses (``subclasses``)
-6                  the parts of Grain's iterators, not their states
+6                  stores the components of Grain's iterators instead of their states
 7                  no state at the exit of a loop (``program.loop_end``)
-8                  no learning rates beside the state of a ``Manager``; fewer variables in ``life``
-9                  under ``lmres.enable``, all parts in the files of each rank, and gradients in the own part
-10                 no changes of the structure, no counts of sources, no finished futures
-11     0.7.0       no identity of the training; no setup loops, late objects and hooks, or states of DDP's hooks
+8                  no learning rates with the state of a ``Manager``; fewer process identifiers in ``life``
+9                  with ``lmres.enable``, each rank's files hold all parts, and gradients are in the rank-local part
+10                 no structure changes, no source counts, and no completed futures
+11     0.7.0       no training identity; no setup loops, late objects and hooks, or states of DDP's hooks
 12
 ====== =========== ===================================================================================================
 
-Two releases wrote the number 1, so they are told apart by what a snapshot holds. The names of the notes are spelled
-out here, because they are those of the stored files.
+Two releases wrote format 1, so the snapshot's contents distinguish them. This module spells out the names of the notes,
+because they must match the stored files.
 
-A graph and a route cannot be made from the older notes, so ``resume.old`` restores those. The log of formats 1
-to 4 is not read. Their pickled notes are dropped unread.
+An object graph and a call path cannot be derived from formats 1 to 4, so ``resume.old`` restores these formats. Their
+log is not read, and their pickled notes are dropped without being unpickled.
 """
 
 import json
@@ -49,21 +51,28 @@ _RETAINED_KEY_PREFIXES = (
     "version of Lightning's log",
     "rows of ",
 )
-"""How those keys of ``learned`` begin that are still read."""
+"""Prefixes of the keys in the ``learned`` note that this version still reads."""
 _SETUP = "settings of the set-up"
 _MSGPACK_PREFIX = b"\x95"
-"""MessagePack's list of five. The first release began with the size of torch's state, which is an even number."""
+"""The MessagePack marker for an array of five elements.
+
+The first release's encoding cannot begin with this byte: it begins with the size of torch's RNG state, which is even.
+"""
 _V1_RNG_HEADER = struct.Struct("<III?d?iBd")
 _IN_USE = 1 << 62
 _NOT_IN_USE = -2
-"""Steps of the last use, for objects of which it is not known."""
+"""``_IN_USE`` and ``_NOT_IN_USE`` replace the step of an object's last use where a snapshot did not record it."""
 _WRAPPER_PREFIXES = dict.fromkeys(("DistributedDataParallel", "DataParallel", "DeepSpeedEngine"), "module.")
+"""The parameter name prefix of each wrapper class.
+
+Formats before 4 record only the outermost class, so a compiled model is assumed to wrap DDP if all its names match.
+"""
 _WRAPPER_PREFIXES["OptimizedModule"] = "_orig_mod.module."
 """Before format 4 only the outermost class is known. What ``torch.compile`` wraps counts as DDP if it looks so."""
 
 
 def upgrade_header(meta: dict[str, Any]) -> None:
-    """Add what an older header lacks about the models. Raises CaptureError unless this version reads the format."""
+    """Add the model metadata that an older header lacks, in place. Raises CaptureError for an unsupported format."""
     if meta["format"] not in range(1, FORMAT + 1):
         raise CaptureError(
             f"the saved state has format {meta['format']!r:.40}, and this lmres reads formats 1 to {FORMAT}: use the"
@@ -84,7 +93,7 @@ def upgrade_header(meta: dict[str, Any]) -> None:
 
 
 def upgrade(meta: dict[str, Any], tensors: Tensors) -> None:
-    """Change the description of a snapshot, and add tensors to it. The memory of the snapshot is only read."""
+    """Upgrade the ``meta`` and ``tensors`` dicts in place to the current format. The snapshot's memory is only read."""
     if meta["format"] == 1:
         if "cpu" not in meta["rng"]:
             _pack_generators(meta, tensors)
@@ -97,7 +106,7 @@ def upgrade(meta: dict[str, Any], tensors: Tensors) -> None:
 
 
 def upgrade_packed_rng(data: bytes) -> bytes:
-    """Return the packed random generators of any release as ``rng.pack`` packs them."""
+    """Convert serialized RNG states of any release to the current encoding of ``rng.pack``."""
     if data.startswith(_MSGPACK_PREFIX) or len(data) < _V1_RNG_HEADER.size:
         return data
 
@@ -116,7 +125,7 @@ def upgrade_packed_rng(data: bytes) -> bytes:
 
 
 def _pack_generators(meta: dict[str, Any], tensors: Tensors) -> None:
-    """Make one item of the process's generators, which had one each."""
+    """Merge the separate items for the RNG states of torch, Python and NumPy into the item ``rng.cpu``."""
     old_rng = meta["rng"]
     words_item, version, gauss = old_rng["python"]
     numpy_state = old_rng["numpy"]
@@ -130,6 +139,7 @@ def _pack_generators(meta: dict[str, Any], tensors: Tensors) -> None:
 
 
 def _upgrade_v1_notes(meta: dict[str, Any], tensors: Tensors) -> None:
+    """Re-encode the first release's notes, and add defaults for those that it did not write."""
     notes = json.loads(meta["extra"])
     items = dict(meta["extra_tensors"])
     baseline = json.loads(as_bytes(tensors[items[BASELINE_VALUES]]))
@@ -160,8 +170,10 @@ def _upgrade_v1_notes(meta: dict[str, Any], tensors: Tensors) -> None:
 
 
 def _split_rng_states(data: bytes, initial_bytes: int, iterators: list[list[int]]) -> tuple[bytes, dict[int, Any]]:
-    """Return the generators of the first start, and the notes of the iterators. Their loader, their number of batches
-    and their place are not known, which is noted as 0."""
+    """Split concatenated RNG states into the state at the first start and a record per data loader iterator.
+
+    The first release did not store an iterator's loader, batch count or position, so these fields are set to 0.
+    """
     offset = initial_bytes
     notes = {}
     for number, delivered, *sizes in iterators:
@@ -174,7 +186,10 @@ def _split_rng_states(data: bytes, initial_bytes: int, iterators: list[list[int]
 
 
 def _infer_root_usage(roots: list[dict[str, Any]]) -> list[tuple[int, int]]:
-    """Return number and last use of each root. A part of an earlier root counted as a root too; now it has none."""
+    """Return ``(number, step of last use)`` for each root module.
+
+    The first release also listed submodules of earlier roots as roots. They get the number 0, and are marked unused.
+    """
     usages = []
     count = 0
     earlier_roots = list[set[str]]()
@@ -191,6 +206,7 @@ def _infer_root_usage(roots: list[dict[str, Any]]) -> list[tuple[int, int]]:
 
 
 def _upgrade_value(encoded: Any) -> Any:
+    """Convert a plain value from the first release's tagged encoding."""
     match encoded:
         case {"f": text}:
             return float.fromhex(text)
@@ -204,7 +220,7 @@ def _upgrade_value(encoded: Any) -> Any:
 
 
 def _upgrade_generator_state(encoded: dict[str, Any]) -> Any:
-    """Return the state of a generator that the program has made, as ``rng.get_generator_state`` does."""
+    """Convert the state of a ``random`` or NumPy generator object to the encoding of ``rng.get_generator_state``."""
     ((kind, state),) = encoded.items()
     if kind == "python":
         version, words, gauss = state
@@ -229,6 +245,7 @@ def _upgrade_numpy_state(state: Any) -> Any:
 
 
 def _upgrade_v4_notes(meta: dict[str, Any], tensors: Tensors) -> None:
+    """Add the notes that format 5 introduced, and record that the snapshot has no position in the training loop."""
     notes = json.loads(meta["extra"])
     items = dict(meta["extra_tensors"])
     setup = json.loads(as_bytes(tensors[items[_SETUP]]))
@@ -259,10 +276,18 @@ def _upgrade_v4_notes(meta: dict[str, Any], tensors: Tensors) -> None:
     meta["extra"] = json.dumps(notes)
 
 
-# -- for all steps -----------------------------------------------------------------------------------------------------
+# -- helpers for all upgrades ------------------------------------------------------------------------------------------
 
 
 def _set_note(meta: dict[str, Any], tensors: Tensors, name: str, data: bytes) -> None:
+    """Add or replace a note that is stored as an extra tensor.
+
+    Args:
+        meta: The snapshot's metadata, updated in place.
+        tensors: The snapshot's tensors by item name, updated in place.
+        name: The name of the note.
+        data: The serialized note.
+    """
     items = dict(meta["extra_tensors"])
     item = items.setdefault(name, f"x.{name}")
     tensors[item] = _bytes_to_tensor(data)

@@ -1,21 +1,21 @@
-"""Convert the values of a training state to JSON and back, with their exact types.
+"""Encode the values of a training state as JSON, and decode them with their exact types.
 
-Nothing is pickled. ``None``, booleans, strings, integers, finite floats and lists are written as they are (JSON keeps
-floats exact). Everything else is an object with one key, which names its kind:
+Nothing is pickled. ``None``, booleans, strings, integers, finite floats and lists are written directly (JSON preserves
+floats exactly). Any other value becomes an object whose single key is a type tag:
 
-| kind | holds |
+| tag | value |
 | --- | --- |
 | ``float`` | ``"nan"``, ``"inf"`` or ``"-inf"`` |
-| ``tuple``, ``set``, ``frozenset``, ``size`` | a list |
-| ``dict``, ``ordered``, ``counter`` | pairs of key and value, in order |
-| ``deque`` | its maximum length, then its elements |
-| ``bytes``, ``bytearray``, ``buffer`` (a ``BytesIO``) | hexadecimal digits |
-| ``dtype``, ``device`` | its name |
-| ``numpy`` | type, shape or null (a scalar), hexadecimal digits |
-| ``object`` | module and name of a plain class, then the attributes. Only in an optimizer's state, as GaLore has them |
-| ``tensor`` | the name of the item that has the bytes |
+| ``tuple``, ``set``, ``frozenset``, ``size`` | the list of elements |
+| ``dict``, ``ordered``, ``counter`` | the key-value pairs, in order |
+| ``deque`` | the maximum length and the elements |
+| ``bytes``, ``bytearray``, ``buffer`` (a ``BytesIO``) | a hex string |
+| ``dtype``, ``device`` | the name |
+| ``numpy`` | the dtype, the shape (null for a scalar) and a hex string |
+| ``object`` | the module and name of a plain class, and the attributes; only in optimizer state, such as GaLore's |
+| ``tensor`` | the name of the item that holds the data |
 
-A value of any other type raises an error that says where it was found.
+A value of any other type raises an error that names its location.
 """
 
 import functools
@@ -57,7 +57,18 @@ def _reject_tensor(*_: object) -> NoReturn:
 def encode(
     value: Any, path: ValuePath, put: PutTensor = _reject_tensor, depth: int = 0, *, with_objects: bool = False
 ) -> Json:
-    """Return a value as JSON. ``put`` stores a tensor and returns the name of its item."""
+    """Encode a nested value as JSON.
+
+    Args:
+        value: The value to encode.
+        path: The location of the value, for error messages and for ``put``.
+        put: Called with each tensor and its path. Returns the item name. By default, a tensor raises TypeError.
+        depth: The current nesting depth.
+        with_objects: Also encode nested instances of plain classes, by their attributes.
+
+    Raises:
+        CaptureError: The value contains an unsupported type, or is nested too deeply.
+    """
     cls: type = type(value)
     if cls in _JSON_SCALARS:
         plain: Json = value
@@ -73,7 +84,7 @@ def encode(
     if isinstance(value, (list, tuple, set, frozenset, deque)):
         children: Iterable[object] = value
         if isinstance(value, (set, frozenset)):
-            # The elements of a set have no order of their own.
+            # Sets are unordered, so sort them for a deterministic encoding.
             children = sorted(value, key=repr)
         encoded = [encode_child(child, (*path, index)) for index, child in enumerate(children)]
         if cls is list:
@@ -110,7 +121,10 @@ def encode(
 
 
 def _find_plain_class(module: str, name: str) -> Any:
-    """Return an imported class whose objects are nothing but their attributes, so that making one runs no code."""
+    """Look up an already imported class, and return it if it is plain. Otherwise return None.
+
+    An instance of a plain class consists only of its ``__dict__``, so it can be recreated without running any code.
+    """
     package = module.partition(".")[0]
     if package in sys.stdlib_module_names or package in ("torch", "lmres"):
         return None
@@ -123,7 +137,13 @@ def _find_plain_class(module: str, name: str) -> Any:
 
 
 def decode(value: Any, get: GetTensor = _reject_tensor, into: object = None) -> Any:
-    """Return the original value. ``get(item, into)`` provides a tensor; ``into`` is the object now in its place."""
+    """Rebuild a value from the result of ``encode``.
+
+    Args:
+        value: The encoded value.
+        get: Returns the tensor for an item name. Its second argument is the object at the same position in ``into``.
+        into: The live value that the result will replace, so that ``get`` can reuse its tensors.
+    """
     if isinstance(value, list):
         current_by_index = dict(enumerate(into)) if isinstance(into, (list, tuple)) else {}
         return [decode(child, get, current_by_index.get(index)) for index, child in enumerate(value)]

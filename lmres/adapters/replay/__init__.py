@@ -1,1 +1,1 @@
-"""Compute parts of the model again on generated inputs, so that replicas can compare the results."""
+"""Detect silent data corruption: recompute modules on generated inputs, so that ranks can compare the results."""

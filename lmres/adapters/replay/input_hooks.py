@@ -1,7 +1,7 @@
-"""Forward hooks that record the inputs of modules for one step, and that ``torch.compile`` never sees.
+"""Record the inputs of modules with temporary forward pre-hooks that are hidden from ``torch.compile``.
 
-A function that the program has compiled may call the modules. Dynamo would guard on a hook that it finds there, and
-compile again when the hook is gone. So the hooks are taken off while it compiles. It does not guard on absent hooks.
+A compiled function may call a hooked module. Dynamo would guard on the hook, and recompile once the hook is removed.
+The hooks are therefore uninstalled while Dynamo compiles. Dynamo does not guard on the absence of hooks.
 """
 
 import contextlib
@@ -13,11 +13,11 @@ from torch.nn import Module
 from torch.utils.hooks import RemovableHandle
 
 InputRecorder = Callable[[object, object], None]
-"""Gets the positional and the named arguments of a call."""
+"""A callback that receives the positional and the keyword arguments of a module call."""
 
 
 class InputHooks:
-    """Records the next call of some modules. It is true from the first ``add`` until ``clear``."""
+    """A set of one-shot hooks that record module inputs. It is truthy from the first ``add`` until ``clear``."""
 
     def __init__(self) -> None:
         self._pending: dict[int, tuple[Module, InputRecorder]] = {}
@@ -29,6 +29,7 @@ class InputHooks:
         return self._count > 0
 
     def add(self, module: Module, record: InputRecorder) -> None:
+        """Pass the arguments of the module's next call to ``record``."""
         if not self._count:
             self._register_compiler_callbacks()
         self._count += 1
@@ -36,13 +37,15 @@ class InputHooks:
         self._install(self._count)
 
     def clear(self) -> None:
+        """Remove the remaining hooks and the compiler callbacks."""
         self._remove_all()
         self._pending.clear()
         self._count = 0
-        with contextlib.suppress(ValueError):  # the program has reset the compiler, which removes all callbacks
+        with contextlib.suppress(ValueError):  # raised if the program reset the compiler, which removes all callbacks
             self._callbacks.close()
 
     def _register_compiler_callbacks(self) -> None:
+        """Have Dynamo remove the hooks before each compilation, and reinstall them afterwards."""
         dynamo_callbacks = sys.modules.get("torch._dynamo.callback")
         if dynamo_callbacks is None:
             return
@@ -57,7 +60,7 @@ class InputHooks:
         def hook(module: Module, args: object, kwargs: object) -> None:
             if torch.compiler.is_compiling():  # a tracer without callbacks, such as torch.export
                 return
-            with contextlib.suppress(Exception):  # the module then counts as not called
+            with contextlib.suppress(Exception):  # on failure, the module counts as not called
                 self._handles.pop(key).remove()
                 _, record = self._pending.pop(key)
                 record(args, kwargs)

@@ -1,23 +1,26 @@
-"""Check each operation of a replay on a device: its kernel must give the same bits on every healthy device, must not
-make the host wait, and must fit into the memory that the program needs anyway.
+"""Restrict the operations that a replay may run on a GPU.
 
-Equal results of two runs do not prove that: a kernel with atomic additions may repeat a hundred times, and one that is
-tuned by a benchmark repeats within its process and differs in the next. So on a device only what torch declares
-deterministic is compared:
+Each kernel must give bitwise identical results on every healthy device, must not synchronize with the host, and must
+stay below the program's peak memory usage.
+
+Two equal results do not prove determinism. A kernel with atomic additions may give the same result a hundred times, and
+an autotuned kernel is reproducible within a process but differs between processes. Replay therefore compares only the
+kernels that torch declares deterministic:
 
 ====================================================== ===============================================================
-kernel                                                 in a replay
+kernel                                                 treatment in a replay
 ====================================================== ===============================================================
-of torch, with a deterministic version                 that version runs
-of torch, without one (torch warns)                    the part is not covered
-the backward of fused attention                        left out; the rest of the part is compared
-a convolution whose plan a benchmark may have chosen   the part is not covered
-of an extension or of Triton                           the part is not covered
+torch kernel with a deterministic version              the deterministic version runs
+torch kernel without one (torch warns)                 the module is not covered
+backward of fused attention                            skipped; the rest of the module is compared
+convolution whose plan may have been autotuned         the module is not covered
+extension or Triton kernel                             the module is not covered
 ====================================================== ===============================================================
 
-Torch's switch holds for all threads. In its strict mode a kernel of another thread, such as one that prepares batches
-on the device, would raise into the program. So the switch only warns, and this module treats a warning as an error.
-Fused attention needs a rule of its own: its backward is deterministic only in strict mode, and it warns only once.
+Torch's deterministic mode applies to all threads. In strict mode, it would raise errors in the program's other threads,
+such as one that prepares batches on the device. This module therefore uses ``warn_only``, and treats the replay
+thread's warnings as errors. Fused attention is a special case, because its backward is deterministic only in strict
+mode, and it warns only once.
 """
 
 import contextlib
@@ -38,30 +41,30 @@ from lmres.adapters.interpose import patches, table
 _WARNING_KEYWORD = "deterministic"
 _BUILTIN_NAMESPACES = frozenset({"aten", "prim", "prims", "profiler"})
 _KERNEL_FREE_MODULES = ("torch.nn.", "torch.utils.checkpoint")
-"""Where torch has autograd functions that only call other code: for hooks, and to compute a forward again."""
+"""Torch modules whose autograd functions launch no kernels themselves: module hooks and activation checkpointing."""
 _HOST_SYNC_TAGS = frozenset({torch.Tag.data_dependent_output, torch.Tag.dynamic_output_shape})
 USABLE_HEADROOM_FRACTION = 0.9
-"""The rest of the room is for the workspaces of kernels, which are not seen."""
+"""The fraction of the headroom that a replay may use. The rest is for kernel workspaces, which are not tracked."""
 MIN_HEADROOM_BYTES = 1 << 16
-"""The room that is assumed if the allocator does not count."""
+"""The minimum headroom that is assumed if the allocator has no statistics."""
 BLOCK_BYTES = 512
-"""The caching allocator rounds sizes up to this."""
+"""The caching allocator rounds each allocation up to a multiple of this size."""
 
 
 class NotComparable(Exception):
-    """The part must not be replayed on this device. The message says why."""
+    """The module uses an operation that is not allowed in a replay on a GPU. The message gives the reason."""
 
 
 @contextlib.contextmanager
 def deterministic() -> Iterator[None]:
-    """Use deterministic kernels where they exist."""
+    """Prefer deterministic kernels and disable cuDNN benchmarking within the block."""
     was_enabled = torch.are_deterministic_algorithms_enabled()
     was_warn_only = torch.is_deterministic_algorithms_warn_only_enabled()
     cudnn = torch.backends.cudnn
     saved_benchmark = cudnn.benchmark
     saved_deterministic = cudnn.deterministic
     try:
-        # The public function also overwrites a setting of Inductor.
+        # ``torch.use_deterministic_algorithms`` would also overwrite an Inductor setting.
         torch._C._set_deterministic_algorithms(True, warn_only=was_warn_only or not was_enabled)
         cudnn.benchmark = False
         cudnn.deterministic = True
@@ -74,11 +77,15 @@ def deterministic() -> Iterator[None]:
 
 @contextlib.contextmanager
 def require_comparable_kernels() -> Iterator[None]:
-    """Apply the rules of this module. Raises NotComparable."""
+    """Run the block with deterministic kernels only.
+
+    Raises:
+        NotComparable: An operation may be nondeterministic, or would synchronize with the host.
+    """
     cudnn = torch.backends.cudnn
     replay_thread = threading.get_ident()
     alerts = []
-    # cuDNN's plans are cached by shapes and by the deterministic flag, however they were chosen.
+    # cuDNN plans are cached by shape and deterministic flag, so a replay could reuse a plan that was autotuned.
     is_tuned = cudnn.benchmark and (cudnn.deterministic or torch.are_deterministic_algorithms_enabled())
     original_showwarning = warnings.showwarning
 
@@ -86,10 +93,11 @@ def require_comparable_kernels() -> Iterator[None]:
         if threading.get_ident() == replay_thread:
             if _WARNING_KEYWORD in str(message):
                 alerts.append(str(message))
-        elif _WARNING_KEYWORD not in str(message):  # the other thread has not asked for deterministic kernels
+        elif _WARNING_KEYWORD not in str(message):  # other threads did not ask for determinism warnings
             original_showwarning(message, *details)
 
-    # A thread of autograd would get its own workspace of cuBLAS for our stream, and its warnings would be lost.
+    # Run the backward in this thread. An autograd thread would allocate another cuBLAS workspace for the stream, and
+    # its warnings would be lost.
     with warnings.catch_warnings(), torch.autograd.set_multithreading_enabled(False):
         warnings.filterwarnings("always", f".*{_WARNING_KEYWORD}")
         patch = patches.TemporaryPatch(table.REPLAY_WARNINGS, warnings, {"showwarning": on_warning})
@@ -102,8 +110,10 @@ def require_comparable_kernels() -> Iterator[None]:
 
 
 def check_graph(outputs: Iterable[torch.Tensor]) -> None:
-    """Raise NotComparable if an autograd function has computed these outputs. It may start kernels that torch does not
-    see."""
+    """Raise NotComparable if the autograd graph of the outputs contains a custom autograd function.
+
+    Such a function may launch kernels that bypass torch's dispatcher.
+    """
     stack = [tensor.grad_fn for tensor in outputs]
     seen = {None}
     while stack:
@@ -121,7 +131,11 @@ def check_graph(outputs: Iterable[torch.Tensor]) -> None:
 
 
 class _KernelCheckMode(TorchDispatchMode):  # type: ignore[misc]
-    """Checks each operation before it runs. ``is_tuned``: convolutions may use plans that a benchmark has chosen."""
+    """A dispatch mode that raises NotComparable before an operation that is not allowed in a replay.
+
+    Args:
+        is_tuned: Whether convolutions may use plans that ``cudnn.benchmark`` has chosen.
+    """
 
     def __init__(self, *, is_tuned: bool) -> None:
         super().__init__()
@@ -130,6 +144,14 @@ class _KernelCheckMode(TorchDispatchMode):  # type: ignore[misc]
     def __torch_dispatch__(
         self, func: OpOverload, types: object, args: Sequence[Any] = (), kwargs: dict[str, object] | None = None
     ) -> object:
+        """Check an operation and run it, with substitutes for fused dropout and for the attention backward.
+
+        Args:
+            func: The operator.
+            types: The tensor subclasses among the arguments. Unused.
+            args: The operator's positional arguments.
+            kwargs: The operator's keyword arguments.
+        """
         kwargs = kwargs or {}
         name = func.overloadpacket.__name__
         if func.namespace not in _BUILTIN_NAMESPACES:
@@ -140,7 +162,7 @@ class _KernelCheckMode(TorchDispatchMode):  # type: ignore[misc]
             raise NotComparable(f"it makes the host wait for the device ({func})")
 
         if "attention" in name and name.endswith("backward"):
-            # Tensors of the gradients' shapes, so that the layers before and after are still compared.
+            # Return substitutes with the gradients' shapes, so that the surrounding layers are still compared.
             grad_output, query, key, value = args[:4]
             grad_query = grad_output if grad_output.shape == query.shape else query
             gradients = [grad_query.clone(), key.clone(), value.clone()]
@@ -148,7 +170,7 @@ class _KernelCheckMode(TorchDispatchMode):  # type: ignore[misc]
             return *gradients, *padding
 
         if name == "native_dropout":
-            # Torch's fused dropout names no generator. This one draws from the one that the replay seeds and restores.
+            # Fused dropout takes no generator. This replacement draws from the one that the replay seeds and restores.
             tensor, drop_probability, train = args
             if train is not False and drop_probability < 1:
                 keep_probability = 1 - drop_probability
@@ -158,7 +180,14 @@ class _KernelCheckMode(TorchDispatchMode):  # type: ignore[misc]
 
 
 def _syncs_with_host(func: OpOverload, name: str, args: Sequence[torch.Tensor], kwargs: dict[str, Any]) -> bool:
-    """Return whether the host would wait for the device in this operation."""
+    """Return whether an operation would make the host wait for the device.
+
+    Args:
+        func: The operator.
+        name: The operator's name, without namespace and overload.
+        args: The operator's positional arguments.
+        kwargs: The operator's keyword arguments.
+    """
     if name == "copy_":
         target, source = args[:2]
         non_blocking = args[2] if len(args) > 2 else kwargs.get("non_blocking")
@@ -167,7 +196,7 @@ def _syncs_with_host(func: OpOverload, name: str, args: Sequence[torch.Tensor], 
         source = args[0]
         target_device = kwargs.get("device") or source.device
         return source.is_cpu != (target_device.type == "cpu") and not kwargs.get("non_blocking")
-    if name == "index":  # only a mask decides about the shape
+    if name == "index":  # the output shape depends on the data only if an index is a mask
         source, indices = args[:2]
         return not source.is_cpu and any(index is not None and index.element_size() == 1 for index in indices)
 
@@ -177,37 +206,41 @@ def _syncs_with_host(func: OpOverload, name: str, args: Sequence[torch.Tensor], 
 
 
 class HeadroomExceeded(Exception):
-    """The replay would need more device memory than the program itself."""
+    """The replay would raise the device's memory usage above the program's peak."""
 
 
 class MemoryHeadroom:
-    """Knows the program's peak on each device. The program may reset torch's count at any time.
+    """Tracks how much device memory a replay can use without exceeding the program's peak usage.
 
-    At a boundary the activations are gone. The *room* is the distance from there to that peak.
+    Activations are freed by the step boundary. The *headroom* is the difference between the peak and the usage at that
+    point. This class remembers each device's peak, because the program may reset torch's statistics at any time.
     """
 
     def __init__(self) -> None:
         self._peaks: dict[torch.device, int] = {}
 
     def record_peak(self, device: torch.device) -> int | None:
-        """Read torch's count. Return the highest peak so far, None if the allocator does not count."""
+        """Update and return the device's peak usage in bytes, or return None if the allocator has no statistics."""
         try:
             self._peaks[device] = max(torch.cuda.max_memory_allocated(device.index), self._peaks.get(device, 0))
-        except (RuntimeError, AttributeError):  # the program has plugged in its own
+        except (RuntimeError, AttributeError):  # the program uses a custom allocator
             return None
         return self._peaks[device]
 
     def available_bytes(self, device: torch.device, roots: Iterable[Module]) -> int:
-        """Return how many bytes a replay may take now."""
+        """Return how many bytes a replay may allocate now.
+
+        Without allocator statistics, this is estimated from the gradients that ``roots`` have yet to allocate.
+        """
         if peak := self.record_peak(device):
             return int(USABLE_HEADROOM_FRACTION * (peak - torch.cuda.memory_allocated(device.index)))
 
-        sizes = [0]  # of the gradients that the step will certainly allocate
+        sizes = [0]  # per model, the bytes of the gradients that the step will certainly allocate
         for root in roots:
             without_grad = (param for param in root.parameters() if param.requires_grad and param.grad is None)
             shards = [getattr(param, "_local_tensor", param) for param in without_grad]
             grad_sizes = [shard.numel() * shard.element_size() for shard in shards if shard.device == device]
-            # DDP may move each one into its bucket at once.
+            # DDP may move each gradient into its bucket immediately, so only one is allocated at a time.
             if getattr(root, "gradient_as_bucket_view", False):
                 sizes.append(max(grad_sizes, default=0))
             else:
@@ -216,8 +249,10 @@ class MemoryHeadroom:
 
 
 class MemoryLimit(TorchDispatchMode):  # type: ignore[misc]
-    """Raises NoRoom before an operation whose results would exceed ``room`` bytes, with the earlier ones that still
-    live. It may be entered several times."""
+    """A dispatch mode that limits the live device memory allocated under it to ``limit_bytes``.
+
+    It raises HeadroomExceeded before an operation whose outputs would exceed the limit. It may be entered repeatedly.
+    """
 
     def __init__(self, limit_bytes: int) -> None:
         super().__init__()
@@ -227,6 +262,14 @@ class MemoryLimit(TorchDispatchMode):  # type: ignore[misc]
     def __torch_dispatch__(
         self, func: OpOverload, types: object, args: Sequence[object] = (), kwargs: dict[str, Any] | None = None
     ) -> object:
+        """Run an operation if its outputs fit within the limit, and track their storages.
+
+        Args:
+            func: The operator.
+            types: The tensor subclasses among the arguments. Unused.
+            args: The operator's positional arguments.
+            kwargs: The operator's keyword arguments.
+        """
         kwargs = kwargs or {}
         device_inputs = _device_tensors((args, kwargs))
         allocates = any(output.alias_info is None and "Tensor" in str(output.type) for output in func._schema.returns)
@@ -259,13 +302,20 @@ class MemoryLimit(TorchDispatchMode):  # type: ignore[misc]
 def _predict_output_bytes(
     func: OpOverload, args: Sequence[object], kwargs: dict[str, object], device_inputs: list[torch.Tensor]
 ) -> int:
-    """Return the size of an operation's results, by running it on the meta device."""
+    """Predict the total size of an operation's outputs by running it on the meta device.
+
+    Args:
+        func: The operator.
+        args: The operator's positional arguments.
+        kwargs: The operator's keyword arguments.
+        device_inputs: The device tensors among the arguments. Their size is the estimate if the meta run fails.
+    """
     if func is torch.ops.aten._unsafe_view.default:
         return 0
     args, kwargs = pytree.tree_map(_to_meta, (args, kwargs))
     try:
         return sum(map(_allocated_bytes, _device_tensors(func(*args, **kwargs))))
-    except (RuntimeError, TypeError, AssertionError):  # no meta kernel; an error of the arguments comes again
+    except (RuntimeError, TypeError, AssertionError):  # no meta kernel, or bad arguments that fail again later
         return sum(map(_allocated_bytes, device_inputs))
 
 

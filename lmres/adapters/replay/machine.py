@@ -1,7 +1,7 @@
-"""Describe the machine, as far as the last bits of a result depend on it.
+"""Identify the hardware and software properties that affect floating-point results.
 
-Another processor, number of threads or library version may add numbers in another order. Ranks that differ in these are
-not compared: neither their states nor their replays.
+A different processor, thread count or library version may add numbers in a different order. If ranks differ in these
+properties, neither their states nor their replay results are compared.
 """
 
 from functools import lru_cache
@@ -13,7 +13,7 @@ from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 
 
 def signature() -> str:
-    """Return a text that is the same on all ranks whose results are equal bit for bit."""
+    """Describe the CPU, GPU, thread count and library versions. Ranks are compared only if these strings match."""
     properties = [torch.__version__, torch.backends.cpu.get_cpu_capability(), _cpu_model()]
     properties.append(f"{torch.get_num_threads()} threads")
     if torch.cuda.is_initialized():  # torch.cuda.is_available() would open the driver
@@ -26,7 +26,7 @@ def signature() -> str:
 def _cudnn_version() -> str:
     try:
         return str(torch.backends.cudnn.version())
-    except Exception as error:  # torch refuses a foreign cuDNN, also in a program that never uses it
+    except Exception as error:  # torch rejects an incompatible cuDNN, even if the program never uses it
         reraise_if_from_signal(error)
         return "unknown"
 

@@ -1,11 +1,12 @@
-"""Find the parts of a model that can be computed separately.
+"""Find the modules of a model that can be replayed in isolation, and record the shapes of their inputs.
 
-A part is a module that computes something: each module without children, and each module with children that holds at
-most a quarter of the model. (A larger one costs too much, and its children are parts themselves.) A part is covered if
-its inputs can be generated (floating-point tensors, and integers for embeddings) and if its framework can compute it a
-second time without changing the program (``Framework.replay_problem``).
+A *replay part* is a leaf module, or a module with children that holds at most a quarter of the model's parameters.
+Larger modules are too expensive to replay, and their children are parts anyway.
 
-In a model that is divided among ranks, and in compiled code, stand-ins are computed (``stand_in_factory``).
+A part is *covered* if its inputs can be generated (floating-point tensors, and indices for embeddings), and if its
+framework can recompute it without side effects on the program (``Framework.replay_problem``).
+
+For sharded models and compiled code, a stand-in is replayed instead of the module (see ``stand_ins``).
 """
 
 from __future__ import annotations
@@ -39,22 +40,28 @@ from lmres.adapters.spi.side_effects import is_compiled
 MAX_PARAMETER_FRACTION = 0.25
 COMPILED = "it is compiled"
 _CONTAINERS = frozenset({"Sequential", "ModuleList", "ModuleDict", "Identity", "ParameterList", "ParameterDict"})
-# The only modules of torch that are computed. All others are wrappers that do something with the modules below them.
+# The torch packages whose modules are replayed. Torch's other module classes are wrappers that act on their children.
 _TORCH_LAYER_PACKAGES = ("torch.nn.modules.", "torch.nn.utils.", "torch.ao.nn.")
 _WRAPPERS = frozenset({"FullyShardedDataParallel", "DistributedDataParallel", "SyncBatchNorm"})
 _PARALLELISM_LIBRARIES = frozenset({"deepspeed", "fairscale", "megatron", "apex", "horovod", "colossalai"})
 _DISTRIBUTED_TENSOR_CLASSES = frozenset({"DTensor", "AsyncCollectiveTensor"})
-"""What tensor parallelism passes between modules."""
+"""The tensor classes that tensor parallelism passes between modules."""
 _FSDP_ATTRIBUTES = ("_handle", "_flat_param", "_fsdp_wrapped_module")
 _PROCESS_GROUP_TYPES = (dist.ProcessGroup, dist.DeviceMesh) if dist.is_available() else ()
 
 
 InputSpec: TypeAlias = TensorSpec | bool | int | float | str | None
-"""An argument of a part: the form of a tensor, or a plain value."""
+"""One flattened argument of a module call: a tensor's spec, or a plain value."""
 
 
 class CallInputs(NamedTuple):
-    """The arguments of a call. ``size``: the number of elements of their tensors."""
+    """The recorded arguments of a module call.
+
+    Attributes:
+        leaves: The flattened arguments.
+        tree: The pytree structure of ``(args, kwargs)``.
+        size: The total number of elements of the tensor arguments.
+    """
 
     leaves: list[InputSpec]
     tree: pytree.TreeSpec
@@ -63,23 +70,23 @@ class CallInputs(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class ReplayPart:
-    """One module that may be replayed.
+    """A module that is a candidate for replay, with its recorded inputs and its replay status.
 
     Attributes:
-        problem: Why it is not covered.
-        gathered: In how many consecutive turns its parameters were gathered.
-        seen: The largest arguments of its calls.
-        cast: Whether autocast was on in that call, and its type. It may be on only inside of the model.
-        device: The CUDA device that computed that call, or None.
-        batch: The batch size of that step.
-        lack: Why the device had no room for it in its last turn.
-        has_repeated: Its last results on the device were equal.
-        share: The fraction of this rank's parameters for which this is the smallest part.
-        first_labels: The integers and texts that it held in its first turn.
-        stand_ins: Makes its ``stand_in``; None if the module itself is computed.
-        twins: The other modules that the stand-in stands for.
-        has_form: Its weight tells its input.
-        is_compiled: It must get no hook.
+        skip_reason: Why the module cannot be replayed, or empty.
+        gathered_streak: The number of consecutive replay attempts that found the parameters gathered.
+        inputs: The arguments of the largest recorded call.
+        autocast: Whether autocast was enabled in that call, and its dtype. It may be enabled only inside the model.
+        device: The CUDA device of that call, or None.
+        batch_size: The model's batch size in the step of that call.
+        memory_shortage: Why the last replay did not fit into device memory, or empty.
+        is_reproducible: Whether all runs of the last replay on the device gave the same result.
+        parameter_fraction: The fraction of this rank's parameters for which this is the smallest covered part.
+        initial_labels: The module's integer and string attributes at its first replay.
+        stand_in_factory: Builds ``stand_in``. None if a copy of the module itself is replayed.
+        equivalent_modules: Other modules with an identical stand-in, which this part also represents.
+        has_inferred_input: Whether the input shape was derived from the module's weight instead of being recorded.
+        is_compiled: Whether the module runs in compiled code, and therefore must not get a hook.
     """
 
     name: str
@@ -106,8 +113,11 @@ class ReplayPart:
         return [self.module, *self.equivalent_modules]
 
     def recheck(self) -> str:
-        """Check the part again when its turn comes, because hooks and parameters may have changed. A part whose
-        parameters are gathered in every turn is never computed. This is reported as a problem."""
+        """Return why the part cannot be replayed now, or an empty string if it can. Rebuilds the stand-in, if any.
+
+        Call this before each replay, because hooks and parameters may have changed. Parameters that stay gathered count
+        as a reason too, because the part would never be computed.
+        """
         if self.stand_in_factory is not None:
             self.stand_in = self.stand_in_factory.build(_stand_in_source(self.framework, self.module))
             return _check_stand_in(self.stand_in)
@@ -124,7 +134,7 @@ class ReplayPart:
         return ""
 
     def copy_for_replay(self) -> Module | None:
-        """Return the module to call, or None if this rank has nothing to compute."""
+        """Return a copy of the module or its stand-in to run, or None if this rank has nothing to compute."""
         if self.stand_in_factory is not None:
             return replay_copy.copy_for_replay(self.stand_in)
 
@@ -138,8 +148,14 @@ class ReplayPart:
 
 @dataclass(slots=True)
 class ReplayCatalog:
-    """All parts of the program's models. ``batch``: the largest batch size of the steps whose inputs were recorded.
-    ``current_batch_size``: that of the last one. ``untraced``: why the inputs inside of compiled code are not all known."""
+    """The replay parts of all of the program's models.
+
+    Attributes:
+        all: Every part, covered or not.
+        max_batch_size: The largest batch size among the steps whose inputs were recorded.
+        current_batch_size: The batch size of the latest such step.
+        trace_error: Why tracing did not find all module inputs inside compiled code, or empty.
+    """
 
     all: list[ReplayPart] = field(default_factory=list)
     max_batch_size: int = 0
@@ -148,9 +164,10 @@ class ReplayCatalog:
 
     @staticmethod
     def from_models(roots: list[Module]) -> ReplayCatalog:
+        """Find the parts of the models, and merge those with identical stand-ins."""
         unique_parts: dict[Hashable, ReplayPart] = {}
         signature_ids: dict[Hashable, int] = {}
-        # A module is in several parts, and a model with experts has very many.
+        # Cached, because a module belongs to several parts, and a mixture-of-experts model has very many modules.
         signature_id = functools.cache(lambda module: signature_ids.setdefault(signature(module), len(signature_ids)))
 
         for index, root in enumerate(roots):
@@ -169,6 +186,7 @@ class ReplayCatalog:
 
     @property
     def covered(self) -> list[ReplayPart]:
+        """The parts that can be replayed and whose inputs are known."""
         return [part for part in self.all if not part.skip_reason and part.inputs is not None]
 
     def skip_reason(self, part: ReplayPart) -> str:
@@ -180,7 +198,7 @@ class ReplayCatalog:
         return "it was not called"
 
     def assign_parameter_fractions(self, roots: list[Module]) -> None:
-        """Set the shares of the covered parts."""
+        """Set each covered part's ``parameter_fraction``. A parameter counts for the smallest part that contains it."""
         sizes = {id(parameter): parameter.numel() for root in roots for parameter in root.parameters()}
         total = sum(sizes.values()) or 1
         smallest_first = sorted(self.covered, key=lambda part: sum(1 for _ in part.module.modules()))
@@ -189,7 +207,12 @@ class ReplayCatalog:
             part.parameter_fraction = sum(sizes.pop(id(parameter), 0) for parameter in parameters) / total
 
     def trace_compiled_inputs(self, roots: list[Module], arguments: Arguments) -> None:
-        """Record the inputs of the compiled parts. ``arguments``: those of the forward that begins now."""
+        """Find the inputs of the compiled parts by tracing the model on the meta device.
+
+        Args:
+            roots: The program's models. Tracing is skipped if there are several.
+            arguments: The arguments of the forward pass that is about to run.
+        """
         compiled_parts = [
             part for part in self.all if part.is_compiled and not part.skip_reason and part.inputs is None
         ]
@@ -216,8 +239,16 @@ class ReplayCatalog:
         self.trace_error = trace_inputs(model, stand_ins, arguments, on_call)
 
     def record(self, part: ReplayPart, args: object, kwargs: object, device: torch.device | None = None) -> None:
-        """Record the arguments of a call, if they are larger than those recorded before. ``device``: where they would
-        be, if they are on the meta device."""
+        """Record a call's arguments as the part's inputs, if they are larger than those recorded so far.
+
+        If an argument cannot be generated, set the part's ``skip_reason`` instead.
+
+        Args:
+            part: The part whose module was called.
+            args: The positional arguments of the call.
+            kwargs: The keyword arguments of the call.
+            device: The real device of the arguments, if the call was traced on the meta device.
+        """
         if part.has_inferred_input and part.inputs is not None:
             part.autocast = _autocast_state(part.inputs.leaves)
             return
@@ -251,6 +282,14 @@ class ReplayCatalog:
 
 
 def _set_inputs(part: ReplayPart, specs: list[InputSpec], tree: pytree.TreeSpec, size: int) -> None:
+    """Store a part's inputs, together with its device and the current autocast state.
+
+    Args:
+        part: The part to update.
+        specs: The flattened arguments.
+        tree: The pytree structure of ``(args, kwargs)``.
+        size: The total number of elements of the tensor arguments.
+    """
     input_specs = [leaf for leaf in specs if isinstance(leaf, TensorSpec)]
     tensors = [*input_specs, *part.module.parameters(), *part.module.buffers()]
     part.device = next((tensor.device for tensor in tensors if tensor.device.type == "cuda"), None)
@@ -264,24 +303,25 @@ def _autocast_state(specs: list[InputSpec]) -> tuple[bool, torch.dtype | None]:
 
 
 def device_type_of(leaves: list[InputSpec]) -> str:
-    """Return the type of device that computes with these arguments."""
+    """Return the device type of the first tensor argument, or ``"cpu"`` if there is none."""
     return next((leaf.device.type for leaf in leaves if isinstance(leaf, TensorSpec)), "cpu")
 
 
 def embedding_size(module: Module) -> int | None:
-    """Return the number of indices that are valid for all embeddings of the module; None if it has none."""
+    """Return the smallest ``num_embeddings`` in the module, or None if it contains no embedding."""
     classes = (torch.nn.Embedding, torch.nn.EmbeddingBag)
     return min((layer.num_embeddings for layer in module.modules() if isinstance(layer, classes)), default=None)
 
 
 def _unwrap_root(root: Module) -> tuple[Framework, Module]:
-    """Return the framework of a root, and the program's model in it."""
+    """Return the framework that manages a root module, and the model inside the root's wrappers."""
     root = unwrap_module(root)
     framework = framework_of(root)
     return framework, unwrap_module(framework.inner(root))
 
 
 def _find_parts(index: int, root: Module) -> Iterator[ReplayPart]:
+    """Yield the replay parts of the root module with the given index, including those that must be skipped."""
     root_framework, model = _unwrap_root(root)
     stand_ins = StandInFactory(root)
     layer_ids = set(map(id, root_framework.replay_layers(unwrap_module(root))))
@@ -329,7 +369,14 @@ def _find_parts(index: int, root: Module) -> Iterator[ReplayPart]:
 
 
 def _attach_stand_in(part: ReplayPart, stand_ins: StandInFactory, source: Module, memo: dict[int, Module]) -> None:
-    """Build the part's stand-in from ``source``, and derive its input from its weight if possible."""
+    """Build a part's stand-in, and infer its input from its weight if possible.
+
+    Args:
+        part: The part to update.
+        stand_ins: The stand-in factory of the part's model.
+        source: The part's module, or the plain layer that its framework provides as a replacement.
+        memo: The stand-ins that were already built, by id of the original module.
+    """
     part.stand_in_factory = stand_ins
     part.stand_in = stand_ins.build(source, memo if source is part.module else None)
 
@@ -345,13 +392,14 @@ def _count_parameters(module: Module) -> int:
 
 
 def _stand_in_source(framework: Framework, module: Module) -> Module | None:
-    """Return the module from which a stand-in is made; None if the framework replays in its own way."""
+    """Return the module to build a stand-in from, or None if the framework replays the module without one."""
     if framework is PLAIN_PYTORCH:
         return module
     return framework.stand_in_for(module)
 
 
 def _check_submodules(module: Module, check: Callable[[Module], str]) -> str:
+    """Return the first non-empty result of ``check`` for the module and its descendants, or an empty string."""
     for submodule in module.modules():
         if reason := check(submodule):
             return reason
@@ -359,7 +407,7 @@ def _check_submodules(module: Module, check: Callable[[Module], str]) -> str:
 
 
 def _check_stand_in_member(module: Module) -> str:
-    """Return why this module cannot be inside of a stand-in; empty if it can."""
+    """Return why a stand-in cannot contain this module, or an empty string if it can."""
     if unwrap_module(module) is not module:
         return ""
     if reason := _check_wrapper(module):
@@ -370,6 +418,7 @@ def _check_stand_in_member(module: Module) -> str:
 
 
 def _check_stand_in(stand_in: Module) -> str:
+    """Return why a stand-in cannot be replayed, or an empty string if it can."""
     for parameter in stand_in.parameters():
         if not parameter.is_floating_point():
             return f"a parameter is a tensor of {parameter.dtype}, which replay cannot generate"
@@ -382,7 +431,7 @@ def _is_compiled(module: Module) -> bool:
 
 
 def _check_module(framework: Framework, module: Module) -> str:
-    """Return why this module cannot be computed separately; empty if it can."""
+    """Return why a module cannot be replayed with its real parameters, or an empty string if it can."""
     submodules = [submodule for submodule in module.modules() if submodule is not module]
     if any(map(_is_compiled, submodules)):
         return COMPILED
@@ -402,7 +451,7 @@ def _check_module(framework: Framework, module: Module) -> str:
 
 
 def _check_wrapper(module: Module) -> str:
-    """Return why neither this module nor its children can be computed separately; empty if they may be."""
+    """Return why a module and all its descendants must be skipped, or an empty string if they need not be."""
     attributes = vars(module)
     cls = framework_of(module).class_of(module)
     if any(name in attributes or name in module._parameters or name in module._modules for name in _FSDP_ATTRIBUTES):

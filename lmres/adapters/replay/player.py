@@ -1,10 +1,11 @@
-"""Compute one part of the model again at a regular interval, and report a digest of the result.
+"""Replay one module of the model at a regular interval, and report a digest of its outputs and gradients.
 
-The README has the rules. Nothing is left behind: random generators are restored, and gradients are returned by
-``torch.autograd.grad``, so none accumulate. A part that fails is skipped and reported. The program sees no error.
+The README explains which results are compared. A replay has no side effects: RNG states are restored, and gradients
+come from ``torch.autograd.grad``, so they do not accumulate. A module whose replay fails is skipped and reported, and
+the program never sees the error.
 
-A hook on the module records its inputs in the step before its turn. In the first step after a worker start, all modules
-have such hooks. Compiled modules get none (``stand_ins.trace_inputs``).
+A hook records a module's input shapes in the step before its replay. In the first step after a worker starts, all
+modules have such hooks. Compiled modules get no hooks, and are traced instead (``stand_ins.trace_inputs``).
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ MAX_BATCH_SIZE = 8
 MAX_REASONS = 3
 RUNS = 2
 CONFIRMATION_RUNS = 4
-"""On a device. A part is in doubt in its first turn, and after two of its results have differed."""
+"""Number of runs on a GPU in a part's first replay, and after two of its results have differed."""
 NONDETERMINISTIC = "repeated computations give different results"
 
 _R = TypeVar("_R")
@@ -49,8 +50,16 @@ _R = TypeVar("_R")
 
 @dataclass(slots=True, kw_only=True)
 class _PendingReplay:
-    """A replay whose results a device still computes. ``held``: of the tensors that the module holds. ``times``: events
-    before and after. ``doubted``: the earlier replay whose results differed, if this one is to explain that."""
+    """A replay that is queued on a GPU, and whose results have not been read yet.
+
+    Attributes:
+        index: The part's position in the rotation.
+        description: The result of ``_describe_computation``.
+        buffers_digest: The digest of the module's buffers and tensor attributes.
+        results: One digest of the outputs and gradients per run.
+        timing_events: The CUDA events before and after the runs.
+        retry_of: The earlier replay whose differing results caused this retry, if any.
+    """
 
     step: int
     index: int
@@ -68,14 +77,14 @@ class _PendingReplay:
 
 @dataclass(eq=False)
 class Replayer:
-    """Replays the parts of the program's models in turn.
+    """Replays the parts of the program's models in rotation, and reports the results.
 
-    Attributes:
-        every: The steps between two replays. It may change, but on all ranks at the same step.
-        tell: Gets each result, as the keywords of ``WorkerVault.report_replay``.
-        covered: Gets the number of covered modules, the number of all, and why the rest is not covered.
-        learns: First compute each part once, one per step, to learn which ranks compute the same.
-        learns_stand_ins: Do that if all parts are stand-ins, which are few.
+    Args:
+        interval_steps: The number of steps between two replays. It may change, but only on all ranks at the same step.
+        on_result: Called for each result, with the keyword arguments of ``WorkerVault.report_replay``.
+        on_coverage: Called with the number of covered modules, the total number, and the reasons for skipping the rest.
+        calibrates: Begin by replaying every part once, one per step, to learn which ranks compute equal results.
+        calibrates_stand_ins: Calibrate at least if all parts are stand-ins, of which there are few.
     """
 
     interval_steps: int
@@ -86,9 +95,9 @@ class Replayer:
 
     def __post_init__(self) -> None:
         self.devices: set[torch.device] = set()
-        """The CUDA devices that compute parts."""
+        """The CUDA devices on which parts are replayed."""
         self.model_count = 0
-        """The number of models whose parts it holds."""
+        """The number of models from which the parts were collected."""
         self._stage: Literal["new", "recording", "playing"] = "new"
         self._catalog = ReplayCatalog()
         self._rotation: list[ReplayPart] = []
@@ -99,7 +108,7 @@ class Replayer:
         self._device_s = 0.0
 
     def reset(self) -> None:
-        """Find the parts again, because the program has other models now."""
+        """Discard the parts after the program's models have changed. The next step boundary finds the new parts."""
         self.stop_recording_inputs()
         self._stage = "new"
         self._catalog = ReplayCatalog()
@@ -107,7 +116,7 @@ class Replayer:
         self._pending.clear()
 
     def record_peak_memory(self) -> None:
-        """Note the peak of memory after an optimizer step, before the program logs it and resets it."""
+        """Record each device's peak memory usage. Call after the optimizer step, before the program resets the peak."""
         for device in self.devices:
             self._headroom.record_peak(device)
 
@@ -119,7 +128,7 @@ class Replayer:
 
     @property
     def has_parts(self) -> bool:
-        """Whether it has found parts to replay, also if they have failed since."""
+        """Whether any replayable part was found, even if its replay has failed since."""
         return bool(self._rotation)
 
     @property
@@ -127,7 +136,7 @@ class Replayer:
         return bool(self._hooks)
 
     def is_due(self, step: int) -> bool:
-        """Return whether there is anything to do at this boundary."""
+        """Return whether ``on_step_boundary`` has work to do at this step."""
         is_scheduled = self._scheduled_index(step) is not None or self._scheduled_index(step + 1) is not None
         return self._stage != "playing" or is_scheduled or bool(self._pending)
 
@@ -136,7 +145,15 @@ class Replayer:
         self._hooks.clear()
 
     def on_step_boundary(self, step: int, roots: list[Module], arguments: Arguments) -> None:
-        """Run the work of this boundary. ``arguments``: those of the forward that begins now."""
+        """Report completed replays, run the replay that is due, and record the inputs for the next one.
+
+        The first call only finds the parts and starts recording their inputs.
+
+        Args:
+            step: The current step.
+            roots: The program's models.
+            arguments: The arguments of the forward pass that is about to run.
+        """
         if self._stage == "new":
             self._catalog = ReplayCatalog.from_models(roots)
             self._stage = "recording"
@@ -177,7 +194,7 @@ class Replayer:
         self.devices = {part.device for part in self._rotation} - {None}
 
     def _scheduled_index(self, step: int) -> int | None:
-        """Return the index of the part that is computed at this boundary, or None."""
+        """Return the rotation index of the part to replay at this step, or None if no replay is due."""
         if not self._rotation:
             return None
         if step in self._calibration_steps:
@@ -187,21 +204,31 @@ class Replayer:
         return None
 
     def _record_inputs(self, parts: list[ReplayPart], arguments: Arguments) -> None:
-        """Record the inputs of these parts in the step that begins now."""
+        """Install hooks that record the parts' inputs in the coming step, and take its batch size from
+        ``arguments``.
+        """
         batch_sizes = (len(leaf) for leaf in pytree.tree_leaves(arguments) if torch.is_tensor(leaf) and leaf.dim())
         self._catalog.current_batch_size = next(batch_sizes, 0)
         self._catalog.max_batch_size = max(self._catalog.max_batch_size, self._catalog.current_batch_size)
 
         for part in parts:
             if not part.skip_reason and not part.is_compiled:
-                modules = (
-                    [part.module] if part.has_inferred_input else part.modules
-                )  # any twin may get the largest inputs
+                # Any of the equivalent modules may receive the largest inputs.
+                modules = [part.module] if part.has_inferred_input else part.modules
                 for module in modules:
                     self._hooks.add(module, functools.partial(self._catalog.record, part))
 
     def _replay(self, step: int, index: int, roots: list[Module], retry_of: _PendingReplay | None = None) -> None:
-        """Compute a part, and report or queue the result. If it fails, it is no longer covered."""
+        """Replay one part. A CPU result is reported immediately, and a GPU result once it is ready.
+
+        A part that fails is no longer covered. A part that only lacked memory is tried again when it is next due.
+
+        Args:
+            step: The step that seeds the inputs.
+            index: The part's position in the rotation.
+            roots: The program's models, for estimating the memory headroom.
+            retry_of: The earlier replay whose differing results caused this retry, if any.
+        """
         part = self._rotation[index]
         description = ""
         digest = ""
@@ -223,13 +250,13 @@ class Replayer:
                     with preserve_rng(), ReplayGuard(module), warnings.catch_warnings(), kernels.deterministic():
                         warnings.simplefilter("ignore")
                         description, digest, steady = self._replay_on_cpu(part, module, step)
-        except HeadroomExceeded as error:  # there may be more at its next turn
+        except HeadroomExceeded as error:  # more memory may be free at the part's next replay
             part.memory_shortage = str(error)
         except torch.OutOfMemoryError:
             part.memory_shortage = "the device has no memory left for the replay"
         except kernels.NotComparable as error:
             part.skip_reason = str(error)
-        except Exception as error:  # the program's module failed on our inputs; the program must not see this
+        except Exception as error:  # the module failed on the generated inputs; hide this from the program
             reraise_if_from_signal(error)
             part.skip_reason = f"the replay failed: {explain_error(error):.300}"
 
@@ -237,6 +264,15 @@ class Replayer:
         self._report(step, index, description, digest, steady)
 
     def _report(self, step: int, index: int, description: str = "", digest: str = "", steady: bool = True) -> None:
+        """Pass the result of a replay to ``on_result``.
+
+        Args:
+            step: The step of the replay.
+            index: The part's position in the rotation.
+            description: Identifies the computation. Empty if this rank could not compute the part.
+            digest: The digest of the outputs and gradients.
+            steady: Whether the first two runs gave the same result.
+        """
         part = self._rotation[index]
         self.on_result(
             step=step,
@@ -250,7 +286,12 @@ class Replayer:
         )
 
     def _report_coverage_change(self, part: ReplayPart, previous_status: tuple[str, str]) -> None:
-        """Report the coverage if this part has left it or is back. ``before``: its ``problem`` and ``lack``."""
+        """Call ``on_coverage`` if a part has lost or regained its coverage.
+
+        Args:
+            part: The part that was just replayed.
+            previous_status: The part's ``skip_reason`` and ``memory_shortage`` before the replay.
+        """
         previous_problem, previous_shortage = previous_status
         if part.skip_reason == previous_problem and bool(part.memory_shortage) == bool(previous_shortage):
             return
@@ -265,7 +306,17 @@ class Replayer:
     # -- on a device ---------------------------------------------------------------------------------------------------
 
     def _enqueue_on_device(self, part: ReplayPart, step: int, index: int, roots: list[Module]) -> _PendingReplay | None:
-        """Let the device compute the part. Return None if this rank has nothing to compute."""
+        """Queue all runs of a part's replay on the current stream of its GPU.
+
+        Args:
+            part: The part to replay.
+            step: The step that seeds the inputs.
+            index: The part's position in the rotation.
+            roots: The program's models, for estimating the memory headroom.
+
+        Returns:
+            The pending replay, or None if this rank has nothing to compute.
+        """
         memory_limit = MemoryLimit(self._headroom.available_bytes(part.device, roots))
         runs = RUNS if part.is_reproducible else CONFIRMATION_RUNS
         start_event = torch.cuda.Event(enable_timing=True)
@@ -281,7 +332,7 @@ class Replayer:
             inputs, first = _run_with_batch_fallback(
                 part, part.batch_size, lambda leaves: self._run_on_device(part, module, leaves, step, memory_limit)
             )
-            # The others need the same memory as the first.
+            # The remaining runs use as much memory as the first, so they need no limit.
             results = [first, *(self._run_on_device(part, module, inputs, step) for _ in range(runs - 1))]
             end_event.record(torch.cuda.current_stream(part.device))
 
@@ -302,8 +353,17 @@ class Replayer:
         step: int,
         memory_limit: MemoryLimit | None = None,
     ) -> AsyncDigest:
+        """Queue one forward and backward pass on the GPU, and return the pending digest of the results.
+
+        Args:
+            part: The part to replay.
+            module: The copy of the part's module to run.
+            leaves: The flattened specs of the arguments to generate.
+            step: The step that seeds the inputs.
+            memory_limit: Limits the run's device allocations, if given.
+        """
         with memory_limit or contextlib.nullcontext(), kernels.require_comparable_kernels(), ReplayGuard(module):
-            # A checksum needs a copy of a tensor with gaps. That is made here, while memory is counted.
+            # The checksum would copy a non-dense tensor. Make that copy here, under the memory limit.
             is_dense = torch.ops.aten.is_non_overlapping_and_dense
             results = [
                 tensor if tensor is None or is_dense(tensor) else tensor.contiguous()
@@ -312,7 +372,7 @@ class Replayer:
         return AsyncDigest(results)
 
     def _on_replay_completed(self, queued: _PendingReplay, roots: list[Module]) -> None:
-        """Report a replay. If its results differ, more runs first show whether the part repeats at all."""
+        """Report a completed GPU replay. If its two runs differ, first retry it to see whether it is deterministic."""
         part = self._rotation[queued.index]
         original = queued.retry_of or queued
         start_event, end_event = queued.timing_events
@@ -337,7 +397,12 @@ class Replayer:
     # -- on the CPU ----------------------------------------------------------------------------------------------------
 
     def _replay_on_cpu(self, part: ReplayPart, module: Module, step: int) -> tuple[str, str, bool]:
-        """Return what was computed, the digest of the result, and whether the first two results agreed."""
+        """Run a part twice on the CPU, and twice more if the results differ.
+
+        Returns:
+            The description of the computation, the digest of the result, and whether the first two runs agreed. For a
+            nondeterministic part, which is then no longer covered, ``("", "", True)``.
+        """
         batch_size = self._catalog.max_batch_size if part.stand_in_factory is None else part.batch_size
         inputs, first = _run_with_batch_fallback(
             part, batch_size, lambda leaves: self._run_on_cpu(part, module, leaves, step)
@@ -354,14 +419,28 @@ class Replayer:
         return f"{_describe_computation(part, module, inputs)}{_digest_buffers(module)}", digest, steady
 
     def _run_on_cpu(self, part: ReplayPart, module: Module, leaves: list[InputSpec], step: int) -> str:
+        """Run one forward and backward pass on the CPU, and return the digest of the results.
+
+        Args:
+            part: The part to replay.
+            module: The copy of the part's module to run.
+            leaves: The flattened specs of the arguments to generate.
+            step: The step that seeds the inputs.
+        """
         return str(AsyncDigest(_forward_backward(part, module, leaves, step)))
 
 
 def _run_with_batch_fallback(
     part: ReplayPart, batch_size: int, run: Callable[[list[InputSpec]], _R]
 ) -> tuple[list[InputSpec], _R]:
-    """Return the inputs that the part accepts and that fit, and the result. The few sizes that are tried are the same
-    on all ranks."""
+    """Call ``run`` with a reduced batch, and retry with another batch size if that fails.
+
+    The retry uses a single sample after a memory error, and the recorded size after other errors. All ranks try the
+    same few sizes.
+
+    Returns:
+        The input specs that worked, and the result of ``run``.
+    """
     assert part.inputs is not None
     leaves = part.inputs.leaves
     power_of_two = min(MAX_BATCH_SIZE, 1 << max(0, batch_size.bit_length() - 1))
@@ -380,7 +459,7 @@ def _run_with_batch_fallback(
             raise
 
     try:
-        return fallback, run(fallback)  # the error held the tensors of the first try
+        return fallback, run(fallback)  # outside ``except``, where the error keeps the first run's tensors alive
     except (kernels.NotComparable, HeadroomExceeded, torch.OutOfMemoryError):
         raise
     except Exception as error:
@@ -393,6 +472,7 @@ def _run_with_batch_fallback(
 
 
 def _with_batch_size(leaf: InputSpec, old_size: int, new_size: int) -> InputSpec:
+    """Resize a tensor spec's first dimension if it equals ``old_size``. Return any other argument unchanged."""
     if isinstance(leaf, TensorSpec) and leaf.shape and leaf.shape[0] == old_size:
         return replace(leaf, shape=(new_size, *leaf.shape[1:]))
     return leaf
@@ -403,7 +483,7 @@ def _count_modules(parts: list[ReplayPart]) -> int:
 
 
 def _seed_global_generators(seed: int) -> None:
-    torch.default_generator.manual_seed(seed)  # ``torch.manual_seed`` would queue a call for each device not in use
+    torch.default_generator.manual_seed(seed)  # ``torch.manual_seed`` would queue a call for each unused device
     if torch.cuda.is_initialized():
         torch.cuda.manual_seed_all(seed)
     random.seed(seed)
@@ -414,11 +494,21 @@ def _seed_global_generators(seed: int) -> None:
 def _forward_backward(
     part: ReplayPart, module: Module, leaves: list[InputSpec], step: int
 ) -> list[torch.Tensor | None]:
-    """Compute the part once and return its outputs and all gradients."""
+    """Run one forward and backward pass on generated inputs.
+
+    Args:
+        part: Provides the argument structure and the autocast state.
+        module: The copy of the part's module to run.
+        leaves: The flattened specs of the arguments to generate.
+        step: Seeds all random values, together with the part's name.
+
+    Returns:
+        The outputs, followed by the gradients of the inputs and the parameters.
+    """
     seed = int.from_bytes(xxhash.xxh3_64_digest(f"{step} {part.name}".encode())[:6], "little")
     _seed_global_generators(seed)
 
-    # Each run generates its own values, so that a wrong one among them is not taken for a fault that repeats.
+    # Regenerate the values in each run, so that one corrupted input is not mistaken for a persistent fault.
     factory = _RandomTensorFactory(seed, embedding_size(module))
     device = next((leaf.device for leaf in leaves if isinstance(leaf, TensorSpec)), part.device or "cpu")
     with factory.materialize_parameters(module, device):
@@ -428,7 +518,8 @@ def _forward_backward(
 
         enabled, dtype = part.autocast
         autocast = torch.autocast(device_type_of(leaves), enabled=enabled, dtype=dtype, cache_enabled=False)
-        # The program may be in a forward of ``torch.utils.checkpoint``, which counts the tensors that are saved.
+        # Override the saved tensor hooks: the program may be inside ``torch.utils.checkpoint``, which counts saved
+        # tensors.
         with torch.enable_grad(), autocast, torch.autograd.graph.saved_tensors_hooks(lambda t: t, lambda t: t):
             result = module(*args, **kwargs)
         outputs = [leaf for leaf in pytree.tree_leaves(result) if torch.is_tensor(leaf)]
@@ -445,7 +536,12 @@ def _forward_backward(
 
 
 class _RandomTensorFactory:
-    """Generates tensors from a seed, with one random generator per device. ``below``: the limit for integers."""
+    """Generates reproducible random tensors, with one generator per device.
+
+    Args:
+        seed: The seed of each generator.
+        index_limit: The exclusive upper bound for integer inputs.
+    """
 
     def __init__(self, seed: int, index_limit: int | None) -> None:
         self._index_limit = index_limit or 1
@@ -465,7 +561,10 @@ class _RandomTensorFactory:
 
     @contextlib.contextmanager
     def materialize_parameters(self, module: Module, device: torch.device) -> Iterator[None]:
-        """Give values to the parameters of a stand-in. They are so small that no sum overflows in half precision."""
+        """Replace a stand-in's meta parameters with random values for the duration of the block.
+
+        The values are scaled by fan-in, so that no sum overflows in half precision.
+        """
         placeholders = [
             (submodule._parameters, name, placeholder)
             for submodule in module.modules()
@@ -484,8 +583,11 @@ class _RandomTensorFactory:
 
 
 def _label_attributes(module: Module) -> dict[str, str]:
-    """Return the integers and texts that the modules hold. They may be ranks or sizes, which never change. So only
-    those that have changed since the first turn, such as the length of a batch, keep ranks from being compared."""
+    """Return the integer and string attributes of a module and its descendants, by path.
+
+    Constant attributes, such as a rank or a size, may legitimately differ between ranks. Only those that have changed
+    since the first replay, such as the length of a batch, must match for ranks to be compared.
+    """
     labels = {}
     for path, submodule in module.named_modules():
         for name, value in vars(submodule).items():
@@ -496,7 +598,10 @@ def _label_attributes(module: Module) -> dict[str, str]:
 
 
 def _describe_computation(part: ReplayPart, module: Module, leaves: list[InputSpec]) -> str:
-    """Describe the computation. Only ranks with the same description, and the same ``_digest_buffers``, are compared."""
+    """Return a string that identifies the module, its input shapes, its configuration and the machine.
+
+    Ranks are compared only if both this string and the result of ``_digest_buffers`` match.
+    """
     specs = [leaf for leaf in leaves if isinstance(leaf, TensorSpec)]
     shapes = ", ".join(f"{'x'.join(map(str, spec.shape))} {str(spec.dtype).removeprefix('torch.')}" for spec in specs)
     enabled, dtype = part.autocast
@@ -518,8 +623,11 @@ def _describe_computation(part: ReplayPart, module: Module, leaves: list[InputSp
 
 
 def _digest_buffers(module: Module) -> AsyncDigest:
-    """Return the digest of the buffers and other tensors that affect the result. The running statistics of a
-    normalization differ between ranks, but do not affect it in training."""
+    """Return the digest of the buffers and tensor attributes that affect a module's result.
+
+    The running statistics of normalization layers in training mode are excluded. They differ between ranks, but do not
+    affect the result.
+    """
     tensors: list[torch.Tensor | None] = []
     for submodule in module.modules():
         is_training_norm = submodule.training and isinstance(submodule, torch.nn.modules.batchnorm._NormBase)
@@ -530,8 +638,10 @@ def _digest_buffers(module: Module) -> AsyncDigest:
 
 
 def _numeric_attributes(module: Module) -> list[tuple[str, bool | float | torch.Tensor]]:
-    """Return floating-point numbers, flags and tensors that the modules hold, also in lists and dictionaries. Ranks
-    where these differ are not compared."""
+    """Return the float, bool and tensor attributes of a module and its descendants, including those in containers.
+
+    Ranks on which these values differ are not compared.
+    """
     values = []
     for submodule in module.modules():
         for name, value in sorted(vars(submodule).items()):

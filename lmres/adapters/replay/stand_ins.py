@@ -1,7 +1,9 @@
-"""Compute a module whose parameters no rank holds whole, or that must not be touched because it is compiled.
+"""Build stand-ins, which are replayed in place of sharded or compiled modules.
 
-A *stand-in* (see the README) has parameters with the forms that this rank computes with, but without values. A device
-that computes wrongly does so with any weights. Modules with equal stand-ins are *twins*, and one is computed for all.
+No rank holds all parameters of a sharded module, and a compiled module must not be modified. A *stand-in* has the
+module's class and attributes, and meta parameters with the shapes that this rank computes with. A replay fills them
+with random values, because a faulty device computes wrong results with any weights. Modules with identical stand-ins
+are *equivalent*, and one replay covers them all. The README has the details.
 """
 
 import copy
@@ -21,9 +23,9 @@ from lmres.adapters.spi.side_effects import is_compiled
 from lmres.system.torch_support import explain_error
 
 INPUT_ROWS = 128
-"""Of the input of a layer whose parameters tell its form."""
+"""Number of rows of an input whose shape is inferred from a layer's weight."""
 _WRAPPERS = {"OptimizedModule": "_orig_mod", "ActivationWrapper": "_checkpoint_wrapped_module"}
-"""Of ``torch.compile`` and of activation checkpointing, each with the name of the module that it holds."""
+"""The wrapper classes of ``torch.compile`` and activation checkpointing, with the name of the wrapped child."""
 _BASE_MODULE_ATTRIBUTES = frozenset(vars(nn.Module()))
 _WRAPPER_ATTRIBUTES = ("__composable_api_state_key", "_compiled_call_impl")
 PLAIN_VALUES = (bool, int, float, str, type(None))
@@ -32,8 +34,12 @@ Arguments = tuple[object, object]
 
 
 class StandInFactory:
-    """Makes the stand-ins of one model. ``is_sharded``: its ranks hold different pieces of some parameters.
-    ``device``: where it computes."""
+    """Builds the stand-ins for the modules of one model.
+
+    Attributes:
+        is_sharded: Whether any of the model's parameters is sharded across ranks.
+        device: The device on which the model computes.
+    """
 
     def __init__(self, root: nn.Module) -> None:
         self._gathered_specs = {
@@ -46,8 +52,14 @@ class StandInFactory:
         self.device = next((tensor.device for tensor in tensors if tensor.device.type != "cpu"), torch.device("cpu"))
 
     def build(self, module: nn.Module, memo: dict[int, nn.Module] | None = None) -> nn.Module:
-        """Return the stand-in. It shares buffers and other values with the module, so only a copy may be computed.
-        ``made`` gets the stand-in of each module inside, by the id of that module."""
+        """Build a module's stand-in: the same class and attributes, with meta parameters and no hooks or wrappers.
+
+        The stand-in shares buffers and other attributes with the module, so it must be copied before it is run.
+
+        Args:
+            module: The original module.
+            memo: Caches the stand-ins of the module and its descendants, by id of the original. Updated in place.
+        """
         module = unwrap_module(module)
         if memo is None:
             memo = {}
@@ -80,8 +92,13 @@ class StandInFactory:
         return stand_in
 
     def infer_input(self, module: nn.Module) -> TensorSpec | None:
-        """Return an input for a layer of a kind whose weight tells the form; else None. It is the same on all ranks,
-        also if they get different numbers of tokens, as experts do."""
+        """Derive an input spec from the weight of an embedding, linear, normalization or convolution layer.
+
+        The spec is the same on all ranks, even if they process different numbers of tokens, as experts do.
+
+        Returns:
+            The spec, or None for any other module.
+        """
         if module._parameters.get("weight") is None:
             return None
         weight = self._parameter_spec(module, "weight")
@@ -103,11 +120,12 @@ class StandInFactory:
         return TensorSpec(shape, weight.dtype, weight.device, True)
 
     def _parameter_spec(self, module: nn.Module, name: str) -> TensorSpec:
+        """Return the spec that a parameter has during the forward pass, after any gathering."""
         return self._gathered_specs.get((id(module), name)) or TensorSpec.of(module._parameters[name])
 
 
 def unwrap_module(module: nn.Module) -> nn.Module:
-    """Return the module inside of wrappers that do not change what it computes."""
+    """Strip the wrappers of ``torch.compile`` and activation checkpointing, which do not change a module's result."""
     for cls in type(module).__mro__:
         if cls.__name__ in _WRAPPERS:
             child_name = _WRAPPERS[cls.__name__]
@@ -116,7 +134,10 @@ def unwrap_module(module: nn.Module) -> nn.Module:
 
 
 def signature(module: nn.Module) -> Hashable:
-    """Return what one module of a stand-in is and holds, without its children. Twins are equal in all their modules."""
+    """Return a key for a module's class, mode, tensor specs and attributes, excluding its children.
+
+    Two stand-ins are identical if the keys of all their modules are equal.
+    """
     components: list[object] = [type(module), module.training]
     for value in pytree.tree_leaves(
         [*module._parameters.items(), *module._buffers.items(), *_custom_attributes(module)]
@@ -137,11 +158,18 @@ def _custom_attributes(module: nn.Module) -> Iterator[tuple[str, object]]:
 def trace_inputs(
     model: nn.Module, factory: StandInFactory, arguments: Arguments, on_call: Callable[[int, object, object], None]
 ) -> str:
-    """Find the inputs of the modules inside compiled code, where a hook would break the graph or compile it again.
+    """Find the inputs of a model's modules by running a copy of its stand-in on the meta device.
 
-    A copy of the model's stand-in makes one forward on the meta device, which computes only shapes. ``called`` gets the
-    id of each module of the model that it calls, and the arguments. Return why the forward was not made or has not come
-    to its end; empty if it has.
+    This computes only shapes. It is meant for compiled code, where a hook would cause a graph break or a recompilation.
+
+    Args:
+        model: The model to trace.
+        factory: The model's stand-in factory.
+        arguments: The arguments of the model's forward pass.
+        on_call: Called for each module call, with the id of the original module, ``args`` and ``kwargs``.
+
+    Returns:
+        Why the forward pass could not start or complete, or an empty string on success.
     """
     stand_in_by_id: dict[int, nn.Module] = {}
     root = factory.build(model, stand_in_by_id)
@@ -171,7 +199,7 @@ def trace_inputs(
         ):
             warnings.simplefilter("ignore")
             clone(*args, **kwargs)
-    except Exception as error:  # a forward may need values
+    except Exception as error:  # the forward may depend on tensor values, which meta tensors lack
         reraise_if_from_signal(error)
         return f"{explain_error(error):.200}"
     return ""

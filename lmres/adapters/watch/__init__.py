@@ -1,1 +1,4 @@
-"""Record a worker's progress for the agent, which reads it from outside (``marks``). Importing this changes nothing."""
+"""Record a worker's progress on its progress page, the shared memory that the agent reads.
+
+``worker_watch`` writes the page, and ``install`` sets up the hooks. Importing this package has no side effects.
+"""

@@ -1,7 +1,8 @@
-"""Record the places that ordinary steps visit, so that the agent can tell a deadlock from rare work.
+"""Record the call sites of ordinary steps, so that the agent can distinguish a deadlock from infrequent work.
 
-A profile function records the calls of steps 2 and 3, and of two more steps every half hour. If the program has a
-profiler of its own, that one stays, and no places are recorded. ``lmres.scout.hangs.places`` has the rules.
+A ``sys.setprofile`` function records the calls of steps 2 and 3, and of two more steps every half hour. If the program
+has installed a profile function, it is left in place, and no calls are recorded. ``lmres.scout.hangs.places`` explains
+how the call sites are used.
 """
 
 import sys
@@ -19,11 +20,11 @@ from lmres.system import linux
 
 PROFILE_INTERVAL_S = 1800.0
 PROFILED_STEPS = 2
-MAX_EVENTS = 1_000_000  # about a second; the rest of such a step runs at full speed
+MAX_EVENTS = 1_000_000  # per step, about a second of profiling; the rest of the step runs at full speed
 
 
 class CallSiteProfiler:
-    """Profiles a few steps of the main thread, and sends the places that all of them have visited."""
+    """Profiles a few steps of the main thread, and sends the agent the call sites that these steps have in common."""
 
     def __init__(self, send: Callable[[StepCallSites], object]) -> None:
         self._send = send
@@ -34,7 +35,7 @@ class CallSiteProfiler:
         self._thread_times_ns: dict[int, int] = {}
 
     def on_step_end(self) -> None:
-        """Call this at the end of each step."""
+        """Start, continue or finish profiling, if a profile is due. Call this at the end of every step."""
         if time.monotonic() < self._due_s or threading.current_thread() is not threading.main_thread():
             return
 
@@ -46,13 +47,14 @@ class CallSiteProfiler:
             return
 
         self._sites_by_step.append(set())
-        for frame, line in traceback.walk_stack(sys._getframe()):  # the loop's callers make no call while it runs
+        for frame, line in traceback.walk_stack(sys._getframe()):  # the loop's callers trigger no profile events
             self._record_site(frame, line)
         if sys.getprofile() is None:
             self._events_left = MAX_EVENTS
             sys.setprofile(self._on_event)
 
     def _report(self) -> None:
+        """Send the common call sites and the idle stacks, and schedule the next profile."""
         common_sites = set.intersection(*self._sites_by_step)
         self._send(StepCallSites(checksums(common_sites, self._idle_stacks)))
         self._sites_by_step = []
@@ -62,9 +64,9 @@ class CallSiteProfiler:
         self._due_s = time.monotonic() + PROFILE_INTERVAL_S
 
     def _record_idle_threads(self) -> None:
-        """Record where background threads idle: those that wait for a task, and those that have not run in this step.
+        """Record the stacks of the background threads that wait for a task or used no CPU time in this step.
 
-        A thread that runs in every step and waits for I/O, such as a prefetcher, is working whenever it is there.
+        A thread that runs in every step and waits for I/O, such as a prefetcher, does not count as idle.
         """
         for thread in other_thread_stacks().values():
             cpu_ns = linux.thread_cpu_ns(thread.native_id)
@@ -75,6 +77,7 @@ class CallSiteProfiler:
                 self._thread_times_ns[thread.native_id] = cpu_ns
 
     def _on_event(self, frame: FrameType, event: str, argument: object) -> None:
+        """Record the call site of a ``sys.setprofile`` event. Stop profiling the step after ``MAX_EVENTS`` events."""
         self._events_left -= 1
         if self._events_left < 0:
             sys.setprofile(None)
@@ -83,7 +86,8 @@ class CallSiteProfiler:
         elif event == "call" and (caller := frame.f_back) is not None:
             self._record_site(frame, ANY_LINE)
             self._record_site(caller, caller.f_lineno)
-            if sys.version_info < (3, 11):  # events copy a frame's variables, and an old copy would keep tensors alive
+            # Profile events copy a frame's locals. Refresh the copy, because a stale one would keep tensors alive.
+            if sys.version_info < (3, 11):
                 _ = caller.f_locals
 
     def _record_site(self, frame: FrameType, line: int) -> None:

@@ -1,10 +1,10 @@
-"""Record collectives below Python, including those that DDP's reducer or a compiled graph starts.
+"""Record collectives in torch's dispatcher, including those that DDP's reducer or a compiled graph launches.
 
-Each operation of the ``c10d`` library passes through torch's dispatcher. Our function is registered there under a
-dispatch key that all these operations pass and that torch does not use for them. It records the operation and passes it
-on. Operations that a program starts directly on a backend, without torch, are not recorded.
+Every ``c10d`` operator passes through the dispatcher. This module registers a kernel for each operator, under a
+dispatch key that all calls pass through and that torch does not use for these operators. The kernel records the call
+and redispatches it. Operations that a program launches directly on a backend, bypassing torch, are not recorded.
 
-An operation on CUDA tensors is only queued, so it also gets a span on the device's timeline, and so does each wait.
+An operation on CUDA tensors is only queued, so its launch and each wait also get a span on the ``DeviceTimeline``.
 """
 
 from __future__ import annotations
@@ -24,18 +24,19 @@ from lmres.adapters.watch.worker_watch import BACKWARD, COLLECTIVE, WorkerWatch
 from lmres.link import page as layout
 
 _POINT_TO_POINT_OPS = (b"send", b"recv")
-"""Their argument after the group is the other rank, counted within the group."""
+"""Operators in which the peer's group rank follows the process group argument."""
 _DISPATCH_KEY = "BackendSelect"
 _MAX_GROUPS = 4096
 _HOST = -1
+"""The device index that stands for the CPU."""
 _OTHER_DEVICE = -2
-"""Where a tensor is, if not on a CUDA device: on the CPU; on another kind of device, or there is no tensor."""
+"""The device index for a tensor that is neither on the CPU nor on CUDA, and for a call without a tensor."""
 _libraries: list[torch.library.Library] = []
-"""Torch removes our functions when these are freed."""
+"""Keeps the libraries alive, because torch unregisters their kernels when they are freed."""
 
 
 class CollectiveRecorder:
-    """Our functions in torch's dispatcher. They stay there until the process ends."""
+    """Records every c10d operation on the progress page, through kernels in torch's dispatcher."""
 
     def __init__(self, watch: WorkerWatch, page: PageMemory) -> None:
         self._watch = watch
@@ -48,6 +49,7 @@ class CollectiveRecorder:
         self._neighbors = PipelineNeighborTracker(page)
 
     def install(self) -> None:
+        """Register the recording kernels. They stay registered until the process exits."""
         timeline_methods = (DeviceTimeline.open, DeviceTimeline.close, DeviceTimeline.launch)
         for function in (*timeline_methods, self._await_backward, self._record):
             skip_compilation(function.__code__, recursive=True)
@@ -73,7 +75,7 @@ class CollectiveRecorder:
             functional.impl(name, self._make_wait_kernel(op), _DISPATCH_KEY, with_keyset=True)
 
     def _make_wait_kernel(self, op: OpOverload) -> Callable[..., object]:
-        """Record an operation with which compiled graphs and distributed tensors wait."""
+        """Build the kernel that records a functional collective's wait, as used by compiled graphs and DTensor."""
         watch = self._watch
         key = self._key
         timeline = self._watch.timeline
@@ -91,16 +93,24 @@ class CollectiveRecorder:
         return wait
 
     def _make_kernel(self, op: OpOverload, name: str, group_index: int, async_index: int) -> Callable[..., object]:
+        """Build the kernel that records a c10d operation and redispatches it.
+
+        Args:
+            op: The operator.
+            name: The operator's name on the progress page.
+            group_index: The position of the process group argument.
+            async_index: The position of the ``async_op`` argument, or the number of arguments if there is none.
+        """
         watch = self._watch
         key = self._key
         record = self._record
         phase_stack = self._watch.phase_stack
         op_name = name.encode()[: layout.OP_BYTES]
-        # their number legitimately differs between ranks
+        # The number of point-to-point operations legitimately differs between ranks.
         is_counted = name not in ("send", "recv", "recv_any_source")
-        # the first is empty where nothing arrives
+        # The first argument of a gather is empty on the ranks that receive nothing.
         tensor_index = 1 if name in ("gather", "gather_into_tensor") else 0
-        # only the type is recorded, because shapes legitimately differ between ranks
+        # The shapes of an all-to-all legitimately differ between ranks.
         dtype_only = "alltoall" in name
         blocking = name == "monitored_barrier"
 
@@ -121,7 +131,7 @@ class CollectiveRecorder:
                 return call(keyset, *args, **kwargs)
 
             result = watch.run_in_phase(COLLECTIVE, call, (keyset, *args), kwargs)
-            # on a device, a wait may return before the operation has completed
+            # Track completion only on the CPU: on a device, a wait may return before the operation has completed.
             if is_sync and seq and device_index == _HOST:
                 if blocking:
                     watch.record_op_completed(group, seq)
@@ -134,7 +144,17 @@ class CollectiveRecorder:
     def _launch(
         self, op: OpOverload, device: int, group: WatchedGroup, seq: int, is_sync: bool, /, *args: object, **kw: object
     ) -> object:
-        """Queue an operation on a device, inside a span."""
+        """Redispatch a CUDA operation inside a span on the device timeline.
+
+        Args:
+            op: The operator.
+            device: The index of the CUDA device.
+            group: The operation's process group.
+            seq: The operation's sequence number in the group, or 0 if it is not counted.
+            is_sync: Whether the call is synchronous. If not, later waits get spans too.
+            args: The dispatch key set, followed by the operator's positional arguments.
+            kw: The operator's keyword arguments.
+        """
         timeline = self._watch.timeline
         if group.started < 0 and seq:
             self._watch.record_op_started(group, seq - 1)
@@ -148,10 +168,11 @@ class CollectiveRecorder:
             timeline.close(span)
 
     def _await_backward(self) -> None:
-        """Put a span around the callbacks that end the current backward, if there is one.
+        """Put a wait span around the final callbacks of the current backward pass, if one is running.
 
-        DDP's reducer waits for its collectives there, in C++. It queues its callback after its last collective, so
-        ours runs first. A callback that ours queues runs last.
+        DDP's reducer waits for its collectives in such a callback, in C++. It queues that callback after its last
+        collective, so the callback queued here runs earlier and opens the span. It then queues another callback, which
+        runs last and closes the span.
         """
         graph_task_id = torch._C._current_graph_task_id()
         if graph_task_id in (-1, self._graph_task_id):
@@ -164,7 +185,20 @@ class CollectiveRecorder:
     def _record(
         self, op: bytes, args: Sequence[Any], group_index: int, tensor_index: int, is_counted: bool, dtype_only: bool
     ) -> tuple[WatchedGroup | None, int, int]:
-        """Record an operation. Return its group (None for one rank), number, and the place of its tensor."""
+        """Record the launch of an operation on the progress page.
+
+        Args:
+            op: The operator's name.
+            args: The operator's positional arguments.
+            group_index: The position of the process group argument.
+            tensor_index: The position of the tensor, or list of tensors, to describe.
+            is_counted: Whether the operation gets a sequence number.
+            dtype_only: Record the tensor's dtype without its shape.
+
+        Returns:
+            The group, the sequence number, and the tensor's device index. The group is None if it has a single rank or
+            if recording failed.
+        """
         try:
             self._watch.pending_sync_op = None
             process_group = self._unbox(args[group_index])
@@ -199,11 +233,12 @@ class CollectiveRecorder:
             return None, 0, _OTHER_DEVICE
 
     def _describe_first(self, tensors: object, dtype_only: bool) -> tuple[bytes, int]:
+        """Return the description and the device index of the first tensor in a possibly nested list."""
         while isinstance(tensors, (list, tuple)):
             if not tensors:
                 return b"", _OTHER_DEVICE
             tensors = tensors[0]
-        if self._function_mode_count():  # the program intercepts tensor functions; ours must not reach it
+        if self._function_mode_count():  # hide these tensor accesses from the program's torch function mode
             with torch._C.DisableTorchFunction():
                 return _describe(tensors, dtype_only)
         return _describe(tensors, dtype_only)
@@ -218,7 +253,7 @@ def _format_spec(dtype: torch.dtype, shape: torch.Size | None) -> bytes:
 
 
 def _describe(tensor: torch.Tensor, dtype_only: bool) -> tuple[bytes, int]:
-    """Return the type and shape as text, and the index of the CUDA device, ``_HOST`` or ``_OTHER_DEVICE``."""
+    """Return a tensor's dtype and shape as text, and its CUDA device index, ``_HOST`` or ``_OTHER_DEVICE``."""
     if tensor.is_cpu:
         device_index = _HOST
     elif tensor.is_cuda:
@@ -229,7 +264,7 @@ def _describe(tensor: torch.Tensor, dtype_only: bool) -> tuple[bytes, int]:
 
 
 def _hookable_ops(library: str) -> list[str]:
-    """Return the names of a library's operations that have no function under our key yet, without overloads."""
+    """Return the names of a library's operators that have no kernel for ``_DISPATCH_KEY``, ignoring named overloads."""
     prefix = f"{library}::"
     names = {name for name in torch._C._dispatch_get_all_op_names() if name.startswith(prefix) and "." not in name}
     without_kernel = (name for name in names if not torch._C._dispatch_has_kernel_for_dispatch_key(name, _DISPATCH_KEY))
@@ -237,13 +272,13 @@ def _hookable_ops(library: str) -> list[str]:
 
 
 class PipelineNeighborTracker:
-    """Notes the ranks before and after this one in a pipeline, without knowing the framework.
+    """Infers this rank's pipeline neighbors from its sends and receives, independently of the framework.
 
-    Neighbouring stages exchange tensors in both directions in every step: activations one way, gradients back. The
-    gathering of metrics sends in one direction only. A ring of context parallelism that goes back in the backward looks
-    like an interleaved pipeline, so its ranks are compared with those at the same place in other rings.
+    Adjacent stages exchange tensors in both directions in every step: activations forward and gradients backward. In
+    contrast, gathering metrics sends in one direction only. A context-parallel ring that reverses in the backward pass
+    looks like an interleaved pipeline, so its ranks are compared with those at the same position in other rings.
 
-    The partners of a step are written to the page when the next step's first send or receive begins.
+    A step's neighbors are written to the progress page at the first send or receive of the next step.
     """
 
     def __init__(self, page: PageMemory) -> None:
@@ -253,7 +288,7 @@ class PipelineNeighborTracker:
         self._received: set[int] = set()
 
     def record(self, distance: int, *, is_send: bool) -> None:
-        """Record a send or a receive. ``distance``: the other rank minus this one."""
+        """Record a send to, or a receive from, the peer whose global rank is this rank plus ``distance``."""
         step = layout.COUNTERS.unpack_from(self._page, layout.COUNTERS_OFFSET)[0]
         if step != self._step:
             two_way = self._sent & self._received

@@ -1,8 +1,9 @@
-"""Measure a GPU rank's pace with events on the device's timeline, and write it to the page.
+"""Time the phases of a GPU rank with CUDA events, and write the totals to the progress page.
 
-The program's threads only record events. The timeline's poller reads them, and ``stream_times`` has the rules. Only the
-stream that computes is measured: the one of the backward and the optimizer. It waits for other ranks in the timeline's
-spans, and for other streams in ``Stream.wait_event``, which is how FSDP waits for its collectives.
+The program's threads only record events. The timeline's polling thread reads them, and ``stream_times`` attributes the
+time between them. Only the compute stream is measured, which runs the backward pass and the optimizer. That stream
+waits for other ranks in the timeline's spans, and for other streams in ``Stream.wait_event``, which is how FSDP waits
+for its collectives.
 """
 
 from __future__ import annotations
@@ -28,7 +29,14 @@ _AFTER_WAIT = "after a wait"
 
 
 class _PhaseChange(NamedTuple):
-    """The tag of an event at which the main thread enters a phase. ``dropped``: the timeline's count."""
+    """The tag of the event that marks a phase change of the main thread.
+
+    Attributes:
+        phase: The new phase: an index into ``WORK_PHASES``, or ``WAITING``.
+        waited_ns: How long the host waited for other ranks just before the change.
+        step: The current step.
+        dropped: The number of spans that the timeline has dropped so far.
+    """
 
     phase: int
     waited_ns: int
@@ -37,19 +45,24 @@ class _PhaseChange(NamedTuple):
 
 
 class DevicePhaseTimer:
-    """Record the events of one worker, and add up their times."""
+    """Records a CUDA event at each phase change of a worker, and accumulates the time per phase."""
 
     def __init__(self, page: PageMemory, timeline: DeviceTimeline) -> None:
         self._page = page
         self._timeline = timeline
         self._is_listening = False
-        # Only the poller changes these.
+        # Only the polling thread modifies these attributes.
         self._times = StreamTimes()
         self._stream: torch.cuda.Stream | None = None
         self._step_start: _PhaseChange | None = None
 
     def mark(self, phase: int, waited_ns: int = 0) -> None:
-        """Record that the main thread is now in this phase, after it has waited so long for other ranks."""
+        """Record a phase change of the main thread on the current stream.
+
+        Args:
+            phase: The new phase, as an index into ``PHASES``.
+            waited_ns: How long the host waited for other ranks just before the change.
+        """
         timeline = self._timeline
         if not self._is_listening:
             self._is_listening = True
@@ -59,6 +72,7 @@ class DevicePhaseTimer:
         timeline.open(MARK, tag=_PhaseChange(_WORK_PHASE_INDEX[phase], waited_ns, step, timeline.dropped))
 
     def _patch_stream_waits(self) -> None:
+        """Patch ``Stream.wait_event`` to record an event before and after each wait of the compute stream."""
         original = torch.cuda.Stream.wait_event
         timeline = self._timeline
 
@@ -77,6 +91,7 @@ class DevicePhaseTimer:
         )
 
     def _on_span_completed(self, span: DeviceSpan) -> None:
+        """Add a completed span to the stream times. Runs in the polling thread."""
         times = self._times
         times.align_clocks(span.queued_ns, span.begin_ns)
         times.align_clocks(span.pending_ns, span.end_ns)
@@ -89,6 +104,10 @@ class DevicePhaseTimer:
                 times.record_wait(span.returned_ns, span.end_ns)
 
     def _on_phase_change(self, span: DeviceSpan, change: _PhaseChange) -> None:
+        """Account for the phase that ended, and publish the totals when a new step begins.
+
+        A step's measurement is discarded if the compute stream changed or the timeline dropped spans.
+        """
         times = self._times
         step_start = self._step_start
         is_measured = span.stream == self._stream

@@ -1,4 +1,4 @@
-"""A process group as the progress page shows it: a short name, its ranks as text, and its counts of operations."""
+"""Represent process groups on the progress page, by a short name, a list of ranks, and operation counters."""
 
 import mmap
 import zlib
@@ -8,11 +8,19 @@ import torch
 from lmres.link.page import NAME_BYTES, RANKS_BYTES
 
 PageMemory = mmap.mmap | bytearray
-"""The progress page. A forked child has private memory in its place."""
+"""The memory of the progress page. A forked child replaces the shared mapping with a private bytearray."""
 
 
 class WatchedGroup:
-    """A process group of several ranks. ``row`` is -1 while the group has no place in the page's table."""
+    """The operation counters of a process group that has more than one rank.
+
+    Attributes:
+        ranks: The members as formatted by ``format_rank_ranges``, or empty if that text does not fit on the page.
+        row: The group's row in the progress page's table, or -1 while it has none.
+        written: The number of operations written to the row's ring buffer.
+        entered: The sequence number of the last collective that the host launched.
+        completed: The sequence number of the last collective that is known to have completed.
+    """
 
     __slots__ = ("completed", "entered", "last_used_ns", "name", "ranks", "row", "started", "written")
 
@@ -21,7 +29,7 @@ class WatchedGroup:
         self.ranks = ranks.encode() if len(ranks) <= RANKS_BYTES else b""
         self.row = -1
         self.started = -1
-        """Operations that the device has started; -1 if the group has none on a device."""
+        """The number of collectives that the device has started, or -1 if the group has launched none on a device."""
         self.written = 0
         self.entered = 0
         self.completed = 0
@@ -29,7 +37,7 @@ class WatchedGroup:
 
 
 def short_name(name: str) -> bytes:
-    """Shorten a group's name with a checksum. The result is equal on all ranks and differs from other groups."""
+    """Fit a group name into ``NAME_BYTES``, identically on all ranks. A checksum keeps truncated names distinct."""
     encoded = name.encode("utf-8", "replace")
     if len(encoded) <= NAME_BYTES:
         return encoded

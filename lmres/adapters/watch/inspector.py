@@ -1,12 +1,12 @@
-"""Answer the agent's requests for the Python stacks of this worker, without any risk for the interpreter.
+"""Dump this worker's Python stacks when the agent requests them, without risking an interpreter crash.
 
-A background thread waits for a signal that the agent sends to that thread alone, so no system call of the program is
-interrupted. The thread reads ordinary frame objects under the GIL. The stack of a thread that is running may be cut
-short, because that thread goes on between two frames.
+A background thread waits for a signal that the agent sends to that thread only, so none of the program's system calls
+is interrupted. The thread reads ordinary frame objects under the GIL. The stack of a running thread may be truncated,
+because that thread can advance while its frames are traversed.
 
-The thread cannot answer while native code holds the GIL. For that case ``faulthandler`` handles the same signal in the
-main thread. It reads frames without a lock and can crash a running interpreter (CPython issues 116008 and 140815), so
-the agent uses it only on a worker that has exceeded its timeout. See ``lmres.rendezvous.workers.stacks``.
+The background thread cannot respond while native code holds the GIL. For that case, ``faulthandler`` handles the same
+signal in the main thread. It reads frames without a lock and can crash a running interpreter (CPython issues 116008 and
+140815), so the agent uses it only on a worker that has timed out. See ``lmres.rendezvous.workers.stacks``.
 """
 
 import _thread
@@ -40,18 +40,19 @@ _START_TIMEOUT_S = 10.0
 
 
 def start_inspector(uses_gpu: Callable[[], bool]) -> int:
-    """Start the thread that answers requests for stacks, and return the descriptor that it writes to.
+    """Start the thread that serves stack requests, and return the file descriptor that it writes the stacks to.
 
     Raises:
-        OSError: No file could be created.
-        RuntimeError: No thread could be started.
+        OSError: The file could not be created.
+        RuntimeError: The thread could not be started.
     """
     descriptor = _create_file()
     faulthandler.register(SIGNAL, file=descriptor, all_threads=False, chain=False)
     os.register_at_fork(after_in_child=lambda: faulthandler.unregister(SIGNAL))  # the file belongs to the parent
 
     is_ready = threading.Event()
-    # The thread inherits the mask, so it never takes a signal of the program. ``threading`` does not list it.
+    # The thread inherits this mask, so it never receives the program's signals. Starting it through ``_thread`` hides
+    # it from ``threading``.
     previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     try:
         _thread.start_new_thread(_serve, (descriptor, uses_gpu, is_ready))
@@ -63,10 +64,10 @@ def start_inspector(uses_gpu: Callable[[], bool]) -> int:
 
 def other_thread_stacks() -> dict[int, ThreadStack]:
     """Return the stack of each Python thread except the calling one, by its ``threading`` identifier."""
-    # Not ``threading.enumerate``: it takes a lock, which a thread of a deadlocked program may hold.
+    # Avoid ``threading.enumerate``: it takes a lock that a thread of a deadlocked program may hold.
     threads: dict[int, threading.Thread] = vars(threading)["_active"].copy()
     frames = current_frames()
-    del frames[_thread.get_ident()]  # a frame that refers to itself would keep the variables of all others alive
+    del frames[_thread.get_ident()]  # a reference cycle through this frame would keep all threads' locals alive
 
     stacks = {}
     for ident, frame in frames.items():
@@ -81,7 +82,7 @@ def other_thread_stacks() -> dict[int, ThreadStack]:
 
 
 def _create_file() -> int:
-    """Create the file for the answers. Its descriptor is high, because some programs close all low ones."""
+    """Create the memfd for the stack dumps. It gets a high descriptor, because some programs close all low ones."""
     memfd = linux.memfd_create(STACKS_FILE)
     try:
         soft_limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -97,6 +98,7 @@ def _create_file() -> int:
 
 
 def _serve(descriptor: int, uses_gpu: Callable[[], bool], is_ready: threading.Event) -> None:
+    """Write a stack dump to ``descriptor`` each time this thread receives ``SIGNAL``. Never returns."""
     original_file = os.fstat(descriptor)
     with contextlib.suppress(OSError):  # without the name the agent gets no stacks, and reports that
         Path("/proc/thread-self/comm").write_text(INSPECTOR_THREAD)
@@ -105,7 +107,7 @@ def _serve(descriptor: int, uses_gpu: Callable[[], bool], is_ready: threading.Ev
     while True:
         signal.sigwait({SIGNAL})
         answer = _inspect(uses_gpu()).encode()
-        # A late answer must not go into a file of the program, which may have closed and reused the descriptor.
+        # The program may have closed and reused the descriptor, so check that it still refers to the same file.
         with contextlib.suppress(OSError):
             if os.path.samestat(os.fstat(descriptor), original_file):
                 os.write(descriptor, answer)
@@ -118,6 +120,7 @@ def _inspect(uses_gpu: bool) -> WorkerStacks:
 
 
 def _format_frames(innermost: FrameType) -> tuple[str, ...]:
+    """Format the innermost ``MAX_FRAMES`` frames of a stack as ``file:line function``, outermost first."""
     frames: list[str] = []
     frame: FrameType | None = innermost
     while frame is not None and len(frames) < MAX_FRAMES:

@@ -1,7 +1,8 @@
-"""Start recording progress in this worker, before any code of the program runs.
+"""Install progress recording in a worker, before any of the program's code runs.
 
-Functions of torch and of checkpoint libraries are wrapped, so that each call of the main thread is recorded as a phase.
-A compiler does not see the wrappers. They work above or below those of ``adapters.program``.
+This module wraps functions of torch and of checkpoint libraries, so that each call from the main thread is recorded as
+a phase. The wrappers are transparent to ``torch.compile``, and work both inside and outside the wrappers of
+``adapters.program``.
 """
 
 import atexit
@@ -30,7 +31,10 @@ from lmres.link.messages import WatchStatus
 
 
 def build(session: WorkerSession) -> WorkerWatch:
-    """Wrap torch's functions and start recording. If this raises, the wrappers only pass calls on."""
+    """Install the hooks, start recording, and send the status to the agent.
+
+    If this raises, the wrappers that are already installed only forward their calls.
+    """
     torch_folder = os.path.join(os.path.dirname(os.path.abspath(torch.__file__)), "")  # noqa: PTH100, PTH118, PTH120
     watch = WorkerWatch(session, torch_folder, lambda reason: session.send(WatchStatus(armed=False, reason=reason)))
     _wrap_phases(watch)
@@ -44,11 +48,11 @@ def build(session: WorkerSession) -> WorkerWatch:
 
     def on_main_returned() -> None:
         watch.record_main_returned()
-        atexit.register(
-            watch.record_main_returned
-        )  # it runs first, when the threads have ended; one may train until then
+        # Another thread may still be training. Record again in the first exit handler, after the threads have ended.
+        atexit.register(watch.record_main_returned)
 
-    # These calls are made when the main module has ended, the newest first. That of thread pools waits for their work.
+    # ``threading`` runs its exit callbacks when the main module returns, newest first. The callback of thread pools
+    # waits for their work, so import that module first.
     importlib.import_module("concurrent.futures.thread")
     vars(threading)["_register_atexit"](on_main_returned)
     atexit.register(_AfterExitHandlers(watch))
@@ -57,7 +61,11 @@ def build(session: WorkerSession) -> WorkerWatch:
 
 
 class _AfterExitHandlers:
-    """Handlers that were registered earlier run later. But ``atexit`` frees its handlers only when all have run."""
+    """An exit handler that records the start of the teardown, after all other exit handlers have run.
+
+    Being called is not enough, because handlers that were registered earlier run later. This class uses ``__del__``
+    instead: ``atexit`` releases its handlers only after all of them have run.
+    """
 
     def __init__(self, watch: WorkerWatch) -> None:
         self._watch = watch
@@ -72,10 +80,11 @@ class _AfterExitHandlers:
 
 
 def _wrap_phases(watch: WorkerWatch) -> None:
+    """Patch the functions whose calls are recorded as phases."""
     skip_compilation(WorkerWatch.run_in_phase.__code__)
 
     def as_phase(code: int, *enclosing: int) -> Callable[[Callable[..., object]], Callable[..., object]]:
-        """Make each call a phase, except within that phase and those ``inside``."""
+        """Return a decorator that records calls as the phase ``code``, unless already in it or in ``enclosing``."""
         phase_stack = watch.phase_stack
         main_thread = watch.main_thread_id
         enclosing = (code, *enclosing)
@@ -93,7 +102,7 @@ def _wrap_phases(watch: WorkerWatch) -> None:
     patches.wrap(table.FORWARDS, torch.nn.Module, "__call__", partial(_wrap_module_call, watch))
     patches.wrap(table.BACKWARDS, torch.autograd, "_engine_run_backward", as_phase(BACKWARD))
     wrap_optimizer_steps(as_phase(OPTIMIZER))
-    # Some programs call nothing else.
+    # Count a CUDA graph replay as a forward pass, because some training loops call nothing else.
     torch.cuda._lazy_call(lambda: patches.wrap(table.CUDA_GRAPHS, torch.cuda.CUDAGraph, "replay", as_phase(FORWARD)))
     patches.wrap(table.LOADERS, dataloader._BaseDataLoaderIter, "__next__", as_phase(LOADER))
     patches.wrap(table.LOADERS, dataloader.DataLoader, "__iter__", as_phase(LOADER))
@@ -112,10 +121,10 @@ def _wrap_phases(watch: WorkerWatch) -> None:
 
 
 def _wrap_module_call(watch: WorkerWatch, original: Callable[..., object]) -> Callable[..., object]:
-    """Wrap ``Module.__call__``. The modules inside a forward or a backward are no phases of their own.
+    """Wrap ``Module.__call__`` to record a forward phase, except for calls inside a forward or backward pass.
 
-    With stacks, ``torch.profiler`` takes the variable ``self`` of each frame with this code for a module, without a
-    check. So no other wrapper may share the code.
+    No other wrapper may share this wrapper's code object. When ``torch.profiler`` records stacks, it assumes without
+    checking that ``self`` is a module in every frame that runs this code.
     """
     phase_stack = watch.phase_stack
     main_thread = watch.main_thread_id
@@ -141,7 +150,10 @@ def _wrap_checkpoint_io(watch: WorkerWatch, original: Callable[..., object], sav
 def _wrap_file_opener(
     watch: WorkerWatch, original: Callable[..., contextlib.AbstractContextManager[object]]
 ) -> Callable[..., object]:
-    """Wrap a context manager around the work of ``torch.save`` or ``torch.load``. A save in memory pickles a tensor."""
+    """Wrap the context manager in which ``torch.save`` or ``torch.load`` works, to record checkpoint I/O.
+
+    Writing to a ``BytesIO`` does not count as a save, because that is how a tensor is pickled.
+    """
 
     @contextlib.contextmanager
     def opened(target: object, *mode: str) -> Iterator[object]:
@@ -153,6 +165,7 @@ def _wrap_file_opener(
 
 
 def _wrap_work_wait(watch: WorkerWatch, original: Callable[..., object]) -> Callable[..., object]:
+    """Wrap ``Work.wait`` to record a collective phase, and the completion of a pending synchronous operation."""
     main_thread = watch.main_thread_id
     timeline = watch.timeline
     wait_in_span = partial(timeline.run_in_wait_span, original)

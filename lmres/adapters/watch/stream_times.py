@@ -1,19 +1,21 @@
-"""Split the steps of a GPU rank into waiting for other ranks, kernels, and the host's work. This is pure.
+"""Split a GPU rank's step time into waiting for other ranks, kernel time and host time. This module does no I/O.
 
-The host's clock alone cannot do it: the host runs ahead of the device, and waits for it in ``.item()``, in blocking
-copies and in a full launch queue. So the stream that computes gets an event at each change of phase and around each
-wait. For each event two times are known: when the host queued it, and when the device reached it. Between two events:
+The host's clock is not sufficient, because the host runs ahead of the device and then waits for it in ``.item()``, in
+blocking copies, and when the launch queue is full. The compute stream therefore gets a CUDA event at each phase change
+and around each wait. Each event has two timestamps: when the host queued it, and when the device reached it. The time
+between two events is attributed as follows:
 
-1. If the stream waits there for a collective or another stream, the time is *waiting*. Collectives that overlap with
-   kernels do not stop the stream, so they do not count. All other time of the stream belongs to the phase.
-2. From when the host has queued the second event, the device has all its work. That time is *kernels*.
-3. The *host's* time counts from when the device reached the first event, because until then the host may have waited
-   for it. If the host has gone on before that, it has not waited, and all its time counts.
-4. Rule 3 gives too little for a host that is a bit ahead and does not wait. So a phase counts as long as it often did
-   in recent steps, if the host has spent that much time in it. And while that time stays the same, the work does not
-   shrink: the host has only come further ahead.
+1. If the stream waits for a collective or for another stream, the time counts as *waiting*. Collectives that overlap
+   with kernels do not block the stream, so they do not count. All other stream time belongs to the current phase.
+2. Once the host has queued the second event, the device has all work of the interval. The remaining time counts as
+   *kernel time*.
+3. *Host time* counts from when the device reached the first event, because the host may have waited for the device
+   until then. If the host queued the second event even earlier, it did not wait, and all of its time counts.
+4. Rule 3 underestimates a host that is slightly ahead and does not wait. A phase's host time is therefore raised to the
+   upper quartile of recent steps, limited by the phase's elapsed time. Also, host time does not shrink while the
+   elapsed time stays the same, because the host has then only moved further ahead.
 
-A host that is held by a full launch queue gets too much time in one phase. ``lmres.scout.straggler`` allows for that.
+If a full launch queue blocks the host, one phase gets too much host time. ``lmres.scout.straggler`` allows for that.
 """
 
 from collections import deque
@@ -22,14 +24,14 @@ from dataclasses import dataclass, field
 from lmres.scout.hangs.report import WORK_PHASES
 
 WAITING = len(WORK_PHASES)
-"""In place of a phase: the host waits for other ranks or for files."""
+"""The pseudo-phase in which the host waits for other ranks or for file I/O."""
 MIN_RECENT_STEPS = 20
 MAX_RECENT_STEPS = 256
 RECENT_NS = 2_000_000_000
 _LOADER = WORK_PHASES.index("loader")
 _BASELINE_TOLERANCE = 0.15
 _DRIFT_DIVISOR = 10_000
-"""The two clocks drift apart by less than one part in this many."""
+"""The host and device clocks are assumed to drift apart by less than the elapsed time divided by this number."""
 
 
 def _zero_per_phase() -> list[int]:
@@ -38,7 +40,15 @@ def _zero_per_phase() -> list[int]:
 
 @dataclass(slots=True)
 class PhaseTimes:
-    """Nanoseconds spent in ``steps`` steps. The lists follow ``WORK_PHASES``."""
+    """A breakdown of the time of ``steps`` steps, in nanoseconds. The lists are indexed like ``WORK_PHASES``.
+
+    Attributes:
+        waiting: The time that the compute stream spent waiting, such as for other ranks or streams.
+        kernels: The time in which the device ran work that the host had finished queuing.
+        stream: Per phase, the stream's time without waiting.
+        host: Per phase, the time in which the host was working.
+        blocked: Per phase, the rest of the host's time, in which it may have waited for the device.
+    """
 
     steps: int = 0
     waiting: int = 0
@@ -46,35 +56,41 @@ class PhaseTimes:
     stream: list[int] = field(default_factory=_zero_per_phase)
     host: list[int] = field(default_factory=_zero_per_phase)
     blocked: list[int] = field(default_factory=_zero_per_phase)
-    """The rest of the host's time, in which it may have waited for its device."""
 
 
 class StreamTimes:
-    """Add up the times between the events of one stream. They must be given in the host's order."""
+    """Accumulates ``PhaseTimes`` from one stream's events, which must be passed in the order they were queued."""
 
     def __init__(self) -> None:
         self.total = PhaseTimes()
-        """Of all complete steps."""
+        """The times of all completed steps."""
         self.phase = WAITING
-        """What the host does after the last event: an index into ``WORK_PHASES``, or ``WAITING``."""
+        """The host's phase since the last event: an index into ``WORK_PHASES``, or ``WAITING``."""
         self._step: PhaseTimes | None = None
         self._baselines = [(0, 0)] * len(WORK_PHASES)
-        """For each phase: the host's whole time and its work, in the step since which the first has stayed alike."""
+        """Per phase, ``(elapsed time, host time)`` of the step in which the elapsed time last changed notably."""
         self._recent: deque[tuple[int, list[int]]] = deque(maxlen=MAX_RECENT_STEPS)
         self._last_event: tuple[int, int] | None = None
         self._clock_offset: tuple[int, int] | None = None
-        """The host's clock minus the device's, and the device's time at which that was known."""
+        """The host clock minus the device clock, and the device time at which this offset was measured."""
 
     def align_clocks(self, host_ns: int, device_ns: int) -> None:
-        """Learn that the device reached an event after ``host_ns``. The closest of these bounds aligns the clocks."""
+        """Refine the clock offset, given that the device time ``device_ns`` came after the host time ``host_ns``.
+
+        Each such pair is a lower bound on the offset, and the tightest bound is kept.
+        """
         offset = host_ns - device_ns
         if self._clock_offset is None or offset > self._offset_at(device_ns):
             self._clock_offset = (offset, device_ns)
 
     def record_event(self, queued_ns: int, returned_ns: int, device_ns: int, *, waited_ns: int = 0) -> None:
-        """Add the time up to an event, which the host has recorded from ``queued_ns`` to ``returned_ns``.
+        """Attribute the time between the previous event and this event to the current phase.
 
-        ``waited_ns``: for this long before that, the host itself has waited for other ranks.
+        Args:
+            queued_ns: The host time before the call that recorded the event.
+            returned_ns: The host time after that call.
+            device_ns: The device time at which the stream reached the event.
+            waited_ns: How long the host itself waited for other ranks just before ``queued_ns``.
         """
         self.align_clocks(queued_ns, device_ns)
         if self.phase == WAITING or self._last_event is None or self._step is None:
@@ -102,14 +118,18 @@ class StreamTimes:
         self._last_event = (max(host_start_ns, returned_ns), device_ns)
 
     def record_wait(self, returned_ns: int, device_ns: int) -> None:
-        """Add the time up to an event that ends a wait of the stream."""
+        """Count the device time from the previous event until ``device_ns`` as waiting."""
         host_start_ns, device_start_ns = self._last_event or (returned_ns, device_ns)
         if self._step is not None:
             self._step.waiting += max(0, device_ns - device_start_ns)
         self._last_event = (max(host_start_ns, returned_ns), max(device_start_ns, device_ns))
 
     def next_step(self, completed: int) -> None:
-        """Begin a step at the last event. ``completed``: steps since the last call; 0 drops what has been measured."""
+        """Add the current measurement to ``total``, and start a new one at the last event.
+
+        Args:
+            completed: The number of steps since the previous call. If 0, the measurement is discarded.
+        """
         step = self._step
         self._step = PhaseTimes()
         if step is None or self._last_event is None or completed <= 0:
@@ -144,6 +164,7 @@ class StreamTimes:
             total.stream[phase] += step.stream[phase]
 
     def _offset_at(self, device_ns: int) -> int:
+        """Return the lower bound on the clock offset at a device time, allowing for drift since it was measured."""
         assert self._clock_offset is not None
         offset, measured_at_ns = self._clock_offset
         return offset - abs(device_ns - measured_at_ns) // _DRIFT_DIVISOR

@@ -1,18 +1,18 @@
-"""Follow what the device has started and completed. The host only queues work, and runs ahead of it.
+"""Track which collectives the GPU has started and completed. The host only queues them, and runs ahead of the GPU.
 
 A *span* is a pair of CUDA events on the caller's stream, around a call that launches a collective or waits for one. A
-thread polls the spans in the order in which the host has queued them, and writes to the page how far the device is. So
-the oldest open span says what the device does. If its first event has completed, the device waits for other ranks. If
-not, all earlier waits are over, and the device is in the program's own kernels.
+background thread polls the spans in the order they were queued, and writes the device's progress to the progress page.
+The oldest incomplete span shows what the device is doing. If its first event has completed, the device is waiting for
+other ranks. Otherwise all earlier waits are over, and the device is running the program's kernels.
 
-Rules:
+Invariants:
 
-1. Events are only recorded and queried: the host never waits for the device.
-2. No stream is added, and no ``Work`` is kept. A stream may share a hardware queue with the program's, and a ``Work``
-   holds device memory.
-3. While a CUDA graph is recorded, events are neither recorded nor queried. Either would break the graph.
-4. No lock is held while an event is recorded, because that blocks when the launch queue is full.
-5. After an error the timeline stops and says so once. The agent then knows nothing of this device.
+1. Events are only recorded and queried, so the host never waits for the device.
+2. The timeline creates no stream and retains no ``Work``. A new stream could share a hardware queue with the program's
+   streams, and a ``Work`` holds device memory.
+3. During CUDA graph capture, events are neither recorded nor queried, because either would invalidate the capture.
+4. No lock is held while an event is recorded, because recording blocks when the launch queue is full.
+5. After an error, the timeline stops and logs one message. The agent then has no information about this device.
 """
 
 from __future__ import annotations
@@ -38,21 +38,31 @@ from lmres.system.log_output import write_log_line
 LAUNCH, WAIT, MARK = range(3)
 POLL_S = 0.1
 MAX_SPANS = 4096
-"""Further spans are not recorded until the device catches up. A launch queue holds about a thousand entries."""
+"""Maximum number of incomplete spans; further spans are dropped. A launch queue holds about a thousand entries."""
 STALL_RETENTION_NS = 30_000_000_000
-"""A stall stays on the page for this long after its end. NCCL's watchdog releases the device before it aborts."""
+"""How long a stall stays on the page after it ends, because NCCL's watchdog unblocks the device before it aborts."""
 _POLLER_TIMEOUT_S = 2.0
-"""The longest wait for the poller, which the driver may block."""
+"""Maximum time to wait for the polling thread, which may be blocked in the driver."""
 _R = TypeVar("_R")
 _THREAD_LOCAL = 1  # CU_STREAM_CAPTURE_MODE_THREAD_LOCAL
 
 
 class DeviceSpan:
-    """One call on the device's timeline. A ``MARK`` has one event, which is its beginning and its end.
+    """The CUDA events and the timestamps of one call on the device timeline.
 
-    ``queued_ns`` and ``returned_ns``: the host's clock before and after the call. ``begin_ns`` and ``end_ns``: the
-    device's clock, from an arbitrary origin; they are set for listeners. ``pending_ns``: the host's clock when the
-    last event was last known not to have completed.
+    Args:
+        kind: ``LAUNCH``, ``WAIT`` or ``MARK``. A mark has a single event, which is both its beginning and its end.
+        device: The index of the CUDA device.
+        group: The process group of the launched collective, if any.
+        seq: The collective's sequence number in the group, or 0.
+        tag: An arbitrary value for the listeners.
+
+    Attributes:
+        queued_ns: The host time before the call.
+        returned_ns: The host time after the call.
+        pending_ns: The latest host time at which the end event was known to be incomplete.
+        begin_ns: The device time of the begin event, from an arbitrary origin. Set only if there are listeners.
+        end_ns: The device time of the end event, set together with ``begin_ns``.
     """
 
     def __init__(self, kind: int, device: int, group: WatchedGroup | None, seq: int, tag: object) -> None:
@@ -75,21 +85,25 @@ class DeviceSpan:
 
 
 class DeviceTimeline:
-    """The spans of one worker, their events, and the thread that polls them."""
+    """Records a worker's spans, and polls their events in a background thread.
+
+    Args:
+        page: The progress page.
+        on_started: Called with the group and the sequence number of each collective that the device has started.
+    """
 
     def __init__(self, page: PageMemory, on_started: Callable[[WatchedGroup, int], None]) -> None:
-        """``on_started`` is called with a group and the number of the newest operation that the device has started."""
         self.enabled = False
-        """True from the first collective on a device."""
+        """Whether spans are recorded. The first collective on a CUDA device enables the timeline."""
         self.waiters: set[int] = set()
-        """The threads whose waits get spans. Other threads wait for what the host does, such as a checkpoint."""
+        """Ids of the threads whose waits get spans. Other threads wait for host work, such as a checkpoint."""
         self._reader = _SpanReader(page, on_started)
         self.dropped = 0
         self._page = page
         self._device = 0
         self._spans: deque[DeviceSpan] = deque()
         self._queued = 0
-        self._queue_lock = threading.RLock()  # a signal handler of the program may interrupt and call this again
+        self._queue_lock = threading.RLock()  # reentrant, because the program's signal handler may launch a collective
         self._poll_lock = threading.Lock()
         self._thread: threading.Thread | None = None
         self._stopped = threading.Event()
@@ -103,22 +117,33 @@ class DeviceTimeline:
     # -- the program's threads ----------------------------------------------------------------------------------------
 
     def launch(self, device: int, group: WatchedGroup, seq: int) -> DeviceSpan | None:
-        """Open the span of a collective. The first one starts the timeline."""
+        """Open a span for the launch of a collective. The first call starts the polling thread."""
         self._device = device
         if self._thread is None:
             self._start()
         if not self.enabled:
-            self._enqueue(None)  # the page must not say that the device has completed everything
+            self._enqueue(None)  # count the launch, so that the page does not show the device as finished
             return None
         if self._in_graph and not self._has_replay_hook:
-            # A replay launches the collective without us. This span shows at least that the device is not done.
+            # A graph replay launches the collective unobserved. This span at least shows that the device has work left.
             self._has_replay_hook = cuda_graphs.defer_to_replays(lambda: self.close(self.open(WAIT)))
         return self.open(LAUNCH, group=group, seq=seq)
 
     def open(
         self, kind: int, *, group: WatchedGroup | None = None, seq: int = 0, tag: object = None, will_close: bool = True
     ) -> DeviceSpan | None:
-        """Record the first event of a span. Unless it is ``sure`` to be closed, the poller sees it only after that."""
+        """Begin a span by recording its first event on the current stream.
+
+        Args:
+            kind: ``LAUNCH``, ``WAIT`` or ``MARK``. A mark needs no ``close``.
+            group: The process group of the launched collective, if any.
+            seq: The collective's sequence number in the group, or 0.
+            tag: An arbitrary value for the listeners.
+            will_close: Whether ``close`` is certain to be called. If not, the span is polled only once it is closed.
+
+        Returns:
+            The span, or None if the timeline is disabled or full, a CUDA graph is being captured, or recording failed.
+        """
         if not self.enabled or self._in_graph:
             return None
         if len(self._spans) >= MAX_SPANS:
@@ -142,7 +167,7 @@ class DeviceTimeline:
         return span
 
     def close(self, span: DeviceSpan | None) -> None:
-        """Record the second event of a span."""
+        """End a span by recording its second event. Does nothing for None."""
         if span is None or not self.enabled:
             return
         try:
@@ -154,7 +179,7 @@ class DeviceTimeline:
             self._cancel_span(span, error)
 
     def run_in_wait_span(self, function: Callable[..., _R], *args: object, **kwargs: object) -> _R:
-        """Call a function that makes the current stream wait for collectives."""
+        """Record a ``WAIT`` span around a call of ``function``, which makes the current stream wait for collectives."""
         span = self.open(WAIT)
         try:
             return function(*args, **kwargs)
@@ -162,13 +187,13 @@ class DeviceTimeline:
             self.close(span)
 
     def detach(self) -> None:
-        """Stop in a forked child, which has neither the device nor the poller."""
+        """Disable the timeline in a forked child, which has neither the device nor the polling thread."""
         self.enabled = False
         self._stopped = threading.Event()
         self._poll_lock = threading.Lock()
 
     def stop(self) -> None:
-        """End the poller. A thread that is inside torch when the interpreter exits would abort the process."""
+        """Stop and join the polling thread. A thread that is inside torch at interpreter exit aborts the process."""
         self.enabled = False
         self._stopped.set()
         if self._thread is not None and self._thread.is_alive():
@@ -187,10 +212,11 @@ class DeviceTimeline:
         self.enabled = True
         try:
             self._thread.start()
-        except RuntimeError as error:  # no more threads
+        except RuntimeError as error:  # the process has reached its thread limit
             self._fail(error)
 
     def _on_capture_begin(self) -> None:
+        """Suspend the timeline for a CUDA graph capture, and wait for a running poll to end."""
         self._in_graph = True
         if self._poll_lock.acquire(timeout=_POLLER_TIMEOUT_S):
             self._poll_lock.release()
@@ -200,7 +226,7 @@ class DeviceTimeline:
         self._has_replay_hook = False
 
     def _enqueue(self, span: DeviceSpan | None) -> None:
-        """Count a span on the page, and hand it to the poller."""
+        """Increment the page's count of queued spans, and pass the span, if any, to the polling thread."""
         with self._queue_lock:
             self._queued += 1
             WORD.pack_into(self._page, QUEUED_SPANS_OFFSET, self._queued)
@@ -217,6 +243,7 @@ class DeviceTimeline:
         return event
 
     def _cancel_span(self, span: DeviceSpan, error: BaseException) -> None:
+        """Cancel a span whose event was not recorded. Re-raise an interrupt, and otherwise disable the timeline."""
         span.is_cancelled = True
         if not isinstance(error, Exception):
             raise error
@@ -224,7 +251,7 @@ class DeviceTimeline:
         self._fail(error)
 
     def _fail(self, error: Exception) -> None:
-        """Stop. After an error of the device, the program's next call raises it too."""
+        """Disable the timeline and log the error once. The program's next CUDA call raises a device error anyway."""
         if self.enabled:
             self.enabled = False
             self._stopped.set()
@@ -234,7 +261,7 @@ class DeviceTimeline:
                 " identify it as the cause"
             )
 
-    # -- the poller ---------------------------------------------------------------------------------------------------
+    # -- the polling thread --------------------------------------------------------------------------------------------
 
     def _run(self) -> None:
         try:
@@ -244,7 +271,7 @@ class DeviceTimeline:
             self._fail(error)
 
     def poll(self) -> None:
-        """Pass the events that have completed, and write the result to the page."""
+        """Consume the completed spans, and write the device's progress to the progress page."""
         with self._poll_lock:
             previous_count = self._reader.completed_events
             now_ns = time.monotonic_ns()
@@ -259,7 +286,11 @@ class DeviceTimeline:
 
 
 class _SpanReader:
-    """How far the device has come. Only the poller uses it. It puts the events that it has passed into ``free``."""
+    """The polling thread's side of the timeline, which tracks the device's progress through the spans.
+
+    Attributes:
+        event_pools: The completed events that can be reused, by device index.
+    """
 
     def __init__(self, page: PageMemory, on_started: Callable[[WatchedGroup, int], None]) -> None:
         self._page = page
@@ -267,7 +298,7 @@ class _SpanReader:
         self.listeners: list[Callable[[DeviceSpan], None]] = []
         self.event_pools: defaultdict[int, list[torch.cuda.Event]] = defaultdict(list)
         self.completed_events = 0
-        """The events that have completed, two for each span. So it is odd inside a span."""
+        """The number of completed events, counting two per span. It is odd while the device is inside a span."""
         self._last_progress_ns = 0
         self._longest_stall = (0, 0)
         self._current_device = -1
@@ -322,18 +353,23 @@ class _SpanReader:
         return True
 
     def _switch_device(self, device: int) -> None:
-        torch.cuda.set_device(device)  # otherwise the poller's first call would create a context on device 0
+        """Prepare the polling thread to query the events of another device."""
+        torch.cuda.set_device(device)  # otherwise this thread's first call would create a context on device 0
         self._current_device = device
         _, last_ns = self._clock
         self._clock = (None, last_ns)
 
-        # Else this thread's queries would break a CUDA graph that is not recorded through ``torch.cuda.CUDAGraph``.
+        # Use thread-local capture mode. Otherwise this thread's queries would invalidate a graph capture that bypasses
+        # ``torch.cuda.CUDAGraph``.
         with contextlib.suppress(OSError, AttributeError):  # not NVIDIA's driver
             driver = ctypes.CDLL("libcuda.so.1", mode=os.RTLD_NOLOAD)
             driver.cuThreadExchangeStreamCaptureMode(ctypes.byref(ctypes.c_int(_THREAD_LOCAL)))
 
     def _on_span_completed(self, span: DeviceSpan) -> None:
-        """Call the listeners. The span's last event is kept, because the next time is measured from it."""
+        """Compute a span's device times, call the listeners, and recycle the events.
+
+        The span's end event is kept, because the next span's times are measured from it.
+        """
         last_event, last_ns = self._clock
         if self.listeners:
             span.begin_ns = last_ns

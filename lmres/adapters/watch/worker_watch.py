@@ -1,16 +1,17 @@
-"""Write a worker's progress to its page: the main thread's phase, the time spent waiting, and its collectives.
+"""Write a worker's current phase, waiting times and collectives to its progress page.
 
-Rules:
+Invariants:
 
-1. A record is a few stores into shared memory: no system call, no message, about a microsecond. On a GPU, a
-   change of phase also records an event (``device_pace``).
-2. Only the main thread has phases. Activity of other threads is no progress, except that of a backward's threads, for
-   which the main thread waits.
-3. Phases nest. Time counts for the innermost phase that waits, loads input or accesses files, whatever is nested in it.
-4. If recording fails, it stops and is reported once. It never raises an error of its own. An exception from the
-   program's signal handler that happens to run here is passed on to the program.
+1. An update takes about a microsecond. It is a few stores to shared memory, without a system call or a message. On a
+   GPU, a phase change also records a CUDA event (see ``device_timing``).
+2. Only the main thread has phases. Activity in other threads does not count as progress, except in the autograd threads
+   of a backward pass, for which the main thread waits.
+3. Phases nest. Time is attributed to the innermost collective, loader or checkpoint I/O phase, including the time of
+   any other phase nested in it.
+4. If recording fails, it stops and reports the failure once, without raising. An exception from the program's signal
+   handler that happens to run here is propagated to the program.
 
-After a fork the child records nothing, and its page is private memory.
+A forked child records nothing, and replaces the page with private memory.
 """
 
 import contextlib
@@ -46,24 +47,30 @@ assert PHASES == ("start", "user", "forward", "backward", "optimizer", "collecti
 _R = TypeVar("_R")
 _NOT_TIMED = 0
 _BLOCKED_NS = 1_000_000
-"""A collective that takes the host this long has blocked it. Shorter ones get no event beside their span."""
+"""Minimum duration of a collective call that counts as blocking the host. Shorter calls get no extra event."""
 _TRAINING_PHASES = (FORWARD, BACKWARD, OPTIMIZER)
 
 _PACKAGE_FOLDER = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__)))) + os.sep  # noqa: PTH100, PTH120
 
 
 class WorkerWatch:
-    """Record the progress of one worker. Every hook checks ``on`` first."""
+    """Records the progress of one worker on its progress page. Every hook checks ``enabled`` first.
+
+    Args:
+        session: The worker's connection to its agent, which provides the progress page.
+        torch_folder: The directory of the torch package, used to tell torch's exceptions from the program's.
+        on_disabled: Called with the reason if recording stops after an error.
+    """
 
     def __init__(self, session: WorkerSession, torch_folder: str, on_disabled: Callable[[str], object]) -> None:
         self.enabled = False
         self.main_thread_id = threading.main_thread().ident or -1
         self.phase_stack = [START]
-        """The phases entered and not yet left, innermost last. The first one stays when all others are left."""
+        """The active phases, innermost last. The first entry is the base phase, and is never popped."""
         self.pending_sync_op: tuple[WatchedGroup, int] | None = None
-        """A synchronous operation that has just been entered. The next wait is for it."""
+        """The group and sequence number of a synchronous operation just launched, which the next wait completes."""
         self.reductions = 0
-        """The number of collectives that were started in a backward."""
+        """The number of collectives that were launched during backward passes."""
         self.timeline = DeviceTimeline(session.page, self.record_op_started)
         self.call_sites = CallSiteProfiler(session.send)
         self._device_timer = DevicePhaseTimer(session.page, self.timeline)
@@ -74,7 +81,7 @@ class WorkerWatch:
         self._timed_stack = [_NOT_TIMED]
         self._phase_times_ns = [0] * len(PHASES)
         self._phase_start_ns = 0
-        self._lock = threading.RLock()  # a signal handler of the program may interrupt and call this again
+        self._lock = threading.RLock()  # reentrant, because the program's signal handler may call a hook
         self._group_table: list[WatchedGroup] = []
         self._last_collective = (0, 0)
         self._active_saves = 0
@@ -104,7 +111,7 @@ class WorkerWatch:
         self.timeline.detach()
 
     def handle_error(self, error: BaseException) -> None:
-        """Handle an exception in our recording: raise it if the program's code raised it, otherwise stop recording."""
+        """Disable recording after an error in lmres or torch. Re-raise an error that came from the program's code."""
         traceback = error.__traceback__
         while traceback is not None and traceback.tb_next is not None:
             traceback = traceback.tb_next
@@ -123,8 +130,16 @@ class WorkerWatch:
     def run_in_phase(
         self, phase: int, function: Callable[..., _R], args: Sequence[object], kwargs: Mapping[str, object]
     ) -> _R:
-        """Call ``function`` as a phase of the main thread. In a backward, the time from its last collective to its end
-        counts as waiting for others."""
+        """Call a function, record the call as a phase of the main thread, and return its result.
+
+        In a backward pass, the time from the last collective to the end counts as waiting for other ranks.
+
+        Args:
+            phase: The phase, such as ``FORWARD``.
+            function: The function to call.
+            args: The positional arguments for ``function``.
+            kwargs: The keyword arguments for ``function``.
+        """
         depth = len(self.phase_stack)
         backward_ns = time.monotonic_ns() if phase == BACKWARD else 0
         try:
@@ -141,15 +156,18 @@ class WorkerWatch:
                 raise
 
     def run_as_wait(self, function: Callable[..., _R], args: Sequence[object]) -> _R:
-        """Call ``function``, which waits for other ranks. On a GPU, a thread of the backward waits in place of the main
-        thread."""
+        """Call a function that waits for other ranks, and record the call as a collective phase.
+
+        Only calls from the main thread or from within its backward pass are recorded. On a GPU, an autograd thread
+        waits on behalf of the main thread.
+        """
         is_in_backward = self.phase_stack[-1] == BACKWARD and torch._C._current_graph_task_id() != -1
         if self.enabled and (is_in_backward or threading.get_ident() == self.main_thread_id):
             return self.run_in_phase(COLLECTIVE, function, args, {})
         return function(*args)
 
     def record_progress(self) -> None:
-        """Record progress within the present phase."""
+        """Record progress without changing the phase."""
         try:
             now_ns = time.monotonic_ns()
             EVENT_PHASE.pack_into(self._page, EVENT_OFFSET, next(self._events), now_ns, self.phase_stack[-1], now_ns)
@@ -157,6 +175,7 @@ class WorkerWatch:
             self.handle_error(error)
 
     def _enter(self, phase: int) -> None:
+        """Push a phase, and publish it on the progress page."""
         try:
             now_ns = time.monotonic_ns()
             timed_phase = self._timed_stack[-1]
@@ -176,7 +195,12 @@ class WorkerWatch:
             self.handle_error(error)
 
     def _leave(self, depth: int, backward_ns: int) -> None:
-        """Return to the phases below ``depth``. ``backward_ns``: when the backward that ends here began."""
+        """Pop phases, account for their time, and publish the enclosing phase.
+
+        Args:
+            depth: The length to which the phase stack is truncated.
+            backward_ns: The start time of the backward pass that ends here, or 0 for any other phase.
+        """
         try:
             now_ns = time.monotonic_ns()
             timed_phase = self._timed_stack[-1]
@@ -208,7 +232,11 @@ class WorkerWatch:
 
     @contextlib.contextmanager
     def checkpoint_io(self, *, saves: bool) -> Iterator[None]:
-        """Record a phase of the main thread. A save is counted in any thread."""
+        """Record the block as a checkpoint I/O phase, if it runs in the main thread.
+
+        Args:
+            saves: Also count the block as an active save, in any thread.
+        """
         depth = len(self.phase_stack)
         counts_as_save = saves and self.enabled
         is_phase = (
@@ -227,6 +255,7 @@ class WorkerWatch:
                 self._leave(depth, 0)
 
     def _count_saves(self, change: int) -> None:
+        """Add ``change`` to the published number of active saves, and publish the time when a save ends."""
         with self._lock:
             self._active_saves += change
             if change < 0:
@@ -236,7 +265,17 @@ class WorkerWatch:
     # -- collectives --------------------------------------------------------------------------------------------------
 
     def record_op_entered(self, group: WatchedGroup, op: bytes, shape: bytes, *, is_counted: bool) -> int:
-        """Record that an operation begins, in any thread. Return its number, or 0 if it is not counted."""
+        """Append an operation that the host is launching to its group's ring buffer. Thread-safe.
+
+        Args:
+            group: The operation's process group.
+            op: The operator's name.
+            shape: The dtype and shape of the operation's first tensor, as text.
+            is_counted: Whether the operation gets a sequence number. Sends and receives do not.
+
+        Returns:
+            The operation's sequence number in the group, or 0 if it is not counted.
+        """
         with self._lock:
             if group.row < 0:
                 self._assign_row(group)
@@ -265,7 +304,7 @@ class WorkerWatch:
             return seq
 
     def record_op_completed(self, group: WatchedGroup, seq: int) -> None:
-        """Record that an operation has completed."""
+        """Record that the group's operation with the sequence number ``seq`` has completed."""
         try:
             with self._lock:
                 group.completed = max(group.completed, seq)
@@ -276,7 +315,7 @@ class WorkerWatch:
             self.handle_error(error)
 
     def record_op_started(self, group: WatchedGroup, seq: int) -> None:
-        """Record that the device has started the operations up to this one."""
+        """Record that the device has started the group's operations up to the sequence number ``seq``."""
         with self._lock:
             group.started = max(group.started, seq)
             if group.row >= 0:
@@ -287,7 +326,7 @@ class WorkerWatch:
                 )
 
     def _assign_row(self, group: WatchedGroup) -> None:
-        """Give the group a row in the table: a free one, or that of the group that was unused for longest."""
+        """Give the group a row in the page's table. If the table is full, evict the least recently used group."""
         if len(self._group_table) < layout.MAX_GROUPS:
             group.row = len(self._group_table)
             self._group_table.append(group)
