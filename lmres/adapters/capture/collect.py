@@ -115,12 +115,12 @@ class Collector:
         """
         if not self._expects_zeros:
             return False
-        guess = DeviceAssumption(
+        assumption = DeviceAssumption(
             readings=read_any_bits(gradients), confirms=is_zero, on_violation=self._stop_expecting_zeros
         )
         if assumptions is None:
-            return guess.verify()
-        assumptions.append(guess)
+            return assumption.verify()
+        assumptions.append(assumption)
         return True
 
     def _stop_expecting_zeros(self) -> None:
@@ -195,26 +195,26 @@ class _ItemTable:
         if memory_key is not None:
             self._by_memory[memory_key] = name
 
-        note: ItemMetadata = {}
+        metadata: ItemMetadata = {}
         if type(tensor) not in (torch.Tensor, torch.nn.Parameter):
             spec = shard_spec_of(tensor)
             if spec is not None:
-                note["shard"] = spec
+                metadata["shard"] = spec
         if not view.is_contiguous():
-            note["stride"] = list(stride)
+            metadata["stride"] = list(stride)
         if view.is_cuda:
-            note["device"] = "cuda"
+            metadata["device"] = "cuda"
 
         self.items.append(
             TensorItem(name=name, tensor=view, is_parameter=is_parameter, device_rows=device_rows, is_mask=is_mask)
         )
         if (wrapper := wrapper_subclass_of(tensor)) is not None:
             self.has_subclasses = True
-            note["wrapper"] = subclasses.describe(
+            metadata["wrapper"] = subclasses.describe(
                 wrapper, lambda key, inner: self.add_tensor(f"{name}.{key}", inner, where)
             )
-        if note:
-            self.metadata[name] = note
+        if metadata:
+            self.metadata[name] = metadata
         return name
 
     def encode_value(self, prefix: str, value: object, path: ValuePath, *, with_objects: bool = False) -> Json:

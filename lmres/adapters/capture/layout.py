@@ -265,8 +265,8 @@ def replica_signature(collected: CollectedState, machine: str) -> str:
     """Hash the shared part's structure and the machine type. Only ranks with equal hashes can be replicas."""
     items = []
     for item in collected.shared:
-        note = collected.meta["items"].get(item.name)
-        if note is not None and "shard" in note:
-            note = {**note, "shard": without_replica_axes(note["shard"])}
-        items.append((item.name, DTYPE_NAMES[item.tensor.dtype], list(item.tensor.shape), note))
+        metadata = collected.meta["items"].get(item.name)
+        if metadata is not None and "shard" in metadata:
+            metadata = {**metadata, "shard": without_replica_axes(metadata["shard"])}
+        items.append((item.name, DTYPE_NAMES[item.tensor.dtype], list(item.tensor.shape), metadata))
     return xxhash.xxh3_64_hexdigest(msgspec.json.encode((items, machine)))

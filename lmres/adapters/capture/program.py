@@ -94,32 +94,32 @@ def describe_state_dict(root: Module) -> Json:
     never called, because its hooks may run collectives or modify the model.
     """
     transient: list[str] = []
-    names = StateDictInfo(class_name(root), transient=transient)
+    info = StateDictInfo(class_name(root), transient=transient)
     prefixes: dict[int, str] = {}
     custom_classes: dict[str, None] = {}
     try:
-        names.aliases = list(_find_aliases(root, "", prefixes))
+        info.aliases = list(_find_aliases(root, "", prefixes))
         for prefix, module in walk_modules(root):
             if _is_wrapper(module):
-                names.wrapped.append(f"{prefix}module.")
+                info.wrapped.append(f"{prefix}module.")
             elif _customizes_state_dict(module):
                 custom_classes[class_name(module)] = None
             transient += sorted(prefix + name for name in module._non_persistent_buffers_set)
             for name, tensor in (*module._parameters.items(), *module._buffers.items()):
                 if tensor is not None and tensor.layout is torch.strided and 0 in tensor.stride():
-                    names.shapes[prefix + name] = list(tensor.shape)
+                    info.shapes[prefix + name] = list(tensor.shape)
 
         if custom_classes:
-            names.remarks.append(
+            info.remarks.append(
                 f"code of {', '.join(custom_classes)} changes the state_dict, and the export does not run it"
             )
-        names.kind = _unwrapped_class_name(root)
-        names.files = {prefixes[id(module)]: files for module, files in model_files(root)}
+        info.kind = _unwrapped_class_name(root)
+        info.files = {prefixes[id(module)]: files for module, files in model_files(root)}
     except Exception as error:  # only exports need this information, so do not fail the snapshot
         reraise_if_from_signal(error)
-        names.remarks.append(f"the export may lack tensor names or the model configuration: {error!r:.200}")
+        info.remarks.append(f"the export may lack tensor names or the model configuration: {error!r:.200}")
 
-    encoded: Json = msgspec.to_builtins(names)
+    encoded: Json = msgspec.to_builtins(info)
     return encoded
 
 

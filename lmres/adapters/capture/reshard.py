@@ -131,8 +131,9 @@ class Resharding:
     def refusal(self, reason: str) -> ReshardRefused:
         """Build the error that tells the user why the state cannot be resharded, and what to do."""
         return ReshardRefused(
-            f"{self.change_text}, and the state of step {self._source.key.step} cannot be resharded: {reason}. Start the job"
-            f" with {pluralize(self.old_world_size, 'rank')}, or use another checkpoint directory to start over"
+            f"{self.change_text}, and the state of step {self._source.key.step} cannot be resharded: {reason}."
+            f" Start the job with {pluralize(self.old_world_size, 'rank')}, or use another checkpoint directory to"
+            " start over"
         )
 
     @contextlib.contextmanager
@@ -157,7 +158,7 @@ class Resharding:
         assigned_ranks = range(rank, self.old_world_size, self.world_size)
         ranks_to_check = dict.fromkeys((self.old_world_size - 1, *assigned_ranks))
         differing_ranks = [old_rank for old_rank in ranks_to_check if not self._are_replicas(0, old_rank)]
-        if not differing_ranks and not any("shard" in note for note in self._item_metadata.values()):
+        if not differing_ranks and not any("shard" in metadata for metadata in self._item_metadata.values()):
             return
         if differing_ranks and not any(entry.spec for entry in self._shared_entries(0).values()):
             raise CaptureError(
@@ -250,13 +251,13 @@ class Resharding:
         meta = dict(donor.meta)
         tensors = dict(donor.tensors)
         extra = dict(meta["extra_tensors"])
-        notes = {}
+        added_metadata = {}
         for name, item in meta["grads"].items():
             if item is None and self._spec(name) is not None:
                 tensors[_GRADIENT_PREFIX + name] = torch.empty(0, dtype=tensors[name].dtype)
-                notes[_GRADIENT_PREFIX + name] = self._item_metadata[name]
+                added_metadata[_GRADIENT_PREFIX + name] = self._item_metadata[name]
 
-        is_sharded = any("shard" in note for note in self._item_metadata.values())
+        is_sharded = any("shard" in metadata for metadata in self._item_metadata.values())
         if is_sharded and self._layout_reader.header(0).meta["format"] < _FIRST_FORMAT_WITH_GRAPH:
             for header in map(self._layout_reader.header, range(self.old_world_size)):
                 for name, item in header.meta["extra_tensors"]:
@@ -264,11 +265,11 @@ class Resharding:
                     if entry.spec is not None and name not in extra and item not in tensors:
                         extra[name] = item
                         tensors[item] = torch.empty(0, dtype=entry.dtype)
-                        notes[item] = {"shard": entry.spec}
+                        added_metadata[item] = {"shard": entry.spec}
 
-        self._missing_in_donor = set(notes)
-        self._item_metadata = self._item_metadata | notes
-        meta |= {"extra_tensors": list(extra.items()), "changing_items": meta["changing_items"] | notes}
+        self._missing_in_donor = set(added_metadata)
+        self._item_metadata = self._item_metadata | added_metadata
+        meta |= {"extra_tensors": list(extra.items()), "changing_items": meta["changing_items"] | added_metadata}
         return replace(donor, meta=meta, tensors=tensors)
 
     # -- the new layout

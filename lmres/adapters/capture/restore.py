@@ -303,10 +303,10 @@ class _RestorePlan:
         if self._resharding is None or item in self._resharded_items:
             return
 
-        note = self._item_metadata.get(item, {})
+        metadata = self._item_metadata.get(item, {})
         if isinstance(target, torch.Tensor):
             template = target
-        elif reference is not None and ("shard" in note or id(reference) in self._newly_sharded):
+        elif reference is not None and ("shard" in metadata or id(reference) in self._newly_sharded):
             template = reference
         else:
             return
@@ -317,14 +317,14 @@ class _RestorePlan:
         self._resharded_items.add(item)
         self._tensors[item], spec = resharded
 
-        new_note: ItemMetadata = {}
-        if "device" in note:
-            new_note["device"] = note["device"]
+        new_metadata: ItemMetadata = {}
+        if "device" in metadata:
+            new_metadata["device"] = metadata["device"]
         if spec is not None:
-            new_note["shard"] = spec
-            if "shard" not in note:
+            new_metadata["shard"] = spec
+            if "shard" not in metadata:
                 self._newly_sharded.add(id(template))
-        self._item_metadata[item] = new_note
+        self._item_metadata[item] = new_metadata
 
     def _plan_tensor(self, item: str, tensor: torch.Tensor, where: str) -> None:
         """Plan to copy an item into an existing tensor, or record how the two differ."""
@@ -350,12 +350,12 @@ class _RestorePlan:
 
     def _plan_inner_tensors(self, item: str, tensor: torch.Tensor, where: str) -> None:
         """Plan to restore a wrapper subclass's inner tensors after the first, creating those that do not exist yet."""
-        note = self._item_metadata.get(item, {}).get("wrapper")
+        metadata = self._item_metadata.get(item, {}).get("wrapper")
         wrapper = wrapper_subclass_of(tensor)
-        if mismatch := subclasses.describe_mismatch(note, tensor):
+        if mismatch := subclasses.describe_mismatch(metadata, tensor):
             self.differences.append(f"{where} {mismatch}")
-        elif note is not None and wrapper is not None:
-            for name, inner_item in note["inner"][1:]:
+        elif metadata is not None and wrapper is not None:
+            for name, inner_item in metadata["inner"][1:]:
                 get_tensor = self._tensor_getter(primary_tensor(tensor, where))
                 current = getattr(wrapper, name, None)
                 value = get_tensor(inner_item, current)
@@ -404,22 +404,22 @@ class _RestorePlan:
         An item that was captured on a GPU is placed on the device of ``reference``, or else on the current CUDA device.
         """
         source = self._tensors[item]
-        note = self._item_metadata.get(item, {})
+        metadata = self._item_metadata.get(item, {})
         device = torch.device("cpu")
-        if "device" in note:
+        if "device" in metadata:
             if reference is not None:
                 device = reference.device
             else:
                 device = torch.device("cuda", torch.cuda.current_device())
 
-        stride = note.get("stride", contiguous_strides(source.shape))
+        stride = metadata.get("stride", contiguous_strides(source.shape))
         # Strides with overlaps or gaps cannot be reproduced.
         if not torch.ops.aten.is_non_overlapping_and_dense(torch.empty_strided(source.shape, stride, device="meta")):
             stride = contiguous_strides(source.shape)
         tensor = torch.empty_strided(source.shape, stride, dtype=source.dtype, device=device)
         copy_all([tensor], [source])
 
-        wrapper = note.get("wrapper")
+        wrapper = metadata.get("wrapper")
         if wrapper is not None:
             inner_tensors = {}
             for name, inner_item in wrapper["inner"]:
@@ -433,7 +433,7 @@ class _RestorePlan:
             else:
                 tensor = wrapped
 
-        shard = note.get("shard")
+        shard = metadata.get("shard")
         if shard is None:
             return tensor
         return self._to_dtensor(tensor, shard, reference, item)
@@ -491,8 +491,8 @@ class _RestorePlan:
         def get(item: str, target: object) -> torch.Tensor:
             self._reshard_item(item, target, reference)
             source = self._tensors[item]
-            note = self._item_metadata.get(item, {})
-            shard = note.get("shard")
+            metadata = self._item_metadata.get(item, {})
+            shard = metadata.get("shard")
             if not in_place:
                 if reference is None and isinstance(target, torch.Tensor) and shard:
                     return self._create_tensor(item, target)
@@ -503,7 +503,7 @@ class _RestorePlan:
             ):
                 where = f"'{item}'"
                 local_tensor = unexpand(primary_tensor(target, where))
-                mismatch = subclasses.describe_mismatch(note.get("wrapper"), target)
+                mismatch = subclasses.describe_mismatch(metadata.get("wrapper"), target)
                 if local_tensor.shape == source.shape and local_tensor.dtype == source.dtype and not mismatch:
                     self._plan_copy(item, local_tensor, where)
                     self._plan_inner_tensors(item, target, where)

@@ -261,7 +261,7 @@ class StoredStep:
         text = bytearray(length - 8)
         self._reader.read(rank, "own", 8, memoryview(text))
         meta, items = parse_header(text)
-        notes = meta.pop("items") | meta.pop("changing_items")
+        item_metadata = meta.pop("items") | meta.pop("changing_items")
 
         entries = {}
         for name, header_entry in items.items():
@@ -271,14 +271,14 @@ class StoredStep:
                 part = "shared"
                 offset -= own_bytes
 
-            note = notes.get(name, {})
-            wrapper = note.get("wrapper")
+            metadata = item_metadata.get(name, {})
+            wrapper = metadata.get("wrapper")
             entry = StoredItem(
                 dtype=header_entry.dtype,
                 shape=tuple(header_entry.shape),
                 part=part,
                 offset=offset,
-                spec=self._intern(note.get("shard")),
+                spec=self._intern(metadata.get("shard")),
                 packed_by=wrapper["class"] if wrapper and wrapper["is_packed"] else "",
             )
             entries[sys.intern(name)] = entry

@@ -50,7 +50,8 @@ def primary_tensor(tensor: torch.Tensor, where: str) -> torch.Tensor:
     first = next(iter(inner.values()), tensor)
     if inner and wrapper_subclass_of(first) is not None:
         raise UnsupportedState(
-            f"{where} is a {_qualified_name(type(wrapper))} around another tensor subclass; nested subclasses cannot be captured"
+            f"{where} is a {_qualified_name(type(wrapper))} around another tensor subclass;"
+            " nested subclasses cannot be captured"
         )
     return to_local(first, where)
 

@@ -329,7 +329,7 @@ def _find_parts(index: int, root: Module) -> Iterator[ReplayPart]:
     max_parameters = MAX_PARAMETER_FRACTION * _count_parameters(model)
     skipped_ids: set[int] = set()
     memo: dict[int, Module] = {}
-    obstacle = functools.cache(_check_stand_in_member)
+    check_member = functools.cache(_check_stand_in_member)
 
     for name, module in model.named_modules():
         if index > 0:
@@ -361,7 +361,7 @@ def _find_parts(index: int, root: Module) -> Iterator[ReplayPart]:
             else:
                 problem = _check_module(framework, module)
             part.skip_reason = COMPILED if in_compiled_code else problem
-        elif not is_layer and (reason := _check_submodules(module, obstacle)):
+        elif not is_layer and (reason := _check_submodules(module, check_member)):
             part.skip_reason = reason
         else:
             _attach_stand_in(part, stand_ins, source, memo)
