@@ -1,5 +1,6 @@
-"""Use kept states outside their run: list them, verify them, and export them to formats that plain torch loads.
+"""List, verify and export saved training states, for ``lmres checkpoints``. The saved states are never modified.
 
-``steps`` says what is kept and which step is meant, and ``directory`` finds that in files. These do not import torch.
-For an export, ``stages`` joins tensors, ``models`` names them, and ``write`` writes them. No kept state is changed.
+``directory`` and ``running_job`` find the saved steps, and ``steps`` selects and verifies them. ``directory`` and
+``steps`` do not import torch. For an export, ``stages`` assembles full tensors from the ranks' snapshots, ``models``
+names them, and ``write`` stores them in a format that loads without lmres.
 """

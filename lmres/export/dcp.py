@@ -1,9 +1,11 @@
-"""Write a checkpoint of ``torch.distributed.checkpoint`` with torch's own planner and writer.
+"""Export a state in the format of ``torch.distributed.checkpoint`` (DCP), using DCP's planner and writer.
 
-The plan is made from tensors without memory. Torch's writer keeps all tensors of a file until it closes it. So the plan
-is split as if each file were written by another rank, and a file has about a quarter of the largest tensor's bytes.
+The save plan is built from meta tensors. DCP's writer keeps all tensors of a file in memory until it closes the file.
+The plan is therefore split as if a different rank wrote each file, and a file holds about a quarter of the largest
+tensor's bytes.
 
-Torch reads a whole chunk for any part of it. So a tensor is cut as the run had sharded it, and further by rows.
+DCP loads a whole chunk to read any part of it. Tensors are therefore chunked along the run's original shards, and
+further by rows.
 """
 
 import itertools
@@ -24,11 +26,14 @@ from lmres.export.stages import LazyTensor
 _MIN_FILE_BYTES = 1 << 20
 _MIN_CHUNK_BYTES = 256 << 10
 _MAX_ROW_CHUNKS = 64
-"""Unless the run had more shards. Each chunk is an entry in the meta data, which every rank loads."""
+"""The maximum number of row chunks per tensor, unless the run had more shards.
+
+Each chunk adds an entry to the metadata, which every rank loads.
+"""
 
 
 class _LazySavePlanner(DefaultSavePlanner):  # type: ignore[misc]
-    """Reads a tensor when the writer asks for it."""
+    """A save planner that reads each ``LazyTensor`` only when the writer needs its data."""
 
     def __init__(self, state: dict[str, object]) -> None:
         super().__init__()
@@ -47,6 +52,7 @@ class _LazySavePlanner(DefaultSavePlanner):  # type: ignore[misc]
         return self.plan
 
     def _split_item(self, item: WriteItem) -> Iterator[WriteItem]:
+        """Yield one write item per chunk of a large tensor, and any other item unchanged."""
         tensor = self.lazy_tensors.get(id(self.state_dict[item.index.fqn]))
         if tensor is None or tensor.nbytes <= _MIN_CHUNK_BYTES:
             yield item
@@ -69,20 +75,23 @@ class _LazySavePlanner(DefaultSavePlanner):  # type: ignore[misc]
         tensor = self.lazy_tensors[id(self.state_dict[write_item.index.fqn])]
         chunk = write_item.tensor_data.chunk
         if tensor not in self._cache:
-            self._cache.clear()  # before the next one is read
+            self._cache.clear()  # free the previous tensor before reading the next
             self._cache[tensor] = tensor.read()
         index = tuple(slice(offset, offset + size) for offset, size in zip(chunk.offsets, chunk.sizes, strict=True))
         return self._cache[tensor][index].clone(memory_format=torch.contiguous_format)
 
     def lookup_object(self, index: MetadataIndex) -> object:
-        """Torch stores a tuple as one object, also if it has tensors, as the ``betas`` of Adam may."""
+        """Return a value of the state dict, with its placeholders replaced by the real tensors.
+
+        DCP stores a tuple as a single object even if it contains tensors, as Adam's ``betas`` may.
+        """
         return tree_map_only(
             torch.Tensor, lambda placeholder: self.lazy_tensors[id(placeholder)].read(), self.state_dict[index.fqn]
         )
 
 
 def _chunk_shape(tensor: LazyTensor) -> tuple[int, ...]:
-    """Double or halve the rows of a shard, so that the borders fit other numbers of ranks too."""
+    """Choose a chunk shape by doubling or halving a shard's rows, so that it also suits other world sizes."""
     rows, *other_dims = tensor.shard_shape
     row_bytes = math.prod(other_dims) * tensor.dtype.itemsize
     while rows * row_bytes < _MIN_CHUNK_BYTES and rows < tensor.shape[0]:
@@ -95,13 +104,18 @@ def _chunk_shape(tensor: LazyTensor) -> tuple[int, ...]:
 
 
 def write_dcp(folder: Path, state: dict[str, object]) -> None:
-    """Write nested dictionaries in which each tensor is a ``LazyTensor``. Raises ConfigError and OSError."""
+    """Write a nested state dict, whose tensors are ``LazyTensor`` objects, as a DCP checkpoint.
+
+    Raises:
+        ConfigError: If the state cannot be exported in this format.
+        OSError: If a file cannot be written.
+    """
     try:
         planner = _LazySavePlanner(state)
-    except ValueError as error:  # two paths give the same key
+    except ValueError as error:  # two nested paths flatten to the same key
         raise ConfigError(f"torch.distributed.checkpoint cannot save this state: {error}") from error
 
-    writer = FileSystemWriter(folder, per_thread_copy_ahead=0)  # to copy ahead would start CUDA
+    writer = FileSystemWriter(folder, per_thread_copy_ahead=0)  # copying ahead would initialize CUDA
     writer.set_up_storage_writer(True)
     local_plan = writer.prepare_local_plan(planner.create_local_plan())
     (plan,), metadata = planner.create_global_plan([local_plan])
@@ -111,7 +125,7 @@ def write_dcp(folder: Path, state: dict[str, object]) -> None:
     file_plans = writer.prepare_global_plan([replace(plan, items=items) for items in files])
     try:
         results = [writer.write_data(file_plan, planner).wait() for file_plan in file_plans]
-    except RuntimeError as error:  # ``torch.save`` hides a full disk behind an error of its own
+    except RuntimeError as error:  # ``torch.save`` wraps the OSError of a full disk in a RuntimeError
         if isinstance(error.__context__, OSError):
             raise error.__context__ from None
         raise error from None

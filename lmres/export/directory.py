@@ -1,9 +1,9 @@
-"""The steps in a durable directory, in the folder of one run, or in the folder of one step (``gemini.files.layout``).
+"""Find the saved steps in a checkpoint directory, a run's folder or a step's folder (see ``gemini.files.layout``).
 
-The manifests name the run and the step. So a folder may have been copied out of its directory, and renamed.
+The manifests identify the run and the step, so a folder may have been copied elsewhere and renamed.
 
-A rank without a manifest makes a step incomplete: its writer has not finished, or has died. A manifest that is not
-valid, and a file that is not as its manifest says, are damage.
+A step is *incomplete* if a rank has no manifest, because its writer has not finished or has died. It is *damaged* if a
+manifest is invalid, or if a data file does not match its manifest.
 """
 
 import contextlib
@@ -27,10 +27,13 @@ _MANIFEST_PATTERN = re.compile(r"rank-\d+\.json")
 
 
 class CheckpointDirectory:
-    """``StepCatalog`` in files. They are only read."""
+    """A read-only ``StepCatalog`` of the checkpoints at a path or URL.
+
+    Raises:
+        ConfigError: If ``directory`` is not a valid directory.
+    """
 
     def __init__(self, directory: str) -> None:
-        """Raises ConfigError."""
         self.where = paths.resolve_directory(directory, what="DIRECTORY", to_read=True)
         self._path = to_storage_path(self.where)
         self._folders: dict[tuple[str, SnapshotKey], StoragePath] = {}
@@ -63,7 +66,7 @@ class CheckpointDirectory:
         return str(layout.data_file(self._folders[step.run_id, step.key], copy))
 
     def contains(self, path: Path) -> bool:
-        """Return whether the path is in the folder of a step that was found, or in that of its run."""
+        """Return whether a path is inside the folder of a listed step, or inside the folder of that step's run."""
         for folder in self._folders.values():
             if not isinstance(folder, Path):
                 continue
@@ -78,12 +81,12 @@ class CheckpointDirectory:
 def _list_entries(storage: Storage[StoragePath], folder: StoragePath) -> Sequence[StoragePath]:
     try:
         return storage.list(folder)
-    except (FileNotFoundError, NotADirectoryError):  # a job that runs removes its old steps
+    except (FileNotFoundError, NotADirectoryError):  # a running job may delete old steps at any time
         return ()
 
 
 def _step_folders_by_run(storage: Storage[StoragePath], root: StoragePath) -> Iterator[list[StoragePath]]:
-    """Yield the folders of the steps, run by run."""
+    """Yield one list of step folders for each run at or below ``root``."""
     entries = _list_entries(storage, root)
     if layout.parse_step_folder(root) is not None or any(_MANIFEST_PATTERN.fullmatch(path.name) for path in entries):
         yield [root]
@@ -95,7 +98,11 @@ def _step_folders_by_run(storage: Storage[StoragePath], root: StoragePath) -> It
 def _read_run(
     storage: Storage[StoragePath], folders: Sequence[StoragePath], run_id: str = ""
 ) -> list[tuple[StoragePath, SavedStep]]:
-    """Return the steps in these folders. If their parent is named after the run of one, other runs are foreign."""
+    """Read the steps in one run's step folders, and return each step with its folder.
+
+    If the steps belong to several runs and the parent folder is named after one of them, the files of the other runs
+    count as foreign.
+    """
     steps = []
     for folder in folders:
         step = _read_step(storage, folder, run_id)
@@ -110,7 +117,10 @@ def _read_run(
 
 
 def _read_step(storage: Storage[StoragePath], folder: StoragePath, run_id: str) -> SavedStep | None:
-    """Return the step in a folder, None if that is gone. An empty ``run_id`` is taken from the first manifest."""
+    """Read a step's manifests, or return None if its folder has disappeared.
+
+    If ``run_id`` is empty, the first valid manifest supplies it.
+    """
     entries = _list_entries(storage, folder)
     names = {path.name for path in entries}
     manifests = [path for path in entries if _MANIFEST_PATTERN.fullmatch(path.name)]
@@ -130,7 +140,7 @@ def _read_step(storage: Storage[StoragePath], folder: StoragePath, run_id: str) 
         except FileNotFoundError:
             continue
         except (RecordError, PermissionError) as error:
-            if path.name not in drafted:  # else its writer has not finished
+            if path.name not in drafted:  # a draft means that the writer has not finished
                 damaged.append(Damage.from_error(path, error))
             continue
 
@@ -153,6 +163,7 @@ def _read_step(storage: Storage[StoragePath], folder: StoragePath, run_id: str) 
 
 
 def _check_data_file(storage: Storage[StoragePath], path: StoragePath, expected_bytes: int) -> Damage | None:
+    """Return the damage if a data file is missing, is unreadable or has the wrong size."""
     try:
         size = storage.size(path)
         if size != expected_bytes:

@@ -1,9 +1,11 @@
-"""Find the models in a step, with the names of their ``state_dict``, and choose the one to export. The state of its
-optimizers gets the form that ``get_state_dict`` of torch returns: by parameter names.
+"""Find the models in a saved step, choose the model to export, and rebuild its state dicts.
 
-A model is a root of the snapshot, or a dictionary of tensors in a state that the program has added. In a pipeline the
-ranks have different roots. Then the model is all that they train, and a name that several stages have must mean the
-same bytes.
+Tensors get the names that they have in the model's ``state_dict``. The optimizer state is keyed by parameter name, as
+in the result of PyTorch's ``get_state_dict``.
+
+A model is either a root module of the snapshot, or a dictionary of tensors within a state that the program has added.
+With pipeline parallelism, ranks have different root modules. The model is then the union of the trained root modules,
+and a name that occurs in several stages must refer to identical bytes.
 """
 
 from __future__ import annotations
@@ -30,19 +32,25 @@ _OLD_FORMAT_NOTE = (
     " second name of a module that is registered twice, or the config.json of a model of Transformers"
 )
 _ParamGroup: TypeAlias = dict[str, Any]
-"""An entry of ``param_groups``. Its settings are the user's."""
+"""An entry of an optimizer's ``param_groups``, which may contain arbitrary user settings."""
 _MODEL_ONLY_HINT = "use --format safetensors to export only the model"
 _PER_PARAMETER_KEYS = ("params", "param_names")
-"""The entries of a group that have one element for each parameter."""
+"""The keys of a parameter group whose values have one element per parameter."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExportableModel:
-    """A model that can be exported.
+    """A model in a saved step, with tensors that have not been read yet.
 
-    ``name``, ``kind``: what ``--model`` accepts. ``parameters``: the first name of each item that is one.
-    ``files``: see ``StateDictInfo``. ``refusal``: why its tensors are only pieces. ``optimizers``: the dictionaries of
-    optimizers beside it in an added state.
+    Attributes:
+        name: The model's number, or its path within an added state. ``--model`` accepts it.
+        kind: The model's ``StateDictInfo.kind``, or an empty string. ``--model`` accepts it too.
+        tensors: The model's state dict.
+        parameters: The first state dict key of each stored tensor that is a parameter.
+        files: The text files that belong next to the weights, by submodule prefix and file name.
+        notes: Remarks for the user about the export.
+        unsupported_reason: Why the stored shards cannot be merged into full tensors, or an empty string.
+        optimizers: The optimizer state dicts in the same added state as the model.
     """
 
     name: str
@@ -61,7 +69,16 @@ class ExportableModel:
 
 
 def choose_model(stages: PipelineStages, name: str | None, submodule: str | None) -> ExportableModel:
-    """Return the model that is meant. Raises ConfigError."""
+    """Select the model to export.
+
+    Args:
+        stages: The saved step.
+        name: The value of ``--model``. If None, trained root modules are preferred.
+        submodule: The value of ``--submodule``, or None for the whole model.
+
+    Raises:
+        ConfigError: If not exactly one model matches, or the model cannot be exported.
+    """
     roots, default_roots = _root_models(stages)
     added = list(_added_state_models(stages, stages.all[0]))
     models = [*roots, *added]
@@ -133,7 +150,7 @@ def _select_submodule(model: ExportableModel, submodule: str) -> ExportableModel
 
 
 def _stage_models(stages: PipelineStages, stage: Stage) -> list[ExportableModel]:
-    """Return the roots with parameters, but not those that are a part of another one."""
+    """Return a model for each root module of a stage that has parameters and is not contained in another root."""
     items_by_root = [{item for _, item in root["parameters"]} for root in stage.meta["roots"]]
     models: list[ExportableModel] = []
     for index, items in enumerate(items_by_root):
@@ -146,6 +163,14 @@ def _stage_models(stages: PipelineStages, stage: Stage) -> list[ExportableModel]
 
 
 def _build_model(stages: PipelineStages, stage: Stage, number: str, index: int) -> ExportableModel:
+    """Rebuild the state dict of one root module, with its buffers, extra states and aliases.
+
+    Args:
+        stages: The saved step.
+        stage: The pipeline stage that has the module.
+        number: The name by which ``--model`` selects the model.
+        index: The index of the module in the stage's ``roots`` metadata.
+    """
     root = stage.meta["roots"][index]
     naming = msgspec.convert(stage.meta["state_dicts"][index], StateDictInfo)
     wrapped = set(naming.wrapped)
@@ -158,7 +183,8 @@ def _build_model(stages: PipelineStages, stage: Stage, number: str, index: int) 
             if path not in transient:
                 name = _strip_wrappers(path, wrapped)
                 stage_item = StageItem(stage, item)
-                # Replicas keep running statistics of their own. DDP takes those of its first rank, too.
+                # Buffers are not compared, because running statistics differ between replicas. Like DDP, use those of
+                # the first rank.
                 tensors[name] = stages.lazy_tensor(
                     (stage_item,), name, is_compared=is_parameter, shape=naming.shapes.get(path)
                 )
@@ -192,7 +218,7 @@ def _build_model(stages: PipelineStages, stage: Stage, number: str, index: int) 
 
 
 def _strip_wrappers(path: str, wrapped: set[str]) -> str:
-    """Return a name or a prefix without the parts that wrappers have added."""
+    """Remove the components that wrapper modules have added to a dotted name or prefix."""
     kept_parts = []
     prefix = ""
     for part in path.split("."):
@@ -203,7 +229,10 @@ def _strip_wrappers(path: str, wrapped: set[str]) -> str:
 
 
 def _unsupported_reason(root: RootMeta, parameters: Sequence[LazyTensor]) -> str:
-    """Name the layouts that have lost the shapes. With a single rank, no comparison would show that."""
+    """Return why a module's parameters have lost their original shapes, or an empty string.
+
+    These layouts need an explicit check, because with a single rank no comparison of replicas would reveal them.
+    """
     if any(part in _FSDP1_NAMES for path, _ in root["parameters"] for part in path.split(".")):
         return "FSDP1 stores the parameters as flattened shards"
     if root["class"] == "DeepSpeedEngine" and all(len(parameter.shape) == 1 for parameter in parameters):
@@ -212,6 +241,7 @@ def _unsupported_reason(root: RootMeta, parameters: Sequence[LazyTensor]) -> str
 
 
 def _added_state_models(stages: PipelineStages, stage: Stage) -> Iterator[ExportableModel]:
+    """Yield a model for each dictionary with floating-point tensors in the states that the program has added."""
     for name, encoded in stage.meta.get("states", ()):
         state_dicts = list(_find_state_dicts(name, stages.decode(stage, encoded, name)))
         optimizers = tuple(state_dict for _, state_dict in state_dicts if _is_optimizer(state_dict))
@@ -225,7 +255,7 @@ def _added_state_models(stages: PipelineStages, stage: Stage) -> Iterator[Export
 
 
 def _find_state_dicts(path: str, value: object) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yield the parts of a value that look like the ``state_dict`` of a model or an optimizer."""
+    """Yield the path and value of each nested dictionary that looks like a model's or optimizer's state dict."""
     if isinstance(value, dict):
         if _is_optimizer(value) or _is_tensor_dict(value):
             yield path, value
@@ -246,7 +276,7 @@ def _is_optimizer(value: Container[object]) -> bool:
 
 
 def _replace_prefix(model: ExportableModel, old: str, new: str) -> ExportableModel:
-    """Return what is below the prefix ``old``, below ``new``."""
+    """Return the model restricted to the names that start with ``old``, with that prefix replaced by ``new``."""
 
     def rekey(by_name: Mapping[str, T]) -> dict[str, T]:
         return {new + name.removeprefix(old): value for name, value in by_name.items() if name.startswith(old)}
@@ -256,6 +286,7 @@ def _replace_prefix(model: ExportableModel, old: str, new: str) -> ExportableMod
 
 
 def _merge_models(stages: PipelineStages, name: str, parts: Sequence[ExportableModel], *notes: str) -> ExportableModel:
+    """Combine several models into one. Tensors with the same name become a single tensor."""
     by_name: dict[str, list[LazyTensor]] = {}
     for part in parts:
         for key, tensor in part.tensors.items():
@@ -274,7 +305,14 @@ def _merge_models(stages: PipelineStages, name: str, parts: Sequence[ExportableM
 
 
 def optimizer_state_dict(stages: PipelineStages, model: ExportableModel) -> tuple[dict[str, object] | None, list[str]]:
-    """Return the state, None if the model has no optimizer, and notes. Raises ConfigError if it is not whole."""
+    """Build the state dict of the optimizers that train a model.
+
+    Returns:
+        The state dict, or None if the model has no optimizer, and notes for the user.
+
+    Raises:
+        ConfigError: If the optimizer state cannot be exported completely as a single state dict.
+    """
     if len(model.optimizers) > 1:
         raise ConfigError(
             f"the state of {model} has {len(model.optimizers)} optimizers, but only one can be exported; {_MODEL_ONLY_HINT}"
@@ -309,7 +347,7 @@ def optimizer_state_dict(stages: PipelineStages, model: ExportableModel) -> tupl
             for position, encoded in enumerate(stage.meta["settings"][index]):
                 group = stages.decode(stage, encoded, "the optimizer's settings", is_compared=False)
                 group["params"] = names[position]
-                # The stages of a pipeline build the same groups, each for its own parameters.
+                # Pipeline stages build the same groups for different parameters, so merge groups with equal settings.
                 settings = repr({name: value for name, value in group.items() if name not in _PER_PARAMETER_KEYS})
                 group_key = (position, settings) if len(stages.all) > 1 else len(groups)
                 _merge_param_group(groups, group_key, group)
@@ -330,7 +368,18 @@ def optimizer_state_dict(stages: PipelineStages, model: ExportableModel) -> tupl
 def _parameter_names(
     stages: PipelineStages, stage: Stage, index: int, label: str, model: ExportableModel
 ) -> list[list[str]]:
-    """Return the names of an optimizer's parameters, group by group. Raises ConfigError if it is not whole."""
+    """Return the names of the parameters in each of an optimizer's parameter groups.
+
+    Args:
+        stages: The saved step.
+        stage: The pipeline stage that has the optimizer.
+        index: The index of the optimizer in the stage's metadata.
+        label: Describes the optimizer in error messages.
+        model: The model that supplies the names.
+
+    Raises:
+        ConfigError: If the optimizer is sharded across ranks, or also updates tensors outside the model.
+    """
     optimizer = stage.meta["optimizers"][index]
     first_layout = _optimizer_layout(stage.meta, index)
     is_sharded = any(_optimizer_layout(stages.stored.header(rank).meta, index) != first_layout for rank in stage.ranks)
@@ -352,7 +401,7 @@ def _parameter_names(
 
 
 def _optimizer_layout(meta: StoredMeta, index: int) -> object:
-    """Return the parameters of an optimizer, and which of them have a state."""
+    """Return an optimizer's parameters and which of them have state, for comparison across ranks."""
     if index >= len(meta["optimizers"]):
         return None
     optimizer = meta["optimizers"][index]
@@ -361,6 +410,7 @@ def _optimizer_layout(meta: StoredMeta, index: int) -> object:
 
 
 def _merge_param_group(groups: dict[Hashable, _ParamGroup], key: Hashable, group: _ParamGroup) -> None:
+    """Store a parameter group under ``key``, or add its new parameters to the group that is already there."""
     merged = groups.setdefault(key, group)
     if merged is not group:
         new_indices = [index for index, name in enumerate(group["params"]) if name not in merged["params"]]

@@ -1,8 +1,8 @@
-"""The steps of a job that runs: those that all its vaults keep in memory, and those in its durable directory.
+"""Find and read the saved steps of a running job, in its vaults' memory and in its checkpoint directory.
 
-The vaults reuse their buffers at each capture. So the newest step is held (``ReaderHolds``) from the listing
-until it is read, and no longer: the job keeps only one newer step meanwhile. A step that is complete in files is read
-there, which costs the job nothing.
+Vaults reuse their buffers at each capture, so the newest step is held (see ``ReaderHolds``) from the listing until it
+has been read. The hold lasts no longer, because the job can keep only one newer snapshot in the meantime. A step with a
+complete checkpoint is read from the files, which does not affect the job.
 """
 
 import time
@@ -26,9 +26,18 @@ from lmres.rendezvous.protocol.planner.resume import Checkpointing
 
 
 class RunningJob:
-    """``StepCatalog`` of a running job, until ``close``. ``step``: the only one that will be read, None for any.
+    """The ``StepCatalog`` of a running job. Call ``close`` to release the snapshots that it holds.
 
-    ``notes``: what the user should know afterwards. Raises NoSuchRun or ConfigError.
+    Args:
+        run: The address of the run.
+        step: The only step that will be read, or None for any step.
+
+    Attributes:
+        notes: Remarks to show to the user when the command has finished.
+
+    Raises:
+        NoSuchRun: If the job does not exist or has ended.
+        ConfigError: If the job takes no snapshots.
     """
 
     def __init__(self, run: RunAddress, step: int | None = None) -> None:
@@ -53,7 +62,7 @@ class RunningJob:
 
     def steps(self) -> list[SavedStep]:
         with self._vaults.hold(self._step, in_memory=False) as hold:
-            self._checkpoints = self._list_files(hold.directory)  # first, since that may be slow
+            self._checkpoints = self._list_files(hold.directory)  # this may be slow, so it precedes the hold on memory
         steps = dict(self._checkpoints)
         for key, copies in self._list_memory().items():
             if key in steps and steps[key].is_complete:
@@ -100,15 +109,17 @@ class RunningJob:
         return f"the {part} part of rank {copy.rank} in memory"
 
     def contains(self, path: Path) -> bool:
-        """See ``CheckpointDirectory.contains``."""
+        """Return whether a path is inside the job's checkpoint folders."""
         return self._directory is not None and self._directory.contains(path)
 
     def close(self) -> None:
+        """Release the hold on the job's snapshots, if there is one."""
         if self._hold is not None:
             self._hold.close()
             self._hold = None
 
     def _hold_in_memory(self, step: int | None) -> StepHold:
+        """Hold a step (None for the safe step) in the vaults' memory, and then release the previous hold."""
         hold = self._vaults.hold(step)
         self.close()
         self._hold = hold
@@ -116,6 +127,7 @@ class RunningJob:
         return hold
 
     def _release(self, step: int) -> None:
+        """Release the hold, and add a note about how long it lasted."""
         self.close()
         self.notes.append(
             f"step {step} was held in the job's memory for {time.monotonic() - self._held_since_s:.1f} s;"
@@ -123,7 +135,7 @@ class RunningJob:
         )
 
     def _list_memory(self) -> dict[SnapshotKey, list[SnapshotInfo]]:
-        """Return one snapshot of each rank, for each key that the group keeps."""
+        """Hold the requested step, and return one snapshot per rank for each key that the vaults retain."""
         vaults = self._vaults
         held_key = self._hold_in_memory(self._step).key
         responses = query_vaults(vaults.peers, None, run_id=vaults.name, secret=vaults.secret)
@@ -140,7 +152,7 @@ class RunningJob:
                 copies_by_key.setdefault(copy.key, {})[copy.rank] = copy
 
         steps = {key: [by_rank[rank] for rank in sorted(by_rank)] for key, by_rank in copies_by_key.items()}
-        # Another key may have been replaced by a newer one between the answers of two vaults.
+        # A key that is not held may have been overwritten between the responses of two vaults.
         return {
             key: snapshots
             for key, snapshots in steps.items()

@@ -1,8 +1,8 @@
-"""Turn the items of all ranks into whole tensors, which are read when they are written.
+"""Assemble full tensors from the snapshots of all ranks. Each tensor is read only when the export writes it.
 
-A snapshot says where a shard of DTensor belongs, but any other tensor only looks whole. Megatron's tensor parallelism,
-for one, keeps pieces in plain tensors. So ranks that claim the same part of a tensor must have the same bytes. Equal
-digests of their snapshots prove that without reading.
+A snapshot records the position of each DTensor shard, but a plain tensor may also be a shard without saying so, as with
+Megatron's tensor parallelism. Ranks that claim the same region of a tensor must therefore hold identical bytes. If
+their snapshot parts have equal digests, that is established without reading the data.
 """
 
 from __future__ import annotations
@@ -22,24 +22,28 @@ from lmres.gemini.reading import StepSource
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class Stage:
-    """The ranks whose models have the same parameter names: all ranks, except in a pipeline. ``meta``: of the first."""
+    """The ranks whose models have the same parameter names. Without pipeline parallelism, these are all ranks.
+
+    Attributes:
+        meta: The snapshot metadata of the first rank.
+    """
 
     ranks: Sequence[int]
     meta: StoredMeta
 
     @property
     def trained_items(self) -> set[str]:
-        """The items that optimizers step."""
+        """The names of the stored tensors that an optimizer updates."""
         return {item for optimizer in self.meta["optimizers"] for group in optimizer["groups"] for item in group}
 
     @property
     def model_items(self) -> set[str]:
-        """The items that are parameters of a root."""
+        """The names of the stored tensors that are parameters of a root module."""
         return {item for root in self.meta["roots"] for _, item in root["parameters"]}
 
 
 class StageItem(NamedTuple):
-    """A stored tensor of a stage. Its name means something only within a stage."""
+    """Identifies a stored tensor by its stage and its name, which is only meaningful within that stage."""
 
     stage: Stage
     item: str
@@ -47,8 +51,14 @@ class StageItem(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
 class LazyTensor:
-    """A tensor that is not read yet. Tied names have the same object. ``held``: by each stage that has it.
-    ``shard``: the shape of what the first rank had."""
+    """A full tensor that is read on demand. Tied weights share one instance.
+
+    Attributes:
+        name: Describes the tensor in error messages.
+        shard_shape: The shape of the first rank's shard.
+        items: The stored tensor in each stage that has it.
+        is_compared: Whether reading checks that all replicas hold identical bytes.
+    """
 
     name: str
     dtype: torch.dtype
@@ -63,7 +73,12 @@ class LazyTensor:
         return int(math.prod(self.shape) * self.dtype.itemsize)
 
     def read(self) -> torch.Tensor:
-        """Return a new contiguous tensor. Raises ConfigError if the ranks do not hold one tensor, and VaultError."""
+        """Read the data into a new contiguous tensor.
+
+        Raises:
+            ConfigError: If the ranks' data does not form one consistent tensor.
+            VaultError: If a snapshot cannot be read.
+        """
         return self.reader(self)
 
     def __repr__(self) -> str:
@@ -71,8 +86,16 @@ class LazyTensor:
 
 
 class PipelineStages:
-    """The ranks of a step. With ``only_rank`` there is only its stage, and only its tensors count unless they are
-    shards."""
+    """Groups the ranks of a saved step into pipeline stages, and creates lazy tensors for their data.
+
+    Args:
+        source: The snapshots of the step.
+        only_rank: If given, use only this rank's stage. Other ranks then only contribute DTensor shards.
+
+    Attributes:
+        all: The stages to export.
+        has_omitted_stages: Whether ``only_rank`` has excluded any stage.
+    """
 
     def __init__(self, source: StepSource, *, only_rank: int | None = None) -> None:
         self.stored = StoredStep(source)
@@ -96,7 +119,14 @@ class PipelineStages:
     def lazy_tensor(
         self, items: tuple[StageItem, ...], name: str, *, is_compared: bool = True, shape: Sequence[int] | None = None
     ) -> LazyTensor:
-        """``name``: for messages. ``shape``: if the tensor repeats what is stored."""
+        """Return the ``LazyTensor`` for a stored tensor. Equal items and shapes give the same instance.
+
+        Args:
+            items: The stored tensor in each stage that has it.
+            name: Describes the tensor in error messages.
+            is_compared: Whether reading checks that all replicas hold identical bytes.
+            shape: The shape to which the stored data is expanded, or None for the stored shape.
+        """
         stage, item = items[0]
         entry = self.stored.header(stage.ranks[0]).entries[item]
         size = entry.global_shape if shape is None else tuple(shape)
@@ -116,13 +146,20 @@ class PipelineStages:
         return self._tensors.setdefault((items, size), tensor)
 
     def merge_tensors(self, tensors: Sequence[LazyTensor]) -> LazyTensor:
-        """Return one tensor for several that have the same name."""
+        """Combine lazy tensors that have the same state dict key into a single lazy tensor."""
         items = tuple(dict.fromkeys(item for tensor in tensors for item in tensor.items))
         first = tensors[0]
         return self.lazy_tensor(items, first.name, is_compared=first.is_compared, shape=first.shape)
 
     def decode(self, stage: Stage, encoded: object, name: str, *, is_compared: bool = True) -> Any:
-        """Return a captured value, with a ``LazyTensor`` for each of its tensors."""
+        """Decode a value from a snapshot's metadata, with a ``LazyTensor`` in place of each tensor.
+
+        Args:
+            stage: The stage whose metadata contains the value.
+            encoded: The stored form of the value.
+            name: Describes the value in error messages.
+            is_compared: Whether reading a tensor checks that all replicas hold identical bytes.
+        """
         return values.decode(
             encoded, lambda item, _: self.lazy_tensor((StageItem(stage, item),), name, is_compared=is_compared)
         )
@@ -137,6 +174,7 @@ class PipelineStages:
             raise ConfigError(f"{tensor.name} cannot be exported: {error}") from error
 
     def _check_replicas(self, tensor: LazyTensor) -> None:
+        """Raise ``ConfigError`` unless all ranks that claim the same region of a tensor hold identical bytes."""
         first_entry: StoredItem | None = None
         replicas_by_coordinate: dict[Hashable, dict[Hashable, tuple[int, str]]] = {}
         for stage, item in tensor.items:
@@ -150,7 +188,7 @@ class PipelineStages:
                 if first_entry is None:
                     first_entry = entry
 
-                # Along a replicated dimension of one mesh, DTensor itself promises the same values.
+                # Compare only equal mesh coordinates. DTensor itself guarantees equality along replicated dimensions.
                 coordinate = tuple(entry.spec["coordinate"]) if entry.spec else None
                 replicas = replicas_by_coordinate.setdefault(coordinate, {})
                 part = self.stored.source.snapshot_info(rank).part(entry.part)

@@ -1,4 +1,4 @@
-"""The steps that a directory or a running job keeps, which of them a command means, and whether it is intact."""
+"""Select and verify the saved steps of a checkpoint directory or of a running job."""
 
 from __future__ import annotations
 
@@ -19,15 +19,20 @@ from lmres.gemini.reading import StepSource
 from lmres.system.formatting import join_truncated
 
 _REPLICA_RUN_PATTERN = re.compile(r"(.*)\.\d+")
-"""In quorum mode each replica writes as the run ``RUN.GROUP``."""
+"""Matches the run id ``RUN.GROUP`` under which each replica group writes in quorum mode."""
 _MAX_SHOWN = 8
 _READ_BYTES = 16 << 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SavedStep:
-    """The snapshots of one key. ``damaged``: what a listing has shown, without reading the snapshots.
-    ``folder``: empty for a step in memory."""
+    """The snapshots of one key, in a checkpoint or in the memory of a running job.
+
+    Attributes:
+        copies: The descriptions of the ranks' snapshots.
+        damaged: The damage that the listing found without reading the snapshots' data.
+        folder: The checkpoint's folder, or an empty string for a step in memory.
+    """
 
     run_id: str
     key: SnapshotKey
@@ -37,12 +42,12 @@ class SavedStep:
 
     @property
     def world_size(self) -> int:
-        """The number of ranks that the run had; 0 if no snapshot tells it."""
+        """The number of ranks that saved the step, or 0 if it is unknown."""
         return self.copies[0].world_size if self.copies else 0
 
     @property
     def missing_ranks(self) -> list[int]:
-        """The ranks of which a part is nowhere."""
+        """The ranks for which at least one part is not stored anywhere."""
         stored_parts = {part for copy in self.copies for part in copy.stored_parts()}
         complete_ranks = set()
         for copy in self.copies:
@@ -60,7 +65,7 @@ class SavedStep:
 
     @property
     def incomplete_reason(self) -> str:
-        """Why the step is not complete; empty if it is."""
+        """Why the step is incomplete, or an empty string if it is complete."""
         if self.is_complete:
             return ""
         if self.damaged:
@@ -73,23 +78,23 @@ class SavedStep:
 
 
 class StepCatalog(Protocol):
-    """A directory, or the memory of a running job. ``where`` names it in messages."""
+    """Lists and opens the saved steps of a directory or a running job, which ``where`` describes for messages."""
 
     @property
     def where(self) -> str: ...
 
     def steps(self) -> list[SavedStep]:
-        """Return the steps of all runs. Raises LmresError if some may be missing from the list."""
+        """Return the steps of all runs. Raise ``LmresError`` if the list could be incomplete."""
 
     def source(self, step: SavedStep) -> AbstractContextManager[StepSource]:
-        """Return the snapshots of a step, for reading."""
+        """Open the snapshots of a step for reading."""
 
     def describe_part(self, step: SavedStep, copy: SnapshotInfo, part: str) -> str:
-        """Return the file or the vault that has this part."""
+        """Describe for messages where a part is stored, in a file or in memory."""
 
 
 def in_restore_order(steps: Iterable[SavedStep]) -> list[SavedStep]:
-    """Return the steps run by run, and in each run in the order in which a new job would try them."""
+    """Sort steps by run id, and within each run in the order in which a new job would try them."""
     runs: dict[str, dict[SnapshotKey, SavedStep]] = {}
     for step in steps:
         runs.setdefault(step.run_id, {})[step.key] = step
@@ -97,7 +102,7 @@ def in_restore_order(steps: Iterable[SavedStep]) -> list[SavedStep]:
     ordered = []
     for _, by_key in sorted(runs.items()):
         keys = newest_first(copy for step in by_key.values() for copy in step.copies)
-        for key in sorted(by_key.keys() - set(keys)):  # without a snapshot, its history is not known
+        for key in sorted(by_key.keys() - set(keys)):  # a step without a valid snapshot has no known lineage
             position = next((index for index, other in enumerate(keys) if other < key), len(keys))
             keys.insert(position, key)
         ordered += [by_key[key] for key in keys]
@@ -105,8 +110,17 @@ def in_restore_order(steps: Iterable[SavedStep]) -> list[SavedStep]:
 
 
 def select_steps(steps: Sequence[SavedStep], *, where: str, run_id: str | None, number: int | None) -> list[SavedStep]:
-    """Return in order the steps of this run or its replicas, with this number. Raises ConfigError if one that was
-    asked for is not there."""
+    """Filter steps by run and step number, and return them in restore order.
+
+    Args:
+        steps: All steps of a catalog.
+        where: Describes the catalog in error messages.
+        run_id: The run to select, or None for all runs. The id of a job in quorum mode selects all its replica groups.
+        number: The step number to select, or None for all steps.
+
+    Raises:
+        ConfigError: If the requested run or step does not exist.
+    """
     selected = in_restore_order(steps)
     if run_id is not None:
         runs = sorted({step.run_id for step in selected})
@@ -127,7 +141,7 @@ def select_steps(steps: Sequence[SavedStep], *, where: str, run_id: str | None, 
 
 
 def default_steps(steps: Sequence[SavedStep]) -> list[SavedStep]:
-    """Return for each run the step from which a new job would continue. ``steps`` are in order."""
+    """Return for each run the step from which a new job would resume. ``steps`` must be in restore order."""
     step_by_run: dict[str, SavedStep] = {}
     for step in steps:
         if step.is_complete and step.is_finite:
@@ -136,9 +150,18 @@ def default_steps(steps: Sequence[SavedStep]) -> list[SavedStep]:
 
 
 def choose_export_step(steps: Sequence[SavedStep], *, where: str, has_run_id: bool) -> tuple[SavedStep, list[str]]:
-    """Return the one of the selected steps to export, and notes about that choice. Raises ConfigError.
+    """Pick the step to export, which is normally the newest complete step with finite values.
 
-    ``is_named``: the user has selected these runs by one id.
+    Args:
+        steps: The result of ``select_steps``.
+        where: Describes the catalog in error messages.
+        has_run_id: Whether the user selected these runs by one id, which confirms that they belong to the same job.
+
+    Returns:
+        The step, and notes for the user about the choice.
+
+    Raises:
+        ConfigError: If the run is ambiguous, or no step is usable.
     """
     runs = sorted({step.run_id for step in steps})
     ambiguity = f"{where} has several runs: {join_truncated(map(repr, runs))}; choose one with --rdzv-id"
@@ -146,7 +169,8 @@ def choose_export_step(steps: Sequence[SavedStep], *, where: str, has_run_id: bo
         raise ConfigError(ambiguity)
 
     usable = default_steps(steps)
-    if not usable and len({step.key.step for step in steps}) == 1:  # it was asked for, perhaps to find its NaN
+    # A single selected step is exported even if it is not finite, because the user may be debugging a NaN.
+    if not usable and len({step.key.step for step in steps}) == 1:
         usable = [step for step in steps if step.is_complete][:1]
     if not usable:
         detail = f" (step {steps[0].key.step}: {_unusable_reason(steps[0])})" if steps else ""
@@ -174,9 +198,10 @@ def choose_export_step(steps: Sequence[SavedStep], *, where: str, has_run_id: bo
 
 
 def _are_replicas(steps: Sequence[SavedStep], run_id: str) -> bool:
-    """Return whether this run also has the newest state of each other run, with the same shared parts.
+    """Return whether the given run has every other run's newest step too, with identical shared parts.
 
-    Names prove nothing (``lr0.1``, ``lr0.3``), nor does an older step: runs may begin alike.
+    Run ids are not sufficient, because ``lr0.1`` and ``lr0.3`` look like replica groups. Neither is agreement at an
+    older step, because independent runs may start identically.
     """
 
     def content(step: SavedStep) -> tuple[int, frozenset[tuple[int, StatePart]]]:
@@ -193,15 +218,19 @@ def _unusable_reason(step: SavedStep) -> str:
 
 
 def _job_id(run_id: str) -> str:
+    """Strip the replica group's suffix from a run id."""
     match = _REPLICA_RUN_PATTERN.fullmatch(run_id)
     return match[1] if match else run_id
 
 
 def verify_step(checkpoints: StepCatalog, step: SavedStep) -> list[Damage]:
-    """Compare every byte with the digests from the capture, and return all that is damaged, each file once.
+    """Read all stored parts of a step, even of an incomplete step, and check them against their digests.
 
-    A step that is not complete is read as far as it is there. Raises VaultError if a bucket or a vault fails, since
-    that is no damage.
+    Returns:
+        One entry for each damaged file.
+
+    Raises:
+        VaultError: If a bucket or a vault fails, which does not count as damage.
     """
     damage_by_file = {damage.file: damage for damage in step.damaged}
     with checkpoints.source(step) as source:
@@ -216,6 +245,14 @@ def verify_step(checkpoints: StepCatalog, step: SavedStep) -> list[Damage]:
 
 
 def _verify_part(source: StepSource, copy: SnapshotInfo, part: str, name: str) -> Damage | None:
+    """Read one part and check its digest. Return the damage, or None if the part is intact.
+
+    Args:
+        source: The snapshots of the step.
+        copy: The snapshot that contains the part.
+        part: The name of the part, ``shared`` or ``own``.
+        name: The location to report in ``Damage.file``.
+    """
     expected = copy.part(part)
     hasher = xxhash.xxh3_128()
     buffer = memoryview(bytearray(min(expected.length, _READ_BYTES)))

@@ -1,6 +1,6 @@
-"""The place of an export. Files are written in a hidden folder and moved when all are complete.
+"""The destination of an export. Files are staged in a hidden folder, and moved into place once all are complete.
 
-A folder that exists may have other files, such as a tokenizer. They stay, also with ``--overwrite``.
+Unrelated files in an existing folder, such as a tokenizer, are preserved even with ``--overwrite``.
 """
 
 import contextlib
@@ -21,10 +21,22 @@ _DCP_DATA = "__*.distcp"
 
 
 class ExportTarget:
-    """Where an export goes. ``main``: the file in ``folder`` without which it cannot be loaded. It is moved last."""
+    """Validates the destination of an export, and moves the finished files there.
+
+    Args:
+        path: A folder, or a file name that ends in ``.safetensors``.
+        export_format: ``safetensors`` or ``dcp``.
+        overwrite: Whether an earlier export may be replaced.
+
+    Attributes:
+        folder: The folder that receives the files.
+        main_file: The name of the file without which the export cannot be loaded. It is moved last.
+
+    Raises:
+        ConfigError: If the path is unsuitable, or the export would replace a file without ``overwrite``.
+    """
 
     def __init__(self, path: Path, export_format: str, *, overwrite: bool) -> None:
-        """Raises ConfigError if the export would replace something, or cannot be there."""
         advice = f"pass a folder, or a file name that ends in {_SUFFIX}"
         if path.suffix in _TORCH_SAVE_SUFFIXES and not path.is_dir():
             raise ConfigError(f"--to {path}: exporting a file for torch.load is not supported; {advice}")
@@ -47,13 +59,17 @@ class ExportTarget:
         self._check_no_conflict()
 
     def should_preserve(self, name: str) -> bool:
-        """Return whether a file beside the weights is the user's, and stays."""
+        """Return whether a file of this name already exists next to the weights and must not be replaced."""
         may_replace = self.overwrite and self.path == self.folder
         return os.path.lexists(self.folder / name) and not may_replace
 
     @contextlib.contextmanager
     def staged(self) -> Iterator[Path]:
-        """Yield a folder to write into, and move its files to their place. Raises DurableError."""
+        """Yield a staging folder, and move its files to the destination if the block succeeds.
+
+        Raises:
+            DurableError: If a file cannot be written or moved.
+        """
         staging = self._existing_ancestor() / f".lmres-export-{secrets.token_hex(4)}"
         try:
             staging.mkdir()
@@ -84,6 +100,7 @@ class ExportTarget:
         return []
 
     def _commit(self, staging: Path) -> None:
+        """Move the staged files to the destination, with a single rename if possible."""
         if not self.folder.exists():
             self.folder.parent.mkdir(parents=True, exist_ok=True)
             with contextlib.suppress(OSError):  # a mounted bucket cannot rename a folder

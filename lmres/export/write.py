@@ -1,4 +1,4 @@
-"""Export one step: choose its model, write the files, and move them to their place if all digests were right."""
+"""Export one saved step: select a model, write its files, and move them into place if all digests match."""
 
 import json
 import os
@@ -26,7 +26,7 @@ _DTYPE_CODES = SAFETENSORS_CODES | {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExportSummary:
-    """What an export has written."""
+    """The model, the number of tensors and the bytes that an export has written, with notes for the user."""
 
     model: str
     has_optimizer: bool
@@ -38,10 +38,20 @@ class ExportSummary:
 def export(
     source: StepSource, target: ExportTarget, *, model_name: str | None, submodule: str | None, rank: int | None
 ) -> ExportSummary:
-    """Write a step as the options of ``lmres checkpoints export`` say.
+    """Export a model from a saved step, for ``lmres checkpoints export``. The DCP format includes the optimizer.
 
-    Raises ConfigError if the step cannot be exported in this way, and VaultError if reading or writing fails."""
-    linux.set_mmap_threshold(1 << 20)  # else the gaps between freed tensors add up
+    Args:
+        source: The snapshots of the step.
+        target: The destination and the format.
+        model_name: The value of ``--model``, or None to choose automatically.
+        submodule: The value of ``--submodule``, or None for the whole model.
+        rank: The value of ``--rank``, or None to merge all ranks.
+
+    Raises:
+        ConfigError: If the step cannot be exported with these options.
+        VaultError: If reading or writing fails.
+    """
+    linux.set_mmap_threshold(1 << 20)  # otherwise freed tensors would fragment the heap
     stages = PipelineStages(source, only_rank=rank)
     with stages.stored.verify_on_error():  # a damaged header must not be reported as a layout that cannot be exported
         model = choose_model(stages, model_name, submodule)
@@ -58,7 +68,7 @@ def export(
     with target.staged() as folder:
         with stages.stored.verify_on_error():
             if target.is_dcp:
-                from lmres.export.dcp import write_dcp  # it takes seconds to import
+                from lmres.export.dcp import write_dcp  # importing DCP takes seconds
 
                 write_dcp(folder, state)
             else:
@@ -79,7 +89,7 @@ def export(
 
 
 def _omitted_tensor_notes(stages: PipelineStages) -> list[str]:
-    """Return a note if an optimizer steps tensors that no model has."""
+    """Return a note if an optimizer updates tensors that belong to no model."""
     for stage in stages.all:
         outside = stage.trained_items - stage.model_items
         if outside:
@@ -91,34 +101,40 @@ def _omitted_tensor_notes(stages: PipelineStages) -> list[str]:
 
 
 def _write_side_files(folder: Path, target: ExportTarget, model: ExportableModel) -> list[str]:
-    """Write what a framework needs beside the weights, and return notes."""
+    """Write the files that a framework needs next to the weights, and return notes for the user."""
     files = model.files.get("", {})
     if not files and model.files:
         submodules = join_truncated(prefix.removesuffix(".") for prefix in model.files)
         return [
             f"for from_pretrained, export a submodule with its configuration: pass --submodule with one of {submodules}"
         ]
-    if files and target.main_file != WEIGHTS_NAME:  # what loads the weights would not find them
+    if files and target.main_file != WEIGHTS_NAME:  # ``from_pretrained`` would not find the weights
         return [f"to also export {join_truncated(files)}, set --to to a folder, or to a file named {WEIGHTS_NAME}"]
 
     preserved = [name for name in files if target.should_preserve(name)]
     for name, text in files.items():
         if name not in preserved:
-            (folder / Path(name).name).write_text(text, encoding="utf-8")  # a snapshot must not name another folder
+            # Use only the base name, so that a snapshot cannot write outside the folder.
+            (folder / Path(name).name).write_text(text, encoding="utf-8")
     return [f"{target.folder / name} exists and was not overwritten" for name in preserved]
 
 
 def _write_safetensors(path: Path, tensors: Mapping[str, LazyTensor], metadata: Mapping[str, str]) -> None:
-    """Write one tensor at a time; the library's own writer needs all of them in memory. Raises ConfigError and OSError.
+    """Write a safetensors file one tensor at a time. The library's writer would need all tensors in memory.
 
-    The format (github.com/huggingface/safetensors): the length of the header in 8 bytes, the header as JSON, and then
-    the tensors without gaps. Names cannot share bytes. So a tied tensor is stored under its first name, and the
-    metadata maps its other names to that one. ``safetensors.torch.load_model`` and Transformers tie them again.
+    The format (github.com/huggingface/safetensors) consists of the header's length in 8 bytes, the JSON header, and the
+    tensors without gaps. Two names cannot share bytes, so a tied tensor is stored under its first name, and the
+    metadata maps its other names to the first. ``safetensors.torch.load_model`` and Transformers restore the ties.
+
+    Raises:
+        ConfigError: If a tensor cannot be exported, for example because of its dtype.
+        OSError: If the file cannot be written.
     """
     first_names = {lazy: name for name, lazy in reversed(list(tensors.items()))}
     tied = {name: first_names[lazy] for name, lazy in tensors.items() if name != first_names[lazy]}
     header: dict[str, object] = {"__metadata__": {**tied, "format": "pt", **metadata}}
-    stored = sorted(dict.fromkeys(tensors.values()), key=lambda lazy: -lazy.dtype.itemsize)  # this aligns each one
+    # Sorting by decreasing element size keeps every tensor aligned.
+    stored = sorted(dict.fromkeys(tensors.values()), key=lambda lazy: -lazy.dtype.itemsize)
 
     offset = 0
     for lazy in stored:
@@ -136,6 +152,6 @@ def _write_safetensors(path: Path, tensors: Mapping[str, LazyTensor], metadata: 
         for lazy in stored:
             tensor = lazy.read()
             file.write(readonly_view(tensor))
-            del tensor  # before the next one is read
+            del tensor  # free the tensor before reading the next
         file.flush()
         os.fsync(file.fileno())

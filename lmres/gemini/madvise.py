@@ -1,7 +1,7 @@
-"""Create and drop the page table entries of a mapping, before or after its use.
+"""Prefault and release the pages of a memory mapping.
 
-This calls ``madvise`` of the C library, not the method of ``mmap``. The calls take long and must not hold the
-interpreter lock.
+This module calls the C library's ``madvise`` instead of ``mmap.madvise``, because the calls are slow and must not hold
+the GIL.
 """
 
 import ctypes
@@ -12,7 +12,7 @@ import os
 POPULATE_WRITE = 23  # MADV_POPULATE_WRITE, Linux 5.14
 """Allocate all pages. The view must be writable."""
 POPULATE_READ = 22  # MADV_POPULATE_READ
-"""Create the page table entries of pages that exist."""
+"""Create the page table entries for pages that are already allocated."""
 DONTNEED = mmap.MADV_DONTNEED
 """Drop the page table entries, so that unmapping is fast. The contents stay in the file."""
 REMOVE = mmap.MADV_REMOVE
@@ -21,12 +21,19 @@ _CHUNK_BYTES = 32 << 20
 
 
 def advise(view: memoryview, advice: int) -> bool:
-    """``view`` begins at a page. Return False if the system lacks this advice. Raises OSError if memory lacks."""
+    """Apply ``madvise`` to a page-aligned view, in chunks.
+
+    Returns:
+        False if the kernel does not support the advice.
+
+    Raises:
+        OSError: If the call fails for another reason, such as a lack of memory.
+    """
     madvise = ctypes.CDLL(None, use_errno=True).madvise
     madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
 
-    py_buffer = (ctypes.c_void_p * 16)()  # room for a Py_buffer, which begins with the address
-    # ``from_buffer`` refuses a read-only view.
+    py_buffer = (ctypes.c_void_p * 16)()  # space for a Py_buffer, whose first field is the address
+    # Get the address through the C API, because ctypes' ``from_buffer`` rejects read-only views.
     ctypes.pythonapi.PyObject_GetBuffer(ctypes.py_object(view), py_buffer, 0)
     address = py_buffer[0] or 0
     try:

@@ -1,12 +1,10 @@
-"""The vault's memory: segments, the limit for them, and an index of the parts they hold.
+"""A vault's shared memory: segments, a pool that enforces the memory limit, and an index of the stored parts.
 
-Rules:
-
-1. A segment is a ``memfd``. It has no name, is not limited by ``/dev/shm``, and is freed with the last process that has
-   it open. Its size is sealed, so that a worker cannot shrink it while the vault reads it.
-2. Memory is checked against the limit before it is taken. Its pages are allocated before a worker needs them.
-3. Parts are found by digest, from any thread. A segment is closed only after the last reader is done. If it is
-   overwritten meanwhile, the reader notices a wrong digest.
+1. A segment is a ``memfd``. It has no path, is not limited by the size of ``/dev/shm``, and is freed when the last
+   process closes it. Its size is sealed, so that a worker cannot shrink it while the vault reads it.
+2. Every allocation is first checked against the limit. Pages are populated before a worker needs them.
+3. Any thread can look up a part by its digest. A segment is freed only after its last reader has finished. If the
+   segment is overwritten during a read, the reader detects a digest mismatch.
 """
 
 from __future__ import annotations
@@ -36,16 +34,17 @@ _POPULATE_CHUNK_BYTES = 64 << 20
 _POPULATE_THREADS = 4
 _COPY_CHUNK_BYTES = 4 << 20
 _ASYNC_FREE_BYTES = 16 << 20
-_SLACK_BYTES = 1 << 20  # a larger segment would take memory that the budget has given to something else
-_HASH_CHUNK_BYTES = 8 << 20  # short enough that another thread gets its turn
+# The most by which a reused segment may be too large. More would use memory that the budget has assigned elsewhere.
+_SLACK_BYTES = 1 << 20
+_HASH_CHUNK_BYTES = 8 << 20  # small enough not to starve other threads
 
 
 class MemoryRefused(VaultError):
-    """The limit or the system does not allow this much memory. The message has the numbers."""
+    """An allocation exceeds the vault's memory limit, or the system has refused it."""
 
 
 def round_up_to_pages(size: int) -> int:
-    """Return the capacity of a segment for ``size`` bytes."""
+    """Round a size up to whole pages, and to at least one page."""
     pages = -(-size // PAGE_BYTES)  # rounded up
     return max(1, pages) * PAGE_BYTES
 
@@ -58,6 +57,7 @@ def compute_digest(view: memoryview, on_progress: Callable[[], None] = lambda: N
 
 
 def update_hash(hasher: xxhash.xxh3_128, view: memoryview, on_progress: Callable[[], None] = lambda: None) -> None:
+    """Feed the bytes to the hasher in chunks, and call ``on_progress`` after each chunk."""
     for start in range(0, len(view), _HASH_CHUNK_BYTES):
         with view[start : start + _HASH_CHUNK_BYTES] as chunk:
             hasher.update(chunk)
@@ -65,7 +65,7 @@ def update_hash(hasher: xxhash.xxh3_128, view: memoryview, on_progress: Callable
 
 
 def copy_bytes(source: memoryview, target: memoryview) -> None:
-    """Copy between two writable views of one length, without the interpreter lock."""
+    """Copy between two writable views of equal length, without holding the GIL."""
     assert len(source) == len(target)
     if len(source):
         source_start = ctypes.c_char.from_buffer(source)
@@ -74,7 +74,7 @@ def copy_bytes(source: memoryview, target: memoryview) -> None:
 
 
 def copy_with_digest(source: memoryview, target: memoryview, on_progress: Callable[[], None]) -> str:
-    """Copy, and return the digest of ``target``. Each piece is hashed while it is still in the processor's cache."""
+    """Copy the bytes and return the digest of ``target``. Each chunk is hashed while it is in the CPU cache."""
     hasher = xxhash.xxh3_128()
     for start in range(0, len(source), _COPY_CHUNK_BYTES):
         with (
@@ -97,8 +97,11 @@ def _create_memfd(capacity: int, name: str) -> int:
 
 
 def _adopt_memfd(capacity: int, fd: int) -> int:
-    """Check an existing segment. Its size must be sealed: reading memory that shrinks would kill this process."""
-    with contextlib.suppress(OSError):  # not a memory segment
+    """Validate and return the file descriptor of an existing segment, or close it and raise ``VaultError``.
+
+    The size must be sealed, because reading a mapping whose file has shrunk would kill this process.
+    """
+    with contextlib.suppress(OSError):  # the descriptor is not a memfd
         if os.fstat(fd).st_size == capacity and fcntl.fcntl(fd, linux.F_GET_SEALS) & linux.F_SEAL_SHRINK:
             return fd
     os.close(fd)
@@ -106,10 +109,21 @@ def _adopt_memfd(capacity: int, fd: int) -> int:
 
 
 class Segment:
-    """One ``memfd``. ``charged``: the bytes that count against the limit."""
+    """A fixed-size block of shared memory, backed by a ``memfd``.
+
+    Args:
+        capacity: The size in bytes, which is rounded up to whole pages.
+        name: The name of a newly created ``memfd``.
+        fd: An existing segment that another vault created. This object takes ownership of the descriptor.
+
+    Attributes:
+        charged_bytes: The bytes that count against the vault's memory limit.
+
+    Raises:
+        VaultError: If the segment cannot be created, or ``fd`` is not a sealed segment of this size.
+    """
 
     def __init__(self, capacity: int, *, name: str = "lmres", fd: int | None = None) -> None:
-        """``fd``: a segment that another vault created. This object owns it from now on. Raises VaultError."""
         self.capacity = round_up_to_pages(capacity)
         self.charged_bytes = 0
         self._lock = threading.Lock()
@@ -122,7 +136,11 @@ class Segment:
             self.fd = _adopt_memfd(self.capacity, fd)
 
     def populate(self, start: int = 0, end: int | None = None) -> None:
-        """Allocate pages, which takes about a second per GiB. Raises MemoryRefused if the system has too little."""
+        """Allocate the pages of a byte range, which takes about a second per GiB.
+
+        Raises:
+            MemoryRefused: If the system has too little memory.
+        """
         end = self.capacity if end is None else min(end, self.capacity)
         try:
             with self.view(start, end) as view:
@@ -134,7 +152,7 @@ class Segment:
             raise MemoryRefused(f"failed to allocate {self.capacity} bytes of host memory: {error}") from error
 
     def drop_pages(self) -> None:
-        """Return the pages to the system although there is a reader, in a thread. The bytes become zeros."""
+        """Free the pages in a background thread, even if the segment has readers. The contents become zeros."""
 
         def drop(view: memoryview) -> None:
             with view, contextlib.suppress(OSError):
@@ -143,7 +161,7 @@ class Segment:
         threading.Thread(target=drop, args=(self.view(),), name="free", daemon=True).start()
 
     def view(self, start: int = 0, end: int | None = None) -> memoryview:
-        """Return the bytes ``start`` to ``end``, writable. Close the view before the segment (use ``with``)."""
+        """Return a writable view of a byte range. Release the view (use ``with``) before closing the segment."""
         with self._lock:
             if self._map is None:
                 self._map = mmap.mmap(self.fd, self.capacity, mmap.MAP_SHARED)
@@ -151,7 +169,7 @@ class Segment:
                 return full_view[start:end]
 
     def acquire(self) -> bool:
-        """Keep the descriptor open until ``release``. Return False if it is already closed."""
+        """Register a reader, which keeps the segment open until ``release``. Return False if it is already closed."""
         with self._lock:
             if self.is_closed:
                 return False
@@ -159,6 +177,7 @@ class Segment:
             return True
 
     def release(self) -> None:
+        """Unregister a reader. The last reader of a closed segment frees its memory."""
         with self._lock:
             self.readers -= 1
             should_free = self.is_closed and self.readers == 0
@@ -168,25 +187,28 @@ class Segment:
             self._free()
 
     def close(self) -> None:
-        """Return the memory to the system as soon as it has no reader. Thread-safe."""
+        """Free the memory as soon as the segment has no readers. Thread-safe."""
         if self.acquire():
             self.is_closed = True
             self.release()
 
     def _free(self) -> None:
-        """Free the memory. This takes half a second per GiB, mostly without the interpreter lock."""
+        """Unmap and close the segment. This takes half a second per GiB, mostly without holding the GIL."""
         if self._map is not None:
             with contextlib.suppress(OSError), memoryview(self._map) as view:
                 advise(view, DONTNEED)
-            with contextlib.suppress(BufferError):  # a view is still open: the memory is freed with the last one
+            with contextlib.suppress(BufferError):  # if views are still open, the last one frees the memory
                 self._map.close()
         os.close(self.fd)
 
 
 def measure_headroom(held_bytes: int, fraction: float, peak_gaps: Collection[int] = ()) -> VaultHeadroom:
-    """Return how much memory the host, or this process's container, can still give.
+    """Measure how much memory the host, or this process's container, can still provide.
 
-    ``below_peaks``: for each worker, the bytes that it has released since its peak and may need again.
+    Args:
+        held_bytes: The memory that the caller has already allocated.
+        fraction: The fraction of the available and held memory that the caller may use.
+        peak_gaps: For each worker, the bytes that it has released since its peak and may need again.
     """
     free_bytes = [psutil.virtual_memory().available, *(group.free for group in cgroups.memory_groups())]
     headroom = VaultHeadroom(available=max(0, min(free_bytes)), held=held_bytes, fraction=fraction)
@@ -195,9 +217,13 @@ def measure_headroom(held_bytes: int, fraction: float, peak_gaps: Collection[int
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BufferRequest:
-    """A buffer that the budget gives and that is missing. ``is_urgent``: no step can become safe without it.
+    """A request to allocate a buffer that the memory budget allows but that does not exist yet.
 
-    ``on_begin`` is called if its allocation starts. Then ``on_done`` gets the segment, or None after a failure.
+    Attributes:
+        purpose: Describes the buffer in error messages.
+        is_urgent: Whether no step can become safe without this buffer.
+        on_begin: Called if and when the allocation starts.
+        on_done: Called afterwards with the segment, or with None if the allocation failed.
     """
 
     size: int
@@ -208,7 +234,11 @@ class BufferRequest:
 
 
 class SegmentPool:
-    """Creates segments within the limit, and keeps a few spare ones for reuse. Thread-safe."""
+    """Allocates segments within the memory limit, and keeps a few spare segments for reuse. Thread-safe.
+
+    Args:
+        measure: Returns the current headroom, given the number of bytes that the pool holds.
+    """
 
     def __init__(self, measure: Callable[[int], VaultHeadroom]) -> None:
         self._measure_headroom = measure
@@ -216,18 +246,22 @@ class SegmentPool:
         self.held_bytes = 0
         self._spares: list[Segment] = []
         self.total_allocated_bytes = 0
-        """The bytes of all segments that were ever created."""
+        """The cumulative size of all segments that this pool has created."""
 
     @property
     def headroom(self) -> VaultHeadroom:
         return self._measure_headroom(self.held_bytes)
 
     def allocate(self, capacity: int, purpose: str) -> Segment:
-        """Return a new segment without allocated pages. Raises MemoryRefused with the numbers."""
+        """Create a segment without populating its pages.
+
+        Raises:
+            MemoryRefused: If the segment does not fit. The message includes ``purpose`` and the sizes.
+        """
         size = round_up_to_pages(capacity)
         with self._lock:
             headroom = self.headroom
-            # Spare segments stay if their memory would not be enough, or they would be allocated again and again.
+            # Free the spares only if the request then fits. Otherwise they would be reallocated again and again.
             if not headroom.fits(size):
                 spare_bytes = sum(segment.charged_bytes for segment in self._spares)
                 if headroom.fits(size - spare_bytes):
@@ -245,7 +279,11 @@ class SegmentPool:
     def allocate_populated(
         self, capacity: int, purpose: str, on_progress: Callable[[], None] = lambda: None
     ) -> Segment:
-        """Return one segment with allocated pages, a spare one if its size fits. Raises MemoryRefused."""
+        """Return a segment with populated pages, reusing a spare segment of a suitable size if there is one.
+
+        Raises:
+            MemoryRefused: If the limit or the system does not allow the allocation.
+        """
         with self._lock:
             slack_bytes = min(capacity + (1 << 16), _SLACK_BYTES)
             max_capacity = capacity + slack_bytes
@@ -272,14 +310,14 @@ class SegmentPool:
         return segment
 
     def recycle(self, segment: Segment, *, max_spares: int | None = None) -> None:
-        """Keep the segment for reuse. If there are more than ``most`` spare ones, close the oldest."""
+        """Keep a segment for reuse. If there are then more than ``max_spares`` spares, free the oldest."""
         with self._lock:
             self._spares.append(segment)
             if max_spares is not None and len(self._spares) > max_spares:
                 self.free(self._spares.pop(0))
 
     def free_spares(self, segments: Iterable[Segment]) -> None:
-        """Free those of these segments that are still spare."""
+        """Free the given segments, unless they are no longer spares."""
         with self._lock:
             for segment in set(segments).intersection(self._spares):
                 self._spares.remove(segment)
@@ -294,7 +332,7 @@ class SegmentPool:
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class PartLocation:
-    """Where a part is stored: in the first ``part.length`` bytes of the segment, for a snapshot of ``rank``."""
+    """The segment whose first ``part.length`` bytes hold a part, and the rank whose snapshot contains the part."""
 
     part: StatePart
     segment: Segment
@@ -302,7 +340,7 @@ class PartLocation:
 
 
 class PartIndex:
-    """An index from digests to memory. Thread-safe."""
+    """Maps the digests of parts to the segments that hold them. Thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -327,13 +365,13 @@ class PartIndex:
             return any(location.part == part for location in self._locations.get(part.digest, ()))
 
     def ranks(self, digest: str) -> list[int]:
-        """Return the ranks whose snapshots here contain this part."""
+        """Return the ranks whose snapshots in this vault contain the part."""
         with self._lock:
             return sorted({location.rank for location in self._locations.get(digest, ())})
 
     @contextmanager
     def open_part(self, digest: str, *, exclude: Segment | None = None) -> Iterator[PartLocation | None]:
-        """Yield a place that holds this part and keep it open meanwhile; None if there is none."""
+        """Yield a location of the part outside ``exclude``, or None. Its segment stays open within the context."""
         location = None
         with self._lock:
             for candidate in self._locations.get(digest, ()):

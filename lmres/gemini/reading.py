@@ -1,6 +1,7 @@
-"""Read ranges of the snapshots of all ranks, without loading any snapshot as a whole.
+"""Read byte ranges from the snapshots of all ranks, without loading a whole snapshot into memory.
 
-A digest covers a whole part. So a range is known to be right only when the rest of its part has been read too.
+Exports and restores with a different world size read in this way. A digest covers a whole part, so a range is known to
+be intact only after the rest of its part has been read too.
 """
 
 from __future__ import annotations
@@ -22,8 +23,10 @@ _MAX_BUFFER_BYTES = 64 << 20
 
 
 class StepSource(Protocol):
-    """The snapshots of one key. The methods raise StateError if what is wanted is lost, and another VaultError if a
-    later call may get it."""
+    """Provides random access to the snapshots of one key.
+
+    The methods raise ``StateError`` if the data is lost, and another ``VaultError`` if a retry may succeed.
+    """
 
     @property
     def key(self) -> SnapshotKey: ...
@@ -32,18 +35,30 @@ class StepSource(Protocol):
         """Return the description of a rank's snapshot."""
 
     def read(self, rank: int, part: str, offset: int, into: memoryview) -> None:
-        """Fill ``into`` with the bytes of a part from this offset on. No digest is checked."""
+        """Fill ``into`` with the bytes of a part, starting at an offset. No digest is checked.
+
+        Args:
+            rank: The rank whose snapshot to read.
+            part: The name of the part, ``shared`` or ``own``.
+            offset: The position of the first byte within the part.
+            into: The destination, whose length is the number of bytes to read.
+        """
 
     def file_path(self, rank: int, part: str) -> str:
-        """Return the file from which this part is read, "" if it comes from memory."""
+        """Return the file from which a part is read, or an empty string if the part is in memory."""
 
 
 @dataclass(eq=False)
 class CheckpointSource:
-    """The ``StepSource`` of a durable directory. It reads a manifest that is not ``known`` when it is first needed.
+    """A ``StepSource`` that reads a checkpoint, and loads its manifests on demand.
 
-    After ``max_single_scans`` ranks it reads all manifests at once, since each scan of a bucket takes several round trips.
-    ``folder``: that of the step, if it was copied or renamed. Then all snapshots that are read must be ``known``.
+    Attributes:
+        directory: The checkpoint directory.
+        known_snapshots: The contents of the manifests that the caller has already read.
+        max_single_scans: Once this many ranks are known, the next miss loads all manifests at once, because each scan
+            of a bucket takes several round trips.
+        folder: The step's folder, if it was copied or renamed. ``known_snapshots`` must then include every snapshot
+            that is read.
     """
 
     directory: str | StoragePath
@@ -56,7 +71,7 @@ class CheckpointSource:
     def __post_init__(self) -> None:
         self._folder = self.folder or layout.step_folder(layout.run_folder(self.directory, self.run_id), self.key)
         self._copies = {copy.rank: copy for copy in self.known_snapshots if copy.key == self.key}
-        self._writers: frozenset[int] = frozenset()  # as named by the manifests that were read
+        self._writers: frozenset[int] = frozenset()  # the writers of shared parts, from the manifests read so far
 
     def snapshot_info(self, rank: int) -> SnapshotInfo:
         if rank not in self._copies:
@@ -66,12 +81,21 @@ class CheckpointSource:
         return self._copies[rank]
 
     def read(self, rank: int, part: str, offset: int, into: memoryview) -> None:
+        """Read a byte range from the checkpoint file that contains a part. No digest is checked.
+
+        Args:
+            rank: The rank whose snapshot to read.
+            part: The name of the part. A shared part may be in another rank's file.
+            offset: The position of the first byte within the part.
+            into: The destination, whose length is the number of bytes to read.
+        """
         layout.read_range(self._folder, self._find_writer(rank, part), part, offset, into)
 
     def file_path(self, rank: int, part: str) -> str:
         return str(layout.data_file(self._folder, self._find_writer(rank, part)))
 
     def _find_writer(self, rank: int, part: str) -> SnapshotInfo:
+        """Return the snapshot whose file contains a rank's part, loading more manifests as needed."""
         copy = self.snapshot_info(rank)
         if part in copy.has:
             return copy
@@ -89,6 +113,7 @@ class CheckpointSource:
             self._scan(ranks)
 
     def _scan(self, ranks: Collection[int] | None) -> None:
+        """Load the manifests of the given ranks, or of all ranks if None."""
         result = layout.scan(self.directory, self.run_id, ranks, only_key=self.key)
         self._writers |= result.writers
         self._copies |= {copy.rank: copy for copy in result.copies}
@@ -98,8 +123,12 @@ class CheckpointSource:
 
 @dataclass(slots=True)
 class _PartProgress:
-    """A part that has been read from. ``state`` has hashed its first ``hashed`` bytes. ``earlier``: start, end and
-    digest of the ranges that were read behind that point."""
+    """The state of the digest check for a part that is being read.
+
+    Attributes:
+        hashed_bytes: The length of the prefix that ``hasher`` has consumed.
+        unordered_ranges: The start, end and digest of each range that was read after the hasher had passed its start.
+    """
 
     rank: int
     part_name: str
@@ -109,9 +138,10 @@ class _PartProgress:
 
 
 class CheckedReader:
-    """Reads ranges from a source. They must not be trusted before ``finish`` has returned.
+    """Reads byte ranges from a ``StepSource``, and checks them against the digests of their parts.
 
-    A part that is read in its order is fetched once, and any other one twice.
+    The data must not be trusted until ``finish`` has returned. A part is fetched once if its ranges are read in
+    ascending order, and otherwise twice.
     """
 
     def __init__(self, source: StepSource) -> None:
@@ -120,7 +150,17 @@ class CheckedReader:
         self._buffer_bytes = _MIN_BUFFER_BYTES
 
     def read(self, rank: int, part: str, offset: int, into: memoryview) -> None:
-        """See ``StepSource.read``."""
+        """Read a byte range of a part, and include it in the check that ``finish`` completes.
+
+        Args:
+            rank: The rank whose snapshot to read.
+            part: The name of the part, ``shared`` or ``own``.
+            offset: The position of the first byte within the part.
+            into: The destination, whose length is the number of bytes to read.
+
+        Raises:
+            StateError: If the range is outside the part, or the part is lost.
+        """
         expected = self.source.snapshot_info(rank).part(part)
         end = offset + len(into)
         if not 0 <= offset <= end <= expected.length:
@@ -132,7 +172,7 @@ class CheckedReader:
             return
 
         progress = self._progress.setdefault(expected, _PartProgress(rank, part))
-        # Large requests are faster, but the caller's own reads show how much memory it can spare.
+        # Large requests are faster. Scale the buffer with the caller's reads, which show how much memory it can spare.
         self._buffer_bytes = min(max(self._buffer_bytes, len(into) // 4), _MAX_BUFFER_BYTES)
         self._hash_until(progress, offset)
         self.source.read(progress.rank, progress.part_name, offset, into)
@@ -143,7 +183,11 @@ class CheckedReader:
             progress.unordered_ranges.append((offset, end, xxhash.xxh3_128_intdigest(into)))
 
     def finish(self) -> None:
-        """Read the rest of each part that was touched. Raises StateError if a byte was not that of the capture."""
+        """Read the rest of every part that was accessed, and check its digest.
+
+        Raises:
+            StateError: If any byte differs from the captured snapshot.
+        """
         for expected, progress in self._progress.items():
             self._hash_until(progress, expected.length)
             if progress.hasher.hexdigest() != expected.digest or not self._verify_unordered(progress, expected):
@@ -159,7 +203,7 @@ class CheckedReader:
             progress.hashed_bytes = start + len(chunk)
 
     def _verify_unordered(self, progress: _PartProgress, expected: StatePart) -> bool:
-        """Read the part again, and return whether the ranges that were read out of order are ranges of it."""
+        """Reread the part, and return whether it is intact and matches the ranges that were read out of order."""
         if not progress.unordered_ranges:
             return True
 
@@ -184,6 +228,7 @@ class CheckedReader:
         return part_hasher.hexdigest() == expected.digest
 
     def _read_chunks(self, progress: _PartProgress, start: int, end: int) -> Iterator[tuple[int, memoryview]]:
+        """Yield the offset and the bytes of each chunk in a range. All chunks share one buffer."""
         buffer_bytes = max(0, min(end - start, self._buffer_bytes))
         buffer = memoryview(bytearray(buffer_bytes))
         for offset in range(start, end, self._buffer_bytes):

@@ -145,7 +145,10 @@ class SnapshotCertified(VaultEvent, frozen=True, tag="verified"):
 
 
 class CheckCoverageChanged(VaultEvent, frozen=True, tag="covered"):
-    """The set of ranks that a corruption check covers has changed. The fields are those of ``certify.CheckCoverage``."""
+    """The set of ranks that a corruption check covers has changed.
+
+    The fields are those of ``certify.CheckCoverage``, with ``alone`` for its ``uncovered``.
+    """
 
     check: Literal["state", "replay"]
     ranks: tuple[int, ...]

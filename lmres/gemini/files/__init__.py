@@ -1,1 +1,1 @@
-"""Snapshots in the durable directory."""
+"""Write, scan, read and prune checkpoints in a local directory or a bucket."""

@@ -1,5 +1,7 @@
-"""Files of a run that cannot be used, and the words for them: the path, what is wrong, which step is used instead, and
-what to do. Agents, ``lmres.enable`` and ``lmres checkpoints`` all use these.
+"""Describe unusable checkpoint files to the user.
+
+A message gives the path, the problem, the step that is used instead, and a remedy. Agents, ``lmres.enable`` and ``lmres
+checkpoints`` share these messages.
 """
 
 from __future__ import annotations
@@ -22,16 +24,22 @@ _MAX_LINES = 3
 
 
 class UnknownFormat(RecordError):
-    """Another version of lmres may be able to read it."""
+    """A manifest has an unsupported version, which another release of lmres may be able to read."""
 
 
 class Misplaced(RecordError):
-    """A valid manifest of another run, step or rank."""
+    """A manifest is valid, but belongs to a different run, step or rank than its path says."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Damage:
-    """A file, or a part in a vault, that cannot be used. ``step``: 0 if it belongs to none, or that is not known."""
+    """Describes an unusable checkpoint file, or an unusable part in a vault.
+
+    Attributes:
+        problem: The rest of a sentence that starts with ``file``, such as "is missing".
+        kind: The category of the problem, which selects the remedy.
+        step: The step to which the file belongs, or 0 if there is none or it is unknown.
+    """
 
     file: str
     problem: str
@@ -40,7 +48,7 @@ class Damage:
 
     @staticmethod
     def from_error(file: object, error: BaseException, step: int = 0) -> Damage:
-        """Return what an error of reading says about a file."""
+        """Classify an exception that was raised while reading a file."""
         if isinstance(error, FileNotFoundError):
             return Damage(file=str(file), problem="is missing", kind="missing", step=step)
         kinds: dict[type, DamageKind] = {UnknownFormat: "newer", Misplaced: "foreign", PermissionError: "forbidden"}
@@ -58,7 +66,7 @@ class Damage:
 
 
 class DamagedFile(DurableError):
-    """The bytes of a file could not be read, or are not those that were written."""
+    """A checkpoint file could not be read, or has changed since it was written."""
 
     def __init__(self, damage: Damage) -> None:
         super().__init__(damage)
@@ -66,16 +74,21 @@ class DamagedFile(DurableError):
 
 
 def describe_damage(damaged_files: Sequence[Damage], outcome: str) -> str:
-    """Return one message for the files of a step. ``instead``: a sentence that says what is used."""
+    """Build one message for a step's damaged files, with the sentence ``outcome`` saying what is used instead."""
     first = damaged_files[0]
     more = f" (and {len(damaged_files) - 1} more)" if len(damaged_files) > 1 else ""
     return f"{first}{more}. {outcome}. {first.remedy}"
 
 
 def describe_skipped_steps(damaged_files: Iterable[Damage], restored_step: int) -> list[str]:
-    """Return a message for each of the newest steps with such files. ``restored``: the step that is used, 0 for none.
+    """Build a message for each of the newest few steps that have unusable files.
 
-    A missing file counts only in a newer step, because older ones may just be written or removed.
+    A missing file is reported only for steps after the restored step, because an older checkpoint may be in the middle
+    of being written or deleted.
+
+    Args:
+        damaged_files: The unusable files of all steps.
+        restored_step: The step that is restored, or 0 if there is none.
     """
     damage_by_step: dict[int, list[Damage]] = {}
     for damage in sorted(dict.fromkeys(damaged_files), key=lambda damage: (-damage.step, damage.kind == "missing")):

@@ -1,6 +1,7 @@
-"""The job that writes the snapshots of one step to one directory. Vaults and ``lmres.enable`` write only through it.
+"""Write the snapshots of one step to a checkpoint directory.
 
-Its reason says what it does beside writing. The package's README lists the reasons with their callers.
+Vaults and ``lmres.enable`` write all checkpoints through ``WriteJob``. A ``WriteMode`` selects what the job does in
+addition to writing. The package's README lists the modes and their callers.
 """
 
 import errno
@@ -17,19 +18,21 @@ from lmres.gemini.protocol.inventory import SnapshotInfo, SnapshotKey, StepRange
 from lmres.gemini.protocol.retention import Retention
 
 _MAX_WRITER_THREADS = 8
-"""How many snapshots are written at once: one for each rank of a usual host."""
-_DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EIO)  # some stores do not say why they fail
+"""The number of snapshots that are written concurrently: one for each rank of a typical host."""
+_DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EIO)  # EIO: some storage does not report the cause
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WriteMode:
-    """Why a step is written, told by what its job does beside writing.
+    """The actions that a ``WriteJob`` takes in addition to writing the snapshots.
 
-    - ``discards_newer``: the next job must continue from this step. So newer steps of its history are removed first,
-      or banned if they stay.
-    - ``prunes_when_full``: if the store may be full, the steps before the newest complete one are removed.
-    - ``skips_written``: a snapshot that another host has written by now is left as it is.
-    - ``markers_before``, ``markers_after``: the empty files that the step's folder gets (``layout``).
+    Attributes:
+        discards_newer: Whether the next job must resume from this step. If so, newer checkpoints of the same lineage
+            are deleted first, or banned if they must be retained.
+        prunes_when_full: Whether to delete the steps before the newest complete checkpoint if the storage seems full.
+        skips_written: Whether to skip snapshots that another host has already written.
+        markers_before: The marker files to create in the step's folder before writing (see ``layout``).
+        markers_after: The marker files to create after all snapshots are written.
     """
 
     discards_newer: bool = False
@@ -47,7 +50,15 @@ FINISH = replace(STOP, markers_after=(layout.FINISHED,))
 
 @dataclass(slots=True, eq=False)
 class SnapshotToWrite:
-    """A snapshot and its memory. ``fds``, ``shared_by``: see ``write_snapshot``. The job sets the other two fields."""
+    """One rank's snapshot in a ``WriteJob``, and the job's progress on it.
+
+    Attributes:
+        copy: The description of the snapshot.
+        fds: The file descriptor of each part's memory (see ``write_snapshot``).
+        shared_by: The rank that writes the shared part, if this rank does not.
+        read_bytes: The number of bytes that the job has read from memory.
+        is_written: Set by the job when the snapshot's files are complete.
+    """
 
     copy: SnapshotInfo
     fds: dict[str, int]
@@ -58,7 +69,7 @@ class SnapshotToWrite:
 
 @dataclass(eq=False)
 class WriteJob:
-    """Writes snapshots of one key, several at once. One thread calls ``run``, and any other may call ``cancel``."""
+    """Writes the snapshots of one key in parallel. One thread calls ``run``, and any thread may call ``cancel``."""
 
     mode: WriteMode
     directory: str | StoragePath
@@ -67,15 +78,15 @@ class WriteJob:
     snapshots: Sequence[SnapshotToWrite]
     _: KW_ONLY
     retention: Retention
-    """What stays even if the job makes room."""
+    """The rules for which checkpoints to keep even when the job frees space."""
     sample_snapshot: SnapshotInfo | None = None
-    """Any snapshot of this key. It names the history if ``snapshots`` is empty."""
+    """Any snapshot of this key. It supplies the lineage if ``snapshots`` is empty."""
     skipped_steps: StepRanges = ()
-    """The steps whose updates are left out. The writer of rank 0 notes them, before the step can be complete."""
+    """The steps whose updates are skipped. Rank 0's writer records them before the checkpoint can be complete."""
     may_prune: Callable[[], bool] = lambda: True
-    """Asked before the job makes room."""
+    """Returns whether the job may delete old checkpoints to free space."""
     on_progress: Callable[[], None] = lambda: None
-    """Called after every few megabytes, by the threads that write."""
+    """Called from the writer threads after every few megabytes."""
     _cancel: threading.Event = field(default_factory=threading.Event)
     _errors: list[Exception] = field(default_factory=list)
     _prune_lock: threading.Lock = field(default_factory=threading.Lock)
@@ -86,11 +97,15 @@ class WriteJob:
         return self._cancel.is_set()
 
     def cancel(self) -> None:
-        """End the job soon, and remove its incomplete files. A call into the store may never return, though."""
+        """Ask the job to stop and delete its incomplete files. This cannot interrupt a storage call that hangs."""
         self._cancel.set()
 
     def run(self) -> None:
-        """Do the job. A snapshot that fails does not stop the others. Raises the first error (DurableError)."""
+        """Write all snapshots and markers. A failed snapshot does not stop the remaining snapshots.
+
+        Raises:
+            DurableError: The first error that occurred.
+        """
         sample = self.snapshots[0].copy if self.snapshots else self.sample_snapshot
         if self.mode.discards_newer and sample is not None:
             layout.discard_after(self.directory, self.run_id, sample, self.retention)
@@ -114,6 +129,7 @@ class WriteJob:
             write_marker(self.directory, self.run_id, self.key, name)
 
     def _write(self, snapshot: SnapshotToWrite) -> None:
+        """Write one snapshot, retrying once if space could be freed. Errors are collected for ``run``."""
         rank = snapshot.copy.rank
         if self.mode.skips_written and layout.scan(self.directory, self.run_id, [rank], self.key).copies:
             snapshot.is_written = True
@@ -147,7 +163,7 @@ class WriteJob:
         snapshot.is_written = True
 
     def _free_space(self, error: DurableError, history: int) -> bool:
-        """Remove old steps if that may help against this error, once for all snapshots. Return whether any went."""
+        """Prune once per job if the error suggests a full disk. Return whether any checkpoint was deleted."""
         may_be_full = not isinstance(error.__cause__, OSError) or error.__cause__.errno in _DISK_FULL_ERRNOS
         if not self.mode.prunes_when_full or not may_be_full or self.is_cancelled:
             return False

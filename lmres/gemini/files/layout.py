@@ -1,41 +1,44 @@
-"""Snapshots in files, for the case that every host with a copy is lost: names, manifests, reading and removing.
+"""The checkpoint format on disk, with the functions that scan, read and prune checkpoints.
 
-::
+Checkpoints preserve the training state if every host that holds a snapshot is lost. They are laid out as follows::
 
-    DIRECTORY/RUN/step-000000000200-g000003/rank-000001.safetensors    the own and the shared part
-                                            rank-000001.json           the manifest: what that contains
-    DIRECTORY/RUN/skipped-120-135                                      empty: these updates are left out in each job
+    DIRECTORY/RUN/step-000000000200-g000003/rank-000001.safetensors    the rank-local and the shared part
+                                            rank-000001.json           the manifest, which describes the data file
+    DIRECTORY/RUN/skipped-120-135                                      empty; every job skips these steps' updates
 
-DIRECTORY is a folder or a URL (``storage``). The files are the same in both.
+DIRECTORY is a local path or a URL (see ``storage``), with the same files in both cases. These rules hold:
 
-Rules:
+1. RUN consists of a readable prefix of the run id and a hash that distinguishes runs.
+2. The manifest is written last (see ``write``). A snapshot is valid only if its manifest has a correct checksum and its
+   data file has the expected size. Digests are checked when the data is read.
+3. A key is captured only once, so all writers of its files write the same bytes.
+4. If another rank's file contains the shared part, the rank-local part is stored in ``rank-000001.own``.
+5. Other programs may write to the folder. Invalid files are skipped, and each scan reports them once.
+6. An unreadable file is never treated as absent. ``ScanResult`` reports the difference.
+7. A step is deleted only by a run of the same lineage, and only if all of its files are recognized.
+8. A step is deleted as a whole. Its folder is renamed first, so that no scan sees a partial step. Names that start with
+   a dot are incomplete or being deleted. If the storage cannot rename, the manifests are deleted first.
+9. An invalid manifest counts as damage, unless its hidden draft still exists. In that case the writer has not finished,
+   and the manifest counts as absent.
 
-1. RUN is made from the run id: a readable beginning, and a hash that distinguishes runs.
-2. The manifest is written last (``write``). A snapshot counts only if it has one whose check sum is right, and
-   if the files have the right sizes. The digests are checked when the bytes are read.
-3. A key is captured once, so whoever writes its files writes the same bytes.
-4. If another rank's file has the shared part, the own part is in ``rank-000001.own``.
-5. Other programs may write to the folder. Files that are not valid are skipped, and each scan reports them once.
-6. What cannot be read is never taken for absent: a scan says so (``ScanResult``).
-7. A step is removed only by its own history, and only if all its files are understood. A step that is set aside has a
-   file ``set-aside`` in its folder and is never removed. If a job has ended with an older step, it also has a file
-   ``banned``, and is restored only if there is no other. A step at which the training has reached its end has a file
-   ``finished``, and one that replay has certified a file ``certified``. One that the vaults have written without
-   their store has a file ``rescued``. These marks are empty.
-8. A step is removed as a whole. Its folder is renamed first, so that no scan sees an incomplete step. A name that
-   begins with a dot belongs to something incomplete or removed. Where nothing can be renamed, the manifests go first.
-9. A manifest that is not valid is damage, unless its hidden draft is beside it. Then its writer has not finished, and
-   it counts as absent.
+A step's folder may also contain empty marker files:
 
-Versions of the manifest:
+- ``set-aside``: the step is never deleted.
+- ``banned``: a job ended with an older step, so this step is restored only if there is no other.
+- ``finished``: the training reached its end at this step.
+- ``certified``: replay has certified the step.
+- ``rescued``: the vaults wrote the step after losing the run's store.
 
-1. The files of the rank have all parts.
-2. The shared part is in the file of another rank.
-3. ``has`` names the parts in the files of the rank, and ``history`` the history. The history of a step of an older
-   version is not known. So only a run that continues from a step of the same origin removes it.
-4. ``shared_by`` names the rank that writes the shared part. It is only a hint: a reader searches if that rank does not
-   have the part. It is left out if that rank is one of the first (``inventory.DEFAULT_WRITER_RANKS``).
-5. There is no third part ``log``. Older versions name one, with a file ``rank-000001.log``, and neither is read.
+The manifest has had these versions:
+
+1. The rank's files contain all parts.
+2. The shared part is in another rank's file.
+3. ``has`` lists the parts in the rank's files, and ``history`` records the lineage. A step of an older version has no
+   known lineage, so only a run that resumes from a step of the same origin deletes it.
+4. ``shared_by`` gives the rank that writes the shared part, unless it is below ``inventory.DEFAULT_WRITER_RANKS``. It
+   is only a hint: if that rank lacks the part, the reader searches the other ranks.
+5. The third part, ``log``, no longer exists. Readers ignore it in older manifests, and also its file
+   ``rank-000001.log``.
 """
 
 from __future__ import annotations
@@ -79,7 +82,7 @@ _MARKERS = (SET_ASIDE, BANNED, FINISHED, CERTIFIED, RESCUED)
 DRAFT_PREFIX = ".draft-"
 _VERSIONS = (1, 2, 3, 4, 5)
 _NOT_FOUND_ERRNOS = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG})
-"""Errors which prove that there is no such file."""
+"""The error codes that prove that a file does not exist."""
 _MAX_MANIFEST_BYTES = 64 << 10
 _STEP_PATTERN = re.compile(r"step-(\d{12,19})-g(\d{6,18})")
 _SKIPPED_PATTERN = re.compile(r"skipped-([1-9]\d{0,17})-([1-9]\d{0,17})")
@@ -88,12 +91,18 @@ _RANK_PATTERN = re.compile(r"rank-(\d{6,18})\.(safetensors|own|log|json)")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScanResult:
-    """The result of a scan. ``copies``: newest key first, then by rank. ``problems``: a line for each skipped file.
+    """The snapshots and the problems that ``scan`` found in a checkpoint directory.
 
-    ``unlisted``, ``unreadable``: see ``inventory.SnapshotInventory``. ``damaged``: names a snapshot that was complete once.
-    ``writers``: the ranks that these manifests name as having their shared parts. ``damage``: the files to tell
-    the user of, newest step first. A rank that has written nothing is among them, a directory that fails is not.
-    ``skipped``: the steps whose updates are left out.
+    Attributes:
+        copies: The valid snapshots, sorted by key from newest to oldest, and then by rank.
+        problems: One message for each skipped file.
+        unlisted: Describes an I/O error that may have hidden snapshots. A retry may help.
+        unreadable: Describes a file with an unknown manifest version or without read permission. A retry will not help.
+        damaged: Describes a snapshot that was once complete and is now invalid.
+        writers: The ranks that the scanned manifests give as the writers of their shared parts.
+        damage: The files to report to the user, newest step first. This includes a rank that has written nothing, but
+            not I/O errors of the directory.
+        skipped: The steps whose optimizer updates are skipped.
     """
 
     copies: tuple[SnapshotInfo, ...] = ()
@@ -108,7 +117,13 @@ class ScanResult:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Pruned:
-    """The result of a removal. ``refused``: the first of the ``problems`` that did not come from reading."""
+    """The result of deleting checkpoints.
+
+    Attributes:
+        removed: The keys that were deleted.
+        problems: The errors from scanning and deleting.
+        refused: The first error from deleting, or an empty string.
+    """
 
     removed: tuple[SnapshotKey, ...]
     problems: tuple[str, ...]
@@ -135,24 +150,25 @@ def manifest_name(rank: int) -> str:
 
 
 def data_file(folder: StoragePath, copy: SnapshotInfo) -> StoragePath:
-    """Return the file beside the manifest, in the folder of a step. It has the ``data_parts`` of the snapshot."""
+    """Return the path of a snapshot's data file within a step's folder."""
     extension = "safetensors" if "shared" in copy.has else "own"
     return folder / f"rank-{copy.rank:06d}.{extension}"
 
 
 def data_parts(copy: SnapshotInfo) -> tuple[str, ...]:
-    """Return the parts in the file beside the manifest, in their order."""
+    """Return the names of the parts in a snapshot's data file, in file order."""
     if "shared" in copy.has:
         return ("own", "shared")
     return ("own",)
 
 
 def data_bytes(copy: SnapshotInfo) -> int:
+    """Return the size of a snapshot's data file."""
     return sum(copy.part(name).length for name in data_parts(copy))
 
 
 def parse_step_folder(folder: StoragePath) -> SnapshotKey | None:
-    """Return the key whose folder has exactly this name, or None."""
+    """Return the key of a step's folder, or None unless the name is exactly as ``step_folder`` formats it."""
     match = _STEP_PATTERN.fullmatch(folder.name)
     if match is None:
         return None
@@ -168,6 +184,8 @@ class _Part(msgspec.Struct):
 
 
 class _Manifest(msgspec.Struct, omit_defaults=True):
+    """The JSON schema of a manifest, without its checksum field ``check``."""
+
     format: Literal["lmres-image"]
     version: int
     run_id: str
@@ -184,7 +202,13 @@ class _Manifest(msgspec.Struct, omit_defaults=True):
 
 
 def encode_manifest(run_id: str, copy: SnapshotInfo, shared_by: int | None = None) -> bytes:
-    """Return the manifest of a snapshot. ``shared_by``: the rank that writes the shared part."""
+    """Serialize a snapshot's manifest as JSON with a checksum.
+
+    Args:
+        run_id: The id of the run.
+        copy: The description of the snapshot.
+        shared_by: The rank that writes the shared part, if this snapshot's rank does not.
+    """
     needs_writer_hint = shared_by is not None and shared_by >= DEFAULT_WRITER_RANKS and "shared" not in copy.has
     manifest = _Manifest(
         format="lmres-image",
@@ -206,7 +230,15 @@ def encode_manifest(run_id: str, copy: SnapshotInfo, shared_by: int | None = Non
 
 
 def read_manifest(storage: Storage[StoragePath], path: StoragePath) -> tuple[str, SnapshotInfo, int | None]:
-    """Return the run id, the snapshot and ``shared_by`` of a manifest. Raises OSError or RecordError."""
+    """Read and validate a manifest of any supported version.
+
+    Returns:
+        The run id, the snapshot's description, and the writer of the shared part if the manifest gives one.
+
+    Raises:
+        OSError: If the file cannot be read.
+        RecordError: If the manifest is invalid or has an unknown version.
+    """
     if storage.size(path) > _MAX_MANIFEST_BYTES:
         raise RecordError(f"the manifest has more than {_MAX_MANIFEST_BYTES} bytes")
 
@@ -217,7 +249,7 @@ def read_manifest(storage: Storage[StoragePath], path: StoragePath) -> tuple[str
     except (KeyError, TypeError, ValueError, RecursionError) as error:
         problem = str(error) if data else "it is empty"
         raise RecordError(f"the manifest is not valid: {problem:.200}") from None
-    if version not in _VERSIONS:  # before the check sum, which another version may compute differently
+    if version not in _VERSIONS:  # check this first, because other versions may compute the checksum differently
         raise UnknownFormat(
             f"the manifest has version {version!r:.40}, and this lmres reads versions up to {_VERSIONS[-1]}"
         )
@@ -254,7 +286,7 @@ def _checksum(fields: dict[str, object]) -> str:
 
 @dataclass(slots=True)
 class _Scanner:
-    """Reads folders, and notes what it has to skip. The fields are those of ``ScanResult``."""
+    """Reads a run's folders and manifests, and collects the problems for a ``ScanResult``."""
 
     storage: Storage[StoragePath]
     run_id: str
@@ -268,6 +300,7 @@ class _Scanner:
     _unfinished: set[StoragePath] = field(default_factory=set)
 
     def list_steps(self, run: StoragePath) -> dict[SnapshotKey, StoragePath]:
+        """Return a run's step folders by key, and record its skipped step ranges."""
         folders = {}
         for folder in self.list_entries(run):
             if match := _SKIPPED_PATTERN.fullmatch(folder.name):
@@ -284,7 +317,7 @@ class _Scanner:
         return folders
 
     def list_entries(self, folder: StoragePath) -> list[StoragePath]:
-        """Return what is in a folder, without hidden names and unfinished manifests."""
+        """List a folder, excluding hidden names and manifests whose writer has not finished."""
         try:
             paths = self.storage.list(folder)
             drafts = [path.name for path in paths if path.name.startswith(DRAFT_PREFIX)]
@@ -298,7 +331,7 @@ class _Scanner:
         return []
 
     def filter_existing(self, paths: Iterable[StoragePath]) -> list[StoragePath]:
-        """Return those of these files that exist, without listing all others."""
+        """Return the given paths that exist, without listing their folders."""
         existing_paths = []
         for path in paths:
             try:
@@ -310,10 +343,11 @@ class _Scanner:
         return existing_paths
 
     def prefetch_manifests(self, entries: Iterable[StoragePath]) -> None:
-        """Announce that the manifests among these entries of steps will be read."""
+        """Let the storage prefetch the manifests among these paths."""
         self.storage.ahead(self._check_manifest, (path for path in entries if _is_manifest(path.name)))
 
     def _check_manifest(self, path: StoragePath) -> None:
+        """Raise ``OSError`` or ``RecordError`` unless a manifest is valid and its data file has the right size."""
         key = parse_step_folder(path.parent)
         match = _RANK_PATTERN.fullmatch(path.name)
         if key is not None and match is not None:
@@ -321,7 +355,12 @@ class _Scanner:
             _check_data_file(self.storage, path.parent, copy)
 
     def _read_manifest(self, folder: StoragePath, key: SnapshotKey, rank: int) -> tuple[SnapshotInfo, int | None]:
-        """Return the snapshot of a rank, and its ``shared_by``. Raises OSError or RecordError."""
+        """Read a rank's manifest, and return the snapshot's description and its ``shared_by`` hint.
+
+        Raises:
+            OSError: If the file cannot be read.
+            RecordError: If the manifest is invalid, or belongs to another run, key or rank.
+        """
         stored_run_id, copy, shared_by = read_manifest(self.storage, folder / manifest_name(rank))
         if stored_run_id != self.run_id:
             raise Misplaced(f"it belongs to the run {stored_run_id!r:.100}")
@@ -332,14 +371,16 @@ class _Scanner:
         return copy, shared_by
 
     def _is_torn(self, manifest: StoragePath) -> bool:
+        """Return whether a manifest or its data file looks partially written."""
         try:
             self._check_manifest(manifest)
-        except (OSError, RecordError) as error:  # ``copy`` reports what says nothing about the file's content
+        except (OSError, RecordError) as error:
+            # Other errors say nothing about the file's contents, and ``read_snapshot_info`` reports them.
             return isinstance(error, (FileNotFoundError, RecordError)) and not isinstance(error, UnknownFormat)
         return False
 
     def find_ranks(self, entries: list[StoragePath]) -> dict[int, bool]:
-        """Return the ranks that have files among these entries of a step, and whether each has a manifest."""
+        """Map each rank that has files among a step's entries to whether it has a manifest."""
         has_manifest: dict[int, bool] = {}
         for path in entries:
             match = _RANK_PATTERN.fullmatch(path.name)
@@ -352,6 +393,7 @@ class _Scanner:
         return has_manifest
 
     def read_snapshot_info(self, folder: StoragePath, key: SnapshotKey, rank: int) -> SnapshotInfo | None:
+        """Return the description of a rank's snapshot if its files are valid. Otherwise record the problem."""
         path = folder / manifest_name(rank)
         if path in self._unfinished:
             self._skip(Damage(file=str(path), problem="is not completely written", kind="missing", step=key.step))
@@ -368,7 +410,7 @@ class _Scanner:
         return copy
 
     def _skip_stray(self, path: StoragePath) -> None:
-        name = str(path).encode(errors="backslashreplace").decode()  # messages are UTF-8, and a name need not be
+        name = str(path).encode(errors="backslashreplace").decode()  # messages must be UTF-8, but file names may not be
         self._skip(Damage(file=name, problem="was not written by lmres", kind="foreign"))
 
     def _skip(self, damage: Damage) -> None:
@@ -394,7 +436,7 @@ def _open_run(directory: str | StoragePath, run_id: str) -> tuple[_Scanner, Stor
 
 
 def with_markers(copy: SnapshotInfo, names: Collection[str]) -> SnapshotInfo:
-    """Return the snapshot with the marks that are among these names in the folder of its step."""
+    """Return a snapshot's description with its flags set from the marker files among ``names``."""
     return replace(
         copy,
         is_aside=SET_ASIDE in names,
@@ -412,10 +454,16 @@ def _is_manifest(name: str) -> bool:
 def scan(
     directory: str | StoragePath, run_id: str, ranks: Collection[int] | None = None, only_key: SnapshotKey | None = None
 ) -> ScanResult:
-    """Return all complete snapshots of the run, and what could not be read. It waits as long as the disk does.
+    """Find a run's valid snapshots in a checkpoint directory. Blocks for as long as the storage does.
 
-    With ``ranks``, it returns only theirs, and its work does not depend on the number of other ranks. With ``only``, it
-    returns only those of this key.
+    Args:
+        directory: The checkpoint directory.
+        run_id: The id of the run.
+        ranks: If given, scan only these ranks. The cost is then independent of the number of other ranks.
+        only_key: If given, scan only this key.
+
+    Returns:
+        The snapshots, and the files that could not be read.
     """
     reader, run = _open_run(directory, run_id)
     if only_key is None:
@@ -476,7 +524,19 @@ def _list_steps(
 def ban_after(
     directory: str | StoragePath, run_id: str, copy: SnapshotInfo, retention: Retention = Retention()
 ) -> None:  # noqa: B008
-    """Let the next job prefer this snapshot's step to newer ones that stay or are set aside. Raises DurableError."""
+    """Make the next job prefer a snapshot's step, by banning the newer retained checkpoints of its lineage.
+
+    A ban on the snapshot's own step is lifted.
+
+    Args:
+        directory: The checkpoint directory.
+        run_id: The id of the run.
+        copy: Any snapshot of the step to resume from.
+        retention: Determines which newer checkpoints are retained, in addition to those that are set aside.
+
+    Raises:
+        DurableError: If a marker file cannot be created or deleted.
+    """
     reader, run = _open_run(directory, run_id)
     try:
         steps = reader.list_steps(run)
@@ -505,7 +565,19 @@ def read_part(
     into: memoryview,
     on_progress: Callable[[], None] = lambda: None,
 ) -> None:
-    """Read the part into ``into[:length]`` and check its digest. If it raises ``DurableError``, ignore the bytes."""
+    """Read a whole part from a checkpoint, and check its digest.
+
+    Args:
+        directory: The checkpoint directory.
+        run_id: The id of the run.
+        copy: The snapshot whose data file contains the part.
+        part: The name of the part, ``shared`` or ``own``.
+        into: The destination, which is filled from its start and may be longer than the part.
+        on_progress: Called after each chunk.
+
+    Raises:
+        DurableError: If the part cannot be read, is damaged or does not fit. The contents of ``into`` are then invalid.
+    """
     expected = copy.part(part)
     if len(into) < expected.length:
         raise DurableError(
@@ -532,7 +604,18 @@ def read_part(
 
 
 def read_range(folder: StoragePath, copy: SnapshotInfo, part: str, offset: int, into: memoryview) -> None:
-    """Fill ``into`` from this offset of a part in a step's folder. No digest is checked. Raises ``DurableError``."""
+    """Read a byte range of a part from a checkpoint. No digest is checked.
+
+    Args:
+        folder: The step's folder.
+        copy: The snapshot whose data file contains the part.
+        part: The name of the part, ``shared`` or ``own``.
+        offset: The position of the first byte within the part.
+        into: The destination, whose length is the number of bytes to read.
+
+    Raises:
+        DurableError: If the range is outside the part, or the file cannot be read.
+    """
     length = copy.part(part).length
     if not 0 <= offset <= length - len(into):
         raise DurableError(
@@ -546,7 +629,7 @@ def read_range(folder: StoragePath, copy: SnapshotInfo, part: str, offset: int, 
 def _open_part(
     folder: StoragePath, copy: SnapshotInfo, part: str
 ) -> Iterator[tuple[Storage[StoragePath], StoragePath, int]]:
-    """Yield the file of a part, and where the part begins in it. Errors of reading become ``DurableError``."""
+    """Yield the storage, the file and the file offset of a part, and convert read errors to ``DamagedFile``."""
     path = data_file(folder, copy)
     offset = copy.own.length if part == "shared" else 0
     try:
@@ -556,6 +639,7 @@ def _open_part(
 
 
 def _check_data_file(storage: Storage[StoragePath], folder: StoragePath, copy: SnapshotInfo) -> None:
+    """Raise ``OSError`` or ``RecordError`` unless a snapshot's data file is readable and has the right size."""
     path = data_file(folder, copy)
     size = storage.size(path)
     expected_size = data_bytes(copy)
@@ -574,14 +658,18 @@ def prune(
     also: Collection[SnapshotKey] = (),
     retention: Retention = Retention(),  # noqa: B008
 ) -> Pruned:
-    """Remove the steps that are older than the newest of ``keep`` and not in it.
+    """Delete the checkpoints that are not in ``keep`` and are older than its newest key.
 
     Args:
-        keep: The recent steps. Newer ones stay too, since they may still be written. If it is empty, none is older.
-        history: Only its steps are removed. 0 for the origin of the newest of ``keep``.
-        ranks: Leave a step to another host if its lowest rank is none of these, so that one host reads its manifests.
-        also: More steps to remove, whichever ranks they have.
-        retention: Keeps old steps, except those in ``also`` that are known to lack a rank.
+        directory: The checkpoint directory.
+        run_id: The id of the run.
+        keep: The recent keys. Newer checkpoints are kept too, because their writes may be in progress. If it is empty,
+            no checkpoint counts as older.
+        history: The lineage whose checkpoints may be deleted, or 0 for the origin of the newest key in ``keep``.
+        ranks: If given, delete only the checkpoints whose lowest rank is among these, so that only one host reads each
+            checkpoint's manifests.
+        also: Additional keys to delete, regardless of ``ranks``.
+        retention: Protects old checkpoints, except for those in ``also`` that are known to lack a rank.
     """
     newest = max(keep, default=(-1, -1))
 
@@ -603,9 +691,17 @@ def prune(
 def prune_lineage(
     directory: str | StoragePath, run_id: str, lineage: int, retention: Retention, *, is_disk_full: bool = False
 ) -> bool:
-    """Find the recent steps of a history in the directory, and remove the older ones. Return whether there were any.
+    """Scan the directory for a lineage's recent checkpoints, and delete the older ones.
 
-    ``for_room``: the store is full, so only the step from which a new job would continue counts as recent.
+    Args:
+        directory: The checkpoint directory.
+        run_id: The id of the run.
+        lineage: The lineage to prune.
+        retention: The rules for which checkpoints to keep.
+        is_disk_full: If true, only the checkpoint from which a new job would resume counts as recent.
+
+    Returns:
+        Whether any checkpoint was deleted.
     """
     result = scan(directory, run_id)
     if result.unlisted:
@@ -624,8 +720,14 @@ def prune_lineage(
 def discard_after(
     directory: str | StoragePath, run_id: str, copy: SnapshotInfo, retention: Retention = Retention()
 ) -> Pruned:  # noqa: B008
-    """Remove the newer steps of this snapshot's history, since the run continues from it. Those that stay need
-    ``ban_after``."""
+    """Delete the newer checkpoints of a snapshot's lineage, because the run continues from that snapshot.
+
+    Args:
+        directory: The checkpoint directory.
+        run_id: The id of the run.
+        copy: Any snapshot of the step to resume from.
+        retention: Protects checkpoints from deletion. Call ``ban_after`` for the checkpoints that remain.
+    """
     return _remove_steps(
         directory, run_id, copy.lineage, lambda key, steps: key > copy.key and not retention.should_keep(key, steps)
     )
@@ -634,9 +736,18 @@ def discard_after(
 def _may_remove(
     reader: _Scanner, folder: StoragePath, key: SnapshotKey, lineage: int, ranks: Collection[int] | None
 ) -> bool:
-    """Return whether the step is not set aside, all its files are understood, and they belong to this history."""
+    """Return whether a checkpoint is not set aside, has only recognized files, and belongs to the lineage.
+
+    Args:
+        reader: A scanner that has not recorded any problem yet.
+        folder: The checkpoint's folder.
+        key: The checkpoint's key.
+        lineage: The lineage whose checkpoints may be deleted.
+        ranks: If given, the checkpoint's lowest rank must also be among these.
+    """
     if ranks is not None and 0 not in ranks:
-        with contextlib.suppress(OSError):  # without listing the files of all ranks, which every host would do
+        # Look for rank 0 directly, so that not every host lists the files of all ranks.
+        with contextlib.suppress(OSError):
             reader.storage.look(folder / manifest_name(0))
             return False
 
@@ -645,7 +756,7 @@ def _may_remove(
     if reader.problems or folder / SET_ASIDE in entries:
         return False
     if not complete_ranks:
-        return key.origin >= lineage  # what a dead writer has left
+        return key.origin >= lineage  # leftovers of a writer that died
     if ranks is not None and min(complete_ranks) not in ranks:
         return False
 
@@ -662,6 +773,16 @@ def _remove_steps(
     ranks: Collection[int] | None = None,
     extra_keys: Collection[SnapshotKey] = (),
 ) -> Pruned:
+    """Delete the unwanted checkpoints for which ``_may_remove`` allows it.
+
+    Args:
+        directory: The checkpoint directory.
+        run_id: The id of the run.
+        lineage: The lineage whose checkpoints may be deleted.
+        is_unwanted: Returns whether to delete a key, given that key and all keys in the directory.
+        ranks: If given, delete only the checkpoints whose lowest rank is among these.
+        extra_keys: The keys to which the ``ranks`` restriction does not apply.
+    """
     reader, run = _open_run(directory, run_id)
     steps = reader.list_steps(run)
     problems = [text for text in (reader.unlisted, reader.unreadable) if text]
@@ -675,8 +796,8 @@ def _remove_steps(
         if not _may_remove(_Scanner(reader.storage, run_id), folder, key, lineage, owned_ranks):
             continue
         try:
-            # If this process ends meanwhile, the rest looks like what a dead writer has left. The manifest of the
-            # lowest rank stays longest, since it says which host removes.
+            # Delete the manifests first, so that an interrupted deletion looks like the leftovers of a dead writer. The
+            # lowest rank's manifest is the last of them, because it determines which host deletes the checkpoint.
             reader.storage.remove_folder(folder, first=_is_manifest)
             removed.append(key)
         except FileNotFoundError:

@@ -1,7 +1,7 @@
-"""What the file system of a directory can do.
+"""File operations that tolerate limited file systems, and a probe for what a directory supports.
 
-A bucket that is mounted through FUSE often cannot rename, synchronise, overwrite or append. A file is created once,
-written from its beginning to its end, and closed. Snapshots need no more than that.
+A bucket that is mounted through FUSE often cannot rename, fsync, overwrite or append. A file can only be created once,
+written sequentially and closed. That is sufficient for checkpoints.
 """
 
 import contextlib
@@ -13,14 +13,16 @@ from dataclasses import dataclass
 from pathlib import Path
 
 UNSUPPORTED_ERRNOS = frozenset({errno.ENOSYS, errno.EPERM, errno.ENOTSUP, errno.EXDEV})
-"""How file systems say that they do not have an operation."""
+"""The error codes with which file systems reject an unsupported operation."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StorageProbeResult:
-    """The result of a probe. ``problem``: what failed, and why; empty if snapshots can be kept here.
+    """The result of testing whether a directory can store checkpoints.
 
-    ``renames``: false if the file system has no rename, so that they are written under their final names.
+    Attributes:
+        problem: The operation that failed and the reason, or an empty string if the directory is usable.
+        renames: Whether the storage can rename files. If not, files are written directly under their final names.
     """
 
     problem: str = ""
@@ -28,8 +30,10 @@ class StorageProbeResult:
 
 
 def probe(directory: str | Path) -> StorageProbeResult:
-    """Write, rename, read and remove a small file, as the writer of snapshots does. Folders that it has to create for
-    that are removed again. It waits as long as the disk does."""
+    """Test a directory by writing, renaming, reading and deleting a small file, as a checkpoint write would.
+
+    Folders created for the test are deleted afterwards. Blocks for as long as the file system does.
+    """
     folder = Path(directory) / f".probe-{secrets.token_hex(8)}"
     path = folder / "written"
     data = secrets.token_bytes(64)
@@ -54,7 +58,7 @@ def probe(directory: str | Path) -> StorageProbeResult:
         can_rename = try_rename(path, folder / "renamed")
         if can_rename:
             path = folder / "renamed"
-            if append_error is not None:  # only with a rename are large files synchronised before their end
+            if append_error is not None:  # large files are synced midway only if renaming works
                 operation = "append to a file after fsync"
                 raise append_error
         sync_folder(folder)
@@ -79,18 +83,19 @@ def probe(directory: str | Path) -> StorageProbeResult:
 
 
 def try_rename(path: Path, target: Path) -> bool:
-    """Rename, or return False if this file system cannot. Raises OSError for other errors."""
+    """Rename a path, or return False if the file system does not support that. Other errors raise ``OSError``."""
     try:
         path.rename(target)
     except OSError as error:
-        if error.errno in UNSUPPORTED_ERRNOS or error.errno == errno.EMFILE:  # gcsfuse, for a folder with many files
+        # gcsfuse returns EMFILE for a folder with many files.
+        if error.errno in UNSUPPORTED_ERRNOS or error.errno == errno.EMFILE:
             return False
         raise
     return True
 
 
 def create_file(path: Path, data: bytes = b"") -> None:
-    """Write a small file that does not exist yet."""
+    """Create and fsync a small file, which must not exist yet."""
     with path.open("xb") as file:
         file.write(data)
         file.flush()
@@ -98,7 +103,7 @@ def create_file(path: Path, data: bytes = b"") -> None:
 
 
 def make_folder(folder: Path) -> list[Path]:
-    """Create the folder and its parents, and synchronise each. Return those that were missing, the innermost first."""
+    """Durably create a folder and its missing parents. Return the created folders, innermost first."""
     missing = [path for path in (folder, *folder.parents) if not path.exists()]
     for path in reversed(missing):
         path.mkdir(exist_ok=True)
@@ -115,7 +120,7 @@ def sync_folder(folder: Path) -> None:
 
 
 def set_direct_io(fd: int, is_direct: bool) -> bool:
-    """Let writes bypass the page cache, or not, if the file system allows that. Return whether it has changed."""
+    """Turn ``O_DIRECT`` on or off if the file system allows it. Return whether the flag has changed."""
     flags = fcntl.fcntl(fd, fcntl.F_GETFL)
     if bool(flags & os.O_DIRECT) == is_direct:
         return False
@@ -127,7 +132,7 @@ def set_direct_io(fd: int, is_direct: bool) -> bool:
 
 
 def sync(fd: int, ignored_errnos: frozenset[int] = frozenset({errno.ENOSYS, errno.ENOTSUP, errno.EINVAL})) -> None:
-    """Synchronise, unless the file system answers with one of ``needless``. It then stores a file when it is closed."""
+    """Call ``fsync``, ignoring the errors of file systems that lack it and instead store a file when it is closed."""
     try:
         os.fsync(fd)
     except OSError as error:

@@ -1,7 +1,7 @@
-"""What the files of snapshots need from the place where they are kept: a folder (``LocalStorage``) or a URL (``bucket``).
+"""The storage interface for checkpoints, implemented by ``LocalStorage`` for paths and by ``Bucket`` for URLs.
 
-Errors are those of a file system. FileNotFoundError proves that there is no such file. PermissionError lasts until a
-person acts. Any other OSError may pass.
+Both raise file system errors. ``FileNotFoundError`` proves that a file does not exist, ``PermissionError`` persists
+until an operator intervenes, and any other ``OSError`` may be transient.
 """
 
 import contextlib
@@ -24,46 +24,63 @@ _REMOVED_PREFIX = ".gone-"
 
 
 class Storage(Protocol[P]):
-    """One look at a directory. It may remember what it has read, so each scan takes a new one."""
+    """Short-lived access to a checkpoint directory. It may cache results, so each scan needs a new instance."""
 
     def list(self, folder: P) -> Sequence[P]:
-        """Return what is in the folder, by name. If it does not exist, return nothing or raise FileNotFoundError."""
+        """Return a folder's entries, sorted by name. A missing folder is empty or raises ``FileNotFoundError``."""
 
     def look(self, path: P) -> None:
-        """Raise FileNotFoundError if nothing has this name."""
+        """Check that a path exists, and raise ``FileNotFoundError`` if it does not."""
 
     def size(self, path: P) -> int:
-        """Return the size of a file. Raises RecordError if it is no plain file."""
+        """Return the size of a file. Raise ``RecordError`` if it is not a regular file."""
 
     def check_readable(self, path: P) -> None:
-        """Raise PermissionError if the file may not be read, as far as that is known without reading it."""
+        """Raise ``PermissionError`` if the file is known to be unreadable without actually reading it."""
 
     def read_small(self, path: P) -> bytes:
         """Return all bytes of a file."""
 
     def read(self, path: P, offset: int, into: memoryview, reached: Callable[[int], None] = ...) -> None:
-        """Fill ``into`` from this offset. ``reached`` is told how many bytes from its beginning are there, by one
-        thread at a time. Raises RecordError if the file ends early."""
+        """Read a byte range of a file.
+
+        Args:
+            path: The file to read.
+            offset: The position of the first byte in the file.
+            into: The destination, whose length is the number of bytes to read.
+            reached: Called with the length of the filled prefix of ``into``, by one thread at a time.
+
+        Raises:
+            RecordError: If the file ends before the range does.
+        """
 
     def ahead(self, call: Callable[[P], object], paths: Iterable[P]) -> None:
-        """Announce calls of the methods above, so that they can be made at the same time."""
+        """Prefetch the results that ``call`` will read for each path, if the storage benefits from concurrency."""
 
     def put(self, path: P, data: bytes = b"") -> None:
-        """Write a small file. One that exists must have these bytes already, or be removed first."""
+        """Write a small file. If the file exists, it must already contain these bytes."""
 
     def remove(self, path: P) -> None:
         """Remove a file, if it exists."""
 
     def remove_folder(self, folder: P, first: Callable[[str], bool]) -> None:
-        """Remove a folder of files. If that is not one act, those named by ``first`` go first, the lowest name last.
-        Raises FileNotFoundError if there is none."""
+        """Delete a folder and its files.
+
+        Args:
+            folder: The folder to delete.
+            first: Selects by name the files to delete first if the deletion is not atomic. Among these, the lowest name
+                is deleted last.
+
+        Raises:
+            FileNotFoundError: If the folder does not exist.
+        """
 
     def sweep(self, parent: P) -> Sequence[str]:
-        """Finish the removal of folders in this one, and return the problems."""
+        """Finish the pending deletions of folders inside ``parent``, and return any error messages."""
 
 
 class LocalStorage:
-    """The files in a folder of this host. It remembers nothing, and each call waits as long as the disk does."""
+    """The ``Storage`` for a mounted file system. It caches nothing, and its calls have no timeout."""
 
     def list(self, folder: Path) -> Sequence[Path]:
         return sorted(folder.iterdir())
@@ -73,18 +90,26 @@ class LocalStorage:
 
     def size(self, path: Path) -> int:
         file_stat = path.lstat()
-        if not stat.S_ISREG(file_stat.st_mode):  # a pipe must not be opened, since that may wait forever
+        if not stat.S_ISREG(file_stat.st_mode):  # opening a named pipe could block forever
             raise RecordError(f"{path.name} is not a regular file")
         return file_stat.st_size
 
     def check_readable(self, path: Path) -> None:
         if not os.access(path, os.R_OK):
-            path.open("rb").close()  # raises the reason
+            path.open("rb").close()  # raises the specific error
 
     def read_small(self, path: Path) -> bytes:
         return path.read_bytes()
 
     def read(self, path: Path, offset: int, into: memoryview, reached: Callable[[int], None] = lambda _: None) -> None:
+        """Read a byte range of a file sequentially, in chunks.
+
+        Args:
+            path: The file to read.
+            offset: The position of the first byte in the file.
+            into: The destination, whose length is the number of bytes to read.
+            reached: Called after each chunk with the number of bytes read so far.
+        """
         with path.open("rb") as file:
             file.seek(offset)
             for start in range(0, len(into), _READ_BYTES):
@@ -94,7 +119,7 @@ class LocalStorage:
                     reached(start + len(view))
 
     def ahead(self, call: Callable[[Path], object], paths: Iterable[Path]) -> None:
-        """Nothing is read in advance."""
+        """Do nothing, because local files are not prefetched."""
 
     def put(self, path: Path, data: bytes = b"") -> None:
         with contextlib.suppress(FileExistsError):
@@ -103,7 +128,7 @@ class LocalStorage:
 
     def remove(self, path: Path) -> None:
         if path.exists():
-            path.unlink(missing_ok=True)  # another host may be faster
+            path.unlink(missing_ok=True)  # another host may delete the file first
 
     def remove_folder(self, folder: Path, first: Callable[[str], bool]) -> None:
         hidden_folder = folder.with_name(f"{_REMOVED_PREFIX}{folder.name}-{secrets.token_hex(4)}")
@@ -115,7 +140,7 @@ class LocalStorage:
 
     def sweep(self, parent: Path) -> Sequence[str]:
         problems = []
-        for hidden_folder in parent.glob(f"{_REMOVED_PREFIX}*"):  # also those that an earlier call has left
+        for hidden_folder in parent.glob(f"{_REMOVED_PREFIX}*"):  # includes leftovers of earlier calls
             try:
                 shutil.rmtree(hidden_folder)
             except FileNotFoundError:
@@ -126,15 +151,14 @@ class LocalStorage:
 
 
 def open_storage(path: StoragePath) -> Storage[StoragePath]:
-    """Return the storage for this place, and for those below and beside it."""
-    storage: Storage[Any] = (
-        Bucket(path) if isinstance(path, Url) else LocalStorage()
-    )  # each takes only its kind of place
+    """Return a new ``Storage`` for the file system or bucket that contains the path."""
+    # The path type is ``Any``, because each implementation accepts only its own kind of path.
+    storage: Storage[Any] = Bucket(path) if isinstance(path, Url) else LocalStorage()
     return storage
 
 
 def probe(directory: str | StoragePath) -> mount.StorageProbeResult:
-    """Write, read and remove a small file, as the writer of snapshots does."""
+    """Test whether a local directory or a URL can store checkpoints, by writing, reading and deleting a file."""
     path = to_storage_path(directory)
     if isinstance(path, Url):
         return Bucket(path).probe(path)

@@ -1,4 +1,4 @@
-"""Where a file is: a path on this host, or a URL."""
+"""A common path type for local files and for objects in a bucket."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from lmres.system.storage_url import is_url
 
 @dataclass(frozen=True, slots=True)
 class Url:
-    """A URL that is joined and split like a path. ``ValuePath`` itself would make ``s3:/bucket`` of it."""
+    """A URL that can be joined and split like a ``Path``, which would itself mangle it into ``s3:/bucket``."""
 
     text: str
 
@@ -34,7 +34,7 @@ class Url:
 
     @property
     def root(self) -> Url:
-        """The bucket, or the server."""
+        """The URL of the bucket or server, without a path."""
         return Url("/".join(self.text.split("/")[:3]))
 
 

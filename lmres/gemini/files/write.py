@@ -1,14 +1,16 @@
-"""Write snapshots to files, so that each one is complete or absent, however the writer ends.
+"""Write a snapshot to checkpoint files so that it is either complete or absent, even if the writer crashes.
 
-The bytes go to temporary files in the same folder. They are synchronised and renamed, the manifest last. The bytes are
-hashed while they are written, and the digest must match the manifest. So memory that changed meanwhile is noticed.
-Temporary files of a dead writer are removed with the folder of their step. A local disk is written directly: a copy
-into the page cache would take more processor time than all the rest.
+The data goes to temporary files in the step's folder, which are synced and then renamed, the manifest last. The data is
+hashed during the write and must match the manifest's digests, which detects memory that has changed in the meantime.
+Temporary files of a crashed writer are deleted with their step's folder. Local disks are written with direct I/O,
+because copying into the page cache would take more CPU time than everything else.
 
-A file system that cannot rename gets each file under its final name, in one pass, again the manifest last. The hidden
-draft of the manifest stays until the end. It tells a reader that a torn manifest was never complete (``layout``).
+On a file system that cannot rename, each file is written in one pass under its final name, again with the manifest
+last. A hidden draft of the manifest exists until the end, and tells readers that a torn manifest was never complete
+(see ``layout``).
 
-An object store needs neither: an object appears as a whole, after its digest was checked. The manifest is put last.
+An object store needs neither technique: an object appears atomically, after its digest has been checked. The manifest
+is uploaded last.
 """
 
 import contextlib
@@ -33,7 +35,7 @@ from lmres.gemini.protocol.inventory import SnapshotInfo, SnapshotKey, StepRange
 
 CHUNK_BYTES = 4 << 20
 _TEMP_PREFIX = ".part-"
-_SYNC_BYTES = 64 << 20  # more unwritten data would slow down other writers on this host
+_SYNC_BYTES = 64 << 20  # more unsynced data would slow down other writers on this host
 
 
 def write_snapshot(
@@ -46,15 +48,25 @@ def write_snapshot(
     cancel: threading.Event | None = None,
     on_progress: Callable[[int], None] = lambda _: None,
 ) -> StoragePath | None:
-    """Write the snapshot and its manifest, and return their folder. Return None if ``cancel`` was set.
+    """Write one rank's snapshot and its manifest to a checkpoint directory.
 
-    Raises ``DurableError``. Then, and if it was cancelled, nothing counts of it and all other snapshots are untouched.
+    A failed or cancelled write leaves nothing that counts as a snapshot, and does not affect other snapshots.
 
     Args:
-        fds: For each part in ``copy.has`` a descriptor of the memory that begins with its bytes. Another thread may
-            replace it by that of a copy, and then reuse the first memory, which must stay open.
-        shared_by: The rank that writes the shared part, if that is another one.
-        moved: Gets after every few megabytes how many bytes have been read from the memory.
+        directory: The checkpoint directory.
+        run_id: The id of the run.
+        copy: The description of the snapshot.
+        fds: For each part in ``copy.has``, a file descriptor whose contents start with the part. Another thread may
+            replace an entry with the descriptor of a copy and then reuse the original memory, which must stay open.
+        shared_by: The rank that writes the shared part, if this snapshot's rank does not.
+        cancel: Setting this event cancels the write.
+        on_progress: Called after every few megabytes with the number of bytes read from memory so far.
+
+    Returns:
+        The step's folder, or None if the write was cancelled.
+
+    Raises:
+        DurableError: If the storage fails or is full, or the snapshot has changed in memory.
     """
     folder = layout.step_folder(layout.run_folder(directory, run_id), copy.key)
     manifest = layout.encode_manifest(run_id, copy, shared_by)
@@ -87,13 +99,27 @@ def write_snapshot(
 
 
 def write_marker(directory: str | StoragePath, run_id: str, key: SnapshotKey, name: str) -> None:
-    """Put an empty file in the folder of a step, also if its snapshots come only later. Raises DurableError."""
+    """Create an empty marker file in a step's folder, even if the step has no snapshots yet.
+
+    Args:
+        directory: The checkpoint directory.
+        run_id: The id of the run.
+        key: The step to mark.
+        name: The name of the marker, such as ``layout.FINISHED``.
+
+    Raises:
+        DurableError: If the file cannot be created.
+    """
     folder = layout.step_folder(layout.run_folder(directory, run_id), key)
     _create_marker(folder, name)
 
 
 def mark_skipped(directory: str | StoragePath, run_id: str, step_ranges: StepRanges) -> None:
-    """Tell later jobs that the updates of these steps are left out. Raises DurableError."""
+    """Create the marker files that tell later jobs to skip the optimizer updates of these steps.
+
+    Raises:
+        DurableError: If a file cannot be created.
+    """
     for first, last in step_ranges:
         _create_marker(layout.run_folder(directory, run_id), f"skipped-{first}-{last}")
 
@@ -114,7 +140,14 @@ class _Cancelled(Exception):
 
 
 class _SnapshotStream:
-    """Reads the bytes of a snapshot's data file from memory, in their order. ``done``: how many of ``total``."""
+    """Streams the contents of a snapshot's data file from memory, and checks the digests along the way.
+
+    Args:
+        copy: The description of the snapshot.
+        fds: The file descriptor of each part's memory. Another thread may replace the entries.
+        cancel: Once this event is set, reads raise ``_Cancelled``.
+        on_progress: Called after each chunk with the number of bytes read so far.
+    """
 
     def __init__(
         self, copy: SnapshotInfo, fds: Mapping[str, int], cancel: threading.Event, on_progress: Callable[[int], None]
@@ -126,7 +159,7 @@ class _SnapshotStream:
         self._cancel = cancel
         self._on_progress = on_progress
         self._remaining_parts = [name for name in layout.data_parts(copy) if copy.part(name).length]
-        self._offset = 0  # in the first part that is left
+        self._offset = 0  # within the first remaining part
         self._hasher = xxhash.xxh3_128()
 
     def check_cancel(self) -> None:
@@ -134,7 +167,7 @@ class _SnapshotStream:
             raise _Cancelled
 
     def fill(self, into: memoryview) -> None:
-        """Fill the memory with the next bytes. Raises DurableError at the end of a part that has another digest."""
+        """Fill ``into`` with the next bytes. Raise ``DurableError`` at the end of a part whose digest is wrong."""
         while into:
             name = self._remaining_parts[0]
             part = self.copy.part(name)
@@ -159,7 +192,7 @@ class _SnapshotStream:
             self._on_progress(self.read_bytes)
 
     def chunks(self) -> Iterator[memoryview]:
-        """Yield the bytes in two buffers in turn, each aligned to a page. Only the last chunk is not full."""
+        """Yield the data in two alternating page-aligned buffers. Only the last chunk may be short."""
         buffers = [memoryview(mmap.mmap(-1, CHUNK_BYTES, flags=mmap.MAP_PRIVATE)) for _ in range(2)]
         for number, start in enumerate(range(0, self.total_bytes, CHUNK_BYTES)):
             chunk = buffers[number % 2][: self.total_bytes - start]
@@ -167,6 +200,7 @@ class _SnapshotStream:
             yield chunk
 
     def _read(self, name: str, into: memoryview) -> int:
+        """Read from a part at the current offset, and retry if its descriptor was replaced during the read."""
         self.check_cancel()
         fd = self._fds[name]
         bytes_read = os.preadv(fd, [into], self._offset)
@@ -179,10 +213,19 @@ class _SnapshotStream:
 
 
 def _upload(folder: Url, run_id: str, data: _SnapshotStream, manifest: bytes) -> Url | None:
-    """Write one snapshot to a URL.
+    """Upload one snapshot to a URL.
 
-    A complete data file stays after a failure, since another host may be writing the same snapshot. Without a manifest
-    it does not count, and it is removed with its step.
+    A complete data file is not deleted after a failure, because another host may be writing the same snapshot. Without
+    a manifest the file is ignored, and it is deleted with its step.
+
+    Args:
+        folder: The step's folder.
+        run_id: The id of the run.
+        data: The contents of the data file.
+        manifest: The contents of the manifest.
+
+    Returns:
+        The folder, or None if the upload was cancelled.
     """
     bucket = Bucket(folder)
     copy = data.copy
@@ -191,7 +234,7 @@ def _upload(folder: Url, run_id: str, data: _SnapshotStream, manifest: bytes) ->
     try:
         if not bucket.is_atomic:
             if layout.scan(folder.parent.parent, run_id, [copy.rank], copy.key).copies:
-                return folder  # writing it again would put it at risk
+                return folder  # a non-atomic overwrite could destroy the valid snapshot
             bucket.put(draft)
         bucket.upload(folder / layout.data_file(folder, copy).name, data.total_bytes, data.fill)
         data.check_cancel()
@@ -208,7 +251,7 @@ def _upload(folder: Url, run_id: str, data: _SnapshotStream, manifest: bytes) ->
 
 
 class _FolderWriter:
-    """Writes one snapshot to a folder, and knows its unfinished files."""
+    """Writes one snapshot to a local folder, and tracks the unfinished files for cleanup."""
 
     def __init__(self, folder: Path, data: _SnapshotStream) -> None:
         self._folder = folder
@@ -218,7 +261,7 @@ class _FolderWriter:
         self._unfinished: list[Path] = []
 
     def write(self, manifest: bytes) -> None:
-        """Write both files. The draft of the manifest is first: it shows whether this file system renames."""
+        """Write the data file and the manifest. The manifest's draft comes first, to test whether renaming works."""
         draft = self._hidden_path(layout.DRAFT_PREFIX, self._manifest_path.name)
         temp_manifest = self._hidden_path(_TEMP_PREFIX, self._manifest_path.name)
         self._write_file(draft, [memoryview(manifest)])
@@ -236,9 +279,10 @@ class _FolderWriter:
         sync_folder(self._folder)
 
     def _write_in_place(self, manifest: bytes) -> None:
-        """Keep files that have the right bytes already, so that a complete snapshot is not at risk.
+        """Write both files under their final names, on a file system that cannot rename.
 
-        Others are removed first, since such file systems do not overwrite.
+        A file that already has the correct contents is left alone, so that a complete snapshot is never at risk. Any
+        other existing file is deleted first, because such file systems cannot overwrite.
         """
         path = self._manifest_path
         if not self._is_file_intact():
@@ -253,6 +297,7 @@ class _FolderWriter:
             self._write_file(path, [memoryview(manifest)])
 
     def _is_file_intact(self) -> bool:
+        """Return whether the data file already exists with the expected size and digests."""
         copy = self._data.copy
         if not self._data_path.is_file() or self._data_path.stat().st_size != self._data.total_bytes:
             return False
@@ -270,7 +315,14 @@ class _FolderWriter:
         return self._folder / f"{prefix}{name}.{secrets.token_hex(8)}"
 
     def _write_file(self, path: Path, chunks: Iterable[memoryview], *, sync_periodically: bool = False) -> None:
-        """``syncs_early``: also before the end. In a bucket, that may end the upload."""
+        """Create, write and fsync a file.
+
+        Args:
+            path: The file, which must not exist yet.
+            chunks: The contents.
+            sync_periodically: Whether to also fsync every ``_SYNC_BYTES``, and to use direct I/O on a block device. On
+                a mounted bucket, an early fsync may finalize the upload.
+        """
         with path.open("xb", buffering=0) as file:
             self._unfinished.append(path)
             fd = file.fileno()
@@ -295,12 +347,12 @@ class _FolderWriter:
         for path in reversed(self._unfinished):
             with contextlib.suppress(OSError):
                 path.unlink()
-        with contextlib.suppress(OSError):  # a folder that is not empty stays
+        with contextlib.suppress(OSError):  # fails unless the folder is empty
             self._folder.rmdir()
 
 
 def _write_overlapped(chunks: Iterable[memoryview], write_chunk: Callable[[memoryview], None]) -> None:
-    """Put each full chunk in a thread, while the next one is read."""
+    """Write each full chunk in a background thread while the next chunk is read."""
     with ThreadPoolExecutor(1, "put") as executor:
         pending_write: Future[None] | None = None
         for chunk in chunks:
@@ -310,7 +362,7 @@ def _write_overlapped(chunks: Iterable[memoryview], write_chunk: Callable[[memor
             if len(chunk) == CHUNK_BYTES:
                 try:
                     pending_write = executor.submit(write_chunk, chunk)
-                except RuntimeError:  # no thread starts, as in an interpreter that is ending
+                except RuntimeError:  # no thread can start, for example during interpreter shutdown
                     executor.shutdown(cancel_futures=True)
             if pending_write is None:
                 write_chunk(chunk)
@@ -319,18 +371,19 @@ def _write_overlapped(chunks: Iterable[memoryview], write_chunk: Callable[[memor
 
 
 def _sync_and_evict(fd: int) -> None:
-    """Synchronise a file, and drop its cached pages: the host's memory is for training."""
+    """Fsync a file and evict it from the page cache, to leave the host's memory to the training."""
     sync(fd)
     with contextlib.suppress(OSError):
         os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
 
 
 def _write_all(fd: int, data: memoryview) -> None:
+    """Write all bytes, falling back to buffered I/O if the file system rejects a direct write."""
     while data:
         try:
             written = os.write(fd, data)
             data = data[written:]
-        except OSError as error:  # a direct write needs an alignment that only the file system knows
+        except OSError as error:  # direct I/O needs an alignment that only the file system knows
             if error.errno != errno.EINVAL:
                 raise
             was_direct = set_direct_io(fd, False)
@@ -343,6 +396,6 @@ def _free_bytes(folder: Path) -> int | None:
         stats = os.statvfs(folder)
     except OSError:
         return None
-    if not stats.f_blocks:  # some file systems do not report it
+    if not stats.f_blocks:  # some file systems do not report their size
         return None
     return stats.f_bavail * stats.f_frsize

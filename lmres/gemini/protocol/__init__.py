@@ -1,1 +1,1 @@
-"""Where copies go, which steps are safe, and which state is restored. Pure."""
+"""The vaults' messages and decision logic: copy placement, safe steps and the step to restore. Does no I/O."""

@@ -1,18 +1,19 @@
-"""The memory budget of one host: how many buffers its ranks and the copies for other hosts get. Pure.
+"""Divide a vault's memory limit between the buffers of its local ranks and its peer copies.
 
-The budget depends only on the sizes and the limit, never on who asked first. Memory is given in this order, and an item
-gets none unless all items before it fit:
+The budget is a pure function of the sizes and the limit, and never depends on the order of requests. Memory is assigned
+in this order, and an item gets none unless all earlier items fit:
 
-1. two buffers for every local rank, with a shared part that replicas have in common stored once;
-2. two buffers for the copies of each other host, one host after the other;
-3. two more buffers for all of these, if replay keeps older snapshots in memory and the program has modules for it;
-4. a shared part for each replica, if that takes at most ``MAX_DUPLICATE_BYTES`` more. Then no capture is lost while the
-   vault learns which ranks are replicas.
+1. Two buffers for every local rank. A shared part that several replicas have in common is stored once.
+2. Two buffers for the peer copies of each other host, host by host.
+3. Two more buffers for all of the above, if replay keeps its anchors in memory and the program has replayable modules.
+4. A separate shared part for each replica, if that costs at most ``MAX_DUPLICATE_BYTES``. Then no capture is lost while
+   the vault learns which ranks are replicas.
 
-A write to files takes what is left. ``memory_factor`` is the sum of it all.
+Checkpoint writes use the remaining memory. ``memory_factor`` estimates the total.
 
-The copies are known only after the first capture. Until then item 3 counts with an estimate. Item 4 always counts with
-copies that have nothing in common with the local state. So what is learned later rarely takes memory back.
+The sizes of the peer copies are only known after the first capture, so item 3 uses an estimate until then. Item 4
+always assumes that the peer copies have nothing in common with the local state. As a result, a later budget rarely has
+to take memory back.
 """
 
 from collections import Counter
@@ -35,7 +36,7 @@ SHORTAGE_MESSAGES: Final = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RankBufferSize:
-    """One buffer of a rank, in bytes. Ranks with an equal ``content`` have the same shared part."""
+    """The size of one snapshot buffer of a rank. Ranks with equal ``content_id`` have the same shared part."""
 
     shared_bytes: int
     local_bytes: int
@@ -44,11 +45,15 @@ class RankBufferSize:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemoryNeeds:
-    """What a host would keep.
+    """The snapshots that a vault would store if memory were unlimited.
 
-    - ``copies``: for each host that has announced copies, the bytes of one buffer, without the parts that are here.
-    - ``peers``: how many hosts will probably announce copies.
-    - ``expected_copies``: the sum that ``copies`` will probably reach, None if there is no experience.
+    Attributes:
+        ranks: The buffer size of each local rank.
+        copies: For each host that has announced peer copies, the bytes of one buffer, excluding parts that this vault
+            already stores.
+        peers: The number of hosts that are expected to announce peer copies.
+        expected_copies: The expected final sum of ``copies``, or None if there is no earlier measurement.
+        replay: Whether older snapshots should stay in memory as anchors.
     """
 
     ranks: tuple[RankBufferSize, ...]
@@ -60,14 +65,17 @@ class MemoryNeeds:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemoryBudget:
-    """What fits.
+    """The portion of ``MemoryNeeds`` that fits into the memory limit.
 
-    - ``buffers``: for each local rank and each copy that is held; 0, 2 or 4.
-    - ``hosts``: how many of the hosts in ``MemoryNeeds.copies`` get their copies held, from the first on.
-    - ``stores_once``: replicas have no shared part of their own.
-    - ``state_bytes``, ``copies_bytes``: one buffer of the distinct local state, and of all announced copies.
-    - ``total_bytes``: all that is given.
-    - ``lacks``: the first item that does not fit. ``needed_bytes``: the limit with which it would.
+    Attributes:
+        buffers: The number of buffers for each local rank and each stored peer copy: 0, 2 or 4.
+        hosts: The number of leading entries of ``MemoryNeeds.copies`` that get memory.
+        stores_once: Whether local replicas use a single copy of their shared part.
+        state_bytes: The size of one deduplicated snapshot of all local ranks.
+        copies_bytes: The size of one buffer for all announced peer copies.
+        total_bytes: The total memory that the budget assigns.
+        lacks: The first item that does not fit, or an empty string.
+        needed_bytes: The limit at which that item would fit.
     """
 
     buffers: int = 0
@@ -81,9 +89,9 @@ class MemoryBudget:
 
 
 def compute_budget(needs: MemoryNeeds, limit: int) -> MemoryBudget:
-    """Return what fits into ``limit`` bytes."""
+    """Decide which of the needed buffers fit into ``limit`` bytes."""
     ranks_by_size = sorted(needs.ranks, key=lambda rank: rank.shared_bytes)
-    shared_sizes = {rank.content_id: rank.shared_bytes for rank in ranks_by_size}  # the largest
+    shared_sizes = {rank.content_id: rank.shared_bytes for rank in ranks_by_size}  # the largest size wins
     state_bytes = sum(shared_sizes.values()) + sum(rank.local_bytes for rank in needs.ranks)
     copies_bytes = sum(needs.copies)
     separate_bytes = max(state_bytes, sum(rank.shared_bytes + rank.local_bytes for rank in needs.ranks))
@@ -129,11 +137,14 @@ def compute_budget(needs: MemoryNeeds, limit: int) -> MemoryBudget:
 
 
 def memory_factor(*, shards: int, replicas: int, replay: bool, files: bool) -> int:
-    """Return how many times the distinct state of its host a vault takes, if its limit allows that.
+    """Return a vault's memory use as a multiple of its host's deduplicated state, if its limit allows that much.
 
-    ``shards``: over how many hosts the state is divided, 1 if each has all of it. A copy takes memory only for what
-    this host lacks. ``replicas``: as in the policy. ``replay``: its older states are in memory. ``files``: a write to
-    files lasts beyond the next capture, so its snapshot is copied once more.
+    Args:
+        shards: The number of hosts over which the state is sharded, or 1 if every host has the full state. A peer copy
+            only uses memory for the parts that this host lacks.
+        replicas: The policy's ``checkpoint.replicas``.
+        replay: Whether replay keeps its anchors in memory.
+        files: Whether a checkpoint write lasts beyond the next capture, and thus needs a staging copy.
     """
     buffers = BUFFERS_WITH_ANCHORS if replay else BUFFERS_PER_RANK
     factor = buffers * min(replicas, shards)
@@ -143,7 +154,7 @@ def memory_factor(*, shards: int, replicas: int, replay: bool, files: bool) -> i
 
 
 def describe_shortage(memory_budget: MemoryBudget, headroom: VaultHeadroom) -> str:
-    """Return what does not fit, in numbers, and which setting changes that. Empty if everything fits."""
+    """Explain which buffers do not fit and which setting would help. Return an empty string if all fit."""
     if not memory_budget.lacks:
         return ""
 
@@ -165,9 +176,9 @@ def describe_shortage(memory_budget: MemoryBudget, headroom: VaultHeadroom) -> s
 
 
 def match_sizes(wanted: Iterable[int], existing: Iterable[int]) -> tuple[list[int], list[int]]:
-    """Return the sizes of the buffers that are missing, and of those that are left over.
+    """Compare wanted and existing buffers, and return the sizes of the missing and of the surplus buffers.
 
-    A buffer serves only its own size. A larger one would take memory that the budget has given to something else.
+    Sizes must match exactly, because an oversized buffer would use memory that the budget has assigned elsewhere.
     """
     needed = Counter(wanted)
     present = Counter(existing)

@@ -1,13 +1,13 @@
-"""The buffers of one rank, and when each may be overwritten. Pure.
+"""The state machine of a rank's snapshot buffers, which decides when a buffer may be overwritten.
 
-A rank has two buffers, so that one holds a complete snapshot while the other is written. It has two more if replay
-keeps its two older states in memory (``certify``). The rules:
+A rank has two buffers, so that one holds a complete snapshot while the worker writes the other. It has two more if
+replay keeps the anchor and the next candidate in memory (see ``certify``). These invariants hold:
 
-1. A buffer changes its state only as ``TRANSITIONS`` allows. Only a sealed buffer can be read.
-2. A sealed buffer may be overwritten only if ``coordinator.GroupVerdict.is_reusable`` allows it, and no reader pins it.
-3. At most one buffer is granted at a time. If no buffer is free, the capture is skipped. Training never waits.
-4. If the worker dies while it writes, the buffer becomes empty. A buffer that the worker reported as filled is
-   complete.
+1. A buffer changes state only as ``TRANSITIONS`` allows. Only a sealed buffer can be read.
+2. A sealed buffer may be overwritten only if ``GroupVerdict.is_reusable`` allows it and no reader has pinned it.
+3. At most one buffer is granted at a time. If no buffer is free, the capture is skipped, so training does not block.
+4. If the worker dies while writing, the buffer becomes empty. A buffer that the worker has reported as filled holds a
+   whole snapshot.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -22,13 +22,15 @@ BUFFERS_WITH_ANCHORS: Final = 4
 
 
 class BufferState(Enum):
+    """The stages in the life cycle of a snapshot buffer."""
+
     EMPTY = "empty"
     GRANTED = "granted"
-    """The worker may write to it."""
+    """The worker may write to the buffer."""
     FILLED = "filled"
-    """The worker has written it; the digests are not computed yet."""
+    """The worker has finished writing, but the digests are not computed yet."""
     SEALED = "sealed"
-    """Complete and readable; the digests are known."""
+    """The digests are known, and the snapshot can be read."""
 
 
 TRANSITIONS: Final = frozenset(
@@ -40,14 +42,19 @@ TRANSITIONS: Final = frozenset(
         (BufferState.FILLED, BufferState.SEALED),
         (BufferState.FILLED, BufferState.EMPTY),
         (BufferState.SEALED, BufferState.EMPTY),
-        (BufferState.EMPTY, BufferState.SEALED),  # a restored snapshot was loaded into it
+        (BufferState.EMPTY, BufferState.SEALED),  # a restore loads a snapshot into the buffer
     }
 )
 
 
 @dataclass(slots=True, eq=False)
 class Buffer:
-    """The state of one buffer. ``key``: of its filled or sealed snapshot. ``pins``: how many readers protect it."""
+    """The bookkeeping for one snapshot buffer.
+
+    Attributes:
+        key: The key of the snapshot in a filled or sealed buffer.
+        pins: The number of readers that prevent the buffer from being overwritten.
+    """
 
     state: BufferState = BufferState.EMPTY
     key: SnapshotKey | None = None
@@ -59,7 +66,7 @@ class Buffer:
         self.key = key
 
     def is_free(self, reusable: Callable[[SnapshotKey], bool]) -> bool:
-        """Return whether the buffer may be overwritten. ``reusable``: see ``coordinator.GroupVerdict.is_reusable``."""
+        """Return whether the buffer may be overwritten, given a predicate like ``GroupVerdict.is_reusable``."""
         is_unneeded = self.state is BufferState.SEALED and self.key is not None and reusable(self.key)
         return not self.pins and (self.state is BufferState.EMPTY or is_unneeded)
 
@@ -67,9 +74,15 @@ class Buffer:
 def choose_free_buffer(
     buffers: Sequence[Buffer], reusable: Callable[[SnapshotKey], bool], candidates: Iterable[int]
 ) -> int | None:
-    """Return the index of the buffer to write next, or None. Empty ones come first, then that with the oldest key.
+    """Pick the buffer to grant next: an empty buffer if possible, otherwise the free buffer with the oldest key.
 
-    ``among``: the buffers that have memory.
+    Args:
+        buffers: All buffers of the rank.
+        reusable: Returns whether the snapshot with a given key may be overwritten.
+        candidates: The indices of the buffers whose memory is allocated.
+
+    Returns:
+        The buffer's index, or None if no candidate is free or a buffer is already granted.
     """
     if any(buffer.state is BufferState.GRANTED for buffer in buffers):
         return None

@@ -1,26 +1,29 @@
-"""Detect silent corruption: replicas must hold the same state and compute the same results. Pure.
+"""Detect silent data corruption by checking that replicas hold the same state and compute the same results.
 
-The vaults and workers report digests, and the coordinator only compares them. The checks are *state* and *replay*.
-The package's README says why both are needed, how the replicas are learned, and when a key is certified.
-Ranks that never agreed are reported as not covered, and are never accused.
+Vaults and workers report digests, and the coordinator compares them here, without any I/O. The *state check* compares
+the shared parts of snapshots, and the *replay check* compares the results of recomputed modules. The package's README
+explains why both are needed, how replicas are discovered, and when a key is certified. Ranks that have never agreed
+with another rank are reported as uncovered, and are never blamed.
 
-*A difference that the program itself makes* is no corruption, and comparing stops. It is taken for the program's if
+A mismatch that the program itself causes is not corruption, and ends the comparison. A mismatch is attributed to the
+program in these cases:
 
-- what the program has done since the replicas were last equal explains it (``program_changes``);
-- three or more replicas all differ from each other;
-- the same ranks differ in the same way when the same steps are repeated. If the training is not reproducible, so that
-  every rank has another digest than before, it is enough that the same ranks differ at the same step. The workers
-  capture that step again whatever their interval is, and a difference of these ranks before it waits for that verdict;
-- several shards differ from their replicas at the same time. A hardware fault on one rank stays in its shard. But a
-  norm that each replica sums up in another order changes all shards;
-- in a replay, a rank still differs in the same part after its node was replaced.
+- The program's actions since the replicas last agreed explain it (see ``program_changes``).
+- Three or more replicas all differ from each other.
+- The same ranks differ in the same way when the steps are repeated. If training is nondeterministic, so that every
+  rank's digest has changed, it is enough that the same ranks differ at the same step. The workers capture that step
+  again regardless of the snapshot interval, and an earlier mismatch of these ranks is deferred until then.
+- Several shards differ from their replicas at once. A hardware fault on one rank stays within its shard, whereas a norm
+  that each replica sums in a different order changes all shards.
+- In a replay, a rank still differs in the same module after its node was replaced.
 
-None of that holds for replicas that were equal before a restart, and differ from the first key after it. There the
-resume has made the difference.
+These rules do not apply to replicas that agreed before a restart and differ at the first key after it. Such a mismatch
+was caused by the resume.
 
-Replays are compared only among ranks that once agreed on this part of the model, since a module may hold values of its
-own rank. A part with *generated* parameters does not depend on the state, so all ranks that have it are compared: those
-of pure FSDP too. The stages of a pipeline have different parts, and each goes through its own.
+Replay divides the model into *model parts* and recomputes one at a time. Results are compared only among ranks that
+have agreed on that model part before, because a module may hold rank-specific values. A replay with *generated*
+parameters does not depend on the training state, so it is compared across all ranks that have the model part, even
+under pure FSDP. Pipeline stages have different model parts, and each stage cycles through its own.
 """
 
 import math
@@ -32,8 +35,13 @@ from lmres.gemini.protocol.inventory import SnapshotKey
 from lmres.gemini.protocol.program_changes import ProgramChanges, explain_difference
 
 CheckKind = Literal["state", "replay", "once", "again", "cleared"]
-"""``once``: a replay gave two different results on the same rank. ``again``: repeated steps now agree, which shows who
-was wrong before. ``cleared``: a part that differed in an earlier generation has passed twice."""
+"""The kind of a finding.
+
+- ``state``, ``replay``: replicas differ in the state check or in the replay check.
+- ``once``: two runs of a replay gave different results on the same rank.
+- ``again``: the replicas agree after repeating a step, which reveals the rank that was wrong the first time.
+- ``cleared``: a model part that differed in an earlier generation has passed twice.
+"""
 
 NOT_FINITE = "not finite"
 _MAX_KEYS = 16
@@ -45,13 +53,15 @@ _ReplicaSets: TypeAlias = tuple[frozenset[int], ...]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StateDigest:
-    """The digest of the shared part of one rank's snapshot.
+    """The digest of the shared part of one rank's snapshot, as input to the state check.
 
-    ``layout``: names tensors, shards and the kind of machine. Only ranks with the same text can be replicas.
-    ``finite``: whether the whole part is finite. ``digest`` is ``NOT_FINITE`` if the parameters are not finite, so that
-    there is no snapshot. ``checksum``: what the worker has computed, if replicas on its host store the part once.
-    ``digest`` is empty if no part that is stored there has this checksum. ``changes``: what the program has done
-    that may let replicas differ.
+    Attributes:
+        layout: Identifies the tensors, the shards and the machine type. Only ranks with equal layouts can be replicas.
+        digest: The part's digest. It is ``NOT_FINITE`` if non-finite parameters prevented the snapshot, and empty if
+            the rank's host stores no part that matches ``checksum``.
+        finite: Whether all values in the shared part are finite.
+        checksum: The worker's checksum of the part, if the replicas on its host store the part only once.
+        changes: The program's actions that may legitimately make replicas differ.
     """
 
     layout: str
@@ -63,11 +73,18 @@ class StateDigest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReplayResult:
-    """The result of computing one of ``parts`` parts of the model again, after ``step``.
+    """The result of recomputing one model part on one rank.
 
-    ``what``: names module, shapes and the kind of machine. Only results with the same text are compared. It is empty if
-    the part cannot be computed on this rank. ``steady``: two runs gave the same result. ``share``: of the rank's
-    parameters, which the part stands for. ``is_generated``: it was computed with generated parameters.
+    Attributes:
+        step: The step after which the replay ran.
+        part: The index of the model part.
+        parts: The number of model parts on this rank.
+        what: Describes the module, the shapes and the machine type. Only results with equal descriptions are compared.
+            Empty if this rank cannot recompute the model part.
+        digest: The digest of the computed result.
+        steady: Whether two runs gave the same result.
+        share: The fraction of the rank's parameters that the model part represents.
+        is_generated: Whether the replay used generated parameters instead of the trained ones.
     """
 
     step: int
@@ -82,13 +99,15 @@ class ReplayResult:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReplicaMismatch:
-    """A finding: replicas differ.
+    """A finding of a corruption check.
 
-    - ``groups``: their ranks, grouped by what they have, the largest group first.
-    - ``ranks``: for ``again`` those that were wrong, for ``once`` those with two different results, for ``state`` those
-      that are not finite while others are.
-    - ``trusted``: the newest key that this finding casts no doubt on, or None.
-    - ``then``: for ``again`` the earlier generation in which the ranks differed.
+    Attributes:
+        groups: The compared ranks, grouped by digest, with the largest group first.
+        ranks: For ``again``, the ranks that were wrong. For ``once``, the ranks with two different results. For
+            ``state``, the ranks that are non-finite while their replicas are finite.
+        what: The ``ReplayResult.what`` of the affected model part, for findings of the replay check.
+        trusted: The newest key that this finding does not make suspect, or None.
+        then: For ``again``, the origin of the key at which the ranks first differed.
     """
 
     check: CheckKind
@@ -102,7 +121,13 @@ class ReplicaMismatch:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CheckCoverage:
-    """Which ranks a check covers, and which have no replica to compare with (``alone``). Reported when it changes."""
+    """The ranks that a corruption check covers. Reported whenever the coverage changes.
+
+    Attributes:
+        ranks: The ranks that are compared.
+        uncovered: The ranks that have no replica to compare with.
+        reason: Why the coverage has shrunk, or an empty string.
+    """
 
     check: Literal["state", "replay"]
     ranks: tuple[int, ...]
@@ -112,8 +137,13 @@ class CheckCoverage:
 
 @dataclass(slots=True)
 class _RankCoverage:
-    """The parts of one rank. ``compared``: a bit for each one that was equal to another rank's when it last had its
-    turn. ``share``: the sum of their shares. ``last_match_steps``: by part, the last step at which it was equal."""
+    """Tracks how much of one rank's model the replay check has compared.
+
+    Attributes:
+        compared_mask: One bit per model part, set if the part's latest replay matched that of another rank.
+        share: The sum of ``ReplayResult.share`` over the model parts in ``compared_mask``.
+        last_match_steps: For each model part, the last step at which its replay matched.
+    """
 
     num_parts: int
     compared_mask: int = 0
@@ -132,29 +162,27 @@ class _RankCoverage:
 
 @dataclass(slots=True, kw_only=True)
 class CheckHistory:
-    """What the checks of one generation hand on to those of the next.
+    """The knowledge that the corruption checks carry over from one generation to the next.
 
-    About states:
-
-    - ``questioned``: a key whose replicas differed without a majority, with the digests.
-    - ``differed``: the same for any difference. If the same digests come again, the program makes the difference.
-    - ``has_recurred``: the same ranks have differed in the last two generations, the second time at an earlier step.
-    - ``were_equal``: the replicas agreed until the generation ended.
-
-    About replays:
-
-    - ``doubted``, ``suspect_step``, ``suspect_ranks``: the part of the model (``part_name``) that differed, after which
-      step, and on which ranks. Another stage of a pipeline may have a part of the same name.
-    - ``passed``, ``candidate``: how far the round through the parts has come in the generation ``origin``.
-
-    By part of the model:
-
-    - ``agreed``: ranks that agreed once, and so must agree.
-    - ``circles``: with generated parameters, a number for each rank that is the same on those that agreed. A module may
-      compute with its place in a group of ranks.
-    - ``strangers``: ranks that never agreed with another one.
-    - ``accused``: ranks that differed, with their node at that time.
-    - ``unlike``: parts that are not compared, since the program makes the difference.
+    Attributes:
+        tied_mismatch: The key and the per-rank digests of a state mismatch that had no majority.
+        last_mismatch: The same for the last state mismatch of any kind. If these digests recur, the program is the
+            cause.
+        has_recurred: Whether the same ranks differed in the last two generations, the second time at an earlier step.
+        were_equal: Whether the replicas agreed until the generation ended.
+        suspect_part: The ``part_name`` of the model part whose replay differed, or an empty string.
+        suspect_step: The step after which that replay ran.
+        suspect_ranks: The ranks compared in that replay. Another pipeline stage may have a model part of the same name.
+        origin: The origin of the generation that exported this history.
+        passed_steps: The progress of that generation's replay pass: the step at which each model part last passed,
+            keyed by the number of parts and the part's index.
+        candidate: The key that this replay pass was about to certify.
+        agreed_ranks: For each model part, the ranks that have agreed before and must therefore keep agreeing.
+        cluster_ids: For each model part with generated parameters, a cluster id per rank. Ranks that have agreed share
+            an id. There can be several clusters, because a module's result may depend on its rank within a group.
+        excluded_ranks: For each model part, the ranks that have never agreed with another rank.
+        mismatch_nodes: For each model part, the ranks that differed, with the node on which each ran at the time.
+        excluded_parts: The model parts that are no longer compared, because the program makes them differ.
     """
 
     tied_mismatch: tuple[SnapshotKey, dict[int, str]] | None = None
@@ -176,7 +204,12 @@ class CheckHistory:
 
 @dataclass(slots=True)
 class _VaultGroup:
-    """The vaults whose ranks are compared, and the results that the agent has not heard of yet. ``ranks_by_node``: ranks."""
+    """The vaults whose ranks are compared, and the check results that have not been sent to the agent yet.
+
+    Attributes:
+        members: The node ids of the vaults.
+        anchor_space: For each node, whether it can keep the anchor and the next candidate.
+    """
 
     members: frozenset[str]
     ranks_by_node: dict[str, frozenset[int]] = field(default_factory=dict)
@@ -189,7 +222,7 @@ class _VaultGroup:
         return frozenset().union(*self.ranks_by_node.values())
 
     def report_coverage(self, check: Literal["state", "replay"], ranks: frozenset[int], reason: str = "") -> None:
-        """Report that a check covers these ranks, and no others."""
+        """Queue a report that a check covers exactly the given ranks."""
         uncovered = tuple(sorted(self.ranks - ranks))
         self.coverage.append(CheckCoverage(check=check, ranks=tuple(sorted(ranks)), uncovered=uncovered, reason=reason))
 
@@ -200,12 +233,18 @@ class _VaultGroup:
 
 @dataclass(kw_only=True, eq=False)
 class Certifier:
-    """Runs both checks, ``states`` and ``replays``, for the coordinator of one generation.
+    """Runs the state check and the replay check for the coordinator of one generation.
 
-    - ``base``: the restored key, unless it is of another number of ranks. ``certified``: it was an anchor.
-    - ``late``: an earlier coordinator of this generation died with what it knew, so there is no base.
-    - ``rejects_mismatches``: a key whose replicas differ does not become safe. ``learned``: see ``export_history``.
-    - ``anchors_in_files``: the anchor and its candidate are checkpoints, and not snapshots in memory.
+    Attributes:
+        members: The node ids of the group's vaults.
+        origin: The origin of the keys that this generation captures.
+        base: The restored key. None if there is none, or if it was captured with a different world size.
+        is_base_certified: Whether the restored key was an anchor.
+        is_replacement: Whether an earlier coordinator of this generation died. Its knowledge is lost, so there is no
+            base.
+        rejects_mismatches: Whether a key whose replicas differ is prevented from becoming safe.
+        anchors_in_files: Whether the anchor and its candidate are checkpoints instead of snapshots in memory.
+        history: The previous generation's ``export_history``.
     """
 
     members: frozenset[str]
@@ -224,9 +263,8 @@ class Certifier:
         self.replays = _ReplayCheck(
             group, self.history, origin=self.origin, base=self.base, is_base_certified=self.is_base_certified
         )
-        if (
-            self.anchors_in_files and not self.replays.passed_steps
-        ):  # else a program without replays would keep its base for ever
+        # Without this reset, a program that never replays would keep its restored checkpoint forever.
+        if self.anchors_in_files and not self.replays.passed_steps:
             self.replays.candidate = None
 
     def add_report(
@@ -238,7 +276,15 @@ class Certifier:
         digests: Mapping[SnapshotKey, Mapping[int, StateDigest]],
         replays: Iterable[tuple[int, ReplayResult]],
     ) -> None:
-        """Add what a vault reports. ``ranks``: those of this vault. ``room``: it has memory for the two kept keys."""
+        """Record the digests and replay results from one vault's report.
+
+        Args:
+            node_id: The vault's node.
+            ranks: The vault's local ranks.
+            can_keep_anchors: Whether the vault has memory for the anchor and the next candidate.
+            digests: The digests of the shared parts, by key and rank.
+            replays: Pairs of a rank and its newest replay result.
+        """
         self.group.ranks_by_node[node_id] = frozenset(ranks)
         self.group.anchor_space[node_id] = can_keep_anchors or self.anchors_in_files
 
@@ -253,27 +299,41 @@ class Certifier:
         self.replays.pending = dict(sorted(self.replays.pending.items())[-_MAX_KEYS:])
 
     def check_key(self, key: SnapshotKey, safe: SnapshotKey | None, persisting: Collection[SnapshotKey] = ()) -> bool:
-        """Return whether a complete key may become safe after the good key ``safe``. ``ordered``: to be written."""
+        """Compare the replicas at a complete key, and return whether the key may become safe.
+
+        Args:
+            key: The key to check.
+            safe: The current safe key, which remains trusted if the check fails.
+            persisting: The keys that are scheduled for a checkpoint, and must keep their certified status.
+        """
         knew_replicas = self.states.knows_replicas
         is_allowed = self.states.check_key(key, safe, (*self.replays.kept, *self.replays.available_keys, *persisting))
         if self.is_replacement and not knew_replicas and self.states.knows_replicas:
-            self.replays.last_compared_step = (
-                key.step
-            )  # some ranks reported their earlier ones to the coordinator that died
+            # Skip earlier replays, because some ranks reported theirs to the coordinator that died.
+            self.replays.last_compared_step = key.step
             self.replays.pending = {step: results for step, results in self.replays.pending.items() if step > key.step}
         return is_allowed
 
     def check_unstored_key(self, key: SnapshotKey, safe: SnapshotKey | None) -> bool:
-        """Compare a key of which a shared part was not stored. Return whether training goes on with ranks that differ.
+        """Check a key at which a rank differs from the local replica that stores its shared part.
 
-        Replicas are not learned from such a key, since checksums cannot be compared with every digest.
+        Replica sets are never learned from such a key, because a checksum cannot be compared with every digest.
+
+        Returns:
+            Whether training continues although the ranks differ.
         """
         return not self.states.knows_replicas or self.check_key(key, safe)
 
     def advance(
         self, safe: SnapshotKey | None, files: Collection[SnapshotKey] = (), certified: SnapshotKey | None = None
     ) -> None:
-        """Update the kept keys and compare replays, after each report. ``files``, ``certified``: see ``CheckpointScheduler``."""
+        """Update the anchor and compare pending replays. The coordinator calls this after new reports.
+
+        Args:
+            safe: The current safe key.
+            files: The complete checkpoints that are not scheduled for deletion.
+            certified: The newest checkpoint that a vault reports as certified by replay.
+        """
         states = self.states
         states.find_not_finite(safe)
 
@@ -288,13 +348,13 @@ class Certifier:
 
         if safe is None:
             return
-        awaits_replica_sets = self.is_replacement and states.replica_sets is None  # the next key shows them
+        awaits_replica_sets = self.is_replacement and states.replica_sets is None  # the next key reveals them
         if not states.mismatches and not awaits_replica_sets:
             self.replays.compare(safe, states.replica_sets or ())
         states.digests = {key: digests for key, digests in states.digests.items() if key >= safe or key == self.base}
 
     def export_history(self) -> CheckHistory:
-        """Return what the next generation needs to know."""
+        """Return the knowledge to pass to the next generation's ``Certifier``."""
         first_mismatch = min(self.states.mismatches.items(), default=None)
         tied_mismatch = self.history.tied_mismatch
         if first_mismatch is not None:
@@ -314,15 +374,26 @@ class Certifier:
             suspect_step=step,
             suspect_ranks=ranks,
             origin=self.origin,
-            passed_steps=self.replays.passed_steps
-            if self.anchors_in_files
-            else {},  # only a candidate in files outlives a restart
+            # The candidate survives a restart only if it is a checkpoint.
+            passed_steps=self.replays.passed_steps if self.anchors_in_files else {},
             candidate=self.replays.candidate,
         )
 
 
 class _StateCheck:
-    """Compares the digests of replicas. ``replica_sets``: None until they are learned; empty if none are compared."""
+    """Compares the digests of the replicas' shared parts.
+
+    Args:
+        group: The compared vaults. Findings and coverage changes are queued there.
+        history: The knowledge from earlier generations.
+        base: The restored key, from which the replica sets are learned if it is given.
+        rejects_mismatches: Whether a key whose replicas differ is prevented from becoming safe.
+
+    Attributes:
+        replica_sets: The sets of ranks that must agree. None until they are learned, and empty if nothing is compared.
+        were_equal: Whether the replicas agreed before the restart, and no newer key has passed the check since.
+        is_deferring: Whether a mismatching key was rejected without a finding (see ``_awaits_repeat``).
+    """
 
     def __init__(
         self, group: _VaultGroup, history: CheckHistory, *, base: SnapshotKey | None, rejects_mismatches: bool
@@ -335,18 +406,24 @@ class _StateCheck:
         self.verified: set[SnapshotKey] = set()  # the recent keys whose replicas agree
         self.mismatches: dict[SnapshotKey, dict[int, str]] = {}
         self.digests: dict[SnapshotKey, dict[int, StateDigest]] = {}
-        self.were_equal = base is not None and history.were_equal  # and no key has been compared since
+        self.were_equal = base is not None and history.were_equal
         self.has_passed = False
-        self.is_deferring = False  # a difference was held back without a finding: see ``_awaits_repeat``
+        self.is_deferring = False
         self._changes_when_equal: dict[int, ProgramChanges] = {}  # by rank, at the last key whose replicas agreed
 
     @property
     def knows_replicas(self) -> bool:
-        """Whether the replicas are learned, or can be learned from the base."""
+        """Whether the replica sets are known, or can be learned from the restored key."""
         return self.replica_sets is not None or self._base is not None
 
     def check_key(self, key: SnapshotKey, safe: SnapshotKey | None, kept: Collection[SnapshotKey]) -> bool:
-        """See ``Certifier.check_key``. ``kept``: older keys that stay verified."""
+        """Compare the replicas at a key, and return whether the key may become safe.
+
+        Args:
+            key: The key to check.
+            safe: The current safe key, which remains trusted if the check fails.
+            kept: Older keys that must not be dropped from ``verified``.
+        """
         if key in self.mismatches:
             return not self._rejects_mismatches
 
@@ -382,7 +459,14 @@ class _StateCheck:
         replicas: list[list[int]],
         kept: Collection[SnapshotKey],
     ) -> None:
-        """Record that all replicas agree at this key, and certify it if the comparison covers every rank."""
+        """Record that all replicas agree at a key, and certify the key if the comparison covers every rank.
+
+        Args:
+            key: The compared key.
+            reported: The key's digests, by rank.
+            replicas: The groups of ranks that were compared.
+            kept: Older keys that must not be dropped from ``verified``.
+        """
         self._changes_when_equal |= {rank: entry.changes for rank, entry in reported.items()}
         if replicas and key != self._base:
             self.were_equal = False
@@ -396,13 +480,13 @@ class _StateCheck:
         self._resolve_tie(key, {rank: reported[rank] for group in replicas for rank in group})
 
     def _explain_mismatch(self, ranks: Iterable[int], reported: Mapping[int, StateDigest]) -> str:
-        """Return how the program has let these replicas differ, or an empty string."""
+        """Describe the program's action that made these replicas differ, or return an empty string."""
         earlier = self._changes_when_equal
         changes = [reported[rank].changes.since(earlier.get(rank, ProgramChanges())) for rank in ranks]
         return explain_difference(changes)
 
     def find_not_finite(self, safe: SnapshotKey | None) -> None:
-        """Find ranks that have no snapshot, since a value is not finite, while their replicas have one."""
+        """Report a mismatch where non-finite values prevented a snapshot on some replicas but not on all."""
         for key in sorted(key for key in self.digests if safe is None or key > safe):
             reported = _fill_missing_digests(self.digests[key])
             if not self._group.ranks <= reported.keys():
@@ -413,11 +497,12 @@ class _StateCheck:
                     self._on_mismatch(key, digests, safe)
 
     def _on_mismatch(self, key: SnapshotKey, digests: dict[int, str], safe: SnapshotKey | None) -> bool:
+        """Attribute a mismatch to the program, defer it, or report it. Return whether the key may become safe."""
         groups = _group_by_value(digests)
         all_differ = len(groups) > 2 and all(len(group) == 1 for group in groups) and NOT_FINITE not in digests.values()
         earlier_mismatches = filter(None, (self._history.tied_mismatch, self._history.last_mismatch))
         earlier_attempts = [attempt for earlier_key, attempt in earlier_mismatches if earlier_key.step == key.step]
-        # A second fault at an earlier step changes all digests too, so that needs one more attempt.
+        # A second fault at an earlier step would also change all digests, so ruling that out takes another attempt.
         if self.is_deferring and not self._history.has_recurred:
             is_reproduced = digests in earlier_attempts
         else:
@@ -444,9 +529,9 @@ class _StateCheck:
         return not self._rejects_mismatches
 
     def _awaits_repeat(self, key: SnapshotKey, digests: Mapping[int, str]) -> bool:
-        """Return whether the same ranks differed in the previous generation, at a step that is still to be repeated.
+        """Return whether the same ranks differed in the previous generation, at a step that is not yet repeated.
 
-        Only that step can show whether the difference is the same. A restart now would lose that evidence.
+        Only that step can show whether the mismatch is reproducible, so restarting before it would lose the answer.
         """
         if self._history.last_mismatch is None or not self._rejects_mismatches or self.were_equal:
             return False
@@ -465,7 +550,7 @@ class _StateCheck:
         self._group.report_coverage("state", frozenset(), reason)
 
     def _learn_replica_sets(self, reported: Mapping[int, StateDigest], *, by_layout: bool) -> frozenset[int]:
-        """Take ranks with the same digest for replicas. Return those that have one."""
+        """Group ranks with equal digests into replica sets, and return the ranks that have a replica."""
         ranks_by_content: dict[tuple[str, str], set[int]] = {}
         for rank, entry in reported.items():
             layout = entry.layout if by_layout else ""
@@ -481,7 +566,7 @@ class _StateCheck:
             yield from _group_by_layout(replica_set & reported.keys(), reported)
 
     def _split_by_layout(self, reported: Mapping[int, StateDigest]) -> None:
-        """Separate ranks that no longer hold the same tensors. They are not compared in a replay either."""
+        """Split replica sets whose ranks no longer hold the same tensors. This also applies to the replay check."""
         if self.replica_sets is None:
             return
 
@@ -499,7 +584,7 @@ class _StateCheck:
             self._group.report_coverage("state", covered_after, "the other ranks no longer hold the same tensors")
 
     def _resolve_tie(self, key: SnapshotKey, reported: Mapping[int, StateDigest]) -> None:
-        """Find out who was wrong in an earlier generation: the rank that now gets another digest for the same step."""
+        """Settle an earlier mismatch without a majority: blame the ranks whose digest changed on repetition."""
         if self._history.tied_mismatch is None:
             return
         earlier_key, earlier_digests = self._history.tied_mismatch
@@ -527,7 +612,19 @@ class _StateCheck:
 
 
 class _ReplayCheck:
-    """Compares the results of replays, and moves the anchor. ``suspected``: what the next generation doubts."""
+    """Compares replay results across ranks, and advances the anchor.
+
+    Args:
+        group: The compared vaults. Findings and coverage changes are queued there.
+        history: The knowledge from earlier generations, which this check updates.
+        origin: The origin of the keys that this generation captures.
+        base: The restored key, or None.
+        is_base_certified: Whether the restored key was an anchor.
+
+    Attributes:
+        candidate: The key that becomes the anchor when the current replay pass completes.
+        suspected: The model part, step and ranks of the mismatch that the next generation must check again.
+    """
 
     def __init__(
         self,
@@ -544,8 +641,8 @@ class _ReplayCheck:
         self._inherited_steps: dict[tuple[int, int], int] = {}
         if base is not None and base.origin == history.origin:
             self._inherited_steps = {part: min(step, base.step) for part, step in history.passed_steps.items()}
-        self.passed_steps = dict(self._inherited_steps)  # steps, by ``parts`` and ``part``
-        self._certified_step = -1  # all parts have passed at or after this step
+        self.passed_steps = dict(self._inherited_steps)  # see ``CheckHistory.passed_steps``
+        self._certified_step = -1  # all model parts have passed at or after this step
         self.anchor = base if is_base_certified else None
         self._inherited_anchor = self.anchor
         self.candidate = history.candidate if self.passed_steps else base
@@ -559,10 +656,17 @@ class _ReplayCheck:
         self._clean_passes = 0
 
     def update_anchor(self, available_keys: Collection[SnapshotKey], certified: SnapshotKey | None = None) -> None:
-        """Choose among keys that all ranks have: the newest certified one is the anchor, and a candidate stays until a
-        round has passed it. ``certified``: a checkpoint that an earlier coordinator may have certified."""
+        """Make the newest certified key the anchor, and pick a new candidate if needed.
+
+        An available candidate is kept until a replay pass has certified it.
+
+        Args:
+            available_keys: The keys that all ranks can still restore.
+            certified: A certified checkpoint, possibly from an earlier coordinator.
+        """
         self.available_keys = available_keys
-        if not self._group.can_keep_anchors and self.anchor not in available_keys:  # a vault may have overwritten it
+        # Without memory for anchors, a vault may have overwritten the anchor.
+        if not self._group.can_keep_anchors and self.anchor not in available_keys:
             self.anchor = None
         if certified is not None and (self.anchor is None or certified > self.anchor):
             self.anchor = certified
@@ -575,9 +679,10 @@ class _ReplayCheck:
             self.candidate = max(uncertified) if uncertified and self.passed_steps else None
 
     def compare(self, safe: SnapshotKey, replica_sets: _ReplicaSets) -> None:
-        """Compare replays up to the newest step at which the states agree.
+        """Compare the pending replays up to the safe key, the newest step at which the states are known to agree.
 
-        A replay on a state with a flipped bit would look like wrong computing. Generated parameters need no state.
+        Later replays must wait, because a flipped bit in the state would look like a faulty computation. Replays with
+        generated parameters do not depend on the state, so they need not wait.
         """
         all_ranks = self._group.ranks
         has_all_reported = self._group.members <= self._group.ranks_by_node.keys()
@@ -590,13 +695,16 @@ class _ReplayCheck:
             if step > safe.step and (is_incomplete or not all(result.is_generated for result in results)):
                 return
             if is_incomplete and len(self.pending) <= _MAX_PENDING_REPLAYS:
-                return  # the other ranks may still report
+                return  # the missing ranks may still report
             self.last_compared_step = step
             self._compare_step(step, self.pending.pop(step), replica_sets)
 
     def _compare_step(self, step: int, replays: Mapping[int, ReplayResult], replica_sets: _ReplicaSets) -> None:
-        """Compare the replays of one step among equals. A part that cannot be compared passes, if other parts of each
-        rank are compared: ``replayed_share`` says how far a certificate goes."""
+        """Compare the replay results of one step within each group of comparable ranks.
+
+        A model part that cannot be compared passes, provided that every rank has some other part that is compared.
+        ``replayed_share`` tells how much of the model the certification covers.
+        """
         eligible_ranks = frozenset(
             rank
             for rank in replays
@@ -628,7 +736,7 @@ class _ReplayCheck:
                 has_passed = False
                 self._on_mismatch(key, groups, sample)
             elif len(set(digests.values())) > 1:
-                has_passed = False  # ranks that never agreed on this part
+                has_passed = False  # the differing ranks have never agreed on this model part
 
         for rank, replayed in replays.items():
             if rank not in self._coverage or self._coverage[rank].num_parts != replayed.parts:
@@ -647,7 +755,7 @@ class _ReplayCheck:
     def _comparable_groups(
         self, eligible_ranks: frozenset[int], replays: Mapping[int, ReplayResult], replica_sets: _ReplicaSets
     ) -> Iterator[list[int]]:
-        """Yield each group of ranks that have computed the same."""
+        """Yield each group of ranks that ran the same computation."""
         generated = frozenset(rank for rank in eligible_ranks if replays[rank].is_generated)
         for ranks in _group_by_value({rank: replays[rank].what for rank in generated}):
             yield from self._split_into_clusters({rank: replays[rank] for rank in ranks})
@@ -658,8 +766,11 @@ class _ReplayCheck:
                 yield list(ranks)
 
     def _split_into_clusters(self, replays: Mapping[int, ReplayResult]) -> Iterator[list[int]]:
-        """Divide ranks by whom they agreed with at first. A rank that has agreed with none goes with the most. So do
-        the ranks of one node that agree only with each other: the node may be wrong."""
+        """Split ranks into the clusters within which they agreed at their first comparison.
+
+        A rank that has agreed with no other rank joins the cluster of the largest group. So does a minority of ranks on
+        a single node that agree only with each other, because that node may be faulty.
+        """
         groups = _group_by_value({rank: replayed.digest for rank, replayed in replays.items()})
         largest_group = groups[0]
         reference_rank = largest_group[0]
@@ -684,16 +795,16 @@ class _ReplayCheck:
 
     @property
     def replayed_share(self) -> float:
-        """Return the fraction of its parameters whose modules were compared, on the rank where it is least."""
+        """The fraction of a rank's parameters whose modules were compared, as the minimum over all ranks."""
         shares = (self._coverage[rank].share if rank in self._coverage else 0.0 for rank in self._group.ranks)
         smallest_share = min(shares, default=0.0)
         rounded_down = math.floor(smallest_share * 10_000 + 1e-6) / 10_000
         return max(0.0, rounded_down)
 
     def _binding_digests(self, part: str, digests: Mapping[int, str], step: int) -> dict[int, str]:
-        """Return the digests of the ranks that must agree on this part, because they agreed on it before.
+        """Return the digests of the ranks that must agree on a model part because they have agreed on it before.
 
-        This is learned when a rank is compared in the part for the first time.
+        A rank's first comparison of the model part decides whether the rank must agree from then on or is excluded.
         """
         agreed_ranks = self._history.agreed_ranks.get(part, frozenset())
         excluded_ranks = self._history.excluded_ranks.get(part, frozenset())
@@ -707,6 +818,7 @@ class _ReplayCheck:
         return {rank: digest for rank, digest in digests.items() if rank in agreed_ranks}
 
     def _exclude_ranks(self, part: str, ranks: frozenset[int], step: int) -> None:
+        """Stop comparing a model part on the given ranks, and report the reduced coverage."""
         excluded_ranks = self._history.excluded_ranks.get(part, frozenset())
         if new_ranks := ranks - excluded_ranks:
             self._history.excluded_ranks[part] = excluded_ranks | new_ranks
@@ -720,8 +832,11 @@ class _ReplayCheck:
         self._group.coverage.append(CheckCoverage(check="replay", ranks=covered, uncovered=ranks, reason=reason))
 
     def _attribute_to_program(self, part: str, groups: tuple[tuple[int, ...], ...], step: int) -> bool:
-        """Note who differs. Report and return whether the program makes the difference: all ranks differ, or one
-        differs on another node too."""
+        """Record the ranks that differ, and return whether the program is the cause.
+
+        The program is the cause if three or more ranks all differ, or if a rank still differs after moving to another
+        node. The model part is then excluded from the check, and the reduced coverage is reported.
+        """
         all_differ = len(groups) > 2 and len(groups[0]) == 1
         minority_ranks = [rank for group in _minority_groups(groups) for rank in group]
         node_by_rank = {rank: node for node, ranks in self._group.ranks_by_node.items() for rank in ranks}
@@ -745,6 +860,7 @@ class _ReplayCheck:
         return True
 
     def _on_mismatch(self, key: SnapshotKey, groups: tuple[tuple[int, ...], ...], result: ReplayResult) -> None:
+        """Report the generation's first replay mismatch, with the newest key that predates the fault."""
         if self._has_mismatch or self._attribute_to_program(part_name(result.what), groups, key.step):
             return
         self._has_mismatch = True
@@ -759,7 +875,7 @@ class _ReplayCheck:
         trusted_keys = [kept for kept in self.kept if kept.step <= last_good_step or kept == self._inherited_anchor]
         trusted = max(trusted_keys, default=None)
 
-        # The kept keys stay now, and the next generation begins another replay pass.
+        # Stop advancing the anchor and its candidate. The next generation begins a new replay pass.
         self.passed_steps = {}
         self._certified_step = -1
         self._group.findings.append(
@@ -767,7 +883,12 @@ class _ReplayCheck:
         )
 
     def _record_suspect_pass(self, step: int, results: Iterable[ReplayResult]) -> None:
-        """Count a pass of the doubted part. ``equal``: the results of the doubted ranks, which have agreed."""
+        """Count a successful replay of the suspect model part, and clear the suspicion after ``_PASSES_TO_CLEAR``.
+
+        Args:
+            step: The step after which the replay ran.
+            results: The results of the suspect ranks, which have agreed.
+        """
         suspect_result = next(
             (result for result in results if part_name(result.what) == self._history.suspect_part), None
         )
@@ -781,10 +902,11 @@ class _ReplayCheck:
                 )
 
     def _record_pass(self, step: int, replays: Iterable[ReplayResult]) -> None:
+        """Record that the replayed model parts passed at a step, and advance the anchor if possible."""
         if self._has_mismatch:
             return
         lowest_parts: dict[int, int] = {}
-        for result in replays:  # in their first turn, ranks may be at different parts
+        for result in replays:  # during their first replay pass, ranks may be at different model parts
             lowest_parts[result.parts] = min(result.part, lowest_parts.get(result.parts, result.part))
         self.passed_steps.update(dict.fromkeys(lowest_parts.items(), step))
         part_counts = {coverage.num_parts for coverage in self._coverage.values()}
@@ -795,19 +917,19 @@ class _ReplayCheck:
 
     @property
     def kept(self) -> tuple[SnapshotKey, ...]:
-        """Return the older keys that must not be overwritten, or whose files must not be removed."""
+        """The anchor and its candidate, whose buffers or checkpoints must be retained."""
         if not self._group.can_keep_anchors:
             return ()
         return tuple(sorted(filter(None, {self.anchor, self.candidate})))
 
 
 def part_name(description: str) -> str:
-    """Return the part's name from ``ReplayResult.what``, without the details that follow it."""
+    """Extract the name of the model part from ``ReplayResult.what``."""
     return description.partition("|")[0]
 
 
 def _fill_missing_digests(reported: Mapping[int, StateDigest]) -> dict[int, StateDigest]:
-    """Fill in missing digests: that of a stored part with the same checksum on any host, else the checksum itself."""
+    """Replace each empty digest with that of any rank with the same checksum, or else with the checksum itself."""
     digest_by_checksum = {entry.checksum: entry.digest for _, entry in sorted(reported.items()) if entry.digest}
     return {
         rank: entry if entry.digest else replace(entry, digest=digest_by_checksum.get(entry.checksum, entry.checksum))
@@ -816,9 +938,9 @@ def _fill_missing_digests(reported: Mapping[int, StateDigest]) -> dict[int, Stat
 
 
 def _is_same_mismatch(previous: Mapping[int, str], current: Mapping[int, str]) -> bool:
-    """Return whether two attempts at one step show the same difference.
+    """Return whether two executions of a step show the same mismatch, given their digests by rank.
 
-    If only some ranks have another digest now, the training is reproducible, and those ranks compute unreliably.
+    If only some digests have changed, training is deterministic and those ranks compute unreliably.
     """
     if _group_by_value(previous) != _group_by_value(current):
         return False
@@ -826,13 +948,13 @@ def _is_same_mismatch(previous: Mapping[int, str], current: Mapping[int, str]) -
 
 
 def _group_by_layout(ranks: Iterable[int], reported: Mapping[int, StateDigest]) -> list[list[int]]:
-    """Return the groups of two or more of these ranks that hold the same tensors, by their lowest rank."""
+    """Return the groups of two or more ranks that hold the same tensors, sorted by their lowest rank."""
     groups = _group_by_value({rank: reported[rank].layout for rank in ranks})
     return sorted(list(group) for group in groups if len(group) > 1)
 
 
 def _group_by_value(values: Mapping[int, str]) -> tuple[tuple[int, ...], ...]:
-    """Group ranks by value. The largest group comes first, then the one with the lowest rank."""
+    """Group ranks by value. The groups are sorted by decreasing size, and then by their lowest rank."""
     ranks_by_value: dict[str, list[int]] = {}
     for rank in sorted(values):
         ranks_by_value.setdefault(values[rank], []).append(rank)
@@ -841,7 +963,7 @@ def _group_by_value(values: Mapping[int, str]) -> tuple[tuple[int, ...], ...]:
 
 
 def _minority_groups(groups: tuple[tuple[int, ...], ...]) -> tuple[tuple[int, ...], ...]:
-    """Return the groups after the first, if that has more than half of the ranks."""
+    """Return all groups but the first if the first holds a strict majority of the ranks, and otherwise none."""
     if 2 * len(groups[0]) > sum(map(len, groups)):
         return groups[1:]
     return ()

@@ -1,18 +1,18 @@
-"""The coordinator decides which step the whole group can restore, and which memory may be overwritten. Pure.
+"""Decide which step the whole group can restore, and which snapshot buffers may be overwritten.
 
-One vault of the group is the coordinator. Every vault reports to it which snapshots it has. The coordinator answers all
-of them with the same verdict. Reports only add facts, and each verdict replaces the last one, so both may be late,
-lost, repeated or out of order.
+One vault of the group runs the ``Coordinator``, a state machine without I/O. Every vault sends it a ``VaultReport``
+about its snapshots, and all vaults receive the same ``GroupVerdict``. Reports only add information, and each verdict
+replaces the previous one, so both may be delayed, lost, duplicated or reordered.
 
-The package's README defines *complete*, *safe* and *aborted*, and says why the coordinator backs off. A buffer may be
-overwritten only if ``GroupVerdict.is_reusable`` allows it. So every vault always has the newest safe key.
+A key is *aborted* if some vault will never complete it. A buffer may be overwritten only if
+``GroupVerdict.is_reusable`` allows it, so every vault always holds the newest safe key. The package's README explains
+why the coordinator backs off after aborted keys.
 
-*Forcing.* Some steps must be captured, such as the last one. All workers wait there, and their vaults report the step.
-The coordinator *accepts* it: it allows this step although it was skipped or aborted. Workers capture the step only
-after that verdict, so no older verdict can abort it.
+Some steps, such as the last one, need a forced snapshot. All workers block at that step, and their vaults report it.
+The coordinator then *accepts* the step, even if it was skipped or aborted before. Workers capture the step only after
+receiving that verdict, so no older verdict can abort it.
 
-If ranks are replicas of each other, their snapshots are compared before the key becomes safe (``certify``).
-The rules for files are in ``durable``.
+``certify`` compares the snapshots of replicas before a key becomes safe, and ``durable`` schedules the checkpoints.
 """
 
 from collections.abc import Mapping
@@ -25,33 +25,42 @@ from lmres.gemini.protocol.pre_spike import PreSpikeKeys
 from lmres.gemini.protocol.retention import Retention, is_permanent_step
 
 MAX_MARGIN = 4096
+"""The longest backoff after aborted keys, in steps."""
 _TOLERATED_MISSES = 2
-"""One skipped capture aborts two keys: the one that this vault missed, and the one that the others miss then."""
+"""The number of aborts before the backoff starts.
+
+A single skipped capture aborts two keys: the key that one vault missed, and the key that the other vaults then miss.
+"""
 _SUCCESSES_TO_HALVE_MARGIN = 8
-"""After this many safe keys in a row the margin is halved."""
+"""The number of consecutive safe keys after which the backoff margin is halved."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VaultReport:
-    """What one vault has, in this generation.
+    """A vault's report to the coordinator about its snapshots in the current generation.
 
-    - ``complete``: keys that are sealed for all ranks of the vault, with all required copies on other vaults.
-    - ``seen``: keys of which the vault has at least one sealed snapshot.
-    - ``settled_step``: keys of this generation up to this step that are not ``complete`` will never be. It stays below
-      a key that still waits for its copies.
-    - ``durable``: keys whose files are complete for all ranks of the vault, without those that are set aside.
-    - ``prints``: the digests of the snapshots of its ``ranks`` that are not older than the safe key.
-    - ``digested``: keys for which every rank has a digest or a checksum of its shared part.
-    - ``unstored``: those of them at which a rank differs from the replica that stores the shared part for it.
-    - ``replays``: the newest of each rank.
-    - ``room``: whether there is memory for the kept keys. ``is_short``, ``is_calm``: see ``calm``.
-    - ``interval``, ``replay_interval``: steps between two captures or replays that the workers ask for, 0 for none.
-    - ``safe``: the newest safe key that a coordinator has named to this vault.
-    - ``not_finite``: the first step at which the parameters of one of its ranks were not finite.
-    - ``forced_step``: the newest step that one of its workers forces.
-    - ``accepted_step``: the newest forced step that a verdict has accepted, as far as this vault has heard.
-    - ``extra_step``: the newest step that a worker has asked for, in place of a capture that it has missed.
-    - ``writing``: None without a directory for files.
+    Attributes:
+        complete: The keys that are sealed for all local ranks and have all required peer copies.
+        seen: The keys of which the vault has at least one sealed snapshot.
+        settled_step: Keys of this generation up to this step are either in ``complete`` or never will be. It stays
+            below any key that is still being replicated.
+        durable: The keys whose checkpoint files are complete for all local ranks, excluding keys that are set aside.
+        ranks: The vault's local ranks.
+        prints: The digests of the local snapshots from the safe key onward, by key and rank.
+        digested: The keys for which every local rank has a digest or a checksum of its shared part.
+        unstored: The keys in ``digested`` at which a rank differs from the replica that stores its shared part.
+        replays: Each rank with its newest replay result.
+        room: Whether the vault has memory for the anchor and its candidate.
+        is_short: Whether the memory budget lacks the two extra buffers that ``PreSpikeKeys`` needs.
+        is_calm: Whether no local rank has reported the start of a loss spike.
+        interval: The snapshot interval that the workers request, or 0.
+        replay_interval: The number of steps between two replays that the workers request, or 0.
+        safe: The newest safe key that any coordinator has announced to this vault.
+        not_finite: The first step at which a local rank had non-finite parameters.
+        forced_step: The newest step at which a local worker forces a snapshot.
+        accepted_step: The newest ``GroupVerdict.accepted_step`` that the vault has received.
+        extra_step: The newest step that a worker has requested to make up for a missed capture.
+        writing: The status of checkpoint writes, or None without a checkpoint directory.
     """
 
     node_id: str
@@ -79,12 +88,13 @@ class VaultReport:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupSchedule:
-    """The steps that all ranks of the group capture. Each vault passes this on to its workers.
+    """The steps at which all ranks capture a snapshot. Each vault forwards the schedule to its workers.
 
-    - ``interval``, ``replay_interval``: steps between two captures or replays. The longest that any rank asks for; 0
-      until one has asked.
-    - ``not_before``: no earlier step is captured.
-    - ``extra_step``: a step beside those of the interval, because a rank has missed a capture; 0 if there is none.
+    Attributes:
+        interval: The longest snapshot interval that any rank requests, or 0 before the first request.
+        replay_interval: The same for the number of steps between two replays.
+        not_before: The earliest step that may be captured.
+        extra_step: An additional step to capture because a rank has missed a capture, or 0.
     """
 
     interval: int = 0
@@ -95,23 +105,32 @@ class GroupSchedule:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupVerdict:
-    """The coordinator's decision for all vaults. The one with the highest ``number`` counts.
+    """The coordinator's decision, which it sends to all vaults.
 
-    - ``aborted``, ``aborted_up_to`` (a step): keys newer than the safe one that will never be complete.
-    - ``accepted_step``: the newest step that workers have forced.
-    - ``persist``: the last two keys to write to files; two, because a vault may be that far behind. They stay in memory
-      until they are written.
-    - ``wants_files``: it is time to write a key, so the vaults report the digests for that.
-    - ``sharing``: which of its ranks write these keys without the shared part, and which rank writes it for each. Only
-      this differs between vaults.
-    - ``in_files``: the newest key that all vaults have written. ``is_failing``: a later write has failed.
-    - ``delete``: keys whose files are no longer needed, or will never be complete.
-    - ``kept``: keys older than the safe one that must not be overwritten. ``calm``: those of ``PreSpikeKeys``.
-    - ``kept_files``: keys whose files stay for replay. ``anchor``: the one of these or of ``kept`` that it certifies.
-    - ``replayed_share``: how much of the model replay has compared (``certify``).
-    - ``verified``: the safe, kept and persisted keys whose replicas agree.
-    - ``last_finite``: the safe key, if no vault has had finite parameters since. It is persisted, and its files stay.
-    - ``unlike``: the newest key at which ranks that store their shared part once have differed, and training goes on.
+    Attributes:
+        number: The sequence number. The verdict with the highest number applies.
+        safe: The newest key that is complete in all vaults.
+        aborted: Keys newer than ``safe`` that will never be complete.
+        aborted_up_to: All keys newer than ``safe`` up to this step are aborted too.
+        steps: The capture schedule for the workers.
+        accepted_step: The newest step at which workers have forced a snapshot.
+        persist: The last two keys scheduled for a checkpoint, because a vault may lag that far behind. They stay in
+            memory until they are written.
+        wants_files: Whether a checkpoint is due, so that vaults must report the digests needed to schedule it.
+        sharing: The receiver's ranks that persist these keys without their shared part, each with the rank that writes
+            it instead. This is the only field that differs between vaults.
+        in_files: The newest key that all vaults have persisted.
+        is_failing: Whether a later checkpoint write has failed.
+        delete: The keys whose checkpoints are no longer needed, or will never be complete.
+        kept: The keys that must not be overwritten even if they are older than ``safe``.
+        calm: The keys that ``PreSpikeKeys`` retains.
+        kept_files: The keys whose checkpoints are retained for replay.
+        anchor: The key in ``kept`` or ``kept_files`` that replay has certified.
+        replayed_share: The fraction of the model that replay has compared.
+        verified: The safe, kept and persisted keys whose replicas agree.
+        last_finite: The safe key, if every vault has had non-finite parameters since. It is persisted, and its
+            checkpoint is retained.
+        unlike: The newest key at which ranks with a deduplicated shared part differed while training continued.
     """
 
     number: int = 0
@@ -140,9 +159,10 @@ class GroupVerdict:
         return is_newer and (key.step <= self.aborted_up_to or key in self.aborted)
 
     def is_reusable(self, key: SnapshotKey | None) -> bool:
-        """Return whether a buffer with this key may be overwritten.
+        """Return whether a buffer that holds this key may be overwritten.
 
-        It may if it is empty, if its key is aborted, or if its key is older than the safe one and not kept.
+        That is the case if the buffer is empty (None), or the key is aborted, or it is older than ``safe`` and not in
+        ``kept``.
         """
         if key is None:
             return True
@@ -152,7 +172,7 @@ class GroupVerdict:
 
 @dataclass(slots=True)
 class _MemberState:
-    """The sum of the reports of one vault. See ``VaultReport``."""
+    """The accumulated ``VaultReport`` contents of one vault."""
 
     complete: set[SnapshotKey] = field(default_factory=set)
     digested: frozenset[SnapshotKey] = frozenset()
@@ -166,7 +186,14 @@ class _MemberState:
 
 @dataclass(slots=True)
 class _StepScheduler:
-    """The steps that the coordinator names, and the back-off. ``newest``: the newest step that a vault has reported."""
+    """Tracks the steps that the coordinator announces, and backs off exponentially when keys are aborted.
+
+    Attributes:
+        newest_step: The newest step that any vault has reported.
+        margin: The number of steps to skip after ``newest_step`` before the next capture.
+        misses: The number of aborts since the last safe key.
+        successes: The number of safe keys since the last abort or the last halving of the margin.
+    """
 
     newest_step: int
     not_before: int = 0
@@ -177,7 +204,7 @@ class _StepScheduler:
     successes: int = 0
 
     def record_success(self, step: int) -> None:
-        """Note that this step has become safe."""
+        """Record that a step has become safe, which may shorten the backoff."""
         self.misses = 0
         self.successes += 1
         if self.successes >= _SUCCESSES_TO_HALVE_MARGIN:
@@ -186,9 +213,9 @@ class _StepScheduler:
         self._back_off(step)
 
     def record_failure(self, step: int, safe_step: int) -> None:
-        """Note that this step was aborted."""
+        """Record that a step was aborted, which may lengthen the backoff."""
         if step < self.not_before:
-            return  # captured before the vault had heard of ``not_before``
+            return  # the step was captured before its vault received ``not_before``
         self.successes = 0
         self.misses += 1
         if self.margin or self.misses > _TOLERATED_MISSES:
@@ -203,10 +230,16 @@ class _StepScheduler:
 
 @dataclass(kw_only=True, eq=False)
 class Coordinator:
-    """Decides for the vaults of one generation, from their reports.
+    """Computes the verdict for the vaults of one generation from their reports.
 
-    ``members``: the ids of the group's nodes. ``safe``: at first the restored key. ``durable_interval``: steps between
-    two keys that are written to files. ``has_files``: there is a directory, also if no key is written by steps.
+    Attributes:
+        members: The node ids of the group's vaults.
+        safe: The newest safe key, initially the restored key.
+        durable_interval: The number of steps between two checkpoints, or None.
+        retention: The rules for which checkpoints to keep.
+        has_files: Whether there is a checkpoint directory, even if ``durable_interval`` is None.
+        certifier: The corruption checks, or None if they are disabled.
+        pre_spike: The keys retained for a rollback after a loss spike, or None if that is disabled.
     """
 
     members: frozenset[str]
@@ -220,7 +253,7 @@ class Coordinator:
     def __post_init__(self) -> None:
         self.checkpoints = CheckpointScheduler(self.retention)
         self.missed_permanent_steps: list[int] = []
-        """Multiples of ``keep_every`` that were missed, until the owner has reported them."""
+        """The multiples of ``keep_every`` that never became safe. The caller removes them after reporting them."""
         self._restored = self.safe
         self._member_states: dict[str, _MemberState] = {}
         self._scheduler = _StepScheduler(newest_step=self._safe_step)
@@ -234,9 +267,9 @@ class Coordinator:
         self._last_verdict = GroupVerdict()
 
     def add_reports(self, *reports: VaultReport) -> GroupVerdict:
-        """Add reports of vaults and return the verdict. Reports of vaults outside the group are ignored.
+        """Merge vault reports and return the resulting verdict. Reports from outside the group are ignored.
 
-        Each call looks at every member once, so a large group hands in many reports together.
+        Each call iterates over all members, so a large group should pass its reports in batches.
         """
         valid = [report for report in reports if report.node_id in self.members]
         for report in valid:
@@ -246,7 +279,7 @@ class Coordinator:
         return self.verdict()
 
     def hold(self, keys: frozenset[SnapshotKey], steps: frozenset[int]) -> None:
-        """Keep these keys in memory and these steps in files for readers, in place of those held before."""
+        """Retain the snapshots of ``keys`` and the checkpoints of ``steps`` for readers. Replaces earlier holds."""
         self._held_keys = keys
         self._held_steps = steps
 
@@ -256,7 +289,7 @@ class Coordinator:
         return self.members <= self._member_states.keys()
 
     def verdict(self) -> GroupVerdict:
-        """Return the current verdict. Its number rises if it differs from the last one."""
+        """Return the current verdict, with a new sequence number if it has changed."""
         current = self._build_verdict()
         if current != self._last_verdict:
             self._last_verdict = replace(current, number=current.number + 1)
@@ -327,7 +360,7 @@ class Coordinator:
         )
 
     def verdict_for(self, node_id: str) -> GroupVerdict:
-        """Return the last verdict, with what concerns only this vault."""
+        """Return the last verdict with ``sharing`` filled in for the given vault."""
         sharing = self.checkpoints.sharing(node_id)
         if sharing:
             return replace(self._last_verdict, sharing=sharing)
@@ -348,7 +381,7 @@ class Coordinator:
             steps.extra_step = max(report.extra_step, steps.not_before)
 
         settled_step = report.settled_step
-        if report.accepted_step < steps.accepted_step:  # the vault will take that step after all
+        if report.accepted_step < steps.accepted_step:  # the vault will still capture the forced step
             settled_step = min(settled_step, steps.accepted_step - 1)
         undecided = set(filter(self._is_undecided, report.complete | report.seen))
         self._seen |= undecided
@@ -390,6 +423,7 @@ class Coordinator:
         return not is_aborted and (self.safe is None or key > self.safe)
 
     def _decide(self) -> None:
+        """Update the safe key, the retained keys, the checkpoint schedule and the aborted keys."""
         members = [self._member_states[node_id] for node_id in self.members]
         self._advance_safe_key(set.intersection(*(member.complete for member in members)))
         self._check_unstored(members)
@@ -427,14 +461,15 @@ class Coordinator:
                 member.complete -= missed
             self._scheduler.record_failure(max(missed).step, self._safe_step)
 
-        # A key that all members have passed, and that is not safe by now, will never be.
+        # If all vaults have moved past a key and it is not safe yet, it never will be.
         self._aborted_up_to = max(self._aborted_up_to, min(member.settled_step for member in members))
         self._aborted = {key for key in self._aborted if key.step > self._aborted_up_to}
 
     def _advance_safe_key(self, complete: set[SnapshotKey]) -> None:
+        """Check the keys that are complete in all vaults, and make the newest key that passes safe."""
         newest_safe = self.safe
         keep_every = self.retention.every
-        # In order: if the replicas differ at one key, a later key does not make up for it.
+        # Check every key in order: agreement at a later key must not hide an earlier mismatch.
         for key in sorted(filter(self._is_undecided, complete)):
             if self.certifier is not None and not self.certifier.check_key(key, newest_safe, self.checkpoints.persist):
                 self._abort(key)
@@ -454,7 +489,7 @@ class Coordinator:
             self._scheduler.record_success(newest_safe.step)
 
     def _check_unstored(self, members: list[_MemberState]) -> None:
-        """Compare the keys that cannot become complete, because a rank differs from the one that stores for it."""
+        """Check and abort the keys at which a rank differs from the replica that stores its shared part."""
         self._unstored &= self._seen
         for key in sorted(self._unstored):
             if all(key in member.digested for member in members):
@@ -472,6 +507,7 @@ class Coordinator:
         self._aborted.add(key)
 
     def _last_finite(self) -> SnapshotKey | None:
+        """Return the safe key if it must be persisted because all vaults have had non-finite parameters since."""
         writes_checkpoints = self.durable_interval is not None or self.has_files
         if self.safe is None or not writes_checkpoints or not self.has_all_reports:
             return None

@@ -1,15 +1,18 @@
-"""The coordinator's decisions about files: which keys are written, by which ranks, and which are removed. Pure.
+"""Decide for the coordinator which keys are persisted, by which ranks, and which checkpoints are deleted.
 
-1. The first safe key at or after each multiple of the interval is due. It is ordered when no vault writes any more, if
-   it is still the safe key then. Else vaults that differ in speed would write different keys, and complete none.
-   When the coordinator's clock says that it is time, the safe key is due as soon as all vaults have sent its digests.
-   A multiple of ``keep_every`` is ordered at once. A vault that still writes keeps it in memory until then.
-2. A shared part is written by the lowest rank that has it (``inventory.shared_part_writers``). Each vault is told only about
-   its own ranks, so a verdict does not grow with the group.
-3. A key is in files when all vaults have written it. Only such keys count for ``Retention.recent``. A vault
-   removes the older ones, unless ``Retention.should_keep`` keeps them. Either way it no longer reports them.
-4. A key that a vault could not write is removed once it is not the safe key, so that it does not fill the store.
-5. Failures are announced once, and again only after a key has come into files. Vaults tell a new coordinator of that.
+1. The first safe key at or after each multiple of the checkpoint interval is due. It is scheduled once no vault is
+   writing, provided that it is still the safe key. Otherwise, vaults of different speeds would write different keys and
+   complete none. When the time-based interval expires on the coordinator's clock, the safe key is due as soon as all
+   vaults have sent its digests. A multiple of ``keep_every`` is scheduled immediately, and a busy vault keeps it in
+   memory until it can write it.
+2. A shared part is written by the lowest rank that has it (``inventory.shared_part_writers``). Each vault is told only
+   about its local ranks, so the size of a verdict does not grow with the group.
+3. A checkpoint is complete when all vaults have written it, and only then counts for ``Retention.recent``. A vault
+   deletes older checkpoints unless ``Retention.should_keep`` retains them. In both cases it stops reporting them.
+4. A checkpoint that a vault failed to write is deleted once its key is no longer the safe key, so that partial
+   checkpoints do not fill the storage.
+5. Write failures are announced once, and again only after a checkpoint has succeeded. Vaults tell a new coordinator
+   whether the announcement was already made.
 """
 
 from collections.abc import Collection, Mapping
@@ -20,12 +23,12 @@ from lmres.gemini.protocol.inventory import SnapshotKey, shared_part_writers
 from lmres.gemini.protocol.retention import Retention
 
 SharedPartWriters: TypeAlias = tuple[tuple[SnapshotKey, tuple[tuple[int, int], ...]], ...]
-"""For each key, the ranks of one vault whose shared part is written by another rank, each with that rank."""
+"""For each key, the ``(rank, writer)`` pairs of one vault's ranks whose shared part another rank writes."""
 _MAX_ABANDONED = 4
 
 
 def is_due(key: SnapshotKey, previous: SnapshotKey | None, interval: int | None) -> bool:
-    """Return whether this key is to be written if it is the next safe one after ``before``."""
+    """Return whether a multiple of the checkpoint interval lies after the previous safe key, up to ``key``."""
     if interval is None:
         return False
     previous_step = 0 if previous is None else previous.step
@@ -34,12 +37,15 @@ def is_due(key: SnapshotKey, previous: SnapshotKey | None, interval: int | None)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WriteStatus:
-    """What a vault that has a directory reports about its writing.
+    """The status of a vault's checkpoint writes, as reported to the coordinator.
 
-    - ``shared``: for the keys that may be ordered, the digest of each rank's shared part.
-    - ``failed``: the newest key of this generation that it could not write. ``problem``: why.
-    - ``is_announced``: a coordinator has said that writes fail.
-    - ``certified``: the newest of its keys in files that replay has certified, in any generation or job.
+    Attributes:
+        is_busy: Whether the vault is writing a checkpoint.
+        shared: For the keys that may be scheduled, the digest of each rank's shared part.
+        failed: The newest key of this generation that the vault failed to write.
+        problem: The reason for that failure.
+        is_announced: Whether a coordinator has already announced that writes are failing.
+        certified: The vault's newest checkpoint that replay has certified, in any generation or job.
     """
 
     is_busy: bool = False
@@ -52,9 +58,12 @@ class WriteStatus:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WriteHealthChange:
-    """Writes have begun to fail on this node, or work again if there is no ``problem``.
+    """A notice that checkpoint writes have started to fail, or work again.
 
-    ``newest_checkpoint``: the newest key that is complete in files.
+    Attributes:
+        newest_checkpoint: The key of the newest complete checkpoint.
+        node_id: The node on which a write failed.
+        problem: The reason for the failure, or an empty string if writes work again.
     """
 
     newest_checkpoint: SnapshotKey | None
@@ -64,11 +73,17 @@ class WriteHealthChange:
 
 @dataclass(slots=True)
 class CheckpointScheduler:
-    """Orders writes and removals for the coordinator, from the reports of the vaults.
+    """Schedules checkpoint writes and deletions from the vaults' reports.
 
-    ``persist``, ``newest_checkpoint``, ``is_failing``: see ``coordinator.GroupVerdict``. ``news``: not announced yet.
-    ``is_write_due``: a key is wanted now; the next order resets it. ``due``: the key that is due by steps.
-    ``certified``: the newest one of all ``WriteStatus``. ``staying``: the keys in files that no verdict has had removed.
+    Attributes:
+        persist: The last two keys that were scheduled for writing.
+        newest_checkpoint: The newest key that all vaults have written.
+        is_failing: Whether a later write has failed.
+        is_write_due: Whether a checkpoint is wanted as soon as possible. ``schedule_write`` resets it.
+        certified: The newest ``WriteStatus.certified`` of any vault.
+        retained: The complete checkpoints that are not scheduled for deletion.
+        due_key: The key that is due according to the step-based interval.
+        health_changes: The changes that have not been announced yet.
     """
 
     retention: Retention
@@ -81,17 +96,21 @@ class CheckpointScheduler:
     due_key: SnapshotKey | None = None
     health_changes: list[WriteHealthChange] = field(default_factory=list)
     _stored_keys: dict[str, frozenset[SnapshotKey]] = field(default_factory=dict)
-    _kept: list[SnapshotKey] = field(default_factory=list)  # newest first; empty while there are too few
+    # The recent checkpoints, newest first. Empty until there are ``retention.newest`` of them.
+    _kept: list[SnapshotKey] = field(default_factory=list)
     _writer_nodes: set[str] = field(default_factory=set)
     _busy_nodes: set[str] = field(default_factory=set)
     _shared_digests: dict[SnapshotKey, dict[str, Mapping[int, str]]] = field(default_factory=dict)
     _sharing: dict[SnapshotKey, dict[str, tuple[tuple[int, int], ...]]] = field(default_factory=dict)
-    _failures: dict[SnapshotKey, tuple[str, str]] = field(default_factory=dict)  # with the first node and its problem
+    # The first node that failed to write each key, and the reason.
+    _failures: dict[SnapshotKey, tuple[str, str]] = field(default_factory=dict)
     _abandoned: tuple[SnapshotKey, ...] = ()
-    _settled: SnapshotKey = SnapshotKey(-1, -1)  # noqa: RUF009  # failures up to this key are dealt with
+    # Failures up to this key have been handled.
+    _settled: SnapshotKey = SnapshotKey(-1, -1)  # noqa: RUF009
 
     def add_report(self, node_id: str, durable: frozenset[SnapshotKey], status: WriteStatus | None) -> None:
-        # What is older than the kept files is forgotten once the vault has deleted it. Else it would pile up.
+        """Record which checkpoints a vault has written, and the status of its writes."""
+        # Forget old checkpoints once the vault has deleted them, so that the set stays bounded.
         oldest = min(self._kept, default=SnapshotKey(-1, -1))
         previous_keys = self._stored_keys.get(node_id, ())
         still_stored = {key for key in previous_keys if key >= oldest and key not in self._abandoned}
@@ -121,7 +140,14 @@ class CheckpointScheduler:
         last_finite: SnapshotKey | None,
         kept: Collection[SnapshotKey],
     ) -> None:
-        """Decide, after all members have reported. ``last_finite`` is ordered at once. ``kept``: old keys that stay."""
+        """Update the retained checkpoints, and schedule a write if one is due. All members must have reported.
+
+        Args:
+            members: The node ids of the group's vaults.
+            safe: The current safe key.
+            last_finite: The last key with finite parameters, which is scheduled immediately, or None.
+            kept: The keys whose checkpoints are retained regardless of their age.
+        """
         complete_keys = frozenset.intersection(*(self._stored_keys.get(member, frozenset()) for member in members))
         newest = self.retention.recent(complete_keys)
         self.retained = complete_keys & {*newest, *kept}
@@ -145,10 +171,11 @@ class CheckpointScheduler:
         self._shared_digests = {key: digests for key, digests in self._shared_digests.items() if key >= safe}
 
     def sharing(self, node_id: str) -> SharedPartWriters:
+        """Return the ranks of a vault that omit their shared part from the scheduled checkpoints."""
         return tuple((key, ranks[node_id]) for key, ranks in self._sharing.items() if ranks.get(node_id))
 
     def deletable(self) -> tuple[SnapshotKey, ...]:
-        """Return the keys older than the kept ones that are still in files somewhere, and those that have failed."""
+        """Return the keys of failed checkpoints, and of outdated checkpoints that some vault still reports."""
         keys = set(self._abandoned) - set(self._kept)
         if self._kept:
             oldest_kept = self._kept[-1]
@@ -157,7 +184,7 @@ class CheckpointScheduler:
         return tuple(sorted(keys))
 
     def schedule_write(self, key: SnapshotKey) -> None:
-        """Have this key written, also if vaults are busy."""
+        """Schedule a key for writing even if vaults are busy, and assign the writers of its shared parts."""
         if key in self.persist:
             return
         self.persist = (*self.persist[-1:], key)
@@ -173,6 +200,7 @@ class CheckpointScheduler:
         }
 
     def _update_health(self, complete_keys: frozenset[SnapshotKey]) -> None:
+        """Queue a ``WriteHealthChange`` if writes have started to fail or have recovered."""
         last_written = max(complete_keys.intersection(self.persist), default=None)
         self._failures = {key: failure for key, failure in self._failures.items() if key not in complete_keys}
         last_failed = max((key for key in self._failures if last_written is None or key > last_written), default=None)

@@ -1,20 +1,21 @@
-"""Choose how often the state is captured: so that snapshots and repeated steps together cost least. Pure.
+"""Choose the snapshot interval that minimizes the combined cost of snapshots and of steps lost to failures.
 
-If a snapshot costs C seconds and a failure comes every M seconds, that interval is sqrt(2 C M) (Young, CACM 1974). C is
-measured, and M follows the run's own failures. Then three limits apply, of which a later one wins:
+If a snapshot costs C seconds and the mean time between failures (MTBF) is M seconds, the optimal interval is sqrt(2 C
+M) (Young, CACM 1974). C is measured, and M is estimated from the run's failures. Three limits then apply, in increasing
+order of priority:
 
-1. A snapshot comes at least every ``MAX_INTERVAL_S``, since replicas are compared at it, and for each checkpoint.
-2. Protection stays within the overhead budget. What each step and each second pay anyway is taken off first.
-3. The policy's ``max_interval_s``.
+1. A snapshot is taken for each checkpoint, and at least every ``MAX_INTERVAL_S`` so that replicas are compared.
+2. Protection stays within the overhead budget, after subtracting the costs that do not depend on the interval.
+3. The interval does not exceed the policy's ``max_interval_s``.
 
-Replays of parts of the model get their interval in the same way, from a smaller share of the budget.
+The replay interval is chosen in the same way, from a smaller share of the budget.
 
 Ranks measure different costs but must capture the same steps. Each rank therefore only requests an interval, and the
-vaults agree on the longest request. Every interval is a power of two, so its steps are also steps of every shorter
-interval.
+coordinator picks the longest request. Every computed interval is a power of two, so its steps are also steps of every
+shorter interval.
 
-A rank that has missed a capture does not wait for the next interval. As soon as it has memory, it asks all ranks for a
-step that lies ``PROPAGATION_DELAY_S`` ahead, so that they hear of it in time (``extra_step``).
+A rank that has missed a capture does not wait for the next regular one. As soon as it has a buffer, it requests an
+extra snapshot at a step ``PROPAGATION_DELAY_S`` ahead, so that the request reaches all ranks in time.
 """
 
 import math
@@ -27,28 +28,28 @@ from typing import Literal, TypeAlias
 from lmres.gemini.protocol.retention import is_permanent_step
 
 INITIAL_MTBF_S = 600.0
-"""The time between failures that a run is assumed to have at its start, and after each failure."""
+"""The MTBF that is assumed at the start of a run. It also caps the estimate right after each failure."""
 MTBF_UPTIME_FACTOR = 4
-"""Failures come in groups. So the next one is expected within so many times the time since the last one."""
+"""Failures come in bursts, so the cap on the MTBF grows by this multiple of the time since the last failure."""
 MAX_INTERVAL_S = 600.0
 INITIAL_INTERVAL_S = 5.0
-"""The most work between two captures until their cost is known."""
+"""The maximum training time between two captures until their cost is known."""
 MAX_INITIAL_GROWTH = 4
-"""At first an interval grows at most by this factor, since the first captures are dearer than later ones."""
+"""The maximum growth factor of the interval during the first samples, because early captures are slower."""
 TRANSFER_WEIGHT = 0.05
-"""How much a training is assumed to slow down while its snapshot is hashed and crosses the network."""
+"""The assumed relative slowdown of training while a snapshot is hashed and replicated."""
 PROPAGATION_DELAY_S = 0.25
-"""The time in which all ranks hear of something. A snapshot that is safe so soon has caused no traffic to speak of."""
+"""The time for a message to reach all ranks. A snapshot that is safe this soon has no transfer cost."""
 MIN_BUDGET_SHARE = 0.75
-"""The part of the budget that captures and replays get even if the steps alone use it up."""
+"""The share of the overhead budget that captures and replays get even if fixed costs exhaust the budget."""
 REPLAY_SHARE = 0.25
-"""The part that replays get of what the steps leave."""
+"""The share that replays get of the budget that remains after fixed costs."""
 SAMPLE_WINDOW = 5
 HYSTERESIS = 1.2
-"""An interval is not halved for a change of less than this factor."""
+"""The interval is not halved for a change in the measurements of less than this factor."""
 REPLAY_COST_DECAY = 0.9
 OVERHEAD_DECAY_S = 30.0
-"""In the reported cost, a span that is so much older counts 1/e as much."""
+"""The time constant of the exponential moving average of the reported overhead."""
 
 IntervalReason: TypeAlias = Literal[
     "unmeasured", "failures", "corruption", "files", "budget", "device", "bound", "fixed"
@@ -57,18 +58,20 @@ IntervalReason: TypeAlias = Literal[
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class IntervalConfig:
-    """What the policy and the history of the run say about the interval.
+    """The policy settings and the failure history from which the snapshot interval is chosen.
 
     Attributes:
-        interval_steps: A fixed interval; 0 if it is measured.
-        overhead_budget: The share of the time that protection may cost.
-        max_interval_s: The most work between two captures, whatever they cost.
-        keep_every: Its multiples are due too; 0 for none.
-        files_s, files_steps: The intervals of checkpoints, each of which needs a new snapshot.
-        replay_steps: The least interval of replays; 0 for none.
-        run_s, failures: The run's time and its failures before this worker started.
-        is_of_replica: In quorum mode a snapshot is needed only if all replicas are lost. That is taken to be ten times
-            rarer than a failure, and the first interval is long.
+        interval_steps: A fixed snapshot interval, or 0 to adapt the interval to measurements.
+        overhead_budget: The fraction of the run time that protection may cost.
+        max_interval_s: The maximum training time between two captures, regardless of their cost.
+        keep_every: Multiples of this step number are always captured. 0 disables that.
+        checkpoint_interval_s: The time between two checkpoints, each of which needs a new snapshot.
+        checkpoint_interval_steps: The number of steps between two checkpoints.
+        replay_steps: The minimum number of steps between two replays, or 0 to disable replay.
+        run_s: The duration of the run before this worker started.
+        failures: The number of failures during that time.
+        is_quorum_mode: In quorum mode, a snapshot is needed only if all replicas are lost. That is assumed to be ten
+            times rarer than a single failure, and the initial interval is longer.
     """
 
     interval_steps: int = 0
@@ -84,13 +87,13 @@ class IntervalConfig:
 
     @property
     def first_interval(self) -> int:
-        """The interval until the ranks have asked for one."""
+        """The snapshot interval that applies until a rank has requested one."""
         if self.interval_steps:
             return self.interval_steps
         return 64 if self.is_quorum_mode else 1
 
     def expected_mtbf_s(self, uptime_s: float) -> float:
-        """Return the expected time between two failures, after this worker has trained for so long."""
+        """Estimate the mean time between failures after this worker has trained for ``uptime_s`` seconds."""
         mean_s = (INITIAL_MTBF_S + self.run_s + uptime_s) / (1 + self.failures)
         expected_s = min(mean_s, INITIAL_MTBF_S + MTBF_UPTIME_FACTOR * uptime_s)
         if self.is_quorum_mode:
@@ -100,16 +103,18 @@ class IntervalConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CostSample:
-    """The time from one capture to the next, and how much of it protection took.
+    """The cost of protection in the period from one capture to the next.
 
     Attributes:
-        steps_s: The patches in all steps.
-        capture_s, replay_s: The program waited.
-        beside_s: Processor time that the copying thread and the vault took from the program.
-        agent_s: The same for the agent, which does not depend on captures.
-        safe_after_s: From the capture until its step was safe.
-        copy_steps: Steps that the program made until its device had finished the copy. No other capture can begin
-            meanwhile.
+        steps: The number of steps in the period.
+        wall_s: The duration of the period.
+        patches_s: The time spent in lmres's patches during these steps.
+        capture_s: The time for which the capture blocked the program.
+        replay_s: The time for which replay blocked the program.
+        background_s: The CPU time that the copy thread and the vault took away from the program.
+        agent_s: The CPU time that the agent took away, which does not depend on captures.
+        safe_after_s: The time from the capture until its step was safe.
+        copy_steps: The number of steps until the device finished the copy. No other capture can start during them.
     """
 
     steps: int
@@ -124,17 +129,21 @@ class CostSample:
 
     @property
     def cost_s(self) -> float:
-        """What its snapshot has cost."""
+        """The estimated training time that the snapshot has cost."""
         return self.capture_s + self.background_s + TRANSFER_WEIGHT * max(0.0, self.safe_after_s - PROPAGATION_DELAY_S)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class IntervalChoice:
-    """The intervals that one rank requests, and why.
+    """The intervals that one rank requests, and the measurements behind them.
 
     Attributes:
-        steps, replay_steps: Between two captures, and between two replays. 0: no request.
-        step_s, cost_s: The usual time of a step, and the cost of a snapshot. 0 until they are measured.
+        steps: The requested snapshot interval, or 0 for no request.
+        replay_steps: The requested number of steps between two replays, or 0 for no request.
+        reason: The constraint that determined ``steps``.
+        step_s: The typical duration of a step, or 0 until it is measured.
+        cost_s: The cost of a snapshot, or 0 until it is measured.
+        between_failures_s: The estimated mean time between failures.
     """
 
     steps: int = 0
@@ -146,10 +155,10 @@ class IntervalChoice:
 
 
 class BufferShortage:
-    """Measures the training that a rank does while it has no free buffer for a snapshot.
+    """Measures how long a rank trains while it has no free snapshot buffer.
 
-    The longest step is left out. It may contain a callback or a breakpoint, which is no work that a fault would undo,
-    and during which the other ranks cannot release the buffers either.
+    The longest step is excluded, because it may contain a callback or a breakpoint. Such a delay is not work that a
+    failure would undo, and the other ranks cannot release buffers during it either.
     """
 
     def __init__(self, step: int, now_s: float) -> None:
@@ -160,18 +169,24 @@ class BufferShortage:
         self._longest_s = 0.0
 
     def extend(self, step: int, now_s: float) -> None:
-        """Note that no buffer is free at the boundary after this step either."""
+        """Record that there is still no free buffer at the step boundary after ``step``."""
         self.steps = step - self._first_step
         self._longest_s = max(self._longest_s, now_s - self._last_s)
         self._last_s = now_s
 
     @property
     def work_s(self) -> float:
+        """The duration of the shortage, excluding its longest step."""
         return self._last_s - self._began_s - self._longest_s
 
 
 class IntervalTuner:
-    """Keeps the capture ``interval`` that is in force, in steps, and the ``choice`` of this rank."""
+    """Decides at which steps a rank captures, and derives the interval that it requests from measured costs.
+
+    Attributes:
+        interval: The snapshot interval that is in effect for the group.
+        choice: The intervals that this rank currently requests.
+    """
 
     def __init__(self, rules: IntervalConfig) -> None:
         self.rules = rules
@@ -188,38 +203,39 @@ class IntervalTuner:
             self._late_after_s = min(INITIAL_INTERVAL_S, self._late_after_s)
 
     def set_group_interval(self, agreed: int) -> None:
-        """Use the interval that the group has agreed on; 0 if no rank has asked for one."""
+        """Adopt the interval that the coordinator has chosen. 0 means that no rank has requested one."""
         if self.is_adaptive or self.rules.max_interval_s is not None:
             self.interval = agreed or self.rules.first_interval
 
     def is_due(self, step: int) -> bool:
+        """Return whether a regular snapshot is due at this step."""
         fixed = self.rules.interval_steps or self.interval
         return step > 0 and (step % self.interval == 0 or step % fixed == 0 or self.is_permanent(step))
 
     def is_permanent(self, step: int) -> bool:
-        """Return whether this step must be captured, because it stays in files."""
+        """Return whether this step must be captured because its checkpoint is kept permanently."""
         return is_permanent_step(step, self.rules.keep_every)
 
     def previous_due_step(self, step: int) -> int:
-        """Return the last step of the interval before this one."""
+        """Return the last multiple of the interval before ``step``."""
         return (step - 1) // self.interval * self.interval
 
     def extra_step(self, step: int, step_s: float) -> int | None:
-        """Return the step to ask for in place of a missed capture; None if the next regular one is too near."""
+        """Return the step at which to make up for a missed capture, or None if a regular capture is near."""
         lead_steps = 1 + math.ceil(PROPAGATION_DELAY_S / max(step_s, 1e-6))
         if step + 2 * lead_steps <= self.previous_due_step(step) + self.interval:
             return step + lead_steps
         return None
 
     def add_sample(self, sample: CostSample) -> None:
-        """Add a finished span, and choose anew."""
+        """Record the costs of a finished period, and recompute ``choice``."""
         rules = self.rules
         spans = self._samples
         self._accumulate(sample)
         step_times_s = ((recent.wall_s - recent.capture_s - recent.replay_s) / recent.steps for recent in spans)
         step_s = statistics.median(max(1e-6, time_s) for time_s in step_times_s)
         costs_s = sorted(recent.cost_s for recent in spans)
-        cost_s = costs_s[len(spans) // SAMPLE_WINDOW]  # other load only adds to a measurement
+        cost_s = costs_s[len(spans) // SAMPLE_WINDOW]  # take a low sample: unrelated load only inflates the cost
 
         steps = rules.interval_steps
         replay_steps = 0
@@ -267,7 +283,8 @@ class IntervalTuner:
     def _accumulate(self, sample: CostSample) -> None:
         self._samples.append(sample)
         self._uptime_s += sample.wall_s
-        self._replay_s = max(sample.replay_s, REPLAY_COST_DECAY * self._replay_s)  # most spans have none
+        # Use a decaying maximum, because most periods contain no replay.
+        self._replay_s = max(sample.replay_s, REPLAY_COST_DECAY * self._replay_s)
 
         background_s = sample.background_s + sample.agent_s
         weight = math.exp(-sample.wall_s / OVERHEAD_DECAY_S)
@@ -281,7 +298,13 @@ class IntervalTuner:
         self._wall_s = weight * self._wall_s + sample.wall_s
 
     def _optimal_interval(self, cost_s: float, share: float, step_s: float) -> tuple[int, IntervalReason]:
-        """Return the interval for something that costs ``cost_s`` each time, and may take this share of the time."""
+        """Return the best interval in steps for a recurring operation, and the constraint that determined it.
+
+        Args:
+            cost_s: The cost of one capture or replay.
+            share: The fraction of the run time that the operation may take.
+            step_s: The duration of a step.
+        """
         rules = self.rules
         upper_bounds: dict[IntervalReason, float] = {
             "failures": young_interval_s(cost_s, rules.expected_mtbf_s(self._uptime_s)) / step_s,
@@ -298,7 +321,15 @@ class IntervalTuner:
         return steps, reason
 
     def shorten_if_late(self, *, steps: int, since_s: float) -> bool:
-        """Return whether steps have become so slow that the next capture must come sooner, and request that."""
+        """Request a shorter interval if steps have become so slow that the next capture would be late.
+
+        Args:
+            steps: The number of steps since the last capture.
+            since_s: The time since the last capture.
+
+        Returns:
+            Whether ``choice`` has changed.
+        """
         if since_s < self._late_after_s or steps < 1:
             return False
         max_steps = _floor_power_of_two(self._late_after_s * steps / since_s)
@@ -309,14 +340,22 @@ class IntervalTuner:
         return True
 
     def is_overdue(self, *, steps: int, work_s: float) -> bool:
-        """Return whether so much work without a capture is far more than was planned."""
+        """Return whether this many steps and seconds without a capture far exceed the planned interval."""
         return work_s > self._late_after_s + 1 and steps > self.interval
 
     def overhead(self, since_s: float = 0.0, capture_s: float = 0.0, replay_s: float = 0.0) -> dict[str, float]:
-        """Return the recent cost of protection by source, as fractions of the run time. ``captures`` and ``replays``
-        are timed. ``steps`` and ``beside`` are estimates, which only serve to choose the interval.
+        """Return the recent cost of protection by source, as fractions of the run time.
 
-        The arguments describe the running span. It counts once it is longer than the recent ones together.
+        The unfinished period since the last capture is included once it is longer than all recent periods together.
+
+        Args:
+            since_s: The duration of the unfinished period.
+            capture_s: The time for which captures blocked the program in that period.
+            replay_s: The time for which replays blocked the program in that period.
+
+        Returns:
+            The measured fractions ``captures`` and ``replays``, and the estimates ``steps`` (patches) and ``beside``
+            (background CPU time), which only serve to choose the interval. Empty before the first sample.
         """
         shares = {source: spent_s / self._wall_s for source, spent_s in self._spent_s.items()}
         if shares and since_s > self._wall_s:
@@ -326,17 +365,17 @@ class IntervalTuner:
 
 
 def young_interval_s(cost_s: float, mtbf_s: float) -> float:
-    """Return the interval with the least loss, if a copy costs ``cost_s`` and a fault comes every ``between_s``."""
+    """Return Young's optimal time between snapshots, given the cost of a snapshot and the MTBF."""
     return math.sqrt(2 * cost_s * mtbf_s)
 
 
 def replay_interval(snapshot_interval: int, wanted: int) -> int:
-    """Return the steps between two replays, which come at steps that have a snapshot."""
+    """Round the wanted replay interval up, so that replays fall on steps that have a snapshot."""
     return snapshot_interval * math.ceil(wanted / snapshot_interval)
 
 
 def blocking_fraction(overhead: Mapping[str, float]) -> float:
-    """Return the measured part of ``IntervalTuner.overhead``: the program waited for captures and replays."""
+    """Return the portion of ``IntervalTuner.overhead`` during which captures and replays blocked the program."""
     return overhead.get("captures", 0.0) + overhead.get("replays", 0.0)
 
 

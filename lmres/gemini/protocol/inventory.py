@@ -1,8 +1,11 @@
-"""Records about saved training state, shared by vaults, agents and the choice of the step to restore.
+"""Records that describe snapshots and checkpoints, shared by vaults, agents and the planner.
 
-The package's README defines *snapshot*, *part*, *key* and *history*. The ``own`` part is a safetensors header over all
-tensors, then the tensors of this rank only. So own + shared is a valid safetensors file. Snapshots with different keys
-are never combined, not even for the same step. A history is named by the origin of its start.
+A snapshot has a shared part and a rank-local part, which stored names call ``own``. The rank-local part consists of a
+safetensors header for all tensors, followed by the rank-local tensors. Appending the shared part to it therefore gives
+a valid safetensors file.
+
+Snapshots with different keys are never combined, even if they have the same step. A lineage is identified by the origin
+at which it started.
 """
 
 from __future__ import annotations
@@ -19,23 +22,23 @@ StorageTier = Literal["memory", "durable"]
 Trust = Literal["unverified", "verified"]
 
 MAX_COPIES = 2000
-"""The most copies that one vault reports, so that the record fits into one value of the store."""
+"""The maximum number of snapshots in an inventory, so that the record fits into one store value."""
 DEFAULT_WRITER_RANKS = 8
-"""A reader of files looks for a shared part at this many lowest ranks. Only a higher rank that writes one is named."""
+"""The number of lowest ranks whose files are searched for a shared part. Higher writers need a hint."""
 _MAX_COMPLETE_STEPS = 200
-"""The most complete steps in files that one vault reports."""
+"""The maximum number of complete checkpoints in an inventory."""
 _MAX_PARTIAL_SCAN_STEPS = 4
-"""The most steps in files that a vault reports which has looked only at its own ranks."""
+"""The maximum number of checkpoints that a vault reports after scanning only its local ranks' files."""
 
 _DIGEST = re.compile(r"[0-9a-f]{32}")
 _TOPOLOGY = re.compile(r"[0-9]+ ranks as ([1-9][0-9]*) nodes of ([1-9][0-9]*)")
 
 StepRanges = tuple[tuple[int, int], ...]
-"""The first and the last step of each."""
+"""Inclusive ranges of steps, as ``(first, last)`` pairs."""
 
 
 class SnapshotKey(NamedTuple):
-    """A captured step. Keys are ordered by step, then by origin, and equal to the plain tuple."""
+    """Identifies the snapshots of one captured step. Keys compare like plain ``(step, origin)`` tuples."""
 
     step: int
     origin: int
@@ -45,10 +48,15 @@ class SnapshotKey(NamedTuple):
 
 
 def is_ancestor(key: SnapshotKey, descendant: SnapshotKey, bases: Mapping[int, SnapshotKey]) -> bool:
-    """Return whether ``key`` is ``of`` or belongs to its past. ``bases``: the key from which each generation began.
+    """Return whether ``descendant`` is ``key`` or results from continuing the training from ``key``.
 
-    A generation may begin from an older step than the last one captured. Later snapshots of the generation before it
-    belong to training that was rolled back.
+    A generation may start from an older step than the last one captured. The later snapshots of the previous generation
+    were then rolled back, and are not ancestors.
+
+    Args:
+        key: The possible ancestor.
+        descendant: The key whose ancestry is searched.
+        bases: The key that each generation restored, by the generation's origin.
     """
     while key.origin < descendant.origin:
         base = bases.get(descendant.origin)
@@ -60,7 +68,7 @@ def is_ancestor(key: SnapshotKey, descendant: SnapshotKey, bases: Mapping[int, S
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SuspectStepRange:
-    """A range of states that may be wrong: newer than this step and origin, and captured up to generation ``until``."""
+    """The keys that may be corrupted: those after ``(step, origin)`` whose origin is at most ``until``."""
 
     step: int
     origin: int
@@ -73,7 +81,7 @@ class SuspectStepRange:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StatePart:
-    """The identity of a part. ``digest``: xxh3_128 in lower-case hex, over ``length`` bytes."""
+    """Identifies a part of a snapshot by its xxh3_128 digest, in lower-case hex, and its length in bytes."""
 
     digest: str
     length: int
@@ -87,13 +95,23 @@ class StatePart:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SnapshotInfo:
-    """A snapshot as one vault knows it: the digests of all parts, and which parts this vault can send (``has``).
+    """Describes one rank's snapshot in a vault's memory or in a checkpoint.
 
-    ``finite``: no NaN or infinity was found in its floating-point tensors. ``history``: 0 if its files do not name
-    one. ``for_all``: the files of this key are complete, and this copy stands for those of all ranks. ``is_aside``: its
-    files are never removed. ``is_banned``: a job has ended with an older state, from which the next one continues.
-    ``is_finished``: its files say that the training has reached its end at this step. ``is_certified``: they say that
-    replay has certified it. ``is_rescued``: they were written without a plan, and may never have been complete.
+    Attributes:
+        shared: The identity of the shared part.
+        own: The identity of the rank-local part.
+        has: The names of the parts that this vault or file can provide.
+        place: Whether the snapshot is in memory or in a checkpoint.
+        finite: Whether no NaN or infinity was found in its floating-point tensors.
+        trust: Whether the snapshot was checked for silent data corruption.
+        topology: The shape of the group that captured it, from ``encode_topology``.
+        history: The id of its lineage, or 0 if the manifest does not record one.
+        for_all: Whether the checkpoint is complete, and this entry represents all of its ranks.
+        is_aside: Whether the checkpoint is set aside, and is therefore never deleted.
+        is_banned: Whether a job ended with an older state, which the next job must prefer.
+        is_finished: Whether the checkpoint is marked as the last step of the training.
+        is_certified: Whether the checkpoint is marked as certified by replay.
+        is_rescued: Whether the checkpoint was written without a plan, and may never have been complete.
     """
 
     rank: int
@@ -128,12 +146,12 @@ class SnapshotInfo:
 
     @property
     def lineage(self) -> int:
-        """The history of all states that descend from this one."""
+        """The lineage id that all descendants of this snapshot get."""
         return self.history or self.origin
 
     @property
     def world_size(self) -> int:
-        """The number of ranks, with which ``topology`` begins; 0 if it does not."""
+        """The number of ranks according to ``topology``, or 0 if it cannot be parsed."""
         count = self.topology.partition(" ")[0]
         return int(count) if count.isdecimal() else 0
 
@@ -148,29 +166,37 @@ class SnapshotInfo:
         return (self.part(name) for name in self.has)
 
     def for_checkpoint(self, sharing: Collection[int]) -> SnapshotInfo:
-        """Return the snapshot with the parts that its files get. ``sharing``: see ``shared_part_writers``."""
+        """Return this record with ``has`` set to the parts that the rank's checkpoint file contains.
+
+        Args:
+            sharing: The ranks whose shared part another rank writes (see ``shared_part_writers``).
+        """
         return replace(self, has=("own",) if self.rank in sharing else PART_NAMES)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SnapshotInventory:
-    """The snapshots that a node's vault held when it was frozen in ``generation`` (0: before the first plan).
+    """The snapshots and checkpoints that a node's vault could restore when it was frozen.
 
-    ``address`` and ``port``: where other vaults can fetch the parts. ``problem``: why snapshots are missing. ``ever``:
-    a key was safe, restored or found in files here at some time, so a restart at step 0 would lose progress. The agent
-    keeps ``ever`` if its vault is replaced. A snapshot that was only sealed does not count, because until the first key
-    is safe, a failure leads back to step 0.
+    If ``unlisted``, ``unreadable`` or ``is_partial`` is set, checkpoints may exist that ``copies`` does not list.
 
-    Three fields say that ``copies`` may lack snapshots that exist in files:
-
-    - ``unlisted``: why the directory has not been read yet (it is slow, does not answer, or gives an error). The vault
-      keeps trying, and the agent reports again when that changes. Empty once it is read, and without a directory.
-    - ``unreadable``: names a file of this run that this version cannot read, and why (a manifest of an unknown version,
-      no permission). Waiting does not help. A damaged file counts only if no step is complete in files.
-    - ``is_partial``: the vault has looked only at the files of its own ranks, as it does in a large run.
-
-    ``group``: in ``mode: quorum``, the replica whose states the vault keeps. ``skipped``: the steps whose
-    updates are left out, as the directory says.
+    Attributes:
+        generation: The generation in which the vault was frozen, or 0 before the first plan.
+        address: The address at which other vaults can fetch the parts.
+        port: The vault's port at that address.
+        copies: The available snapshots, in memory and in checkpoints.
+        problem: Why snapshots are missing, or an empty string.
+        ever: Whether a key was ever safe, restored or found in a checkpoint on this node, so that restarting at step 0
+            would lose progress. The agent preserves the flag if its vault is replaced. A snapshot that was only sealed
+            does not count, because a failure before the first safe key restarts from step 0.
+        unlisted: Why the checkpoint directory has not been scanned yet: it is slow, hangs or returns an error. The
+            vault keeps trying, and the agent reports again after a change. Empty after a successful scan, and if there
+            is no directory.
+        unreadable: Describes a file of this run that waiting will not make readable, because of an unknown manifest
+            version or a missing permission. A damaged file counts only if no checkpoint is complete.
+        is_partial: Whether the vault scanned only its local ranks' files, as it does in a large run.
+        group: In quorum mode, the replica group whose snapshots the vault holds.
+        skipped: The steps whose optimizer updates are skipped, according to the checkpoint directory.
     """
 
     TAG = "Holdings"
@@ -205,17 +231,20 @@ class SnapshotInventory:
 
 
 def encode_topology(*, nodes: int, local_world_size: int) -> str:
-    """Return the shape of the group as it is stored. Messages use ``describe_topology``."""
+    """Return the stored string for a group's shape. Use ``describe_topology`` to show it to users."""
     return f"{nodes * local_world_size} ranks as {nodes} nodes of {local_world_size}"
 
 
 def describe_topology(topology: str) -> str:
+    """Format a stored topology string for a message, with correct plurals."""
     if (shape := parse_topology(topology)) is None:
         return topology
     return f"{pluralize(shape.world_size, 'rank')} as {pluralize(shape.nodes, 'node')} of {shape.local_world_size}"
 
 
 class GroupShape(NamedTuple):
+    """The number of nodes in a worker group, and the number of ranks on each node."""
+
     nodes: int
     local_world_size: int
 
@@ -225,7 +254,7 @@ class GroupShape(NamedTuple):
 
 
 def parse_topology(topology: str) -> GroupShape | None:
-    """Return the numbers of a ``encode_topology``, None for any other text."""
+    """Parse a result of ``encode_topology``. Return None for any other string."""
     match = _TOPOLOGY.fullmatch(topology)
     if match is None:
         return None
@@ -233,37 +262,43 @@ def parse_topology(topology: str) -> GroupShape | None:
 
 
 def donor_rank(rank: int, old_world_size: int) -> int:
-    """Return the rank of a group of another size whose snapshot this rank continues from."""
+    """Return the old rank whose snapshot ``rank`` resumes from after the world size has changed."""
     return rank % old_world_size
 
 
 def shared_part_writers(shared: Mapping[int, Hashable]) -> dict[int, int]:
-    """Return in order the ranks whose files lack the shared part, each with the lower rank that has the same.
+    """Choose the rank that writes each distinct shared part to a checkpoint.
 
-    The lowest of all replicas writes it, whichever of them are given. So writers that know different ranks, or write
-    at different times, complete each other. A step whose ranks all have files has all parts.
+    The writer is always the lowest of the given ranks that has the part. Vaults that know different ranks, or write at
+    different times, therefore complement each other: once every rank has its files, the checkpoint has all parts.
+
+    Args:
+        shared: The identity of each rank's shared part.
+
+    Returns:
+        The writer for each rank that omits its shared part, sorted by rank.
     """
     writer_by_part = {shared[rank]: rank for rank in sorted(shared, reverse=True)}
     return {rank: writer_by_part[part] for rank, part in sorted(shared.items()) if writer_by_part[part] != rank}
 
 
 def writer_hints(sharing: Mapping[int, int]) -> tuple[int, ...]:
-    """Return the writers of ``shared_part_writers`` in its order; nothing if a reader finds them all without being told."""
+    """List the writers in a result of ``shared_part_writers``, or none if all are below ``DEFAULT_WRITER_RANKS``."""
     if max(sharing.values(), default=0) >= DEFAULT_WRITER_RANKS:
         return tuple(sharing.values())
     return ()
 
 
 def writers_by_rank(sharing: Sequence[int], hints: Sequence[int]) -> dict[int, int]:
-    """Return what ``writer_hints`` has said about these ranks."""
+    """Rebuild the mapping from rank to writer, given the ranks that omit their shared part and ``writer_hints``."""
     return dict(zip(sharing, hints, strict=False))
 
 
 def newest_first(copies: Iterable[SnapshotInfo]) -> list[SnapshotKey]:
-    """Return the keys of these copies, from the newest to the oldest. The history that was continued last comes first.
+    """Return the keys of these snapshots in the order in which a restore should try them.
 
-    An earlier history may have higher steps, but a run has gone on without them. Keys that are banned in files come
-    after all others.
+    The most recently continued lineage comes first, even if an earlier lineage has higher steps, because a run has
+    moved on without them. Within a lineage, newer keys come first. Banned checkpoints come after all other keys.
     """
     lineages: dict[SnapshotKey, int] = {}
     banned: set[SnapshotKey] = set()
@@ -279,7 +314,7 @@ def newest_first(copies: Iterable[SnapshotInfo]) -> list[SnapshotKey]:
 
 
 def complete_checkpoints(files: Collection[SnapshotInfo]) -> dict[SnapshotKey, SnapshotInfo]:
-    """Return the keys whose files hold all parts of all ranks, newest first, each with a copy that stands for all."""
+    """Find the checkpoints that hold all parts of all ranks. Return one ``for_all`` entry per key, newest first."""
     by_key: dict[SnapshotKey, list[SnapshotInfo]] = {key: [] for key in newest_first(files)}
     for copy in files:
         by_key[copy.key].append(copy)
@@ -299,11 +334,16 @@ def complete_checkpoints(files: Collection[SnapshotInfo]) -> dict[SnapshotKey, S
 def select_for_report(
     memory: Collection[SnapshotInfo], files: Collection[SnapshotInfo], *, is_partial: bool = False
 ) -> tuple[SnapshotInfo, ...]:
-    """Return at most ``MAX_COPIES`` copies that say what can be restored, however many files and ranks there are.
+    """Summarize what a vault can restore in at most ``MAX_COPIES`` entries, for any number of files and ranks.
 
-    One copy stands for a complete step. Files of incomplete steps fill the rest, since other vaults may complete them.
-    The highest origin is always there, so that no later generation takes it again. ``is_partial``: see
-    ``SnapshotInventory``. For an older step than the newest few, the run then has one vault read the whole directory.
+    A complete checkpoint takes a single entry. Incomplete checkpoints fill the remaining space, because other vaults
+    may have their missing parts. The highest origin is always included, so that no later generation reuses it.
+
+    Args:
+        memory: The snapshots in the vault's memory.
+        files: The snapshots found in the checkpoint directory.
+        is_partial: Whether only the local ranks' files were scanned. Then only the newest few checkpoints are listed,
+            and if the run needs an older one, it has one vault scan the whole directory.
     """
     if is_partial:
         newest = newest_first(files)[:_MAX_PARTIAL_SCAN_STEPS]

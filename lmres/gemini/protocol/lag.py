@@ -1,12 +1,12 @@
-"""Measure how far the newest safe step is behind the training. Pure.
+"""Measure how far the newest safe step lags behind the training.
 
     capture 8       8 is safe       capture 16      16 is safe
     ────┼───────────────┼───────────────┼───────────────┼────▶ time
         │                               ├─ safe_after_s ┤
         ├───────────────────── lag_s ───────────────────┤
 
-The lag is largest just before a step becomes safe, since a fault then still leads back to the step before. All figures
-are the worst ones of the last ``WINDOW_S``. Times are seconds of the vault's own clock.
+The lag peaks just before a step becomes safe, because a failure then still rolls back to the previous safe step. All
+results are maxima over the last ``WINDOW_S`` seconds. The caller passes timestamps from the vault's clock.
 """
 
 from collections import deque
@@ -19,7 +19,13 @@ _MAX_SAMPLES = 4096
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MeasuredLag:
-    """``safe_after_s``: from a capture until its step is safe. ``lag_s``, ``lag_steps``: what a fault would cost."""
+    """The replication latency of snapshots, and the work that a failure would undo.
+
+    Attributes:
+        safe_after_s: The time from a capture until its step is safe.
+        lag_s: The training time that a failure would lose.
+        lag_steps: The number of steps that a failure would lose.
+    """
 
     safe_after_s: float
     lag_s: float
@@ -27,22 +33,26 @@ class MeasuredLag:
 
 
 class LagMeter:
-    """Follows the captures of one vault in one generation. ``safe_after_s``: of the newest safe step."""
+    """Measures the lag of one vault's snapshots during one generation.
+
+    Attributes:
+        safe_after_s: How long the newest safe step took to become safe, or None before the first safe step.
+    """
 
     def __init__(self) -> None:
         self.safe_after_s: float | None = None
-        self._pending: dict[int, float] = {}  # by step, when its first capture began
-        self._safe: tuple[int, float] | None = None  # likewise
+        self._pending: dict[int, float] = {}  # the start time of each step's first capture
+        self._safe: tuple[int, float] | None = None  # the newest safe step, and the start time of its first capture
         self._samples: deque[tuple[float, MeasuredLag]] = deque(maxlen=_MAX_SAMPLES)
 
     def record_capture(self, step: int, began_s: float) -> None:
-        """Note that a local rank has handed over this step."""
+        """Record that a local rank has delivered a snapshot whose capture started at ``began_s``."""
         self._pending[step] = min(began_s, self._pending.get(step, began_s))
         if len(self._pending) > _MAX_PENDING:
             del self._pending[min(self._pending)]
 
     def record_safe(self, step: int, now_s: float) -> None:
-        """Note the newest safe step. One that is known already, or was not captured here, changes nothing."""
+        """Record that a step has become safe. Steps that are already safe or were not captured here are ignored."""
         began_s = self._pending.get(step)
         if began_s is None:
             return
@@ -51,7 +61,7 @@ class LagMeter:
         self._safe = (step, began_s)
         self.safe_after_s = now_s - began_s
 
-        # The vault sees only captured steps. Those made since the capture follow from the speed between two captures.
+        # The vault only sees captured steps, so extrapolate the current step from the speed between two captures.
         lag_s = now_s - previous_s
         if began_s > previous_s:
             lag_steps = int((step - previous_step) * lag_s / (began_s - previous_s))
@@ -66,7 +76,7 @@ class LagMeter:
             self._samples.popleft()
 
     def worst(self, now_s: float) -> MeasuredLag | None:
-        """Return the figures, None before a captured step is safe. While no newer one becomes safe, the lag grows."""
+        """Return the recent maxima, or None before the first safe step. ``lag_s`` grows until the next safe step."""
         if self._safe is None:
             return None
         _, captured_s = self._safe

@@ -1,10 +1,10 @@
-"""How much memory a vault may hold, and how long it may take to move or write it. Pure.
+"""Compute a vault's memory limit, and the timeouts that depend on the size of the training state.
 
-The limit is a fraction of the memory that the host or the container could give if this vault held nothing, that is, the
-available memory plus the memory that the vault holds. So the limit does not shrink when the vault grows.
+The limit is a fraction of the memory that the host or container could provide if the vault were empty, that is, the
+available memory plus the memory that the vault holds. The limit therefore does not shrink as the vault grows.
 
-The vault measures between two steps, when the workers hold least. So memory that a worker has used before and has
-released, for activations or for an evaluation, does not count as available.
+The vault measures between two steps, when the workers use the least memory. Memory that a worker has used and released,
+for example for activations or an evaluation, therefore does not count as available.
 """
 
 from __future__ import annotations
@@ -19,13 +19,17 @@ _TIMEOUT_FACTOR = 2
 _TIGHT_SHARE = 0.25
 MAX_REPLICATION_TIMEOUT_S = 1800.0
 STEP_HASHES_BYTES = 1 << 18
-"""The memory in which a worker keeps the hashes of its last steps. Its vault holds it, so it outlives the worker."""
+"""The size of the segment for a worker's recent step hashes. The vault owns it, so it outlives the worker."""
 
 
 def replication_timeout_s(size: int, measured_s: float | None = None) -> float:
-    """Return how long a state of ``size`` bytes may take from its capture until it is safe, or to be copied back.
+    """Return the time allowed for a captured snapshot to become safe, or to be fetched for a restore.
 
-    Each wait that depends on this adds it to a fixed time for everything else. ``measured_s``: how long it took lately.
+    Callers add the result to a fixed timeout for the work that does not depend on the size.
+
+    Args:
+        size: The size of the state in bytes, which is used if there is no measurement.
+        measured_s: How long a snapshot recently took to become safe.
     """
     if measured_s is None:
         timeout_s = size / _MIN_COPY_BYTES_PER_S
@@ -35,15 +39,19 @@ def replication_timeout_s(size: int, measured_s: float | None = None) -> float:
 
 
 def write_timeout_s(size: int) -> float:
-    """Return how long to wait until this many bytes are in files. Only a disk that does not work takes longer."""
+    """Return the timeout for writing ``size`` bytes of a checkpoint. Only broken storage should exceed it."""
     return _WRITE_BASE_TIMEOUT_S + size / _MIN_WRITE_BYTES_PER_S
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VaultHeadroom:
-    """Memory in bytes. ``available``: what host and container can still give, the smaller of both.
+    """A measurement of the memory that a vault uses and may still allocate, in bytes.
 
-    ``peak_reserve``: what is free now, but is left out of ``available`` because the workers need it at their peak.
+    Attributes:
+        available: The free memory of the host or of the container, whichever is smaller.
+        held: The memory that the vault has allocated.
+        fraction: The fraction of ``available + held`` that the vault may use.
+        peak_reserve: Free memory that is excluded from ``available``, because the workers need it at their peak.
     """
 
     available: int
@@ -52,16 +60,20 @@ class VaultHeadroom:
     peak_reserve: int = 0
 
     def with_peak_reserve(self, peak_gaps: Collection[int]) -> VaultHeadroom:
-        """Return the room that is left when each worker is back at its peak, from which it is so many bytes away."""
+        """Return the headroom that remains when the workers return to their peak memory use.
+
+        Args:
+            peak_gaps: For each worker, the difference between its peak and its current use.
+        """
         needed = sum(peak_gaps)
-        if needed > self.available + self.held:  # they would not have fitted, so they did not come at the same time
+        if needed > self.available + self.held:  # the peaks do not fit together, so they cannot have coincided
             needed = max(peak_gaps)
-        # A negative ``available`` is what the vault must give back.
+        # A negative ``available`` is the amount that the vault must free.
         return replace(self, available=max(self.available - needed, -self.held), peak_reserve=needed)
 
     @property
     def is_tight(self) -> bool:
-        """Whether the vault holds nearly all memory that the workers leave, and more than its limit."""
+        """Whether the vault exceeds its limit and holds nearly all memory that the workers leave free."""
         return self.held > self.limit and self.available < _TIGHT_SHARE * self.held
 
     @property
@@ -72,12 +84,12 @@ class VaultHeadroom:
         return self.held + extra_bytes <= self.limit
 
     def describe_refusal(self, extra_bytes: int, purpose: str) -> str:
-        """Return the error message: why ``more`` bytes do not fit, in numbers, and what to do."""
+        """Build the error message for an allocation of ``extra_bytes`` that exceeds the limit."""
         advice = self.describe_limit(self.held + extra_bytes, "free memory")
         return f"{purpose} needs {format_size(extra_bytes)} of host memory on top of the {format_size(self.held)} in use, but {advice}"
 
     def describe_limit(self, needed: int, alternative: str) -> str:
-        """Return what the limit is and how it reaches ``needed`` bytes. ``instead``: another thing that would help."""
+        """Describe the limit and how to raise it to ``needed`` bytes, and suggest ``alternative`` as another fix."""
         usable_bytes = self.available + self.held
         percent = -(-100 * needed // max(usable_bytes, 1))  # rounded up
         if percent < 100:

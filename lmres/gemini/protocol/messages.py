@@ -1,7 +1,7 @@
-"""The messages on a vault's sockets: with its agent, the workers of its host, and other vaults. Pure.
+"""The messages that a vault exchanges with its agent, its local workers, other vaults and readers.
 
-Each message is a class below. ``decode`` checks every field. A receiver refuses the messages that it does not expect,
-and closes the connection. Unknown fields are ignored, since a newer version may send more.
+``decode`` validates every field. A receiver rejects unexpected messages and closes the connection. Unknown fields are
+ignored, because a newer version may send additional ones.
 """
 
 from __future__ import annotations
@@ -29,19 +29,22 @@ Number: TypeAlias = Annotated[float, msgspec.Meta(ge=0)]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VaultOptions:
-    """The vault's settings.
+    """The settings of a vault, which its agent sends when it connects.
 
-    - ``linger_s``: how long the vault stays without an agent.
-    - ``durable_every``: steps between two keys that are written to files, None to write none by steps.
-    - ``durable_every_s``: the same in seconds. ``retention``: which of them stay.
-    - ``compare``: whether replicas are compared, and whether a key that differs is held back (``certify``).
-    - ``anchors``: whether keys are kept for replay, for which each rank needs two more buffers.
-    - ``anchors_in_files``: whether checkpoints are kept for replay instead.
-    - ``keeps_calm``: these two buffers keep keys from before a spike of the loss instead (``calm``).
-    - ``secret_file``: other vaults must know what it contains. None: every process may connect.
-    - ``ports``: the range for its two ports, (0, 0) for any.
-    - ``copy_address``: its address in the network for parts, if that is another one. The port is the same there.
-    - ``copy_bytes_per_s``: the most that it sends to the holders of its copies together, None for no limit.
+    Attributes:
+        linger_s: How long the vault keeps running without an agent.
+        durable_directory: The checkpoint directory, or None.
+        durable_every: The number of steps between two checkpoints, or None.
+        durable_every_s: The time between two checkpoints, or None.
+        retention: The rules for which checkpoints to keep.
+        compare: Whether replicas are compared. With ``hold``, a key whose replicas differ does not become safe.
+        anchors: Whether replay keeps its anchors in memory, which takes two more buffers per rank.
+        anchors_in_files: Whether replay keeps its anchors as checkpoints instead.
+        keeps_calm: Whether the two extra buffers hold snapshots from before a loss spike instead (see ``pre_spike``).
+        secret_file: The file with the secret that other vaults must know. If None, any process may connect.
+        ports: The range from which the vault takes its two ports, or (0, 0) for any ports.
+        copy_address: The vault's address in a separate network for transferring parts, where it uses the same port.
+        copy_bytes_per_s: The limit on the total rate at which the vault sends peer copies, or None.
     """
 
     run_id: str
@@ -65,7 +68,7 @@ class VaultOptions:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VaultPeer:
-    """Another vault and its address. ``port``: its control port."""
+    """The node id, address and control port of another vault."""
 
     node_id: str
     address: str
@@ -74,15 +77,17 @@ class VaultPeer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Assignment:
-    """The task of a vault in one generation.
+    """The role of a vault in one generation.
 
-    - ``ranks``: the ranks whose snapshots it keeps.
-    - ``peers``: vaults that hold copies of these snapshots.
-    - ``coordinator``: the vault that decides which key is safe. If it is this one: None, and ``members`` are all nodes.
-    - ``safe``: the key that the generation begins from, None for step 0.
-    - ``late``: this vault replaces one that died in this generation.
-    - ``is_resized``: ``safe`` was captured by another number of ranks.
-    - ``skipped``: the stretches of steps whose updates are left out, for the next job.
+    Attributes:
+        ranks: The local ranks, whose snapshots the vault holds.
+        safe: The key that the generation restores, or None if it starts at step 0.
+        peers: The vaults that hold peer copies of the local snapshots.
+        coordinator: The vault that decides which keys are safe, or None if this vault is the coordinator.
+        members: The ids of all nodes in the group, if this vault is the coordinator.
+        late: Whether this vault replaces a vault that died during the generation.
+        is_resized: Whether ``safe`` was captured with a different world size.
+        skipped: The steps whose optimizer updates are skipped, which the vault records for the next job.
     """
 
     generation: Count
@@ -100,9 +105,11 @@ class Assignment:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OldGroup:
-    """The group that has captured a key, if it had another number of ranks.
+    """The group that captured the key to restore, if its world size differs from the current one.
 
-    ``holders``: for each of its slots, the nodes that have its snapshots. ``vaults``: where these nodes are.
+    Attributes:
+        holders: For each slot of the old group, the nodes that hold its snapshots.
+        vaults: The addresses of these nodes' vaults.
     """
 
     world_size: Annotated[int, msgspec.Meta(ge=1)]
@@ -113,15 +120,16 @@ class OldGroup:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RestoreRequest:
-    """Which snapshots to load, and for which ranks.
+    """Tells a vault which key to load for which ranks, and where to find the parts.
 
-    - ``sources``: vaults that may have parts of them.
-    - ``manifests``: copies of these ranks on any vault, from which the digests are known.
-    - ``on_demand``: fetch a rank's snapshot only when its worker asks for it, since the worker may have it already.
-    - ``abandoned``: the states that the run has gone back from (``vault.persisting``).
-    - ``world_size``: of the new group, 0 if it stays.
-    - ``old``: if set, each rank gets the snapshot of its donor, and ``manifests`` are those of the donors.
-    - ``backups``: old ranks that only one vault has. This one loads them too, if it has the memory.
+    Attributes:
+        sources: The vaults that may hold parts of the snapshots.
+        manifests: Descriptions of these ranks' snapshots from any vault, which supply the expected digests.
+        on_demand: Whether to fetch a snapshot only when its worker asks, because the worker may already have it.
+        abandoned: The keys that the run has rolled back (see ``vault.persisting``).
+        world_size: The world size of the new group, or 0 if it is unchanged.
+        old: If set, each rank gets the snapshot of its ``donor_rank``, and ``manifests`` describes the donors.
+        backups: Old ranks that only one vault holds. This vault loads them too, if it has enough memory.
     """
 
     generation: Count
@@ -142,11 +150,15 @@ class RestoreRequest:
 
 
 class VaultMessage(msgspec.Struct, tag=True):
-    """Each direct subclass in this module is a message. Its tag, by default its name, is sent with the fields."""
+    """Base class of all messages.
+
+    ``decode`` accepts the direct subclasses in this module. It tells them apart by their tag, which defaults to the
+    class name.
+    """
 
 
 class ClientRefused(VaultMessage):
-    """The last message of a vault to a client that it does not serve, or no longer."""
+    """A vault's last message to a client that it rejects or has stopped serving."""
 
     why: str
 
@@ -155,7 +167,7 @@ class ClientRefused(VaultMessage):
 
 
 class WorkerHello(VaultMessage):
-    """Sent with the descriptor of the rank's step hashes, if an earlier vault has sent it."""
+    """Opens a worker's connection. Carries the file descriptor of the step hashes, if an earlier vault sent one."""
 
     rank: Count
     generation: Count
@@ -163,7 +175,13 @@ class WorkerHello(VaultMessage):
 
 
 class Reserve(VaultMessage):
-    """See ``WorkerVault.reserve``."""
+    """Requests snapshot buffers for a shared and a rank-local part of the given sizes.
+
+    Attributes:
+        layout: See ``Seal``. By setting it, the worker agrees to compute checksums, so that local replicas can store
+            their shared part only once.
+        replays: Whether the program has a module that can be replayed, or None if that is not known yet.
+    """
 
     shared_bytes: Count
     own_bytes: Count
@@ -172,12 +190,18 @@ class Reserve(VaultMessage):
 
 
 class Seal(VaultMessage):
-    """The granted buffer is written. The client fills in the ``number`` of the grant.
+    """Returns a granted buffer to the vault after the worker has written a snapshot into it.
 
-    ``finite``: the parameters are. ``all_finite``: the whole shared part is. ``layout``: only ranks with the same text
-    can be replicas. ``topology``: empty for that of the assignment. ``blocking_ms``: how long the program has waited
-    for the capture. ``checksum``: of the shared part, if the grant wants it. ``is_calm``: see ``calm``.
-    ``changes``: see ``StateDigest``.
+    Attributes:
+        finite: Whether the parameters are finite.
+        all_finite: Whether the whole shared part is finite.
+        layout: Identifies the tensors in the shared part. Only ranks with equal layouts can be replicas.
+        topology: The shape of the group, or an empty string to use ``Assignment.topology``.
+        blocking_ms: How long the capture blocked the program.
+        checksum: The checksum of the shared part, if the grant requested one.
+        number: The number of the grant, which the client fills in.
+        is_calm: Whether no loss spike had begun at the time of the capture (see ``pre_spike``).
+        changes: The program's actions that may legitimately make replicas differ.
     """
 
     step: Count
@@ -195,13 +219,17 @@ class Seal(VaultMessage):
 
 
 class Discard(VaultMessage):
-    """The granted buffer was not completely written."""
+    """Returns a granted buffer that the worker did not finish writing."""
 
     number: Count
 
 
 class StepNotFinite(VaultMessage):
-    """This step has no snapshot, because its parameters are not finite. ``trains_on``: the run will not go back."""
+    """Reports that a step has no snapshot because its parameters are not finite.
+
+    Attributes:
+        trains_on: Whether the run continues without a rollback.
+    """
 
     step: Count
     layout: str
@@ -209,44 +237,54 @@ class StepNotFinite(VaultMessage):
 
 
 class Withdraw(VaultMessage):
-    """The snapshot of this step must not be used."""
+    """Tells the vault that the snapshot of this step must not be used."""
 
     step: Count
 
 
 class ReplayReport(VaultMessage):
+    """Delivers the result of a replay, for the coordinator to compare."""
+
     result: ReplayResult
 
 
 class IntervalRequest(VaultMessage, tag="Pace"):
-    """The intervals that the worker asks for, and the cost of protection."""
+    """Reports the intervals that the worker requests, and its ``IntervalTuner.overhead``."""
 
     choice: IntervalChoice = IntervalChoice()
     overhead: dict[str, float] = {}
 
 
 class AwaitSnapshot(VaultMessage, tag="Await"):
-    """The worker waits for the snapshot to continue from. ``own_first``: it has a use for ``OwnPartFound``."""
+    """Requests the snapshot from which the worker resumes.
+
+    Attributes:
+        own_first: Whether the worker wants the rank-local part in advance, as ``OwnPartFound``.
+    """
 
     own_first: bool = False
 
 
 class Flush(VaultMessage):
-    """The worker asks for ``Flushed``, since it waits at this forced step and has sealed it."""
+    """Requests a ``Flushed`` response for a forced snapshot that the worker has sealed and is waiting on."""
 
     step: Count
 
 
 class ForceSnapshot(VaultMessage, tag="Force"):
-    """Every worker waits at this step until it is captured, whatever was agreed. The answer is ``ForceAccepted``."""
+    """Announces that all workers block at this step until it is captured, regardless of the schedule.
+
+    The response is ``ForceAccepted``.
+    """
 
     step: Count
 
 
 class CaptureMissed(VaultMessage, tag="Missed"):
-    """The worker has missed a capture, and will seal no step before ``step``.
+    """Reports that the worker has missed a capture, and will not seal any step before ``step``.
 
-    ``extra_step``: it has memory again, and asks that all ranks capture this step instead; 0 if it has none yet.
+    Attributes:
+        extra_step: The step that all ranks should capture instead, or 0 if the worker still has no buffer.
     """
 
     step: Count
@@ -254,7 +292,7 @@ class CaptureMissed(VaultMessage, tag="Missed"):
 
 
 class CaptureOverdue(VaultMessage, tag="Overdue"):
-    """The worker has made far more work since its last capture than the interval."""
+    """Reports that the worker has trained far longer than the snapshot interval since its last capture."""
 
     steps: Count
     work_s: Number
@@ -264,15 +302,15 @@ class CaptureOverdue(VaultMessage, tag="Overdue"):
 
 
 class WorkerWelcome(VaultMessage):
-    """Sent with the descriptor of the rank's step hashes."""
+    """The response to ``WorkerHello``. Carries the file descriptor of the rank's step hashes."""
 
     pid: Count
 
 
 class BufferMemory(VaultMessage):
-    """The memory of a buffer from now on. Sent with the descriptors of the shared and the own part.
+    """Assigns new memory to a buffer. Carries the file descriptors of the shared and the rank-local part.
 
-    A part of 0 bytes has no memory and no descriptor.
+    A part of 0 bytes has no memory and no file descriptor.
     """
 
     buffer: Count
@@ -281,7 +319,15 @@ class BufferMemory(VaultMessage):
 
 
 class GrantBuffer(VaultMessage):
-    """See ``mapped.Grant``. ``safe_after_s``: how long the newest safe step took to become so."""
+    """Allows the worker to write its next snapshot into a buffer.
+
+    Attributes:
+        buffer: The index of the buffer.
+        number: Identifies this grant in ``Seal`` and ``Discard``.
+        stores_shared: False if a replica on the same host stores the shared part instead.
+        wants_checksum: Whether ``Seal`` must include a checksum of the shared part.
+        safe_after_s: How long the newest safe step took to become safe.
+    """
 
     buffer: Count
     number: Count
@@ -291,38 +337,48 @@ class GrantBuffer(VaultMessage):
 
 
 class ReplicationTimeout(VaultMessage, tag="RoundLimit"):
-    """See ``limits.replication_timeout_s``. It does not come with a grant, since a worker needs it while it waits for one."""
+    """Tells the worker the current ``limits.replication_timeout_s``, in ``round_s``.
+
+    The timeout is not part of ``GrantBuffer``, because the worker needs it while waiting for a grant.
+    """
 
     round_s: Number
 
 
 class Flushed(VaultMessage):
-    """The digests of this step are computed, and other vaults hold its copies or have had their time for that."""
+    """The response to ``Flush``: the step's digests are computed, and its replication has finished or timed out."""
 
     step: Count
 
 
 class ForceAccepted(VaultMessage):
-    """The group keeps a snapshot of this step. ``is_sealed``: the vault has that of this rank already."""
+    """The response to ``ForceSnapshot``: the group will keep a snapshot of this step.
+
+    Attributes:
+        is_sealed: Whether the vault already has this rank's snapshot of the step.
+    """
 
     step: Count
     is_sealed: bool
 
 
 class Loading(VaultMessage):
-    """The snapshot to continue from is not there yet, but the vault makes progress with it."""
+    """Tells a waiting worker that the vault is still making progress on loading its snapshot."""
 
 
 class Schedule(VaultMessage):
-    """The steps that the worker captures from now on."""
+    """Tells the worker which steps to capture from now on."""
 
     steps: GroupSchedule
 
 
 class SnapshotFound(VaultMessage):
-    """The snapshot to continue from, sent with the descriptors of the shared and the own part.
+    """Delivers the snapshot to resume from. Carries the file descriptors of the shared and the rank-local part.
 
-    ``old``: it is the donor's. The worker reads the other old ranks itself, with the vault's ``options``.
+    Attributes:
+        old: Set if the world size has changed. The snapshot is then that of the worker's ``donor_rank``, and the worker
+            reads the other old ranks itself.
+        options: The vault's settings, which the worker needs for those reads.
     """
 
     key: SnapshotKey
@@ -335,7 +391,7 @@ class SnapshotFound(VaultMessage):
 
 
 class OwnPartFound(VaultMessage):
-    """The snapshot is not there yet. Sent with the descriptor of a checked copy of its own part."""
+    """Delivers a digest-checked copy of the rank-local part, as a file descriptor, while the rest still loads."""
 
     key: SnapshotKey
     bytes: Count
@@ -343,33 +399,51 @@ class OwnPartFound(VaultMessage):
 
 
 class SnapshotNotFound(VaultMessage):
-    """There is no snapshot to continue from. ``why``: empty if the generation starts from step 0."""
+    """Reports that there is no snapshot to resume from. ``why`` is empty if the generation starts at step 0."""
 
     why: str = ""
 
 
-# -- from the agent: requests, each with an answer
+# -- from the agent; every request gets a response
 
 
 class AgentHello(VaultMessage):
+    """Opens the agent's connection, and configures the vault."""
+
     options: VaultOptions
 
 
 class Assign(VaultMessage):
+    """Gives the vault its role in a generation."""
+
     assignment: Assignment
 
 
 class Load(VaultMessage):
+    """Tells the vault to load the snapshots that its workers will restore."""
+
     prepare: RestoreRequest
 
 
 class FreezeSnapshots(VaultMessage):
+    """Freezes the vault. The result is a ``FrozenInventory``.
+
+    Attributes:
+        lists_all: Whether to scan the checkpoint files of all ranks, instead of only those of the local ranks.
+    """
+
     generation: Count
     lists_all: bool = True
 
 
 class SaveSnapshots(VaultMessage):
-    """``sharing``, ``shared_by``: see ``SetAside``. ``is_finished``: mark the files as the end of the training."""
+    """Tells the vault to save the snapshots of a key before its node exits.
+
+    Attributes:
+        sharing: The ranks whose shared part another rank writes.
+        shared_by: The ``inventory.writer_hints`` for these ranks.
+        is_finished: Whether to mark the checkpoint as the last step of the training.
+    """
 
     key: SnapshotKey
     ranks: tuple[Count, ...]
@@ -379,15 +453,19 @@ class SaveSnapshots(VaultMessage):
 
 
 class GetSnapshots(VaultMessage):
-    """Asks for the answer to ``FreezeSnapshots`` again, after the event ``CheckpointsListed``. It changes nothing."""
+    """Requests an updated ``FrozenInventory`` after a ``CheckpointsListed`` event. Has no side effects."""
 
 
 class SetAside(VaultMessage):
-    """Write these snapshots to the first of the ``directories`` that takes them.
+    """Tells the vault to write the snapshots of a key to the first of ``directories`` that works.
 
-    ``sharing``: ranks whose shared part is written by another rank. ``shared_by``: their ``inventory.writer_hints``.
-    ``for_good``: the files are never pruned. ``within_s``: the time for each directory. ``is_abandoned``: the run goes
-    back, and the next job must too. ``is_rescue``: it is a part of a ``Rescue``.
+    Attributes:
+        sharing: The ranks whose shared part another rank writes.
+        for_good: Whether the checkpoint is exempt from pruning.
+        within_s: The timeout for each directory.
+        is_abandoned: Whether the run rolls this key back, so that the next job must not prefer it either.
+        shared_by: The ``inventory.writer_hints`` for the ranks in ``sharing``.
+        is_rescue: Whether the write is part of a ``Rescue``.
     """
 
     key: SnapshotKey
@@ -402,21 +480,31 @@ class SetAside(VaultMessage):
 
 
 class Rescue(VaultMessage):
-    """Write the newest steps of a frozen vault without a plan. Those that ``doubts`` cover count as abandoned."""
+    """Tells a frozen vault to persist its newest snapshots without a plan.
+
+    Attributes:
+        doubts: The suspect steps. Checkpoints in these ranges are marked as abandoned.
+    """
 
     directory: str
     doubts: tuple[SuspectStepRange, ...] = ()
 
 
 class SetMemoryLimit(VaultMessage, tag="Limit"):
+    """Changes the fraction of the available memory that the vault may use."""
+
     fraction: Number
 
 
 class GetStatus(VaultMessage):
+    """Requests the vault's ``Status``."""
+
     pass
 
 
 class EndVault(VaultMessage):
+    """Tells the vault process to exit."""
+
     pass
 
 
@@ -435,6 +523,8 @@ VaultCommand: TypeAlias = (
 
 
 class Request(VaultMessage):
+    """Wraps a command from the agent. The vault replies with a ``CommandResponse`` that has the same ``id``."""
+
     id: Count
     order: VaultCommand
 
@@ -443,13 +533,15 @@ class Request(VaultMessage):
 
 
 class AgentWelcome(VaultMessage):
+    """The response to ``AgentHello``, with the vault's process id and the address at which peers reach it."""
+
     pid: Count
     address: str
     port: Count
 
 
 class FrozenInventory(VaultMessage, tag="Frozen"):
-    """All snapshots that the vault can give. The other fields: see ``inventory.SnapshotInventory``."""
+    """The snapshots and checkpoints that a frozen vault can restore. See ``SnapshotInventory`` for the fields."""
 
     copies: tuple[SnapshotInfo, ...]
     ever: bool
@@ -460,6 +552,8 @@ class FrozenInventory(VaultMessage, tag="Frozen"):
 
 
 class Status(VaultMessage):
+    """The result of ``GetStatus``."""
+
     fields: dict[str, Any]
 
 
@@ -467,6 +561,8 @@ CommandResult: TypeAlias = FrozenInventory | Status | ClientRefused | None
 
 
 class CommandResponse(VaultMessage, tag="Answer"):
+    """The response to the ``Request`` with the same ``id``."""
+
     id: Count
     result: CommandResult = None
 
@@ -478,25 +574,29 @@ class Event(VaultMessage):
     fields: dict[str, object]
 
 
-# -- from a vault that connects to another one
+# -- between vaults: from the side that opened the connection
 
 
 class VaultHello(VaultMessage):
-    """``node_id``: empty if a reader connects (``client.source``), which is not a vault."""
+    """Opens a connection to a vault. ``node_id`` is empty if the sender is a reader (``client.source``)."""
 
     run_id: str
     node_id: str
 
 
 class Ping(VaultMessage):
-    """The other vault sends it back."""
+    """A keepalive message, which the receiving vault echoes."""
 
 
 class Manifest(VaultMessage):
-    """A snapshot was sealed, or was found not to be finite. Its parts can be fetched from this address.
+    """Announces to a peer that a snapshot was sealed, or has turned out to be non-finite.
 
-    ``own_bytes``: the size up to which the own part of this rank may grow without new memory. ``copy_address``: see
-    ``VaultOptions``.
+    Attributes:
+        copy: The description of the snapshot.
+        parts_address: The address from which the peer can fetch the parts.
+        parts_port: The port for fetching parts.
+        own_bytes: The size up to which the rank-local part can grow without a new allocation.
+        copy_address: The sender's ``VaultOptions.copy_address``.
     """
 
     generation: Count
@@ -508,32 +608,43 @@ class Manifest(VaultMessage):
 
 
 class Report(VaultMessage):
+    """Delivers a vault's report to the coordinator."""
+
     generation: Count
     report: VaultReport
 
 
 class FindParts(VaultMessage, tag="WhoHas"):
+    """Asks which of these parts the vault holds. The response is ``PartHolders``."""
+
     digests: list[str]
 
 
-# -- from a vault that another one has connected to
+# -- between vaults: from the side that accepted the connection
 
 
 class VaultWelcome(VaultMessage):
+    """The response to ``VaultHello``, which tells the client where to fetch parts."""
+
     node_id: str
     parts_port: Count
     copy_address: str | None = None
 
 
 class CopyHeld(VaultMessage):
-    """The announced snapshot is held here now."""
+    """Confirms that the vault now holds a peer copy of an announced snapshot."""
 
     rank: Count
     key: SnapshotKey
 
 
 class CopyNotHeld(VaultMessage):
-    """The announced snapshot is not held here. ``final``: it never will be. ``full``: there is no memory for copies."""
+    """Reports that the vault holds no peer copy of an announced snapshot.
+
+    Attributes:
+        final: Whether the vault will never hold this snapshot.
+        full: Whether the vault has no memory for peer copies.
+    """
 
     rank: Count
     key: SnapshotKey
@@ -543,12 +654,14 @@ class CopyNotHeld(VaultMessage):
 
 
 class Verdict(VaultMessage):
+    """Delivers the coordinator's decision to a vault."""
+
     generation: Count
     verdict: GroupVerdict
 
 
 class PartHolders(VaultMessage, tag="Holders"):
-    """For each digest that is known here: the ranks whose snapshots contain the part."""
+    """The response to ``FindParts``: for each digest that the vault holds, the ranks that have this part."""
 
     ranks: dict[str, tuple[int, ...]]
 
@@ -557,23 +670,31 @@ class PartHolders(VaultMessage, tag="Holders"):
 
 
 class ListSnapshots(VaultMessage, tag="WhichSnapshots"):
-    """Asks for the snapshots in memory: those of one key, or all."""
+    """Requests the descriptions of the snapshots in memory, for one key or (None) for all keys."""
 
     key: SnapshotKey | None = None
 
 
 class Snapshots(VaultMessage):
-    """``kept``: the keys that all vaults of the group keep in memory, as far as this one knows."""
+    """The response to ``ListSnapshots``.
+
+    Attributes:
+        kept: The keys that all vaults of the group retain in memory, as far as this vault knows.
+    """
 
     copies: tuple[SnapshotInfo, ...]
     kept: tuple[SnapshotKey, ...] = ()
 
 
 class HoldStep(VaultMessage):
-    """Asks the coordinator to keep a step (None: the safe one) in files and ``in_memory``, until this connection ends.
+    """Asks the coordinator to retain a step until this connection closes.
 
-    The coordinator ends the connection if no ``Ping`` comes for ``HOLD_TIMEOUT_S``, and when the hold must give way
-    (``ReaderHolds``).
+    The coordinator closes the connection if no ``Ping`` arrives for ``HOLD_TIMEOUT_S``, or if it must revoke the hold
+    (see ``ReaderHolds``).
+
+    Attributes:
+        step: The step to retain, or None for the current safe step.
+        in_memory: Whether to retain the snapshots in memory as well as the checkpoint.
     """
 
     step: Count | None = None
@@ -581,17 +702,26 @@ class HoldStep(VaultMessage):
 
 
 class StepHeld(VaultMessage):
-    """``key``: what stays in memory; None if the group does not keep this step there. ``directory``: for files."""
+    """The response to ``HoldStep``.
+
+    Attributes:
+        key: The key that stays in memory, or None if the group does not keep the step in memory.
+        directory: The checkpoint directory, or None.
+    """
 
     key: SnapshotKey | None
     directory: str | None
 
 
-# -- over a connection of its own (``vault.replication.transfer``)
+# -- on a dedicated connection for part transfers (``vault.replication.transfer``)
 
 
 class GetPart(VaultMessage):
-    """``is_copy``: the bytes are for a copy, whose rate may be limited."""
+    """Requests a byte range of the part with the given digest.
+
+    Attributes:
+        is_copy: Whether the bytes are for a peer copy, so that the transfer may be rate-limited.
+    """
 
     run_id: str
     digest: str
@@ -601,13 +731,13 @@ class GetPart(VaultMessage):
 
 
 class PartFollows(VaultMessage):
-    """The wanted bytes follow this message. ``part_length``: the length of the whole part."""
+    """The response to ``GetPart`` that precedes the requested bytes. ``part_length`` is the whole part's size."""
 
     part_length: Count
 
 
 class NoPart(VaultMessage):
-    """This vault does not have the part."""
+    """The response to ``GetPart`` if the vault does not hold the part."""
 
 
 _DECODER: Final = msgspec.msgpack.Decoder(functools.reduce(operator.or_, VaultMessage.__subclasses__()))
@@ -618,7 +748,11 @@ def encode(message: VaultMessage) -> bytes:
 
 
 def decode(data: bytes | bytearray | memoryview) -> VaultMessage:
-    """Return the checked message. Raises RecordError if the bytes are not one complete message."""
+    """Deserialize and validate a message.
+
+    Raises:
+        RecordError: If the bytes are not exactly one valid message.
+    """
     try:
         message: VaultMessage = _DECODER.decode(data)
     except (msgspec.DecodeError, ValueError, OverflowError, RecursionError) as error:

@@ -1,14 +1,13 @@
-"""Which nodes hold copies of which node's state.
+"""Decide which nodes hold the peer copies of each node's snapshots.
 
-Source: GEMINI (Wang et al., SOSP 2023, doi 10.1145/3600006.3613145), section 4. With N nodes and m copies (the node's
-own one included), groups of m nodes hold each other's states. A state is lost only if a whole group is lost at once. No
-placement with as many copies has fewer such sets of nodes. If m does not divide N, the last group is larger and forms a
-ring: each node's copies are on the next m - 1 nodes.
+The scheme follows GEMINI (Wang et al., SOSP 2023, doi 10.1145/3600006.3613145), section 4. With N nodes and m copies,
+including the original, groups of m nodes hold each other's snapshots. A snapshot is lost only if a whole group fails at
+once, and no other placement with m copies has fewer such fatal sets of nodes. If m does not divide N, the last group is
+larger and forms a ring, in which each node replicates to the next m - 1 nodes.
 
-The nodes of one failure domain are lost together, so a group should not have two of them. The nodes are sorted by
-domain and dealt to the groups in turn. Then no group of N / m gets two nodes of one domain, unless the domain has more
-nodes than there are groups. Copies that still share a domain are moved one by one, to the least loaded node of another
-domain.
+Nodes in one failure domain fail together, so a group should not contain two of them. The nodes are sorted by domain and
+assigned to the N / m groups round-robin, which separates a domain's nodes unless they outnumber the groups. Copies that
+still share a domain are then moved, one at a time, to the least loaded node of another domain.
 """
 
 from collections import Counter
@@ -27,11 +26,16 @@ class PlacedHost:
 def place_copies(
     active: Sequence[PlacedHost], copies: int, standbys: Sequence[PlacedHost] = ()
 ) -> dict[str, tuple[str, ...]]:
-    """Return, for each active node, the other nodes that hold copies of its state.
+    """Choose the nodes that hold peer copies for each active node. The order of the hosts does not matter.
 
-    These are ``copies`` - 1 nodes, or fewer if there are not enough. The order of the hosts does not matter. Standbys
-    hold copies if there are too few active nodes, or if all of them are in one domain. To separate domains, no node
-    gets more than 2 * (``copies`` - 1) copies.
+    Args:
+        active: The nodes that run workers.
+        copies: The wanted number of copies of each snapshot, including the original.
+        standbys: Idle nodes, which hold peer copies if the active nodes are too few or all in one failure domain.
+
+    Returns:
+        The ``copies - 1`` peers of each active node, or fewer if there are not enough nodes. Separating failure domains
+        never raises a node's load above ``2 * (copies - 1)`` peer copies.
     """
     sorted_active = sorted(active, key=lambda host: (host.domain, host.node_id))
     sorted_standbys = sorted(standbys, key=lambda host: (host.domain, host.node_id))
@@ -41,17 +45,19 @@ def place_copies(
     for members in form_groups([host.node_id for host in sorted_active], copies):
         ring = _order_ring(members, domains, copies)
         offsets = range(1, min(copies, len(ring)))
-        for index, node_id in enumerate(ring):  # in a group of ``copies`` nodes, the next ones are all others
+        # In a group of exactly ``copies`` nodes, a node's successors are all other members.
+        for index, node_id in enumerate(ring):
             peers[node_id] = [ring[(index + offset) % len(ring)] for offset in offsets]
 
     _assign_standbys(peers, [host.node_id for host in sorted_standbys], domains, copies)
-    while _separate_domains(peers, domains, copies):  # it ends, since each move leaves one copy less in its own domain
+    # This terminates, because each move reduces the number of copies that share a domain.
+    while _separate_domains(peers, domains, copies):
         pass
     return {host.node_id: tuple(sorted(peers[host.node_id])) for host in sorted_active}
 
 
 def form_groups(node_ids: Sequence[str], copies: int) -> list[list[str]]:
-    """Deal the nodes to groups of ``copies`` in turn. The last group takes the rest, so it may be larger."""
+    """Assign nodes round-robin to groups of size ``copies``. The last group also takes the remainder."""
     num_groups = max(1, len(node_ids) // copies)
     num_assigned = num_groups * copies
     node_groups = [list(node_ids[first:num_assigned:num_groups]) for first in range(num_groups)]
@@ -60,7 +66,7 @@ def form_groups(node_ids: Sequence[str], copies: int) -> list[list[str]]:
 
 
 def _order_ring(members: Sequence[str], domains: Mapping[str, str], copies: int) -> list[str]:
-    """Order a group so that close neighbours are in different domains, as far as a greedy choice finds it."""
+    """Greedily order a group so that nearby nodes in the ring are in different failure domains."""
     remaining = list(members[1:])
     ring = [members[0]]
     while remaining:
@@ -78,6 +84,14 @@ def _order_ring(members: Sequence[str], domains: Mapping[str, str], copies: int)
 def _assign_standbys(
     peers: dict[str, list[str]], standbys: Sequence[str], domains: Mapping[str, str], copies: int
 ) -> None:
+    """Add standbys as peers of the nodes that have too few, preferring unused failure domains and low load.
+
+    Args:
+        peers: The peers of each active node. Updated in place.
+        standbys: The node ids of the standbys.
+        domains: The failure domain of each node.
+        copies: The wanted number of copies of each snapshot, including the original.
+    """
     loads = Counter[str]()
     for node_id, holders in peers.items():
         missing_copies = copies - 1 - len(holders)
@@ -90,14 +104,21 @@ def _assign_standbys(
 
 
 def _separate_domains(peers: dict[str, list[str]], domains: Mapping[str, str], copies: int) -> bool:
-    """Move copies that would be lost together with their domain. Return whether any moved, which may free room.
+    """Move peer copies that share a failure domain with another copy of the same snapshot.
 
-    ``domain``: has the active nodes first.
+    Args:
+        peers: The peers of each active node. Updated in place.
+        domains: The failure domain of each node. Active nodes come first, so they win ties against standbys.
+        copies: The wanted number of copies of each snapshot, including the original.
+
+    Returns:
+        Whether any copy moved, which may have freed capacity for further moves.
     """
     loads = Counter(holder for holders in peers.values() for holder in holders)
     max_load = 2 * (copies - 1)
     moved = False
-    exhausted: set[frozenset[str]] = set()  # outside these domains no node has room, until the next move
+    # Sets of domains outside of which no node has capacity. Valid until the next move.
+    exhausted: set[frozenset[str]] = set()
     for node_id, holders in peers.items():
         for index, holder in enumerate(holders):
             used_domains = [domains[node] for node in (node_id, *holders[:index])]

@@ -1,11 +1,12 @@
-"""Decide whether what a program has done explains a difference between its replicas. Pure.
+"""Decide whether the program's own actions explain a mismatch between its replicas.
 
-A hardware fault changes no learning rate, and raises none of the version counters with which torch counts in-place
-operations. So a difference that first appears after one of these is no evidence of corruption. The exception is a
-write to a single tensor on only some ranks: that is how a drill plants a fault, and programs hardly do it.
+A hardware fault does not change a learning rate, nor does it increment the version counters with which PyTorch tracks
+in-place operations. A mismatch that first appears after such an action therefore does not indicate corruption. The
+exception is a write to a single tensor on only some ranks: drills inject faults that way, and programs rarely do it.
 
-Writes through ``.data`` raise no counter, and show only in the values. They explain a difference if they have changed
-several parameters, and more often on some replicas than on others. Replicas that all clip their weights stay compared.
+Writes through ``.data`` increment no version counter, and are visible only in the values. They explain a mismatch if
+they changed several parameters, and did so more often on some replicas than on others. Replicas that all clip their
+weights are therefore still compared.
 """
 
 from __future__ import annotations
@@ -18,14 +19,14 @@ RATES_MODULUS = 1 << 62
 
 @dataclass(frozen=True, slots=True)
 class ProgramChanges:
-    """Totals of one worker since it started.
+    """Counts the program's actions that can make replicas differ, cumulatively since the worker started.
 
     Attributes:
         writes: How often the program has changed trained parameters outside of its optimizers.
-        large_writes: How many of these writes have changed several parameters. The first step whose gradients are no
-            longer averaged counts as one.
+        large_writes: How many of these writes changed several parameters. The first step whose gradients are no longer
+            averaged also counts as a large write.
         rates: The sum of the hashes of the learning rates of all steps, modulo ``RATES_MODULUS``.
-        updates: The optimizer steps that ``rates`` covers.
+        updates: The number of optimizer steps that ``rates`` covers.
         rewrites: How often the values of several parameters have changed between two optimizer steps.
     """
 
@@ -36,7 +37,7 @@ class ProgramChanges:
     rewrites: int = 0
 
     def since(self, earlier: ProgramChanges) -> ProgramChanges:
-        """Return what the program has done after the worker had the ``earlier`` totals."""
+        """Return the difference between these counters and an earlier reading from the same worker."""
         return ProgramChanges(
             writes=self.writes - earlier.writes,
             large_writes=self.large_writes - earlier.large_writes,
@@ -47,11 +48,15 @@ class ProgramChanges:
 
 
 def explain_difference(changes: Collection[ProgramChanges]) -> str:
-    """Return why replicas may differ, or an empty string. ``changes``: of each, since they were last equal."""
+    """Describe the program's action that may have made replicas differ, or return an empty string.
+
+    Args:
+        changes: The changes on each replica since the replicas last agreed.
+    """
     if any(change.large_writes > 0 for change in changes) or all(change.writes > 0 for change in changes):
         return "the program changed parameters outside of its optimizer, or did not average their gradients"
 
-    # A replica that has missed a comparison counts from another step, so its sums cannot be compared.
+    # A replica that missed a comparison counts from a different step, so compare only equal numbers of updates.
     num_spans = len({change.updates for change in changes})
     if len({(change.updates, change.rates) for change in changes}) > num_spans:
         return "the replicas used different learning rates"

@@ -1,16 +1,16 @@
-"""Choose the step that a new group restores: the newest one that every rank can restore completely. Pure.
+"""Choose the step that a new worker group restores: the newest step that every rank can restore completely.
 
-The input is what the live vaults report. A part may come from any vault that has the same content. All ranks restore
-the same key, so states of different steps or generations never mix. A key is skipped if
+The choice is a pure function of the live vaults' inventories. A part may come from any vault that holds the same
+content. All ranks restore the same key, so states from different steps or generations never mix. A key is skipped if:
 
-- it is banned, because it is damaged or has led to a failure;
-- it holds values that are not finite;
-- it is doubted, because silent corruption may have reached it, unless nothing else is left (``choose_suspect_step``);
-- its replicas differ, and the group had no time to compare them;
-- it belongs to a group of another shape, and the new group can not reshard it. If such a key is complete in files, no
-  older one is chosen either.
+- It is banned, because it is damaged or has led to a failure.
+- It contains non-finite values.
+- It is suspected of silent data corruption, unless no other key is left (see ``choose_suspect_step``).
+- Its replicas differ, and the group failed before it could compare them.
+- It has a different topology, and the new group cannot reshard it. If such a key has a complete checkpoint, no older
+  key is chosen either.
 
-A key of another number of ranks is complete if all its old ranks are, since each new rank may need any of them.
+A key with a different world size is complete only if all old ranks are, because a new rank may need any of them.
 """
 
 from __future__ import annotations
@@ -47,20 +47,24 @@ _SOURCE_LABELS: dict[RestoreSource, str] = {
 }
 _MAX_SHOWN = 3
 _MAX_EXTRA_HOLDERS = 2
-"""How many of the nodes that have a part are named to a slot that lacks it."""
+"""The maximum number of additional nodes that a slot is told about for a part that it lacks."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RestoreChoice:
-    """The step to restore. ``reason`` continues the sentence "resumes at ...".
+    """The key that a new worker group restores, and where its parts come from.
 
-    ``source``: for each slot, the most distant place that any part of its ranks comes from. ``local``: the node's own
-    memory; ``replica``: the shared part of another live rank; ``peer``: a copy in another vault; ``durable``: files.
-    ``holders``: for each slot, the few other nodes whose reports describe its snapshots, or that have parts it lacks.
-    ``incomplete``: the newer keys that are skipped only because parts of them are in no report.
-
-    ``topology``: that of the key, if it is not the new group's. If its number of ranks differs too, ``source`` is that
-    of the slot's donors (``durable`` if any old rank needs files), and ``holders`` is by slot of the *old* group.
+    Attributes:
+        source: For each slot, the most distant source of any of its parts: ``local`` (the node's memory), ``replica``
+            (the shared part of another live rank), ``peer`` (a peer copy) or ``durable`` (a checkpoint). If the world
+            size has changed, it refers to the slot's donor ranks, and is ``durable`` if any old rank needs a
+            checkpoint.
+        trust: Whether the snapshots of all ranks were checked for silent data corruption.
+        reason: An explanation that completes the sentence "resumes at ...".
+        topology: The key's topology if it differs from that of the new group, and otherwise empty.
+        holders: For each slot, the few other nodes whose inventories describe its snapshots or hold parts that it
+            lacks. If the world size has changed, the slots are those of the *old* group.
+        incomplete: The newer keys that were skipped only because some of their parts are in no inventory.
     """
 
     step: int
@@ -75,9 +79,12 @@ class RestoreChoice:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NothingToRestore:
-    """No step can be restored. ``lost``: there was a state; otherwise the run begins at step 0.
+    """Explains why no step can be restored.
 
-    ``refused``: there is a state, but of a group of another shape. ``incomplete``: as in ``RestoreChoice``.
+    Attributes:
+        is_state_lost: Whether the run has had a restorable state. If not, it simply starts at step 0.
+        is_incompatible: Whether a state exists, but has a different topology.
+        incomplete: The keys that were skipped only because some of their parts are in no inventory.
     """
 
     reason: str
@@ -97,11 +104,20 @@ def choose_restore_step(
     suspect_ranges: tuple[SuspectStepRange, ...] = (),
     can_reshard: bool = False,
 ) -> RestoreChoice | NothingToRestore:
-    """Return the newest key that all ranks can restore, or why there is none.
+    """Pick the newest key that every rank can restore.
 
-    ``holdings``: one fresh record for each live vault. ``slots``: the node of each slot in the new group. ``trusted``:
-    the newest key that may be restored, None for no limit. ``doubts``: those of earlier generations.
-    ``reshards``: a key of another topology may be chosen.
+    Args:
+        inventories: One current inventory per live vault, or an index built from them.
+        slots: The node id of each slot in the new group.
+        local_world_size: The number of ranks per node in the new group.
+        topology: The shape of the new group, from ``encode_topology``.
+        banned: The keys that must not be restored.
+        trusted: The newest key that may be restored, or None for no limit.
+        suspect_ranges: The suspect steps from earlier generations.
+        can_reshard: Whether a key with a different topology may be chosen.
+
+    Returns:
+        The key and its sources, or the reason why no key can be restored.
     """
     index = inventories if isinstance(inventories, SnapshotIndex) else SnapshotIndex.build(inventories)
     if trusted is not None:
@@ -136,7 +152,8 @@ def choose_restore_step(
 
         lacks_ranks = step.complete_checkpoint is None and len(step.by_rank) < len(saved_slots) * saved_local_size
         if len(rejections) >= _MAX_SHOWN and lacks_ranks:
-            rejections.append(f"{_describe_key(key)} is incomplete")  # only counted; a search would read all other keys
+            # This rejection is only counted, not shown. Finding the missing parts would scan all other keys.
+            rejections.append(f"{_describe_key(key)} is incomplete")
             if not exclusion:
                 incomplete.append(key)
             continue
@@ -174,10 +191,18 @@ def choose_suspect_step(
     earlier: tuple[SuspectStepRange, ...],
     suspect_ranges: tuple[SuspectStepRange, ...],
 ) -> tuple[RestoreChoice, tuple[SuspectStepRange, ...]] | None:
-    """Return a doubted state and the doubts that remain, if no other state is left. That is better than step 0.
+    """Fall back to a suspect key when no trusted key is left, which is better than restarting from step 0.
 
-    A state that only the newest doubt covers is preferred to one that an ``earlier`` doubt has rolled back. States that
-    the run has given up, with a doubt about all steps, are never taken.
+    A key that has only just become suspect is preferred over a key that was rolled back earlier. Keys that the run has
+    abandoned, with a suspect range that starts at step 0, are never chosen.
+
+    Args:
+        choose_with: Calls ``choose_restore_step`` with the given suspect ranges.
+        earlier: The suspect ranges from before the current fault.
+        suspect_ranges: The current suspect ranges.
+
+    Returns:
+        The choice and the suspect ranges that remain in force, or None if still no key can be restored.
     """
     abandoned = tuple(suspect for suspect in earlier if suspect.step == 0)
     for enforced_ranges in (earlier, abandoned):
@@ -193,7 +218,7 @@ def choose_suspect_step(
 def find_copies(
     inventories: Iterable[SnapshotInventory], key: tuple[int, int], ranks: Iterable[int]
 ) -> tuple[SnapshotInfo, ...]:
-    """Return the copies of one key for some ranks. A vault that prepares the key learns the digests from them."""
+    """Collect the inventory entries of a key for some ranks. They tell a restoring vault the expected digests."""
     wanted = set(ranks)
     return tuple(
         copy
@@ -205,11 +230,18 @@ def find_copies(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SnapshotIndex:
-    """All reported copies, by key. Thousands of nodes report some hundred thousand, so little is done for each.
+    """The entries of all inventories, indexed by key.
 
-    ``nodes``: for each of ``copies``, the node that has reported it. ``samples``: enough copies to order the keys.
-    ``unlisted``, ``unreadable``: those of ``SnapshotInventory``, by node. While one of them is not empty, files may hold a state
-    that is not in ``copies``.
+    Thousands of nodes report several hundred thousand entries, so the work per entry must stay small. While
+    ``unlisted`` or ``unreadable`` is not empty, checkpoints may exist that are not in the index.
+
+    Attributes:
+        copies: The entries of each key.
+        nodes: The node that reported each entry, parallel to ``copies``.
+        samples: A subset of the entries that is sufficient for ``newest_first``.
+        nodes_with_progress: The nodes whose inventory has ``ever`` set.
+        unlisted: ``SnapshotInventory.unlisted``, by node.
+        unreadable: ``SnapshotInventory.unreadable``, by node.
     """
 
     copies: dict[SnapshotKey, list[SnapshotInfo]] = field(default_factory=dict)
@@ -250,14 +282,16 @@ class SnapshotIndex:
 
     @property
     def has_files(self) -> bool:
+        """Whether any inventory lists a checkpoint file, even of an incomplete checkpoint."""
         return any(copy.place == "durable" and copy.has for copies in self.copies.values() for copy in copies)
 
     def has_checkpoint(self, key: SnapshotKey) -> bool:
+        """Return whether the key has a complete checkpoint."""
         files = {copy.rank: copy for copy in self.copies[key] if copy.place == "durable"}
         return any(copy.for_all for copy in self.copies[key]) or bool(complete_checkpoints(files.values()))
 
     def index_step(self, key: SnapshotKey, topology: str, local_world_size: int) -> _StepIndex:
-        """Return the copies of one key by rank. A decision asks again for each group that it considers."""
+        """Index one key's entries by rank. Cached, because the planner asks again for each candidate group."""
         if (key, topology, local_world_size) not in self._steps:
             step = _StepIndex(key, local_world_size)
             self._steps[key, topology, local_world_size] = step
@@ -265,7 +299,13 @@ class SnapshotIndex:
         return self._steps[key, topology, local_world_size]
 
     def locate_parts(self, digests: Set[str], key: SnapshotKey, searched_nodes: Set[str] | None) -> _PartLocations:
-        """Return where the parts with these digests are. Of other keys, look only at ``homes``, unless that is None."""
+        """Find the vaults and checkpoints that hold the given parts.
+
+        Args:
+            digests: The digests of the parts.
+            key: The key to restore, whose entries are searched on all nodes.
+            searched_nodes: The nodes on which other keys are searched too, or None for all nodes.
+        """
         locations = _PartLocations()
         if not digests:
             return locations
@@ -288,11 +328,13 @@ class SnapshotIndex:
 
 @dataclass(slots=True)
 class _StepIndex:
-    """The copies of one key.
+    """The inventory entries of one key, indexed by rank, slot and node.
 
-    - ``by_rank``: those that fit the group. ``complete_checkpoint``: one of them that stands for complete files, with its node.
-    - ``describers``: by slot, the nodes that have reported one of them.
-    - ``in_memory``: by node, the digest and length of the parts in its memory.
+    Attributes:
+        complete_checkpoint: An entry that represents a complete checkpoint, and the node that reported it.
+        by_rank: The entries that have the requested topology.
+        reporters: For each slot, the ordered set of nodes that reported such an entry.
+        in_memory: For each node, the length of each part in its memory, by digest.
     """
 
     key: SnapshotKey
@@ -323,7 +365,7 @@ class _StepIndex:
         return range(slot * self.local_world_size, (slot + 1) * self.local_world_size)
 
     def local_trusts(self, slot: int, node: str) -> tuple[Trust | None, ...]:
-        """Return for each rank of the slot how far its snapshot on this node is trusted, None if it is not there."""
+        """Return the trust level of each of the slot's snapshots on a node, or None where the node lacks it."""
         if (slot, node) not in self._trusts:
             parts = self.in_memory.get(node, {})
             self._trusts[slot, node] = tuple(
@@ -334,7 +376,13 @@ class _StepIndex:
 
 @dataclass(frozen=True, slots=True)
 class _PartLocations:
-    """For each part (digest and length): the ``nodes`` that have it in memory, and the ``ranks`` whose it is there."""
+    """The locations of parts, keyed by digest and length.
+
+    Attributes:
+        nodes: The ordered set of nodes that hold each part in memory.
+        ranks: The ranks whose snapshots in memory contain each part.
+        durable: The parts that are in a checkpoint.
+    """
 
     nodes: defaultdict[tuple[str, int], dict[str, None]] = field(default_factory=lambda: defaultdict(dict))
     ranks: defaultdict[tuple[str, int], set[int]] = field(default_factory=lambda: defaultdict(set))
@@ -343,7 +391,12 @@ class _PartLocations:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Availability:
-    """``holders``: for each part that must come from another vault, the nodes that have it."""
+    """Describes how one rank can obtain its snapshot.
+
+    Attributes:
+        missing: The names of the parts that are not available anywhere.
+        holders: For each part that must be fetched from another vault, the nodes that hold it.
+    """
 
     source: RestoreSource = "local"
     missing: tuple[str, ...] = ()
@@ -351,11 +404,12 @@ class _Availability:
     holders: tuple[Collection[str], ...] = ()
 
     def distance(self) -> tuple[int, int, bool]:
+        """Return a sort key that prefers complete, then nearby, then certified snapshots."""
         return len(self.missing), _SOURCE_DISTANCE[self.source], self.trust != "verified"
 
 
 def _locate_remote_ranks(index: SnapshotIndex, step: _StepIndex, slots: Mapping[int, str]) -> dict[int, _Availability]:
-    """Return where the ranks get their snapshots that their own node can not serve. Only they need a search."""
+    """Find the best source for each rank whose node does not hold its snapshot. Other ranks need no search."""
     remote_ranks: dict[int, str] = {}
     for slot, node in slots.items():
         local_trusts = step.local_trusts(slot, node)
@@ -371,11 +425,12 @@ def _locate_remote_ranks(index: SnapshotIndex, step: _StepIndex, slots: Mapping[
         checkpoint, _ = step.complete_checkpoint
         from_files.append(_Availability(source="durable", trust=checkpoint.trust))
 
-    # Another node seldom has a part in a copy of another key, so all nodes (None) are searched only if needed.
+    # Other nodes rarely hold a needed part under a different key, so search all nodes (None) only if necessary.
     for searched_nodes in (set(remote_ranks.values()), None):
         locations = index.locate_parts(digests, step.key, searched_nodes)
         best_by_rank = {}
-        for rank, node in remote_ranks.items():  # the nearest complete copy counts; vaults may disagree about digests
+        # Vaults may disagree about a snapshot's digests, so take the nearest complete copy.
+        for rank, node in remote_ranks.items():
             candidates = [_availability(locations, copy, node) for copy in copies[rank]] + from_files
             best_by_rank[rank] = min(candidates, key=_Availability.distance, default=_Availability(missing=PART_NAMES))
         may_improve = any(
@@ -387,7 +442,7 @@ def _locate_remote_ranks(index: SnapshotIndex, step: _StepIndex, slots: Mapping[
 
 
 def _local_trust(copies: Sequence[SnapshotInfo], parts: Mapping[str, int]) -> Trust | None:
-    """Return the trust of a rank's most trusted copy, None if not all of that copy is among these parts."""
+    """Return the trust level of a rank's most trusted snapshot, or None if ``parts`` lacks one of its parts."""
     if not copies:
         return None
     best = copies[0]
@@ -402,6 +457,7 @@ def _local_trust(copies: Sequence[SnapshotInfo], parts: Mapping[str, int]) -> Tr
 
 
 def _availability(locations: _PartLocations, copy: SnapshotInfo, node: str) -> _Availability:
+    """Determine from where a node can get the parts of a snapshot."""
     sources: list[RestoreSource] = ["local"]
     missing = []
     remote_holders = []
@@ -429,6 +485,7 @@ def _availability(locations: _PartLocations, copy: SnapshotInfo, node: str) -> _
 def _slot_sources(
     step: _StepIndex, remote_ranks: dict[int, _Availability], slots: Mapping[int, str]
 ) -> dict[int, RestoreSource]:
+    """Compute ``RestoreChoice.source`` for a key with an unchanged world size."""
     source: dict[int, RestoreSource] = dict.fromkeys(sorted(slots), "local")
     for rank, availability in remote_ranks.items():
         slot = rank // step.local_world_size
@@ -439,7 +496,14 @@ def _slot_sources(
 def _resized_slot_sources(
     step: _StepIndex, remote_ranks: dict[int, _Availability], slots: Mapping[int, str], local_world_size: int
 ) -> dict[int, RestoreSource]:
-    """Return ``RestoreChoice.source`` for a key of another number of ranks. ``found``: all of these."""
+    """Compute ``RestoreChoice.source`` for a key with a different world size.
+
+    Args:
+        step: The inventory entries of the key.
+        remote_ranks: The availability of every rank of the old group.
+        slots: The node id of each slot in the new group.
+        local_world_size: The number of ranks per node in the new group.
+    """
     if any(availability.source == "durable" for availability in remote_ranks.values()):
         return dict.fromkeys(sorted(slots), "durable")
 
@@ -455,6 +519,7 @@ def _resized_slot_sources(
 def _choose_holders(
     step: _StepIndex, remote_ranks: dict[int, _Availability], slots: Mapping[int, str]
 ) -> dict[int, tuple[str, ...]]:
+    """Compute ``RestoreChoice.holders``, the nodes that each slot asks for its parts."""
     extra_holders: defaultdict[int, set[str]] = defaultdict(set)
     for rank, availability in remote_ranks.items():
         slot = rank // step.local_world_size
@@ -478,6 +543,7 @@ def _choose_holders(
 def _exclusion_reason(
     step: _StepIndex, banned: frozenset[tuple[int, int]], suspect_ranges: tuple[SuspectStepRange, ...]
 ) -> str:
+    """Return why a key must not be restored even if it is complete, or an empty string."""
     if any(doubt.covers(step.key) for doubt in suspect_ranges):
         return "is not trusted any more"
     if step.key in banned:
@@ -488,9 +554,12 @@ def _exclusion_reason(
 
 
 def find_replica_mismatch(index: SnapshotIndex, key: SnapshotKey, topology: str) -> str:
-    """Return why the key is corrupt, or "". Compares ranks that were equal in the newest verified key.
+    """Check that the ranks which agreed at the previous certified key also agree at ``key``.
 
-    A failure may come before the group has compared its newest snapshots.
+    This is needed because a failure can occur before the coordinator has compared the newest snapshots.
+
+    Returns:
+        The reason why the key may be corrupt, or an empty string.
     """
 
     def shared_parts(stored_key: SnapshotKey) -> dict[int, StatePart]:
@@ -528,6 +597,16 @@ def _build_choice(
     rejections: list[str],
     other_topology: str,
 ) -> RestoreChoice:
+    """Build the ``RestoreChoice`` for a key, including its explanation.
+
+    Args:
+        step: The inventory entries of the chosen key.
+        remote_ranks: The availability of each rank whose node does not hold its snapshot.
+        slots: The node id of each slot. If the world size has changed, the old slots with empty node ids.
+        source: The source of each slot in the new group.
+        rejections: The reasons why newer keys were skipped.
+        other_topology: The key's topology if it differs from that of the new group, and otherwise empty.
+    """
     key = step.key
     descriptions = []
     for name in _SOURCE_DISTANCE:

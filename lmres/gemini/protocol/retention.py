@@ -1,7 +1,7 @@
-"""Which checkpoints stay in files. Pure.
+"""The rules for which checkpoints are kept.
 
-``files.layout.prune`` asks ``Retention.should_keep`` about each step, for every writer and also to make room on a full disk.
-The steps that stay in any case are listed in that module.
+``files.layout.prune`` consults ``Retention.should_keep`` before it deletes a step, for every kind of writer and also
+when it frees space on a full disk. ``files.layout`` lists the steps that are never deleted, regardless of these rules.
 """
 
 from collections.abc import Collection, Iterable
@@ -19,10 +19,11 @@ def is_permanent_step(step: int, keep_every: int) -> bool:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Retention:
-    """The rules for which checkpoints stay. ``lmres.enable`` has no policy, and uses the defaults.
+    """The checkpoint retention settings. ``lmres.enable`` has no policy, and uses the defaults.
 
-    - ``newest``: how many of the newest complete steps stay (``checkpoint.durable.keep``).
-    - ``every``: its multiples stay (``checkpoint.durable.keep_every``); 0 for none.
+    Attributes:
+        newest: The number of newest complete checkpoints to keep (``checkpoint.durable.keep``).
+        every: Multiples of this step number are kept permanently (``checkpoint.durable.keep_every``). 0 disables that.
     """
 
     newest: int = 2
@@ -33,21 +34,21 @@ class Retention:
             raise ValueError(f"retention: at least one checkpoint must be kept, found {self.newest}")
 
     def recent(self, complete: Iterable[SnapshotKey], started: Iterable[SnapshotKey] = ()) -> list[SnapshotKey]:
-        """Return the steps that stay because they are new, the newest first. Older ones stay only if ``stays`` says so.
+        """Return the checkpoints to keep because they are recent, newest first. Older ones need ``should_keep``.
 
         Args:
-            complete: The steps that all ranks have written.
-            begun: Steps that some ranks have written. The newest few stay, since they may still become complete.
+            complete: The keys that all ranks have written.
+            started: The keys that some ranks have written. The newest few are kept, because they may still complete.
         """
         newest = sorted(complete, reverse=True)[: self.newest]
         incomplete = sorted({key for key in started if not newest or key > newest[0]}, reverse=True)
         return incomplete[:_MAX_INCOMPLETE] + newest
 
     def should_keep(self, key: SnapshotKey, steps: Collection[SnapshotKey]) -> bool:
-        """Return whether an old step stays. A rule here keeps what was written; it causes no write.
+        """Return whether to keep a checkpoint that is no longer recent. These rules never trigger a write.
 
         Args:
-            key: The step that would be removed.
-            steps: All steps that have a folder now, for a rule that compares them. Some may be incomplete.
+            key: The checkpoint that is about to be deleted.
+            steps: All keys that currently have a folder, for rules that compare checkpoints. Some may be incomplete.
         """
         return is_permanent_step(key.step, self.every)

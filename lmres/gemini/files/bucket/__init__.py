@@ -1,4 +1,4 @@
-"""Snapshots under a URL. fsspec is imported with the first request, so a run with a folder never loads it."""
+"""Checkpoint storage at a URL. fsspec is imported on the first request, so runs with a local path never load it."""
 
 from lmres.gemini.files.bucket.failures import is_outage
 from lmres.gemini.files.bucket.storage import Bucket

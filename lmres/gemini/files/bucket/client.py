@@ -1,6 +1,7 @@
-"""Single requests to a file system of fsspec. Each has a time limit, and is repeated if its failure may pass.
+"""Send requests to an fsspec file system, with timeouts and with retries after transient failures.
 
-The pauses between tries are random and grow, as all three services ask for. They are longer after throttling.
+Retries use exponential backoff with jitter, as S3, Google Cloud Storage and Azure all recommend. The backoff is longer
+after throttling.
 """
 
 from __future__ import annotations
@@ -27,13 +28,13 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 FillCallback = Callable[[memoryview], None]
-"""Puts the next bytes of a file into the memory. It raises an error instead of giving the last of wrong bytes."""
+"""Fills a buffer with the next bytes of a file. If the data is corrupt, it raises before delivering the end."""
 
 MAX_ATTEMPTS = 5
 BACKOFF_S = 0.25
 THROTTLED_BACKOFF_S = 1.0
 RETRY_WINDOW_S = 30.0
-"""No try but the second begins after this time."""
+"""The time after which a request is no longer retried. The first retry is exempt from this limit."""
 REQUEST_TIMEOUT_S = 60.0
 MIN_BYTES_PER_S = 256 << 10
 PART_BYTES = 16 << 20
@@ -41,51 +42,59 @@ MAX_PARTS = 10_000
 ABORT_TIMEOUT_S = 5.0
 _RECONNECT_AFTER_S = 10.0
 _AZURE_BLOCKS = 4
-_jitter = random.SystemRandom()  # hosts must not pause alike, and the program's generator must stay untouched
+# The jitter must differ between hosts, and must not advance the program's random number generator.
+_jitter = random.SystemRandom()
 
 
 @dataclass(frozen=True, slots=True)
 class BucketEntry:
-    """A file, or a folder if ``size`` is None. ``version`` changes with the content; empty if the store has none."""
+    """The metadata of a file or folder.
+
+    Attributes:
+        size: The size of the file in bytes, or None for a folder.
+        version: A tag that changes with the contents, or an empty string if the service provides none.
+    """
 
     size: int | None
     version: str = ""
 
 
 def part_bytes(length: int) -> int:
-    """Return the size of the parts of an upload, in whole MiB."""
+    """Return the part size for a multipart upload of ``length`` bytes. It is a multiple of 1 MiB."""
     min_part_mib = -(-length // (MAX_PARTS << 20))  # rounded up
     return max(PART_BYTES, min_part_mib << 20)
 
 
 def request_timeout_s(length: int = 0) -> float:
+    """Return the timeout for a request that transfers ``length`` bytes."""
     return REQUEST_TIMEOUT_S + length / MIN_BYTES_PER_S
 
 
 class BucketClient:
-    """The connection to one bucket or server, for any thread. Methods raise the errors of ``failures.translate_error``."""
+    """A thread-safe client for one bucket or server. Its methods raise the errors of ``translate_error``."""
 
     reports_http_status = False
-    """Whether each error that comes from the store has its HTTP status."""
+    """Whether every error from the service carries an HTTP status."""
 
     def __init__(self, root: Url) -> None:
         self.root = root
         self._service = SERVICES.get(root.scheme)
         self.is_object_store = self._service is not None
-        """An object store: it has no folders, and an object appears as a whole."""
+        """Whether the service has no real folders, and creates objects atomically."""
         self._is_azure = self._service is not None and self._service.extra == "azure"
         self._lock = threading.Lock()
         self._fs: AbstractFileSystem | None = None
         self._connected_at_s = 0.0
 
     def options(self, configured: dict[str, object]) -> dict[str, object]:
-        """Return the arguments for the back end. ``configured``: those in the user's configuration of fsspec."""
+        """Return the keyword arguments for the fsspec backend, given those from the user's fsspec configuration."""
         timeouts: dict[str, object] = {"connection_timeout": 10, "read_timeout": int(REQUEST_TIMEOUT_S)}
         if not self._is_azure:
             return {}
         return {**timeouts, "max_concurrency": _AZURE_BLOCKS, **configured}
 
     def _key(self, url: Url) -> str:
+        """Return a URL's object key within the bucket."""
         return str(url)[len(str(self.root)) + 1 :]
 
     def _connect(self) -> AbstractFileSystem:
@@ -93,7 +102,7 @@ class BucketClient:
 
         configured = {}
         if self._service is not None:
-            # Without a handler, Python prints the back end's errors with their signed URLs.
+            # Without a handler, Python would print the backend's errors, including their signed URLs.
             logging.getLogger(self._service.package).addHandler(logging.NullHandler())
             configured = fsspec.config.conf.get(self._service.section, {})
         options = self.options(configured)
@@ -101,7 +110,13 @@ class BucketClient:
         return fs
 
     def request(self, url: Url, call: Callable[[AbstractFileSystem], T], *, max_attempts: int | None = None) -> T:
-        """Return the result of a call that gets the file system."""
+        """Run an operation on the file system, connecting if needed and retrying transient failures.
+
+        Args:
+            url: The target of the operation, for error messages.
+            call: The operation, which must enforce its own timeout.
+            max_attempts: Overrides ``MAX_ATTEMPTS``.
+        """
         deadline_s = time.monotonic() + RETRY_WINDOW_S
         attempts = 0
         while True:
@@ -123,7 +138,7 @@ class BucketClient:
                 kind = classify_error(error, may_be_absent=fs is not None and not self.reports_http_status)
                 last_error = translate_error(kind, error, url)
 
-            # A back end keeps the login that it found first, and some never connect again.
+            # Backends cache the first credentials that they find, and some never reconnect, so drop a stale one.
             is_stale = kind == "refused" or (kind in TRANSIENT_KINDS and not self.is_object_store)
             if kind == "no login" or (is_stale and time.monotonic() > self._connected_at_s + _RECONNECT_AFTER_S):
                 self._fs = None
@@ -136,9 +151,12 @@ class BucketClient:
             time.sleep(_jitter.uniform(0, backoff_s) * 2 ** (attempts - 1))
 
     def _call(self, method: str, url: Url, *arguments: object, length: int = 0, **options: object) -> Any:
+        """Call an fsspec method on a URL, with retries and a timeout that allows for ``length`` bytes."""
+
         def call(fs: AbstractFileSystem) -> object:
             operation = partial(getattr(fs, method), fs._strip_protocol(str(url)), *arguments, **options)
-            if inspect.iscoroutinefunction(getattr(operation.func, "__wrapped__", None)):  # fsspec can cancel it
+            # fsspec can cancel an asynchronous method itself.
+            if inspect.iscoroutinefunction(getattr(operation.func, "__wrapped__", None)):
                 return operation(timeout=request_timeout_s(length))
             return call_with_timeout(request_timeout_s(length), operation)
 
@@ -155,7 +173,7 @@ class BucketClient:
             except FileNotFoundError as error:
                 raise translate_error("no bucket", error, self.root) from None
             except PermissionError:
-                pass  # the right to use objects does not include the right to see their bucket
+                pass  # permission to use objects does not imply permission to inspect their bucket
             return {}
 
         folder_path = self.request(folder, lambda fs: fs._strip_protocol(str(folder))).strip("/")
@@ -174,7 +192,7 @@ class BucketClient:
         self._call("pipe_file", url, data, length=len(data))
 
     def upload(self, url: Url, length: int, fill: FillCallback) -> None:
-        """Write a file of any length. In an object store, it stays as it was if that fails."""
+        """Upload ``length`` bytes from ``fill``. In an object store, a failure leaves the object unchanged."""
         size = part_bytes(length)
         if length <= size:
             data = bytearray(length)
@@ -184,7 +202,16 @@ class BucketClient:
             self.upload_parts(url, length, size, fill)
 
     def upload_parts(self, url: Url, length: int, part_size: int, fill: FillCallback) -> None:
-        """Write through the file of the back end. It repeats requests itself: only it knows what has arrived."""
+        """Upload a large file sequentially, through the backend's file object.
+
+        Retries are left to the backend, because only it knows which bytes have arrived.
+
+        Args:
+            url: The destination.
+            length: The size of the file in bytes.
+            part_size: The size of each uploaded part in bytes.
+            fill: Supplies the contents.
+        """
 
         def request_once(call: Callable[[AbstractFileSystem], T], custom_timeout_s: float = 0) -> T:
             result: T = self.request(
@@ -208,13 +235,13 @@ class BucketClient:
             request_once(lambda _: file.close())
         except BaseException:
             if self.is_object_store:
-                file.closed = True  # or the garbage collector would complete the object with the bytes so far
-            with contextlib.suppress(OSError):  # the first error is reported
+                file.closed = True  # otherwise garbage collection would commit the truncated object
+            with contextlib.suppress(OSError):  # do not mask the original error
                 request_once(lambda _: file.discard() if self.is_object_store else file.close(), ABORT_TIMEOUT_S)
             raise
 
     def _make_parent(self, url: Url) -> None:
-        if not self.is_object_store:  # there it would create the bucket
+        if not self.is_object_store:  # in an object store, ``makedirs`` would create the bucket
             self._call("makedirs", url.parent, exist_ok=True)
 
     def remove(self, url: Url) -> None:
@@ -222,12 +249,14 @@ class BucketClient:
             self._call("rm_file", url)
 
     def remove_empty(self, folder: Url) -> None:
-        """Remove what stands for a folder without files. A writer may have filled it again, so failure is no error."""
+        """Try to delete an empty folder. Errors are ignored, because a writer may have added files again."""
 
         def remove(fs: AbstractFileSystem) -> None:
             if self._service is None:
                 fs.rmdir(str(folder))
-            else:  # Google's hierarchical buckets keep folders, and others reject this. Older gcsfs has no such rmdir.
+            else:
+                # Hierarchical GCS buckets keep empty folders, and flat buckets reject this request. The ``rmdir`` of
+                # older gcsfs versions cannot delete such folders.
                 fs.call("DELETE", "b/{}/folders/{}", self.root.name, f"{self._key(folder)}/")
 
         if self._service is None or self._service.extra == "gcs":

@@ -1,7 +1,8 @@
-"""What an error of a store means: whether to try again, and one sentence for the user, without secrets.
+"""Classify the errors of storage services for retries, and turn them into messages that contain no secrets.
 
-The back ends raise what they like. s3fs even raises FileNotFoundError for a bucket that does not exist. So the kind of
-a failure comes from the status and the code of the service's answer, wherever they are in the chain of causes.
+The exception types of fsspec backends are unreliable. For example, s3fs raises ``FileNotFoundError`` for a missing
+bucket. Failures are therefore classified by the HTTP status and the service's error code, wherever these appear in the
+exception chain.
 """
 
 import errno
@@ -17,7 +18,7 @@ FailureKind = Literal[
     "absent", "no bucket", "no login", "refused", "full", "throttled", "unreachable", "failed", "rejected"
 ]
 TRANSIENT_KINDS: frozenset[FailureKind] = frozenset({"no login", "throttled", "unreachable", "failed"})
-"""Worth another try. A login may be missing only because the host's metadata service was busy."""
+"""The failures that are retried. Credentials may be missing only because the host's metadata service was busy."""
 
 _CODES: dict[FailureKind, str] = {
     "no bucket": "NoSuchBucket InvalidBucketName ContainerNotFound InvalidResourceName",
@@ -41,18 +42,18 @@ _SECRET_NAME = re.compile("SECRET|TOKEN|PASSWORD|_KEY|CONNECTION_STRING")
 
 
 class StoreFailure(OSError):
-    """The store cannot be used at present."""
+    """The storage service is currently unusable."""
 
     def __str__(self) -> str:
         return str(self.strerror)
 
 
 class StoreRefusal(StoreFailure, PermissionError):
-    """The store cannot be used until a person acts."""
+    """The storage service is unusable until an operator intervenes."""
 
 
 def is_outage(error: Exception) -> bool:
-    """Return whether a file could not be read because of the store, which says nothing about the file."""
+    """Return whether a read failed because of the storage service, so that the file itself may be intact."""
     return isinstance(error.__cause__, StoreFailure)
 
 
@@ -64,7 +65,7 @@ def _causes(error: BaseException | None) -> Iterator[BaseException]:
 
 
 def _parse_response(error: BaseException) -> tuple[int, str, str]:
-    """Return the HTTP status, the service's code and its message. The status is 0 if there was no answer."""
+    """Extract the HTTP status, error code and message from an exception. The status is 0 without a response."""
     for cause in _causes(error):
         response = getattr(cause, "response", None)
         if isinstance(response, dict):  # botocore
@@ -75,13 +76,19 @@ def _parse_response(error: BaseException) -> tuple[int, str, str]:
         if isinstance(status, int) and status >= 300:
             code = getattr(cause, "error_code", None) or ""
             return status, getattr(code, "value", code), str(getattr(cause, "message", cause))
-        if str(cause).startswith("Forbidden: "):  # gcsfs: the request, and in the next line the reason
+        if str(cause).startswith("Forbidden: "):  # gcsfs gives the request first, and the reason on the next line
             return 403, "", str(cause).partition("\n")[2]
     return 0, "", str(error)
 
 
 def classify_error(error: BaseException, *, may_be_absent: bool = True) -> FailureKind:
-    """``may_be_absent``: false if a FileNotFoundError without an answer means a file of this host, such as a token."""
+    """Determine the kind of failure behind a backend's exception.
+
+    Args:
+        error: The exception.
+        may_be_absent: Whether a ``FileNotFoundError`` without an HTTP response can refer to the requested object. If
+            false, it refers to a local file such as a token, and counts as missing credentials.
+    """
     status, code, _ = _parse_response(error)
     for kind, codes in _CODES.items():
         if code in codes.split():
@@ -94,9 +101,8 @@ def classify_error(error: BaseException, *, may_be_absent: bool = True) -> Failu
     type_names = " ".join(base.__name__ for cause in _causes(error) for base in type(cause).__mro__)
     if _CREDENTIAL_ERRORS.search(type_names):
         return "no login"
-    if _NETWORK_ERRORS.search(
-        type_names
-    ):  # also with a FileNotFoundError: a back end may have taken silence for absence
+    # This takes precedence over FileNotFoundError, because a backend may report a missing response as a missing file.
+    if _NETWORK_ERRORS.search(type_names):
         return "unreachable"
     if isinstance(error, FileNotFoundError):
         return "absent" if may_be_absent else "no login"
@@ -110,7 +116,7 @@ def classify_error(error: BaseException, *, may_be_absent: bool = True) -> Failu
 
 
 def redact_secrets(text: str) -> str:
-    """Return the first line, without the queries and logins of URLs, and without secrets of the environment."""
+    """Return a message's first line without URL queries, credentials and the values of secret variables."""
     for name, value in os.environ.items():
         if len(value) >= 8 and _SECRET_NAME.search(name):
             text = text.replace(value, f"${name}")
@@ -132,7 +138,7 @@ def _summarize(error: BaseException) -> str:
 
 
 def translate_error(kind: FailureKind, error: BaseException, url: Url) -> OSError:
-    """Return the error for the caller. It does not lead to ``error``, whose text may hold a signed URL."""
+    """Build the ``OSError`` that callers see. It is not chained to ``error``, which may contain a signed URL."""
     if kind == "absent":
         return FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(url))
 

@@ -1,7 +1,8 @@
-"""Uploads to Google Cloud Storage. gcsfs sends the parts of a file one after another, so they go through the XML API.
+"""Parallel multipart uploads to Google Cloud Storage.
 
-gcsfs finds the login and the server, and sends the requests. They are those of ``upload_chunks_concurrently`` in
-Google's own client.
+gcsfs uploads the parts of a file sequentially, so this module uses the XML API, with the same requests as
+``upload_chunks_concurrently`` in Google's client. gcsfs still resolves the credentials and the endpoint, and sends the
+requests.
 """
 
 from __future__ import annotations
@@ -23,10 +24,20 @@ _Response = tuple[Mapping[str, str], bytes]
 
 
 class GcsClient(MultipartClient):
+    """A client for Google Cloud Storage that uploads large objects through the XML multipart API."""
+
     def _xml_request(
         self, method: str, url: Url, query: str, timeout_s: float, data: bytes | bytearray = b""
     ) -> _Response:
-        """Return the headers and the body of the answer. gcsfs repeats the request itself."""
+        """Send a request to the XML API, and return the response's headers and body. gcsfs handles retries.
+
+        Args:
+            method: The HTTP method.
+            url: The object.
+            query: The encoded query string.
+            timeout_s: The timeout of the request.
+            data: The request body.
+        """
 
         def call(fs: AbstractFileSystem) -> _Response:
             path = f"{fs._location}/{self.root.name}/{quote(self._key(url))}?{query}"
@@ -38,12 +49,22 @@ class GcsClient(MultipartClient):
     def _create_upload(self, url: Url) -> str | None:
         try:
             _, body = self._xml_request("POST", url, "uploads", CREATE_TIMEOUT_S)
-        except OSError:  # some buckets, logins and emulators have no such uploads; the other way reports a real failure
+        except OSError:
+            # Some buckets, credentials and emulators do not support multipart uploads. If the failure has another
+            # cause, the sequential upload will report it.
             return None
         match = re.search(rb"<UploadId>([^<]+)", body)
         return match[1].decode() if match else None
 
     def _upload_part(self, url: Url, upload_id: str, number: int, data: bytearray) -> str:
+        """Upload one part with a PUT request, and return its ETag.
+
+        Args:
+            url: The destination object.
+            upload_id: The id from ``_create_upload``.
+            number: The part number, starting at 1.
+            data: The contents of the part.
+        """
         query = urlencode({"partNumber": number, "uploadId": upload_id})
         headers, _ = self._xml_request("PUT", url, query, request_timeout_s(len(data)), data)
         return headers.get("ETag", "")
@@ -51,9 +72,8 @@ class GcsClient(MultipartClient):
     def _complete_upload(self, url: Url, upload_id: str, etags: Sequence[tuple[int, str]]) -> None:
         parts = "".join(f"<Part><PartNumber>{number}</PartNumber><ETag>{tag}</ETag></Part>" for number, tag in etags)
         body = f"<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>"
-        self._xml_request(
-            "POST", url, urlencode({"uploadId": upload_id}), 10 * request_timeout_s(), body.encode()
-        )  # it takes minutes
+        # Completing an upload can take minutes.
+        self._xml_request("POST", url, urlencode({"uploadId": upload_id}), 10 * request_timeout_s(), body.encode())
 
     def _abort_upload(self, url: Url, upload_id: str) -> None:
         self._xml_request("DELETE", url, urlencode({"uploadId": upload_id}), ABORT_TIMEOUT_S)

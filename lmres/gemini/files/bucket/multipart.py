@@ -1,7 +1,8 @@
-"""Upload a large object in parts, many at once. S3 and Google's XML API have the same four requests for that.
+"""Upload a large object in concurrent parts, using the four requests that S3 and Google's XML API share.
 
-One connection carries only some tens of megabytes a second, so the rate depends on the parts in flight. Their number
-begins small and follows the store: on a slow link many parts would all end late, and time out together.
+A single connection carries only tens of megabytes per second, so throughput depends on the number of parts in flight.
+That number starts small and adapts to the observed speed, because on a slow link many concurrent parts would all time
+out together.
 """
 
 import contextlib
@@ -18,14 +19,17 @@ from lmres.gemini.memory import measure_headroom
 
 MIN_IN_FLIGHT = 8
 MAX_IN_FLIGHT = 64
-"""Parts, for all uploads of a client together."""
+"""The maximum number of parts in flight, across all uploads of a client."""
 FAST_PART_S = 4.0
 _MEMORY_SHARE = 1 / 16
-_COPIES_PER_PART = 3  # of each part, in our memory and in that of the back end
+_COPIES_PER_PART = 3  # how often each part is held in memory, including the backend's copies
 
 
 class PartWindow:
-    """Bounds the parts in flight. Each quick part allows one more, up to ``most``, and each slow one takes one away."""
+    """An adaptive semaphore that limits the number of parts in flight.
+
+    Each fast part widens the window by one, up to ``max_size``. Each slow part narrows it, down to ``MIN_IN_FLIGHT``.
+    """
 
     def __init__(self, max_size: int) -> None:
         self.size = MIN_IN_FLIGHT
@@ -47,7 +51,10 @@ class PartWindow:
 
 
 class MultipartClient(BucketClient, ABC):
-    """A client whose uploads share one window. It allows no more parts than a small share of the free memory holds."""
+    """Base class of the clients that upload parts concurrently.
+
+    All uploads of a client share one ``PartWindow``, whose growth is limited to a small share of the free memory.
+    """
 
     def __init__(self, root: Url) -> None:
         super().__init__(root)
@@ -57,27 +64,42 @@ class MultipartClient(BucketClient, ABC):
 
     @abstractmethod
     def _create_upload(self, url: Url) -> str | None:
-        """Begin an upload and return its id. Return None to have the parts sent one after another instead."""
+        """Start a multipart upload and return its id, or return None to fall back to a sequential upload."""
 
     @abstractmethod
     def _upload_part(self, url: Url, upload_id: str, number: int, data: bytearray) -> str:
-        """Send a part and return its tag."""
+        """Upload one part, and return its ETag.
+
+        Args:
+            url: The destination object.
+            upload_id: The id from ``_create_upload``.
+            number: The part number, starting at 1.
+            data: The contents of the part.
+        """
 
     @abstractmethod
     def _complete_upload(self, url: Url, upload_id: str, etags: Sequence[tuple[int, str]]) -> None:
-        """Make the object from the parts with these numbers and tags."""
+        """Assemble the object from the parts with the given numbers and ETags."""
 
     @abstractmethod
     def _abort_upload(self, url: Url, upload_id: str) -> None:
-        """Free the parts, with one short try."""
+        """Abort an upload and delete its parts, in a single attempt with a short timeout."""
 
     def upload(self, url: Url, length: int, fill: FillCallback) -> None:
         super().upload(url, length, fill)
         with contextlib.suppress(IndexError):
-            for _ in range(len(self._pending_aborts)):  # the store answers again
+            for _ in range(len(self._pending_aborts)):  # the service works again, so retry the deferred aborts
                 self._abort_or_defer(*self._pending_aborts.popleft())
 
     def upload_parts(self, url: Url, length: int, part_size: int, fill: FillCallback) -> None:
+        """Upload a large object in concurrent parts, and abort the upload if it fails.
+
+        Args:
+            url: The destination object.
+            length: The size of the object in bytes.
+            part_size: The size of each uploaded part in bytes.
+            fill: Supplies the contents in order, to one thread at a time.
+        """
         upload_id = self._create_upload(url)
         etags = dict[int, str]()
         if upload_id is None:
@@ -111,7 +133,7 @@ class MultipartClient(BucketClient, ABC):
             raise
 
     def _abort_or_defer(self, url: Url, upload_id: str) -> None:
-        """Free the parts of an upload, now or after the next upload that works. They are billed until then."""
+        """Abort an upload now, or else after the next successful upload. Its parts are billed until then."""
         try:
             self._abort_upload(url, upload_id)
         except OSError as error:

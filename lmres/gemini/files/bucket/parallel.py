@@ -1,4 +1,4 @@
-"""Threads for requests. Unlike those of an executor, they never keep a process from ending."""
+"""Run storage requests in daemon threads, which, unlike an executor's threads, never block the process's exit."""
 
 import contextlib
 import threading
@@ -12,9 +12,10 @@ T = TypeVar("T")
 
 
 def run_in_parallel(work: Callable[[T], object], items: Iterable[T], max_threads: int) -> None:
-    """Do the work for each item, in this thread and others. One thread at a time takes the next item.
+    """Call ``work`` for each item, using up to ``max_threads`` threads including the caller's.
 
-    After an error no more work begins. It is raised when all that has begun is over.
+    Only one thread at a time advances the iterator. After an error no new item starts, and the first error is raised
+    once the running items have finished.
     """
     remaining = iter(items)
     lock = threading.Lock()
@@ -29,26 +30,31 @@ def run_in_parallel(work: Callable[[T], object], items: Iterable[T], max_threads
                         return
                     item = next(remaining)
                     if len(started) + 1 < max_threads:
-                        with contextlib.suppress(RuntimeError):  # no more threads: those that run do the work
+                        # If no thread can start, the running threads do the work.
+                        with contextlib.suppress(RuntimeError):
                             thread = threading.Thread(target=run, name="lmres-bucket", daemon=True)
                             thread.start()
                             started.append(thread)
                 work(item)
-                del item  # its memory is free while this thread waits
+                del item  # free the item's memory while this thread waits for the next item
         except StopIteration:
             pass
         except BaseException as error:
             errors.append(error)
 
     run()
-    for thread in started:  # the list grows only while one of them runs
+    for thread in started:  # only a running thread can extend the list, so no thread is missed
         thread.join()
     if errors:
         raise errors[0]
 
 
 def call_with_timeout(timeout_s: float, call: Callable[[], T]) -> T:
-    """Return the result of a call that cannot be interrupted. Raises TimeoutError, and leaves the call to itself."""
+    """Run an uninterruptible call in a daemon thread, and return its result.
+
+    Raises:
+        TimeoutError: If the call does not finish in time. It then keeps running in the background.
+    """
     future = run_in_daemon_thread(call)
     if not wait([future], timeout_s).done:
         raise TimeoutError

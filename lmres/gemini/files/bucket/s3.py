@@ -1,7 +1,7 @@
-"""Requests to S3, and to stores that speak its protocol.
+"""Send requests to S3 and to S3-compatible services.
 
-s3fs finds the login and the server, and sends the requests. Its file operations are not used. They upload the parts of
-a stream one after another or need all bytes as one object, and they hide the error that says why a name was not found.
+s3fs resolves the credentials and the endpoint, and sends the requests. Its file operations are avoided: they either
+upload a stream's parts sequentially or need all bytes in one buffer, and they hide why a name was not found.
 """
 
 from __future__ import annotations
@@ -22,16 +22,18 @@ if TYPE_CHECKING:
     from fsspec.spec import AbstractFileSystem
 
 READ_TIMEOUT_S = 30.0
-_MAX_CONNECTIONS = MAX_IN_FLIGHT + 32  # other requests must not wait for the parts
+_MAX_CONNECTIONS = MAX_IN_FLIGHT + 32  # leave connections for other requests while parts are uploaded
 _DIRECTORY_BUCKET_SUFFIXES = ("--x-s3", "--xa-s3")
-"""How the names of directory buckets and of their access points end. They list only prefixes that end in a slash."""
+"""The name suffixes of directory buckets and their access points, which only list prefixes ending in a slash."""
 
 
 class S3Client(MultipartClient):
+    """A client that calls the S3 API directly to list, upload and delete objects."""
+
     reports_http_status = True
 
     def options(self, configured: dict[str, Any]) -> dict[str, object]:
-        no_retries = {"total_max_attempts": 1}  # ``request`` repeats
+        no_retries = {"total_max_attempts": 1}  # ``request`` handles the retries
         defaults = {"retries": no_retries, "max_pool_connections": _MAX_CONNECTIONS, "read_timeout": READ_TIMEOUT_S}
         return {"config_kwargs": defaults | configured.get("config_kwargs", {})}
 
@@ -43,16 +45,28 @@ class S3Client(MultipartClient):
     def _call_s3(
         self, method: str, url: Url, *, within_s: float = 0, tries: int | None = None, **fields: object
     ) -> Any:
+        """Call an S3 operation on this bucket, and return the response.
+
+        Args:
+            method: The name of the operation, such as ``put_object``.
+            url: The target of the operation, for error messages.
+            within_s: The timeout of each attempt, or 0 for the default.
+            tries: The maximum number of attempts, or None for the default.
+            **fields: The parameters of the operation.
+        """
         fields = {"Bucket": self.root.name, "timeout": within_s or request_timeout_s(), **fields}
         return self.request(url, lambda fs: fs.call_s3(method, **fields, **fs.req_kw), max_attempts=tries)
 
     def _list_prefix(self, url: Url, prefix: str) -> Iterator[tuple[str, BucketEntry]]:
-        """Yield the rest of each name that begins with the prefix. A page may be short or empty, and not the last."""
+        """Yield each entry under a prefix, with the prefix removed from its name.
+
+        A short or empty page is not necessarily the last page.
+        """
         list_page = partial(self._call_s3, "list_objects_v2", url, Prefix=prefix, Delimiter="/")
         while True:
             try:
                 page = list_page()
-            except FileNotFoundError:  # S3 would answer with an empty page
+            except FileNotFoundError:  # invalid, because real S3 would return an empty page
                 page = {}
             if "IsTruncated" not in page or (page["IsTruncated"] and not page.get("NextContinuationToken")):
                 problem = f"the server of {self.root} sent an invalid ListObjectsV2 response: check AWS_ENDPOINT_URL"
@@ -71,7 +85,7 @@ class S3Client(MultipartClient):
         return {name: entry for name, entry in self._list_prefix(folder, prefix) if name}
 
     def entry(self, url: Url) -> BucketEntry:
-        """The answer to HEAD would not distinguish a missing object from a missing bucket."""
+        """Look up an object's metadata. This needs a listing, because HEAD cannot detect a missing bucket."""
         if self.root.name.endswith(_DIRECTORY_BUCKET_SUFFIXES):
             with contextlib.suppress(FileNotFoundError):
                 response = self._call_s3("head_object", url, Key=self._key(url))
@@ -90,13 +104,21 @@ class S3Client(MultipartClient):
         return str(self._call_s3("create_multipart_upload", url, Key=self._key(url))["UploadId"])
 
     def _upload_part(self, url: Url, upload_id: str, number: int, data: bytearray) -> str:
+        """Upload one part with ``UploadPart``, and return its ETag.
+
+        Args:
+            url: The destination object.
+            upload_id: The id from ``_create_upload``.
+            number: The part number, starting at 1.
+            data: The contents of the part.
+        """
         send = partial(self._call_s3, "upload_part", url, Key=self._key(url), UploadId=upload_id)
         return str(send(PartNumber=number, Body=data, within_s=request_timeout_s(len(data)))["ETag"])
 
     def _complete_upload(self, url: Url, upload_id: str, etags: Sequence[tuple[int, str]]) -> None:
         part_list = {"Parts": [{"PartNumber": number, "ETag": tag} for number, tag in etags]}
         complete = partial(self._call_s3, "complete_multipart_upload", url, Key=self._key(url), UploadId=upload_id)
-        complete(MultipartUpload=part_list, within_s=10 * request_timeout_s())  # it takes minutes
+        complete(MultipartUpload=part_list, within_s=10 * request_timeout_s())  # this can take minutes
 
     def _abort_upload(self, url: Url, upload_id: str) -> None:
         self._call_s3(
@@ -108,5 +130,5 @@ class S3Client(MultipartClient):
             self._call_s3("delete_object", url, Key=self._key(url))
 
     def remove_empty(self, folder: Url) -> None:
-        """Mounts make an object for each folder, and some servers keep folders."""
+        """Delete a folder's placeholder object, which bucket mounts create and some servers keep."""
         self.remove(folder / "")

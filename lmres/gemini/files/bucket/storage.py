@@ -1,9 +1,10 @@
-"""The ``Storage`` of a URL.
+"""The ``Storage`` implementation for URLs.
 
-1. Each answer is remembered for one look at the directory, and no longer. A listing answers for all files in it.
-2. Calls that are announced are made at the same time, so a scan takes a few round trips, not one for each file.
-3. A small file is not read again while the store names the same version of it.
-4. When the store has failed a request in spite of all tries, this look asks it nothing more.
+1. A ``Bucket`` instance caches responses for its own lifetime only. A folder listing also answers the metadata queries
+   for all files in that folder.
+2. Prefetched calls run concurrently, so a scan takes a few round trips instead of one per file.
+3. A small file is not downloaded again as long as the service reports the same version.
+4. Once a query has failed despite all retries, the instance fails further queries without sending them.
 """
 
 import contextlib
@@ -33,7 +34,11 @@ _MAX_CACHED_FILES = 1 << 15
 
 @functools.cache
 def get_client(root: Url, pid: int) -> BucketClient:
-    """A forked process gets its own. It keeps that of its parent, since closing it would wait for a thread."""
+    """Return the cached client for a bucket and a process id.
+
+    A forked process gets a new client. The parent's client stays in the cache, because closing it would wait for a
+    thread.
+    """
     service = SERVICES.get(root.scheme)
     if service is SERVICES["s3"]:
         return S3Client(root)
@@ -44,20 +49,33 @@ def get_client(root: Url, pid: int) -> BucketClient:
 
 @functools.lru_cache(_MAX_CACHED_FILES)
 def _read_cached(client: BucketClient, path: Url, size: int, version: str) -> bytes:
+    """Download a small file, and cache its contents across scans.
+
+    Args:
+        client: The client for the file's bucket.
+        path: The file.
+        size: The size of the file in bytes.
+        version: The file's version tag, which only serves as part of the cache key.
+    """
     return client.get(path, 0, size) if size else b""
 
 
 class Bucket:
-    """One look at the files under a URL. ``place``: any URL in the bucket."""
+    """Short-lived, caching access to the files in a bucket. See ``Storage`` for the methods.
+
+    Args:
+        place: Any URL in the bucket.
+    """
 
     def __init__(self, place: Url) -> None:
         self._client = get_client(place.root, os.getpid())
         self._responses: dict[tuple[str, Url], Any] = {}
         self._failure: OSError | None = None
         self.is_atomic = self._client.is_object_store
-        """Whether a file appears with all its bytes, or not at all."""
+        """Whether a file becomes visible only when it is completely written."""
 
     def _cached_request(self, operation: str, path: Url, request: Callable[[Url], T]) -> T:
+        """Send a request at most once, and afterwards return its cached result or raise its cached error."""
         if (operation, path) not in self._responses:
             if self._failure is not None:
                 raise self._failure.with_traceback(None)
@@ -65,7 +83,8 @@ class Bucket:
                 self._responses[operation, path] = request(path)
             except OSError as error:
                 self._responses[operation, path] = error
-                affects_one_file = operation == "read" and isinstance(error, PermissionError)  # it may be archived
+                # A single object can be unreadable because it is archived.
+                affects_one_file = operation == "read" and isinstance(error, PermissionError)
                 if not affects_one_file and not isinstance(error, FileNotFoundError):
                     self._failure = error
 
@@ -95,7 +114,7 @@ class Bucket:
         return size
 
     def check_readable(self, path: Url) -> None:
-        """Only reading shows that."""
+        """Do nothing, because only a read reveals whether an object is readable."""
 
     def read_small(self, path: Url) -> bytes:
         size = self.size(path)
@@ -104,6 +123,14 @@ class Bucket:
         return self._cached_request("read", path, lambda _: read(self._client, path, size, version))
 
     def read(self, path: Url, offset: int, into: memoryview, reached: Callable[[int], None] = lambda _: None) -> None:
+        """Download a byte range of an object with concurrent range requests.
+
+        Args:
+            path: The object to read.
+            offset: The position of the first byte in the object.
+            into: The destination, whose length is the number of bytes to read.
+            reached: Called with the length of the filled prefix of ``into``, by one thread at a time.
+        """
         lock = threading.Lock()
         received_offsets = set[int]()
         contiguous_bytes = 0
@@ -126,7 +153,7 @@ class Bucket:
 
     def ahead(self, call: Callable[[Url], object], paths: Iterable[Url]) -> None:
         def prefetch(path: Url) -> None:
-            with contextlib.suppress(OSError, RecordError):  # the call that was announced raises it
+            with contextlib.suppress(OSError, RecordError):  # the actual call raises the error later
                 call(path)
 
         run_in_parallel(prefetch, paths, MAX_CONCURRENT_REQUESTS)
@@ -158,7 +185,10 @@ class Bucket:
         return ()
 
     def probe(self, directory: Url) -> StorageProbeResult:
-        """Try each right that snapshots need. The listing is first, since some servers create a bucket for a write."""
+        """Test the permissions to list, write, read and delete.
+
+        Listing comes first, because some servers create a missing bucket on a write.
+        """
         path = directory / f".probe-{secrets.token_hex(8)}"
         data = secrets.token_bytes(64)
         operation = "list files"
