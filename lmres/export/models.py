@@ -315,7 +315,8 @@ def optimizer_state_dict(stages: PipelineStages, model: ExportableModel) -> tupl
     """
     if len(model.optimizers) > 1:
         raise ConfigError(
-            f"the state of {model} has {len(model.optimizers)} optimizers, but only one can be exported; {_MODEL_ONLY_HINT}"
+            f"the state of {model} has {len(model.optimizers)} optimizers, "
+            f"but only one can be exported; {_MODEL_ONLY_HINT}"
         )
     if model.optimizers:
         return model.optimizers[0], ["the optimizer state keeps the keys of the program's own state_dict"]

@@ -206,7 +206,8 @@ class PipelineStages:
 
 def _mismatch_error(tensor: LazyTensor, rank: int, other_rank: int) -> ConfigError:
     return ConfigError(
-        f"{tensor.name} differs between rank {rank} and rank {other_rank}, and there is no sharding metadata to merge them."
+        f"{tensor.name} differs between rank {rank} and rank {other_rank},"
+        " and there is no sharding metadata to merge them."
         " This happens with Megatron's parallelism, ZeRO, and pipeline stages that use the same names: export these"
         " with the framework's own tools. If each rank holds a different complete model, choose one with --rank"
     )

@@ -522,8 +522,11 @@ def _list_steps(
 
 
 def ban_after(
-    directory: str | StoragePath, run_id: str, copy: SnapshotInfo, retention: Retention = Retention()
-) -> None:  # noqa: B008
+    directory: str | StoragePath,
+    run_id: str,
+    copy: SnapshotInfo,
+    retention: Retention = Retention(),  # noqa: B008
+) -> None:
     """Make the next job prefer a snapshot's step, by banning the newer retained checkpoints of its lineage.
 
     A ban on the snapshot's own step is lifted.
@@ -718,8 +721,11 @@ def prune_lineage(
 
 
 def discard_after(
-    directory: str | StoragePath, run_id: str, copy: SnapshotInfo, retention: Retention = Retention()
-) -> Pruned:  # noqa: B008
+    directory: str | StoragePath,
+    run_id: str,
+    copy: SnapshotInfo,
+    retention: Retention = Retention(),  # noqa: B008
+) -> Pruned:
     """Delete the newer checkpoints of a snapshot's lineage, because the run continues from that snapshot.
 
     Args:

@@ -86,7 +86,10 @@ class VaultHeadroom:
     def describe_refusal(self, extra_bytes: int, purpose: str) -> str:
         """Build the error message for an allocation of ``extra_bytes`` that exceeds the limit."""
         advice = self.describe_limit(self.held + extra_bytes, "free memory")
-        return f"{purpose} needs {format_size(extra_bytes)} of host memory on top of the {format_size(self.held)} in use, but {advice}"
+        return (
+            f"{purpose} needs {format_size(extra_bytes)} of host memory "
+            f"on top of the {format_size(self.held)} in use, but {advice}"
+        )
 
     def describe_limit(self, needed: int, alternative: str) -> str:
         """Describe the limit and how to raise it to ``needed`` bytes, and suggest ``alternative`` as another fix."""

@@ -654,7 +654,10 @@ def _nothing_to_restore(index: SnapshotIndex, topology: str, rejections: list[st
 
 def _describe_topology_mismatch(key: SnapshotKey, saved_topologies: list[str], topology: str) -> str:
     saved_by = _join_truncated([describe_topology(saved) for saved in saved_topologies])
-    return f"the newest state, {_describe_key(key)}, was saved by {saved_by}, but this job has {describe_topology(topology)}"
+    return (
+        f"the newest state, {_describe_key(key)}, was saved by {saved_by}, "
+        f"but this job has {describe_topology(topology)}"
+    )
 
 
 def _describe_key(key: SnapshotKey) -> str:
