@@ -1,4 +1,7 @@
-"""The policy: its settings (``schema``), and how its YAML file is read and checked."""
+"""The policy, which configures how a run is protected and how it recovers from failures.
+
+``schema`` declares the settings, ``strict_yaml`` parses and validates them, and ``load`` reads a policy file.
+"""
 
 from lmres.policy.schema import (
     Policy,

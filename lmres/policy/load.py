@@ -1,4 +1,4 @@
-"""Load the policy from its file."""
+"""Load a policy from a YAML or TOML file, and expand the environment variables in its settings."""
 
 import codecs
 import os
@@ -20,16 +20,29 @@ _NO_DIRECTORY = re.compile(r"""^[^#\n]*\bdirectory["']? *:\s*["']?(none)\b""", r
 
 
 def load_policy(path: str | Path | None, on_note: Callable[[str], None] | None = None) -> Policy:
-    """Return the policy in this file for a run on this host, or the default one without a path. Raises ConfigError."""
+    """Load and validate a policy for a run on this host, expanding variables in the checkpoint directory.
+
+    Args:
+        path: The policy file, or None for the default policy.
+        on_note: Called with each note for the user from translating an LM Resiliency TOML file.
+
+    Raises:
+        ConfigError: If the file is unreadable or invalid, or a variable cannot be expanded.
+    """
     policy = read_policy(path, on_note)
-    resolve_webhook(policy)  # only checked: its value is a secret, and stays out of the policy
+    resolve_webhook(policy)  # only validate: the expanded URL is a secret and must stay out of the policy
     return expand_variables(policy, source=f"policy {path}")
 
 
 def read_policy(path: str | Path | None, on_note: Callable[[str], None] | None = None) -> Policy:
-    """Return the policy as it is written, with its variables. Raises ConfigError.
+    """Read and validate a policy file without expanding the environment variables in its settings.
 
-    ``note`` gets what must be said about the translation of a TOML file.
+    Args:
+        path: The policy file, or None for the default policy.
+        on_note: Called with each note for the user from translating an LM Resiliency TOML file.
+
+    Raises:
+        ConfigError: If the file is unreadable or invalid.
     """
     if path is None:
         return Policy()
@@ -48,7 +61,10 @@ def read_policy(path: str | Path | None, on_note: Callable[[str], None] | None =
 
 
 def _reject_legacy_none_directory(text: str, path: str | Path) -> None:
-    """Raise ConfigError if ``directory: none`` would ignore existing files. Up to version 0.6, it named a folder."""
+    """Raise ConfigError if the policy has ``directory: none`` and a non-empty folder of that name exists.
+
+    Up to version 0.6, the value named a folder. It now means null, so existing checkpoints there would be ignored.
+    """
     match = _NO_DIRECTORY.search(text)
     if match is None:
         return
@@ -59,10 +75,18 @@ def _reject_legacy_none_directory(text: str, path: str | Path) -> None:
 
 
 def expand_variables(policy: Policy, *, source: str) -> Policy:
-    """Return the policy with the values of its variables. Raises ConfigError.
+    """Return the policy with the environment variables in its checkpoint directory expanded.
 
-    Agents compare the result. So a variable that differs between hosts, such as that of a local disk, is noticed
-    before the files of one step are spread over several folders. A ``~`` stays, like a relative path.
+    Agents compare their expanded policies. A variable that differs between hosts, such as the path of a local disk, is
+    therefore detected before a checkpoint is scattered over several folders. A relative path stays relative, and a
+    leading ``~`` is kept if the path has no variable.
+
+    Args:
+        policy: The policy as returned by ``read_policy``.
+        source: The name of the policy in error messages.
+
+    Raises:
+        ConfigError: If a variable is unset or empty, or the directory is invalid.
     """
     durable = policy.checkpoint.durable
     if durable.directory is None:
@@ -76,10 +100,20 @@ def expand_variables(policy: Policy, *, source: str) -> Policy:
 
 
 def read_text(path: str | Path, *, what: str, max_bytes: int = MAX_BYTES, fallback_encoding: str | None = None) -> str:
-    """Return the text of a file in Unicode, or in ``else_encoding``. ``what`` names it. Raises ConfigError."""
+    """Read a user-supplied text file, detecting whether it is UTF-8, UTF-16 or UTF-32.
+
+    Args:
+        path: The file to read. Variables are expanded as by ``local_path``.
+        what: The kind of file for error messages, such as "policy".
+        max_bytes: The maximum file size.
+        fallback_encoding: The encoding for 8-bit text that is not valid UTF-8. If None, such text is rejected.
+
+    Raises:
+        ConfigError: If the file is unreadable, too large, an archive, or cannot be decoded.
+    """
     try:
         with Path(local_path(path, what=what, to_read=True)).open("rb") as file:
-            # Limited, because the path may be a device or a checkpoint by mistake.
+            # Limit the read, because the path may point to a device or a checkpoint by mistake.
             data = file.read(max_bytes + 1)
     except (OSError, ValueError) as error:
         raise ConfigError(f"{what} {path}: cannot be read ({error}); give the path of a readable file") from error
@@ -99,11 +133,14 @@ def read_text(path: str | Path, *, what: str, max_bytes: int = MAX_BYTES, fallba
             line = data.count(b"\n", 0, error.start) + 1
             raise ConfigError(f"{what} {path}: line {line} is not UTF-8; save the file as UTF-8") from error
         text = data.removeprefix(codecs.BOM_UTF8).decode(fallback_encoding, "backslashreplace")
-    return text.lstrip("\ufeff").removesuffix("\x1a")  # the marks of Windows for the beginning and the end
+    return text.lstrip("\ufeff").removesuffix("\x1a")  # strip the byte order mark and the Windows EOF marker
 
 
 def _detect_encoding(data: bytes) -> str:
-    """Return the form of Unicode, by the byte order mark or the zeros of a first character in ASCII (YAML 1.2, 5.2)."""
+    """Detect the Unicode encoding from the byte order mark, or from the zero bytes of a leading ASCII character.
+
+    This follows section 5.2 of the YAML 1.2 specification.
+    """
     for encoding in ("utf-32-le", "utf-32-be", "utf-16-le", "utf-16-be"):
         char_bytes = len("a".encode(encoding))
         first_char = data[:char_bytes].decode(encoding, "replace")
@@ -113,7 +150,7 @@ def _detect_encoding(data: bytes) -> str:
 
 
 def unsupported_reason(policy: Policy) -> str | None:
-    """Return why agents of this version refuse a valid policy. None: they do not."""
+    """Return why this installation cannot run an otherwise valid policy, or None if it can."""
     if policy.quorum.world == "dynamic" and policy.quorum.algorithm != Quorum().algorithm:
         return (
             f"quorum.algorithm: {policy.quorum.algorithm!r} is not available with world: dynamic; remove the setting,"
@@ -131,7 +168,11 @@ def unsupported_reason(policy: Policy) -> str | None:
 
 
 def resolve_webhook(policy: Policy) -> str | None:
-    """Return the URL of ``observe.webhook``, with the values of its variables. Raises ConfigError."""
+    """Return the ``observe.webhook`` URL with environment variables expanded, or None if no webhook is set.
+
+    Raises:
+        ConfigError: If a variable is unset, or the result is not an HTTP or HTTPS URL.
+    """
     if policy.observe.webhook is None:
         return None
     url = os.path.expandvars(policy.observe.webhook).strip()

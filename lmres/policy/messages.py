@@ -1,4 +1,4 @@
-"""What messages say about a value: the value itself, what is allowed instead, and the nearest valid name."""
+"""Build the parts of validation errors: the offending value, the allowed values, and spelling suggestions."""
 
 import difflib
 from collections.abc import Iterable
@@ -9,13 +9,13 @@ MAX_SHOWN_CHARS = 80
 
 
 def format_value(value: object) -> str:
-    """Return the value as an error message shows it: one printable line of limited length."""
+    """Format a value for an error message, as one printable line of limited length."""
     if value is None:
         return "null"
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, int) and value.bit_length() > 256:
-        # Python refuses to print an integer of many thousand digits.
+        # Python refuses to convert an integer with thousands of digits to a string.
         return "a whole number of more than 70 digits"
     text = repr(value)
     if len(text) <= MAX_SHOWN_CHARS:
@@ -24,9 +24,9 @@ def format_value(value: object) -> str:
 
 
 def suggest_name(name: str, valid: Iterable[str]) -> str:
-    """Return the end of a message about an unknown name: the nearest valid name, or all valid names."""
+    """Return a "did you mean" hint for an unknown name, or list all valid names if none is similar."""
     names = sorted(valid)
-    # The name is cut because the comparison takes quadratic time.
+    # Truncate the name, because the comparison takes quadratic time.
     matches = difflib.get_close_matches(name[:MAX_SHOWN_CHARS].lower(), names, n=1, cutoff=0.5)
     if matches:
         return f"did you mean '{matches[0]}'?"
@@ -34,7 +34,12 @@ def suggest_name(name: str, valid: Iterable[str]) -> str:
 
 
 def describe_allowed(schema: JsonSchema, name: str = "") -> str:
-    """Say in words which values this JSON Schema of a single value or a list allows. ``name``: that of its field."""
+    """Describe the values that a field accepts, for an error message.
+
+    Args:
+        schema: The JSON Schema of a scalar or list field.
+        name: The field's name, whose suffix may give a time unit.
+    """
     if "anyOf" in schema:
         return " or ".join(describe_allowed(option, name) for option in schema["anyOf"])
     if "enum" in schema:

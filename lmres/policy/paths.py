@@ -1,10 +1,11 @@
-"""Read a path that a user has given: in the policy, in ``--rdzv-conf``, to ``lmres.enable`` or on the command line.
+"""Expand and validate paths from the policy, ``--rdzv-conf``, ``lmres.enable`` and the command line.
 
-* ``$NAME``, ``${NAME}`` and a leading ``~`` are expanded. A variable that is unset or empty is an error: without it,
-  ``$SCRATCH/ck`` would be another folder. ``$$`` is one ``$``.
-* A URL is no path, also after pathlib has made ``s3:/bucket`` of it. Only ``file://`` names a local one. A directory
-  for snapshots may be a URL (``storage_url``).
-* Files under the unexpanded name are never passed over. Version 0.1 wrote to folders named ``$SCRATCH`` and ``s3:``.
+* ``$NAME``, ``${NAME}`` and a leading ``~`` are expanded, and ``$$`` is a literal ``$``. An unset or empty variable is
+  an error, because ``$SCRATCH/ck`` would silently point to a different folder.
+* A URL is never treated as a local path, even after pathlib has collapsed it to ``s3:/bucket``. The exception is
+  ``file://``. A checkpoint directory may be a URL (see ``storage_url``).
+* Existing files under the unexpanded name are never silently ignored, because version 0.1 wrote to folders literally
+  named ``$SCRATCH`` and ``s3:``.
 """
 
 import contextlib
@@ -23,10 +24,16 @@ _FILE_URL = re.compile(r"file:(?://(?:localhost)?(?=/)|(?=/[^/]))(.*)", re.IGNOR
 
 
 def local_path(given: str | os.PathLike[str], *, what: str, to_read: bool = False) -> str:
-    """Return the path that is meant. ``what`` names the setting in messages. Raises ConfigError.
+    """Expand a user-supplied path that must refer to the local file system.
 
-    If something exists under exactly the given name, it is taken if the path is only ``to_read``. Otherwise a folder
-    with files under that name is an error, since the run would begin again without them.
+    Args:
+        given: The path as the user wrote it.
+        what: The name of the setting in error messages.
+        to_read: Whether the path is only read. If so, a path that exists literally is returned unexpanded.
+
+    Raises:
+        ConfigError: If the path cannot be expanded or is a remote URL. Also if the expansion would bypass a non-empty
+            folder with the literal name, because the run would start over without those files.
     """
     text = os.fspath(given)
     if to_read and os.path.lexists(text):
@@ -35,13 +42,21 @@ def local_path(given: str | os.PathLike[str], *, what: str, to_read: bool = Fals
 
 
 def path_or_url(given: str | os.PathLike[str], *, what: str) -> str:
-    """Like ``local_path``, but a URL is returned in its one spelling."""
+    """Expand a user-supplied path like ``local_path``, but also accept a storage URL and return it normalized."""
     return _expand_path(os.fspath(given), what, allows_url=True)
 
 
 def resolve_directory(given: str | os.PathLike[str], *, what: str, to_read: bool = False) -> str:
-    """Return a directory for snapshots as any process of this host can use it: an absolute path, or a URL whose back
-    end is installed. Raises ConfigError."""
+    """Resolve a checkpoint directory to an absolute path or a URL that any process on this host can use.
+
+    Args:
+        given: The path or URL as the user wrote it.
+        what: The name of the setting in error messages.
+        to_read: Whether the directory is only read. If so, a path that exists literally is not expanded.
+
+    Raises:
+        ConfigError: If the location is invalid, or the URL's storage backend is not installed.
+    """
     location = os.fspath(given)
     exists_literally = to_read and "://" not in location and os.path.lexists(given)
     if not exists_literally:
@@ -81,7 +96,7 @@ def _expand_path(text: str, what: str, *, allows_url: bool) -> str:
 
 
 def escape_dollars(path: str) -> str:
-    """Return the text that ``local_path`` reads as this path."""
+    """Escape each ``$`` in a path, so that ``local_path`` does not expand it as a variable."""
     return path.replace("$", "$$")
 
 
@@ -101,7 +116,7 @@ def _expand_variable(match: re.Match[str]) -> str:
 
 
 def existing_files_hint(text: str) -> str:
-    """Return the end of a message if a folder with files has exactly this name."""
+    """Return advice to append to an error if ``text`` literally names a non-empty folder, else an empty string."""
     with contextlib.suppress(OSError, ValueError):
         if any(Path(text).iterdir()):
             folder = Path(text).absolute()

@@ -1,15 +1,16 @@
-"""The policy: one immutable tree of settings that says how a run protects itself and reacts to failures.
+"""The policy schema: an immutable tree of settings that controls how a run is protected and reacts to failures.
 
-All agents of a run must have the same policy, or they would decide differently about the same evidence. So an agent
-reads its policy file once, at start, and compares the digest with that of the run. If they differ, a message names the
-fields. Unknown fields are errors: an ignored typo would silently switch a protection off.
+All agents of a run must have the same policy, or they would reach different decisions from the same evidence. Each
+agent therefore reads its policy file once at startup and compares its digest with the run's. On a mismatch, the error
+lists the fields that differ. Unknown fields are errors, because an ignored typo could silently disable a protection.
 
-Each field is declared once, below: its type has its limits, and ``setting`` gives the default and the description.
-``lmres.policy.strict_yaml`` reads a file by these declarations, and msgspec derives the JSON Schema from them. Every
-number has limits, so none is infinite or NaN. Durations are measured with the local monotonic clock.
+Each field is declared once: its type carries the limits, and ``setting`` provides the default and the description.
+``lmres.policy.strict_yaml`` parses files according to these declarations, and msgspec derives the JSON Schema from
+them. The sections' docstrings also appear in the generated policy reference. All numbers are bounded, which excludes
+infinity and NaN. Durations are measured with the local monotonic clock.
 """
 
-# ruff: noqa: RUF009 - the calls in the defaults declare fields: they return dataclass fields.
+# ruff: noqa: RUF009 - ``setting`` returns a dataclass field, so calling it in a default is safe.
 
 from __future__ import annotations
 
@@ -33,7 +34,7 @@ from lmres.policy.values import with_text_forms
 
 SCHEMA_VERSION: Final = 1
 MIN_HEARTBEATS_PER_TIMEOUT: Final = 3
-"""With fewer than three, one lost packet and one late thread together look like a dead node."""
+"""With fewer heartbeats per timeout, one lost packet plus one delayed thread would look like a dead node."""
 
 Auto: TypeAlias = Literal["auto"]
 AUTO: Final[Auto] = "auto"
@@ -43,7 +44,7 @@ Seconds: TypeAlias = Annotated[float, Meta(ge=0, le=MAX_SECONDS)]
 Count: TypeAlias = Annotated[int, Meta(ge=1, le=2**31 - 1)]
 Fraction: TypeAlias = Annotated[float, Meta(gt=0, lt=1)]
 Line: TypeAlias = Annotated[str, Meta(min_length=1, max_length=4096, pattern=r"^(?![\s\S]*[\x00-\x1f\x7f])")]
-"""A text without control characters."""
+"""A non-empty string without control characters."""
 _INTERFACE = r" *=?[A-Za-z][\w.@-]{0,14} *"
 _DOTTED = r"[^\W\d]\w*(\.[^\W\d]\w*)*"
 ClassPath: TypeAlias = Annotated[
@@ -54,7 +55,16 @@ Reaction: TypeAlias = Literal["report", "replace"]
 
 
 def setting(default: object, text: str, *, is_secret: bool = False) -> Any:
-    """Declare the default and the description of a field. Returns Any, so that a type checker sees the field's type."""
+    """Declare a policy field.
+
+    Args:
+        default: The default value.
+        text: The description for the JSON Schema and the policy reference.
+        is_secret: Whether to omit the field from ``repr``.
+
+    Returns:
+        A dataclass field. It is typed as Any, so that type checkers use the field's annotation.
+    """
     return field(default=default, repr=not is_secret, metadata={"description": text})
 
 
@@ -71,7 +81,7 @@ class HeartbeatPolicy(Section):
 
     def problems(self) -> Iterator[tuple[str, str]]:
         min_timeout_s = MIN_HEARTBEATS_PER_TIMEOUT * self.interval_s
-        # A little less is accepted: 3 * 0.1 is 0.30000000000000004, and a user who wrote 0.3 is right.
+        # Allow for rounding: 3 * 0.1 is 0.30000000000000004, but a timeout of 0.3 must be accepted.
         if self.timeout_s < min_timeout_s * (1 - 1e-9):
             yield (
                 "timeout_s",
@@ -123,13 +133,17 @@ class Durable(Section):
 
     @classmethod
     def implied(cls, given: Mapping[str, object]) -> Mapping[str, object]:
+        """Disable the default time interval if the user has set ``interval_steps``."""
         if given.get("interval_steps") is None:
             return {}
         return {"interval_s": None}
 
 
 def _is_network(text: str) -> bool:
-    """Return whether ``system.networks`` can look for this. A single address would fit only one host."""
+    """Return whether ``text`` is an interface name, name prefix or subnet that ``system.networks`` can look up.
+
+    A plain IP address is rejected, because it would match only one host.
+    """
     try:
         if "/" not in text:
             return re.fullmatch(_INTERFACE, text) is not None
@@ -340,12 +354,15 @@ class Policy(Section):
 
     @property
     def vaults_compare_replays(self) -> bool:
-        """In ``mode: quorum`` the workers compare them, and need no older snapshots."""
+        """Whether the vaults compare replay results to detect silent data corruption.
+
+        In ``mode: quorum`` the workers compare the results themselves, and need no older snapshots.
+        """
         return self.mode == "restart" and self.detection.enabled and self.detection.corruption.replay
 
     @property
     def replay_keeps(self) -> Literal["nothing", "snapshots", "checkpoints"]:
-        """Where the older states are to which a run goes back after a fault that replay finds."""
+        """What the run retains so that it can roll back when replay detects silent data corruption."""
         durable = self.checkpoint.durable
         has_checkpoints = durable.directory is not None and (durable.interval_s or durable.interval_steps)
         if self.vaults_compare_replays and has_checkpoints:
@@ -356,7 +373,7 @@ class Policy(Section):
 
     @property
     def keeps_older_snapshots(self) -> bool:
-        """Whether each rank needs two more buffers: for replay, or to go back to before a spike of the loss."""
+        """Whether each rank needs two extra snapshot buffers, to roll back after a replay mismatch or a loss spike."""
         return self.replay_keeps == "snapshots" or self.recovery.on_spike == "skip"
 
     def problems(self) -> Iterator[tuple[str, str]]:
@@ -371,15 +388,21 @@ class Policy(Section):
 
 
 def parse_policy(text: str, *, source: str) -> Policy:
-    """Parse a policy file. ``source`` names it in messages.
+    """Parse and validate a policy from YAML text.
 
-    Raises ConfigError that lists the problems (20 at most), each with line, field, value and what is allowed.
+    Args:
+        text: The contents of the policy file.
+        source: The name of the file in error messages.
+
+    Raises:
+        ConfigError: If the policy is invalid. The message lists up to 20 problems, each with the line, the field, the
+            value found and the allowed values.
     """
     return read_section(text, Policy, source=f"policy {source}", version="schema_version")
 
 
 def policy_to_dict(policy: Policy) -> dict[str, Any]:
-    """Convert the policy to plain data, in the order of declaration. The URL of the webhook is hidden."""
+    """Convert the policy to JSON-compatible data in declaration order, with the webhook URL redacted."""
     plain: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(policy))
     if policy.observe.webhook is not None:
         plain["observe"]["webhook"] = webhook_url.redact(policy.observe.webhook)
@@ -387,12 +410,12 @@ def policy_to_dict(policy: Policy) -> dict[str, Any]:
 
 
 def policy_to_yaml(policy: Policy) -> str:
-    """Convert the policy to YAML. ``parse_policy`` reads it back to an equal policy, unless a URL is hidden."""
+    """Serialize the policy to YAML that round-trips through ``parse_policy``, unless a webhook URL was redacted."""
     return yaml.dump(policy_to_dict(policy), Dumper=StrictDumper, sort_keys=False, width=1 << 20)
 
 
 def policy_schema() -> dict[str, object]:
-    """Return the JSON Schema (draft 2020-12) of a policy file, without the rules between fields."""
+    """Return the JSON Schema (draft 2020-12) of a policy file. It does not cover cross-field constraints."""
     schema = msgspec.json.schema(Policy)
     _describe(Policy(), schema["$defs"])
     schema["$defs"]["Policy"]["required"] = ["schema_version"]
@@ -400,7 +423,10 @@ def policy_schema() -> dict[str, object]:
 
 
 def _describe(section: Section, definitions: dict[str, Any]) -> None:
-    """Complete the definition of a section: its fields, also by dotted names, with descriptions and spellings."""
+    """Extend the JSON Schema definitions of a section and its subsections in place.
+
+    This adds field descriptions, dotted field names, and the string forms of values, such as ``30s``.
+    """
     definition = definitions[type(section).__name__]
     definition["additionalProperties"] = False
     for name, owner in dotted_fields(type(section)):
@@ -420,7 +446,7 @@ def _describe(section: Section, definitions: dict[str, Any]) -> None:
 
 
 def policy_digest(policy: Policy) -> str:
-    """Return the SHA-256 of the policy. Equal policies have equal digests on every host and Python."""
+    """Return the policy's SHA-256 hex digest, which is stable across hosts and Python versions."""
     canonical = json.dumps(policy_to_dict(policy), sort_keys=True, separators=(",", ":"))
     return hashlib.sha256(canonical.encode()).hexdigest()
 
@@ -428,9 +454,15 @@ def policy_digest(policy: Policy) -> str:
 def diff_policies(
     mine: Mapping[str, object], theirs: Mapping[str, object], sides: tuple[str, str] = ("mine", "theirs")
 ) -> list[str]:
-    """List the fields that differ, sorted, each as ``dotted.field: mine X, theirs Y``, with ``sides`` as words.
+    """List the fields that differ between two policies.
 
-    ``theirs`` may come from another version. A field that one side does not have is shown as absent.
+    Args:
+        mine: The first policy, as returned by ``policy_to_dict``.
+        theirs: The second policy, which may come from another version of lmres.
+        sides: The labels of the two policies in the output.
+
+    Returns:
+        Sorted lines of the form ``dotted.field: mine X, theirs Y``. A missing field is shown as ``absent``.
     """
     left = dict(_flatten(mine, ""))
     right = dict(_flatten(theirs, ""))
@@ -440,7 +472,7 @@ def diff_policies(
     for name in sorted(left.keys() | right.keys()):
         left_text = format_value(left[name]) if name in left else "absent"
         right_text = format_value(right[name]) if name in right else "absent"
-        # Compare the types too: 1, 1.0 and True are equal in Python, but not in a policy.
+        # Compare the formatted values too: 1, 1.0 and True are equal in Python, but not in a policy.
         if left_text != right_text or left.get(name) != right.get(name):
             lines.append(f"{name}: {left_label} {left_text}, {right_label} {right_text}")
     return lines

@@ -1,19 +1,19 @@
-"""Read declared settings from YAML strictly, and report every mistake with its line.
+"""Strictly parse YAML into ``Section`` dataclasses, and report every error with its line number.
 
-Usual YAML loaders hide mistakes: the last of two equal keys wins silently, ``1:30`` is ninety, ``010`` is eight, ``no``
-is false, a merge key or an alias changes a distant field, and a few lines of aliases can fill the memory. The rules
-here:
+Standard YAML loaders hide mistakes: the last of two duplicate keys silently wins, ``1:30`` is ninety, ``010`` is eight,
+``no`` is false, a merge key or an alias changes a distant field, and a few lines of aliases can exhaust memory. This
+parser applies stricter rules:
 
-* Size, number of items and depth are limited. This is checked on the flat event stream, before any recursive code runs.
-* Anchors, aliases, explicit tags and merge keys are refused, because they make a policy hard to read.
-* Unquoted values mean what they mean in YAML 1.2: JSON's numbers, ``true``, ``false``, ``null``. All others are text.
-  A text that does not fit its field is read by the field's type (``values``): ``no`` is false only for a switch.
-  ``None``, ``none`` and an empty text are ``null`` for a field that may be null.
-* A key may have dots: ``a.b: 1`` is ``a: {b: 1}``. Both forms may give fields of one section, but each field only once.
-* Editors and web pages put in spaces and quotes that YAML does not know. The spaces are mended, the quotes are named.
-* One message lists all mistakes in the order of their lines, each with line, field, value and remedy.
+* Size, item count and nesting depth are limited, and checked on the flat event stream before any recursive code runs.
+* Anchors, aliases, explicit tags and merge keys are rejected, because they make a policy hard to read.
+* Unquoted values follow YAML 1.2: JSON numbers, ``true``, ``false`` and ``null``. Everything else is a string. A string
+  that does not match its field's type is coerced by ``values``, so ``no`` is false only for a boolean field. ``None``,
+  ``none`` and the empty string mean ``null`` for a nullable field.
+* Keys may be dotted: ``a.b: 1`` equals ``a: {b: 1}``. A section may mix both forms, but may set each field only once.
+* Editors and web pages insert Unicode spaces and curly quotes. The spaces are replaced, and the quotes are reported.
+* A single error lists all problems in line order, each with the line, field, value and remedy.
 
-msgspec checks each value against the type of its field.
+msgspec validates each value against the type of its field.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ MAX_REPORTED = 20
 _CURLY_QUOTES = tuple("\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb")
 _UNICODE_SPACE = "[\u00a0\u2002-\u200a\u202f\u3000]"
 _UNICODE_SPACE_IN_LAYOUT = re.compile(rf"(?:^[ -]*|[:,] *){_UNICODE_SPACE}|{_UNICODE_SPACE} *(?:#|\r?$)", re.MULTILINE)
-"""Such a space where it can not be part of a value."""
+"""Matches a non-ASCII space in a position where it cannot be part of a value, such as the indentation."""
 _URL = re.compile(r"\b(https?://)\S+", re.IGNORECASE)
 _TAG = "tag:yaml.org,2002:"
 _FLOAT = re.compile(
@@ -48,7 +48,7 @@ _FLOAT = re.compile(
 
 
 class _Loader(yaml.SafeLoader):
-    """A loader that gives unquoted values the meaning of YAML 1.2. The first pattern that matches decides."""
+    """A YAML loader that resolves unquoted values as in YAML 1.2. The first matching resolver wins."""
 
 
 _Loader.yaml_implicit_resolvers = {}
@@ -59,10 +59,10 @@ _Loader.add_implicit_resolver(f"{_TAG}float", _FLOAT, list("-+.0123456789"))
 
 
 class StrictDumper(yaml.SafeDumper):
-    """A writer whose output has the same meaning for this reader and for YAML 1.1 readers."""
+    """A YAML dumper whose output means the same to this module's parser and to YAML 1.1 parsers."""
 
 
-# PyYAML recognises a float by its dot, so it would write the text "1e3" without quotes.
+# PyYAML only recognizes floats that contain a dot, so it would write the string "1e3" without quotes.
 StrictDumper.add_implicit_resolver(f"{_TAG}float", _FLOAT, list("-+.0123456789"))
 
 
@@ -72,11 +72,14 @@ class Section:
 
     @classmethod
     def implied(cls, given: Mapping[str, object]) -> Mapping[str, object]:
-        """Return the defaults that the given fields change."""
+        """Return overrides for field defaults, based on the fields that the user has set explicitly (``given``)."""
         return {}
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (field, problem) for each broken rule that no type expresses. Each field is valid by itself."""
+        """Yield (field name, message) for each violated constraint that the field types cannot express.
+
+        The parser calls this only after each field has passed its type check.
+        """
         return iter(())
 
 
@@ -96,7 +99,7 @@ def dotted_fields(section: type[Section]) -> Iterator[tuple[str, type[Section]]]
 
 
 def _suggest_field(name: str, section: type[Section]) -> str:
-    """Return the nearest valid name. A field that stands too high is named with its sections."""
+    """Return a "did you mean" hint for an unknown field, with the dotted path if it belongs in a subsection."""
     valid_paths = [path for path, _ in dotted_fields(section)]
     nested_matches = [f"'{path}'" for path in valid_paths if path.endswith(f".{name}")]
     if nested_matches:
@@ -119,10 +122,17 @@ def _syntax_advice(problem: str) -> str:
 
 
 def read_section(text: str, section: type[AnySection], *, source: str, version: str) -> AnySection:
-    """Read the section from a text with one YAML document. Raises ConfigError with every problem found.
+    """Parse and validate a YAML document as an instance of ``section``.
 
-    ``version`` names the field that must be there. If its value is wrong, nothing else is reported: a file of another
-    version has other fields.
+    Args:
+        text: The text of a single YAML document.
+        section: The dataclass that declares the top-level fields.
+        source: The name of the document in error messages.
+        version: The name of the required version field. If it is missing or wrong, no other field is checked, because
+            another version has different fields.
+
+    Raises:
+        ConfigError: If the document is invalid. The message lists up to ``MAX_REPORTED`` problems.
     """
     reader = _SectionReader()
     parsed: AnySection | None = None
@@ -141,7 +151,7 @@ def read_section(text: str, section: type[AnySection], *, source: str, version: 
         line = len(f"{preceding_text}.".splitlines())  # the dot stands for the invalid character
         reader.problems.append((line, f"not YAML: {error.reason} (character U+{int(error.character):04X})"))
     except (ValueError, OverflowError, IndexError) as error:
-        # PyYAML raises these itself, for example for "\UFFFFFFFF".
+        # PyYAML lets these built-in errors escape, for example for "\UFFFFFFFF".
         reader.add_problem(None, f"not YAML: {error}")
 
     if parsed is None or reader.problems:
@@ -154,25 +164,31 @@ def read_section(text: str, section: type[AnySection], *, source: str, version: 
 
 
 class _YamlMark(Protocol):
-    """A mark of YAML's parser, of that in Python or in C."""
+    """A source position from either the Python or the C implementation of PyYAML's parser."""
 
     line: int
 
 
 @dataclass(slots=True)
 class _SectionReader:
-    """Builds sections from nodes, and collects the problems with their lines. ``marks``: where each field is first."""
+    """Builds ``Section`` instances from YAML nodes, and collects validation errors instead of raising them.
+
+    Attributes:
+        problems: The errors so far, as (line number, message).
+        marks: The source position of each field's first occurrence, by dotted path.
+    """
 
     problems: list[tuple[int, str]] = field(default_factory=list)
     marks: dict[str, yaml.Mark] = field(default_factory=dict)
 
     def add_problem(self, mark: _YamlMark | None, text: str) -> None:
-        text = _URL.sub(r"\1...", text)  # the secret URL of the webhook may stand under a mistyped name
+        """Record a validation error at ``mark``, or on line 1 if the position is unknown."""
+        text = _URL.sub(r"\1...", text)  # an error about a misspelled key could leak the secret webhook URL
         line = 1 if mark is None else mark.line + 1
         self.problems.append((line, text))
 
     def compose(self, text: str) -> yaml.MappingNode | None:
-        """Return the root node of the only document, or None after adding a problem."""
+        """Parse the text into YAML nodes and return the root mapping. On error, record a problem and return None."""
         if len(text) > MAX_CHARS:
             self.add_problem(None, f"found {len(text)} characters; allowed: at most {MAX_CHARS}")
             return None
@@ -226,7 +242,7 @@ class _SectionReader:
         self.add_problem(event.start_mark, f"found {found}; allowed: plain values only, {remedy}")
 
     def check_version(self, root: yaml.MappingNode, section: type[Section], name: str) -> bool:
-        """Return whether the document has the right version. If not, this is the only problem."""
+        """Return whether the version field ``name`` is present and supported. If not, record a problem."""
         field_type = get_type_hints(section, include_extras=True)[name]
         node = next((value for key, value in root.value if key.value == name), None)
         if node is None:
@@ -240,7 +256,16 @@ class _SectionReader:
     def build_section(
         self, nodes: Sequence[yaml.MappingNode], section: type[AnySection], prefix: str
     ) -> AnySection | None:
-        """Build the section from all mappings that give fields of it, or return None after adding problems."""
+        """Build a section from YAML mappings, and record any validation errors.
+
+        Args:
+            nodes: All mappings that set fields of the section. Dotted keys can produce several.
+            section: The dataclass to instantiate.
+            prefix: The section's dotted path with a trailing dot, or an empty string for the root.
+
+        Returns:
+            The section, or None if a field is invalid or missing.
+        """
         field_types = get_type_hints(section, include_extras=True)
         values: dict[str, object] = {}
         subsections: dict[str, list[yaml.MappingNode]] = {}
@@ -275,7 +300,10 @@ class _SectionReader:
     def _entries(
         self, node: yaml.MappingNode, section: type[Section], prefix: str
     ) -> Iterator[tuple[yaml.Node, str, yaml.Node]]:
-        """Yield key, field and value for each valid key. ``a.b: 1`` gives the field ``a`` the value ``{b: 1}``."""
+        """Yield (key node, field name, value node) for each valid key, and record unknown and duplicate keys.
+
+        A dotted key is unfolded by one level: ``a.b: 1`` yields the field ``a`` with the value ``{b: 1}``.
+        """
         field_types = get_type_hints(section)
         seen: dict[str, yaml.Mark] = {}
         for key, value in node.value:
@@ -307,7 +335,7 @@ class _SectionReader:
         self.add_problem(second, f"{path}: given twice, first in line {first.line + 1}; remove one")
 
     def _read_field(self, node: yaml.Node, kind: type, path: str) -> object:
-        """Return the value of one field, or None after adding a problem."""
+        """Convert a node to a value, a section or a tuple of sections. On error, record a problem and return None."""
         item_type = next(iter(get_args(kind)), None)
         if _is_section(item_type):  # tuple[item, ...]
             if isinstance(node, yaml.SequenceNode):
@@ -326,6 +354,7 @@ class _SectionReader:
         return None
 
     def _read_value(self, node: yaml.Node, kind: type, path: str) -> object:
+        """Convert a scalar or list node to the type ``kind``. On error, record a problem and return None."""
         value_text = _format_node(node)
         schema = msgspec.json.schema(kind)
         if (
@@ -343,13 +372,20 @@ class _SectionReader:
                 except msgspec.ValidationError:
                     return msgspec.convert(_coerce(node, value, path, schema), kind)
         except (msgspec.ValidationError, yaml.constructor.ConstructorError, ValueError):
-            pass  # ValueError: thousands of digits
+            pass  # ValueError comes from an integer with thousands of digits
         self.add_problem(node.start_mark, f"{path}: found {value_text}; allowed: {describe_allowed(schema, path)}")
         return None
 
 
 def _coerce(node: yaml.Node, value: Any, name: str, schema: JsonSchema) -> object:
-    """Return what the node means for a field with this schema, or else its ``value`` in YAML."""
+    """Reinterpret a node's text according to its field's type, for example ``2m`` as 120 seconds.
+
+    Args:
+        node: A scalar or sequence node.
+        value: The node's standard YAML value, which is returned if no coercion applies.
+        name: The field's name, whose suffix may give a time unit.
+        schema: The field's JSON Schema.
+    """
     if isinstance(node, yaml.SequenceNode) and "items" in schema:
         items = zip(node.value, value, strict=True)
         return [_coerce(item_node, item_value, name, schema["items"]) for item_node, item_value in items]

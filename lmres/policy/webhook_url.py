@@ -1,4 +1,4 @@
-"""The URL of ``observe.webhook``. It is a secret that allows posting, so no text of lmres repeats it."""
+"""Validate and redact the ``observe.webhook`` URL. Anyone who knows the URL can post, so lmres never prints it."""
 
 import hashlib
 import re
@@ -10,11 +10,12 @@ _HIDDEN = re.compile(r"hidden-[0-9a-f]{8}")
 
 
 def is_variable(text: str) -> bool:
+    """Return whether the text is exactly one environment variable reference, ``$NAME`` or ``${NAME}``."""
     return VARIABLE.fullmatch(text) is not None
 
 
 def is_url(text: str) -> bool:
-    """Return whether a request can be sent to it."""
+    """Return whether the text is a well-formed HTTP or HTTPS URL with a host."""
     try:
         parts = urlsplit(text)
         has_host = bool(parts.hostname) and parts.port != 0
@@ -24,7 +25,10 @@ def is_url(text: str) -> bool:
 
 
 def redact(text: str) -> str:
-    """Return what stands for the URL in the store and in output. Different URLs still differ."""
+    """Replace a URL with a short hash that is safe to store and print, but still distinguishes different URLs.
+
+    Variable references and already redacted values are returned unchanged.
+    """
     if is_variable(text) or _HIDDEN.fullmatch(text):
         return text
     return f"hidden-{hashlib.sha256(text.encode()).hexdigest()[:8]}"

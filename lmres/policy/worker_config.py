@@ -1,7 +1,7 @@
-"""Translate the worker configuration of LM Resiliency, a TOML file, into a policy.
+"""Translate LM Resiliency's TOML worker configuration into a policy.
 
-A field that the file leaves out has the default of the policy. A field without a counterpart is accepted and named in
-a note. A field that LM Resiliency does not have is an error, as it is there.
+Omitted fields get the policy's defaults. Fields without an lmres counterpart are accepted and listed in a note for the
+user. Unknown fields are errors, as they are in LM Resiliency.
 """
 
 import re
@@ -27,6 +27,7 @@ FIELD_MAPPING: Final = {
     "replay.straggler_min_slowdown_ratio": ("detection.straggler.slowdown",),
     "replay.straggler_confirmation_rounds": ("detection.straggler.windows",),
 }
+"""Maps each supported LM Resiliency field to the policy fields that it sets."""
 _IGNORED_FIELD_GROUPS: Final = (
     (
         "checkpoint",
@@ -60,19 +61,33 @@ _IGNORED_FIELD_GROUPS: Final = (
 IGNORED_FIELDS: Final = {
     f"{table}.{name}": how for table, names, how in _IGNORED_FIELD_GROUPS for name in names.split()
 }
-"""The fields without a counterpart, and what happens in their place."""
+"""Maps each LM Resiliency field without a counterpart to a description of what lmres does instead."""
 _TABLES: Final = ("checkpoint", "replay")
 
 
 def is_worker_config(text: str, name: str) -> bool:
-    """Return whether the file of this name is TOML. The way in which it gives its version decides, else its name."""
+    """Return whether a file is an LM Resiliency TOML configuration rather than a YAML policy.
+
+    The syntax of the ``schema_version`` entry decides. Without that entry, the extension of the file name decides.
+    """
     if re.search(r"""^[ \t]*["']?schema_version["']?[ \t]*=""", text, re.MULTILINE):
         return True
     return name.lower().endswith(".toml") and not re.search(r"""schema_version["']?\s*:""", text)
 
 
 def translate(text: str, *, source: str) -> tuple[Policy, list[str]]:
-    """Return the policy, and notes on what has another effect here or none. Raises ConfigError with the problems."""
+    """Convert an LM Resiliency TOML configuration to a policy.
+
+    Args:
+        text: The contents of the TOML file.
+        source: The name of the file in error messages.
+
+    Returns:
+        The policy, and notes for the user about settings that lmres ignores or treats differently.
+
+    Raises:
+        ConfigError: If the text is not valid TOML, or has unknown or invalid fields.
+    """
     try:
         document = msgspec.toml.decode(re.sub(r"\r\n?", "\n", text))
     except (ValueError, RecursionError, msgspec.DecodeError) as error:
@@ -128,11 +143,12 @@ def _build_policy(settings: dict[str, Any]) -> Policy:
 
 
 def _validate_field(name: str, value: object) -> str | None:
+    """Return an error message if the TOML field is unknown or has an invalid value, else None."""
     if name in IGNORED_FIELDS or (name == _FLUSH and type(value) is int and value == 0):
         return None
     if name in _TABLES:
         return f"{name}: found {format_value(value)}; allowed: a table, [{name}]"
-    if name == "adapter":  # without it, a part of the program's state might be lost in silence
+    if name == "adapter":  # ignoring the adapter could silently lose part of the program's state
         return (
             f"adapter: found {format_value(value)}, but LM Resiliency adapters are not compatible with lmres. Remove the "
             "line, since most programs need no adapter, or name an lmres adapter in a YAML policy"
@@ -157,10 +173,10 @@ def _validate_field(name: str, value: object) -> str | None:
 
 
 def _normalize_durable_settings(settings: dict[str, Any]) -> list[str]:
-    """Leave in ``given`` what holds for checkpoints in files, and return a note on it.
+    """Adjust or remove the checkpoint folder and interval in ``settings``, and return notes for the user.
 
-    LM Resiliency writes to a disk of each host, by default to ``./checkpoints``. Here all hosts must share the folder,
-    so none is guessed.
+    LM Resiliency writes to each host's local disk, by default to ``./checkpoints``. lmres needs a folder that all hosts
+    share, so it assumes no default.
     """
     if settings.get(_FLUSH) == 0 or settings.get("enable_checkpoint") is False:
         settings.pop(_FLUSH, None)
@@ -169,6 +185,6 @@ def _normalize_durable_settings(settings: dict[str, Any]) -> list[str]:
     if _FOLDER not in settings:
         settings.pop(_FLUSH, None)
         return [f"the state is kept in memory only; for files, set {_FOLDER} to a folder that all hosts share"]
-    if _FLUSH in settings:  # a file is written from a captured state
+    if _FLUSH in settings:  # checkpoints are written from snapshots, so they cannot be more frequent
         settings[_FLUSH] = max(settings[_FLUSH], settings.get("interval", 1))
     return [f"all hosts must share {_FOLDER}"]

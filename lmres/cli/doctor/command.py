@@ -1,6 +1,6 @@
 """``lmres doctor``: check this host and the installed plugin before a run.
 
-A check that raises an exception counts as failed. The others still run.
+A check that raises an exception counts as failed. The remaining checks still run.
 """
 
 import argparse
@@ -27,7 +27,7 @@ HELP = "check this host and the installed plugin; exit 1 if a check fails"
 
 
 def render(findings: Mapping[str, CheckResult]) -> str:
-    """Format the results as text: one line each, and an indented line with the advice."""
+    """Format the check results as a text table, with advice below each row and a final summary line."""
     width = max(map(len, findings))
     lines = []
     for name, finding in findings.items():
@@ -41,9 +41,10 @@ def render(findings: Mapping[str, CheckResult]) -> str:
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
+    """Add the options of ``lmres doctor`` to its argument parser."""
     host_count = number_in_range(int, 1, MAX_SLOT)
     add_run_options(parser)
-    # argparse checks and converts a default that is text like an argument.
+    # argparse validates and converts a string default just like a command-line argument.
     parser.add_argument(
         "--max-restarts", metavar="N", type=int, default=os.environ.get("PET_MAX_RESTARTS"), help="as given to torchrun"
     )
@@ -83,13 +84,15 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def _run_trials(policy: Policy | None, limit_s: float | None) -> CheckResult | dict[str, CheckResult]:
+    """Run the trials, or return a skipped result if they are disabled or torchelastic could not be imported."""
     if limit_s is None:
         limit_s = trials.DEFAULT_TIMEOUT_S
     if not limit_s:
         return CheckResult("skip", "the trial runs are disabled (--trial-limit 0)")
     if "torch.distributed.elastic" not in sys.modules:
         return CheckResult("skip", "the trial runs need torch.distributed.elastic; see the torch and plugin checks")
-    from lmres.rendezvous.agent.vault_supervisor import durable_directory  # imports torch, unlike other commands
+    # Deferred because it imports torch, which other commands do not need.
+    from lmres.rendezvous.agent.vault_supervisor import durable_directory
 
     exit_on_signals()
     directory = durable_directory(policy) if policy is not None else None
@@ -97,6 +100,7 @@ def _run_trials(policy: Policy | None, limit_s: float | None) -> CheckResult | d
 
 
 def _list_patches(output: CommandOutput) -> None:
+    """Print every patch that lmres can install in a worker, for ``--patches``."""
     rows = []
     blocks = []
     for patch in TABLE:
@@ -117,6 +121,7 @@ def _run_gpu_trials(arguments: argparse.Namespace) -> dict[str, CheckResult]:
 
 
 def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
+    """Run ``lmres doctor``, and return exit code 1 if any check failed, else 0."""
     if arguments.gpu:
         return _emit(_run_gpu_trials(arguments), output)
     if arguments.patches:
@@ -149,7 +154,8 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
             "max_restarts": lambda: launch.check_max_restarts(arguments.max_restarts),
             "policy": lambda: launch.check_policy(arguments.policy),
             "frameworks": launch.check_frameworks,
-            "trials": lambda: _run_trials(policy, arguments.trial_limit),  # before any check starts a thread
+            # Forks, so it must run before any check starts a thread.
+            "trials": lambda: _run_trials(policy, arguments.trial_limit),
             "endpoint": lambda: host.check_endpoint(endpoint, lambda: store is not None and is_store_reachable(store)),
             "secret": lambda: launch.check_secret(
                 resolve_rdzv_conf(arguments, os.environ).get("secret_file"), endpoint

@@ -1,4 +1,4 @@
-"""The result of one check of ``lmres doctor``, also if the check raises an exception."""
+"""The result type of the ``lmres doctor`` checks, and a runner that turns exceptions into failed results."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -9,7 +9,12 @@ Status: TypeAlias = Literal["ok", "warn", "fail", "skip"]
 
 @dataclass(frozen=True, slots=True)
 class CheckResult:
-    """What a check found and, if something is wrong, what to do about it (``advice``)."""
+    """The outcome of one ``lmres doctor`` check.
+
+    Attributes:
+        found: A human-readable description of what the check observed.
+        advice: What the user should do about a problem, or an empty string.
+    """
 
     status: Status
     found: str
@@ -17,7 +22,10 @@ class CheckResult:
 
 
 def run_checks(checks: Mapping[str, Callable[[], CheckResult | dict[str, CheckResult]]]) -> dict[str, CheckResult]:
-    """Run each check. Some return several results by name. An exception becomes a failed result."""
+    """Run the checks in order, and return their results by name.
+
+    A check returns either one result or a dict of named results. An exception becomes a failed result.
+    """
     findings: dict[str, CheckResult] = {}
     for name, check in checks.items():
         try:

@@ -1,4 +1,4 @@
-"""``lmres doctor --gpu``: try a recovery on all visible GPUs, with DDP and with FSDP2."""
+"""``lmres doctor --gpu``: test a recovery on all visible GPUs, with DDP and with FSDP2."""
 
 import platform
 import sys
@@ -16,7 +16,7 @@ from lmres.drill.gpu.trial import STRATEGIES, GpuTrial, TrialTimeout, Workload, 
 from lmres.system.formatting import pluralize
 
 DEFAULT_TIMEOUT_S = 285.0
-"""With the cleanup, the command ends within five minutes."""
+"""Default time limit of the GPU trials, chosen so that the command ends within five minutes including cleanup."""
 WORKLOAD = Workload()
 
 
@@ -51,7 +51,15 @@ def run_gpu_checks(limit_s: float) -> dict[str, CheckResult]:
 
 
 def check_strategy(trial: GpuTrial, before_kill: Callable[[Node], None] | None = None) -> dict[str, CheckResult]:
-    """Run a trial, and return its results by name. For ``before_kill``, see ``GpuTrial.run_with_kill``."""
+    """Test one parallelism strategy by comparing an unprotected baseline with a run in which a worker is killed.
+
+    Args:
+        trial: The trial to run, for either DDP or FSDP2.
+        before_kill: Called with the node just before its worker is killed.
+
+    Returns:
+        The results for the resume, the GPU memory and the overhead by name, or a single failure if a run failed.
+    """
     resume = f"{trial.strategy}_resume"
     try:
         baseline = trial.run_baseline()

@@ -1,6 +1,6 @@
 """Turn the measurements of ``lmres doctor --gpu`` into check results.
 
-A time never fails a check, because other jobs on the host can change it.
+Timings never fail a check, because other jobs on the host can distort them.
 """
 
 import math
@@ -12,11 +12,11 @@ from lmres.drill.gpu.reports import FinalState, Machine
 from lmres.drill.gpu.trial import RunResult
 
 MIN_FREE_BYTES = 2 << 30
-"""Room for the model, and for the buffers of NCCL and cuBLAS."""
+"""Free GPU memory that a trial needs for its model and for the NCCL and cuBLAS buffers."""
 BUSY_BYTES = 2 << 30
-"""More than the driver and one CUDA context occupy on an idle GPU."""
+"""A GPU with more memory in use counts as busy. The driver and one CUDA context occupy less than this."""
 WEIGHT_TOLERANCE = 1e-4
-"""Relative to the norm of the weights. Rounding errors stay far below it, and one lost step exceeds it."""
+"""Allowed weight difference, relative to the norm. Rounding errors stay far below it, and one lost step exceeds it."""
 MEMORY_WARN_SHARE = 0.02
 MEMORY_FAIL_SHARE = 0.25
 OVERHEAD_WARN_SHARE = 0.05
@@ -25,7 +25,7 @@ _SELECT_IDLE = "select idle GPUs with CUDA_VISIBLE_DEVICES"
 
 
 def check_gpus(machine: Machine) -> CheckResult:
-    """Check that there are GPUs, and that the trial would not take the last memory from another job."""
+    """Check that usable GPUs exist, with enough free memory to run the trial without starving another job."""
     if machine.visible_devices is None:
         selection = ""
     else:
@@ -102,7 +102,7 @@ def check_device_memory(baseline: RunResult, protected: RunResult) -> CheckResul
             return CheckResult("fail", summary, BUG_REPORT_ADVICE)
         peaks.append((max(0, report.peak_bytes - expected.peak_bytes), expected.peak_bytes))
     extra_bytes, baseline_bytes = max(peaks)
-    if not baseline_bytes:  # the backend cudaMallocAsync has no such counter
+    if not baseline_bytes:  # the cudaMallocAsync allocator backend lacks this counter
         return CheckResult("skip", "torch's allocator reported no device memory usage")
 
     share = extra_bytes / baseline_bytes
@@ -117,7 +117,7 @@ def check_device_memory(baseline: RunResult, protected: RunResult) -> CheckResul
 
 
 def check_overhead(baseline: RunResult, protected: RunResult) -> CheckResult:
-    """Compare the mean step times of the slowest ranks."""
+    """Check the overhead of protection, by comparing the slowest rank's mean step time in the two runs."""
     baseline_ms = max(timing.step_ms for timing in baseline.timings)
     protected_ms = max(timing.step_ms for timing in protected.timings)
     share = protected_ms / baseline_ms - 1

@@ -1,4 +1,4 @@
-"""Check this host: can other hosts reach it, and does the system allow what the agent needs?"""
+"""``lmres doctor`` checks of the local host: network reachability, resource limits and hardware health."""
 
 import errno
 import os
@@ -22,9 +22,12 @@ MIN_SHARED_BYTES = 1 << 30
 
 
 def check_endpoint(endpoint: str | None, store_answers: Callable[[], bool] = lambda: False) -> CheckResult:
-    """Check the store's port: on the store's host that it is free, on other hosts that the store's host answers.
+    """Check that the rendezvous endpoint's port is available if it is local, or reachable if it is remote.
 
-    Of several endpoints, the first one with a problem is reported. ``store_answers`` is asked if the port is in use.
+    Args:
+        endpoint: The value of ``--rdzv-endpoint``. For several endpoints separated by ``;``, the worst result is
+            returned.
+        store_answers: Returns whether an lmres store responds at the endpoint. Called if a local port is in use.
     """
     if not endpoint:
         return CheckResult("skip", "no endpoint given; give --rdzv-endpoint HOST:PORT to check it")
@@ -51,8 +54,16 @@ def check_endpoint(endpoint: str | None, store_answers: Callable[[], bool] = lam
 
 
 def _check_local_port(address: str, port: int, label: str, store_answers: Callable[[], bool]) -> CheckResult:
+    """Check that a local port is either free or in use by an lmres store.
+
+    Args:
+        address: The local IP address to bind.
+        port: The port to bind.
+        label: The description of the endpoint in the result.
+        store_answers: Returns whether an lmres store responds on the port.
+    """
     with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_STREAM) as probe:
-        # As servers do: a port with connections in TIME_WAIT only is free.
+        # Set SO_REUSEADDR as servers do, so that connections in TIME_WAIT do not make the port look busy.
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             probe.bind((address, port))
@@ -68,7 +79,7 @@ def _check_local_port(address: str, port: int, label: str, store_answers: Callab
 
 
 def check_host_name(*, is_needed: bool = True) -> CheckResult:
-    """Check that other hosts can use this host's name and address."""
+    """Check that this host's name resolves to an address that other hosts can use. Skip unless ``is_needed``."""
     if not is_needed:
         return CheckResult("skip", "no other host can reach this endpoint")
     name = socket.gethostname()
@@ -95,7 +106,7 @@ def check_host_name(*, is_needed: bool = True) -> CheckResult:
 
 
 def check_copy_network(policy: Policy | None) -> CheckResult | dict[str, CheckResult]:
-    """Check that this host has the network for copies, if the policy names one."""
+    """Check that this host has an address in ``checkpoint.copy_network``. Return no result if that is not set."""
     if policy is None or policy.checkpoint.copy_network is None:
         return {}
 
@@ -129,6 +140,7 @@ def check_shared_memory(folder: Path = Path("/dev/shm")) -> CheckResult:
 
 
 def check_open_files() -> CheckResult:
+    """Check that the soft limit on open file descriptors is at least ``MIN_OPEN_FILES``."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY:
         return CheckResult("ok", "open files in a process: no limit")
@@ -140,7 +152,7 @@ def check_open_files() -> CheckResult:
 
 
 def check_process_control() -> CheckResult:
-    """Check that the agent can read the stacks of workers."""
+    """Check that the kernel's ptrace restrictions allow the agent to inspect hung workers."""
     scope = cgroups.read_counter(Path("/proc/sys/kernel/yama/ptrace_scope")) or 0
     if scope >= 2 and os.geteuid() != 0:
         advice = "set kernel.yama.ptrace_scope to 1, so that the agent can inspect the stacks of hung workers"
@@ -152,7 +164,7 @@ _STATUS: dict[str, Status] = {"fit": "ok", "unfit": "fail", "skipped": "skip"}
 
 
 def check_health(policy: Policy | None) -> dict[str, CheckResult]:
-    """Run each health check of an agent once, and the command of the policy if it names one."""
+    """Run the agent's host health checks once, including the policy's health command if one is set."""
     address = (
         network.default_route_address(socket.AF_INET) or network.default_route_address(socket.AF_INET6) or "127.0.0.1"
     )

@@ -1,7 +1,7 @@
-"""Check the launch: will torchrun use this plugin, and do the options allow a recovery?
+"""``lmres doctor`` checks of the installation, and of the launch options that a recovery depends on.
 
-torch registers plugins when its rendezvous package is imported, and only logs a warning if that fails. So the check
-asks torch's own registry, in this Python. If the plugin is missing there, it looks for the reason.
+torch registers plugins when its rendezvous package is imported, and only logs a warning if that fails. The plugin check
+therefore queries torch's registry in the current interpreter, and diagnoses the cause if the plugin is missing.
 """
 
 import re
@@ -27,6 +27,7 @@ _INSTALL = f"install lmres into this Python; in its clone: {sys.executable} -m p
 
 
 def check_torch() -> CheckResult:
+    """Check that torch can be imported and is at least version ``MIN_TORCH``."""
     min_version = ".".join(map(str, MIN_TORCH))
     advice = f"install torch {min_version} or newer into {sys.executable}"
     try:
@@ -41,7 +42,7 @@ def check_torch() -> CheckResult:
 
 
 def check_plugin() -> CheckResult:
-    """Check that torch's registry uses this package for the backend."""
+    """Check that torch's rendezvous registry maps the lmres backend name to this package."""
     try:
         # This import makes torch register its plugins. torchrun uses the same registry.
         from torch.distributed.elastic.rendezvous import registry
@@ -75,7 +76,7 @@ def _diagnose_missing_plugin() -> CheckResult:
 
 
 def check_torchrun() -> CheckResult:
-    """Check that the torchrun on PATH runs in this Python, where the plugin is installed."""
+    """Check that the torchrun on PATH uses the current Python environment, where the plugin is installed."""
     advice = f"activate this environment, or launch with: {sys.executable} -m torch.distributed.run"
     script = shutil.which("torchrun")
     if script is None:
@@ -83,20 +84,20 @@ def check_torchrun() -> CheckResult:
     interpreter = script_interpreter(Path(script))
     if interpreter is None:
         return CheckResult("warn", f"cannot determine which Python runs {script}", advice)
-    # Compare the folders without resolving links: the Pythons of two environments may be links to the same file.
+    # Do not resolve symlinks: the interpreters of two virtual environments may link to the same binary.
     if interpreter.parent != Path(sys.executable).parent:
         return CheckResult("fail", f"{script} runs {interpreter}, but lmres is installed in {sys.executable}", advice)
     return CheckResult("ok", f"{script} runs {interpreter}")
 
 
 def script_interpreter(script: Path) -> Path | None:
-    """Read the interpreter from the first lines of a script. Returns None if they do not name one."""
+    """Return the interpreter from a script's shebang or pip's shell wrapper, or None if it cannot be determined."""
     try:
         with script.open("rb") as file:
             head = file.read(1024).decode(errors="replace")
     except OSError:
         return None
-    # If the path is too long for a first line, pip writes a shell script that is also Python: '''exec' "PATH" "$0" "$@"
+    # If the path is too long for a shebang, pip writes a shell/Python polyglot: '''exec' "PATH" "$0" "$@"
     wrapped = re.match(r"#!/bin/sh\n'''exec' \"?([^\"\n]+?)\"? \"\$0\"", head)
     if wrapped:
         return Path(wrapped[1])
@@ -111,7 +112,7 @@ def script_interpreter(script: Path) -> Path | None:
 
 
 def check_max_restarts(max_restarts: int | None) -> CheckResult:
-    """Check --max-restarts: each crash of a worker costs its agent one restart."""
+    """Check that ``--max-restarts`` allows a recovery. Each worker crash uses up one of its agent's restarts."""
     advice = "give --max-restarts 3 or more; the policy (recovery) limits restarts more precisely"
     if max_restarts is None:
         return CheckResult("skip", "--max-restarts not given; torchrun's default is 0", advice)
@@ -121,7 +122,7 @@ def check_max_restarts(max_restarts: int | None) -> CheckResult:
 
 
 def is_one_host(endpoint: str | None) -> bool:
-    """Return whether no other host can reach this endpoint."""
+    """Return whether all given endpoints are on loopback, so that no other host can reach them."""
     with suppress(ConfigError):  # the endpoint check reports what is wrong
         hosts = [parse_endpoint(part.strip())[0] for part in (endpoint or "").split(";") if part.strip()]
         return bool(hosts) and all(map(is_loopback_host, hosts))
@@ -129,7 +130,7 @@ def is_one_host(endpoint: str | None) -> bool:
 
 
 def check_secret(file: str | None, endpoint: str | None) -> CheckResult:
-    """Check that a run which other hosts can reach has a secret, and that an agent would accept its file."""
+    """Check that the secret file is valid, and warn if an endpoint that other hosts can reach has no secret."""
     if file:
         try:
             read_secret(local_path(file, what="secret_file", to_read=True))
@@ -142,6 +143,7 @@ def check_secret(file: str | None, endpoint: str | None) -> CheckResult:
 
 
 def check_policy(file: str | None) -> CheckResult:
+    """Check that the policy file is valid, and that this installation supports its settings."""
     if file is None:
         return CheckResult("skip", "no policy given; give --policy FILE to check one")
     try:
@@ -155,7 +157,7 @@ def check_policy(file: str | None) -> CheckResult:
 
 
 def check_frameworks() -> CheckResult:
-    """Name the installed training frameworks, and whether their versions are tested. None of them is imported."""
+    """List the installed training frameworks without importing them, and warn about untested versions."""
     try:
         from lmres.adapters.frameworks.builtin import FRAMEWORKS
         from lmres.adapters.spi.framework import release

@@ -1,4 +1,4 @@
-"""Check this host's free memory, and work out how much of it a vault takes."""
+"""The ``lmres doctor`` check of free host memory, with an estimate of how much the vault needs for snapshots."""
 
 from itertools import pairwise
 
@@ -19,12 +19,17 @@ _MEMORY_USES = (
     ("two older snapshots, to roll back after silent data corruption", ANCHOR_MEMORY_ADVICE),
     ("a checkpoint that is still being written at the next snapshot", "accept that snapshots wait for the write"),
 )
-"""What the memory buys, in the order in which a vault gives it out, and how to do without it."""
+"""The uses of a vault's memory in order of priority, each with advice for the case that it does not fit."""
 
 
 def check_memory(policy: Policy | None = None, state_gib: float | None = None, shards: int = 1) -> CheckResult:
-    """Check the memory of the host or of its control group. ``state_gib``: the state of the whole model, which is
-    sharded over ``shards`` hosts. Without it, say how large a state fits."""
+    """Check that the host and its cgroup have enough free memory for snapshots.
+
+    Args:
+        policy: The policy to estimate for, or None for the default policy.
+        state_gib: The size of the entire training state. If None, the result reports the largest state that fits.
+        shards: The number of hosts over which the state is sharded.
+    """
     policy = policy or Policy()
     memory = psutil.virtual_memory()
     group = min(cgroups.memory_groups(), key=lambda group: group.free, default=None)
@@ -52,7 +57,7 @@ def check_memory(policy: Policy | None = None, state_gib: float | None = None, s
 
 
 def _factors(policy: Policy, shards: int) -> list[int]:
-    """Return the factor up to each of ``_MEMORY_USES``."""
+    """Return the cumulative memory needed for each entry of ``_MEMORY_USES``, as a multiple of one host's state."""
     replicas = policy.checkpoint.replicas
     files = policy.checkpoint.durable.directory is not None
     replay = policy.keeps_older_snapshots
@@ -65,6 +70,7 @@ def _factors(policy: Policy, shards: int) -> list[int]:
 
 
 def _describe_capacity(policy: Policy, limit: int) -> str:
+    """Describe the largest per-host training state that fits into ``limit`` bytes, for DDP and for FSDP."""
     lines = []
     for layout, shards in (("each host has the whole model (DDP)", 1), ("sharded (FSDP)", policy.checkpoint.replicas)):
         _, min_factor, _, max_factor = _factors(policy, shards)
@@ -79,7 +85,17 @@ def _describe_capacity(policy: Policy, limit: int) -> str:
 
 
 def _describe_usage(policy: Policy, budget: VaultHeadroom, state_bytes: int, shards: int) -> tuple[str, str]:
-    """Return the memory for a host's ``state``, item by item, and the advice for the first item that does not fit."""
+    """Itemize the memory that a vault needs for a training state of a known size.
+
+    Args:
+        policy: The policy, which determines how many snapshots the vault keeps.
+        budget: The memory that the vault may use.
+        state_bytes: The size of the training state on one host.
+        shards: The number of hosts over which the state is sharded.
+
+    Returns:
+        The itemized text, and advice for the first item that does not fit (empty if all fit).
+    """
     factors = _factors(policy, shards)
     advice = ""
     lines = [

@@ -1,6 +1,7 @@
-"""``lmres doctor --hosts N``: the doctors of all hosts check each other in pairs, as the agents of a run do.
+"""``lmres doctor --hosts N``: run the agents' pairwise network and GPU check across N hosts before a job.
 
-They meet in a store of torch at the run's endpoint, which the first one that can listen there provides.
+The command runs on every host. The processes rendezvous through a ``TCPStore`` at the run's endpoint, which is served
+by the first process that can bind the port.
 """
 
 from __future__ import annotations
@@ -33,14 +34,19 @@ _ADVICE = "exclude these hosts from the job, and check their cables, ports and G
 
 
 class _HostResult(msgspec.Struct):
+    """One host's result. ``fault`` is empty if the host passed, and None if the check was inconclusive."""
+
     name: str
     fault: str | None
     record: PairCheck
 
 
 def check_hosts(endpoint: str | None, count: int) -> CheckResult:
-    """Return the same result on each of the ``count`` hosts. Of several endpoints, the first is used."""
-    from torch.distributed import DistError  # other commands start without torch
+    """Run the pairwise check across ``count`` hosts, and return the same combined result on each of them.
+
+    If ``endpoint`` lists several endpoints, the first is used for the rendezvous.
+    """
+    from torch.distributed import DistError  # deferred, so that other commands start without torch
 
     try:
         host, port = parse_endpoint((endpoint or "").partition(";")[0], count)
@@ -76,7 +82,7 @@ def check_hosts(endpoint: str | None, count: int) -> CheckResult:
 
 
 def _rendezvous(host: str, port: int) -> tuple[Store, bool, str]:
-    """Return the store, whether this process provides it, and the address of this host."""
+    """Start or connect to the ``TCPStore``. Return the store, whether this process serves it, and our address."""
     from torch.distributed import DistError, TCPStore
 
     addresses = resolve(host, timeout_s=RENDEZVOUS_TIMEOUT_S)
@@ -86,7 +92,7 @@ def _rendezvous(host: str, port: int) -> tuple[Store, bool, str]:
     if is_server:
         try:
             store = TCPStore(host, port, is_master=True, wait_for_workers=False, timeout=timeout)
-        except DistError:  # another doctor of this host has the port
+        except DistError:  # another doctor process on this host already serves the store
             is_server = False
     if store is None:
         store = TCPStore(host, port, is_master=False, timeout=timeout)
@@ -97,11 +103,19 @@ def _rendezvous(host: str, port: int) -> tuple[Store, bool, str]:
 
 
 def _run_ring_check(store: Store, index: int, count: int, address: str) -> _HostResult:
+    """Run this host's part of the pairwise check, exchanging records with its ring neighbors through the store.
+
+    Args:
+        store: The store that all hosts share.
+        index: This host's position in the ring.
+        count: The number of hosts in the ring.
+        address: The address at which peers reach this host.
+    """
     from lmres.scout.health.probes.ring import RingCheck
     from lmres.scout.health.probes.run import CheckedHost
 
     neighbors = dict.fromkeys((index + offset) % count for offset in (0, 1, -1))
-    # Only the neighbours need names.
+    # Fetch only the names of this host and its neighbors. The remaining ring entries are placeholders.
     ring = tuple(store.get(f"name/{peer}").decode() if peer in neighbors else str(peer) for peer in range(count))
     local_name = ring[index]
     host = CheckedHost(folder=Path(gettempdir()), address=lambda: address)
@@ -120,6 +134,7 @@ def _run_ring_check(store: Store, index: int, count: int, address: str) -> _Host
 
 
 def _summarize(by_host: list[_HostResult]) -> CheckResult:
+    """Combine all hosts' results into one that names the faulty hosts, or else reports the all-reduce bandwidth."""
     count = len(by_host)
     faults = []
     for host in by_host:

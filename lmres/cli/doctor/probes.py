@@ -1,4 +1,7 @@
-"""The trials that need no torch. Each may hang, so it runs as a process and prints its result."""
+"""The ``lmres doctor`` trials of the vault and the checkpoint directory, which do not need torch.
+
+Either trial can hang, so ``trials`` runs this module as a subprocess, which prints its result as JSON.
+"""
 
 import sys
 from pathlib import Path
@@ -19,7 +22,7 @@ BUCKET_ADVICE = "checkpoints would fail: fix the storage error, or change checkp
 
 
 def try_vault(folder: str | Path) -> CheckResult:
-    """Start a vault in this folder, let it set up the shared memory of a rank, and end it."""
+    """Check that a vault can start with ``folder`` as its state directory, and set up shared memory for one rank."""
     options = VaultOptions(run_id="doctor", node_id="doctor", address="127.0.0.1")
     try:
         vault = Vault.start(options, state_dir=Path(folder), on_event=lambda event: None)
@@ -34,7 +37,7 @@ def try_vault(folder: str | Path) -> CheckResult:
 
 
 def try_directory(directory: str | Path) -> CheckResult:
-    """Write, rename and remove a file, as the writer of snapshots does."""
+    """Check that the directory supports the checkpoint writer's operations: write, rename and remove a file."""
     result = probe(directory)
     if result.problem:
         return CheckResult("fail", result.problem, BUCKET_ADVICE if is_url(directory) else DIRECTORY_ADVICE)

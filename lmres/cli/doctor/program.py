@@ -1,4 +1,4 @@
-"""The worker of the trials, in plain torch. Its argument is the mode of the run."""
+"""A minimal plain PyTorch training script for the ``lmres doctor`` trials. Its argument is the policy's mode."""
 
 import sys
 import time
@@ -8,12 +8,12 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 STEPS = 100
-"""The trial ends it long before. If the doctor is killed, the run ends by itself."""
+"""Step limit, so that the run ends by itself if the doctor is killed. A trial normally stops it much earlier."""
 
 
 def main(mode: str) -> None:
     model: torch.nn.Module = torch.nn.Linear(8, 8)
-    if mode == "quorum":  # in the other mode, torch's own store would listen on all networks
+    if mode == "quorum":  # not in restart mode, where torch's store would listen on all interfaces
         dist.init_process_group("gloo")
         model = DistributedDataParallel(model)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)

@@ -1,4 +1,7 @@
-"""Compare the hosts of a running run, and this host with them. Each agent has written what is needed to the store."""
+"""``lmres doctor`` checks of a live run, which compare its nodes with each other and with the local host.
+
+The checks use the records that the agents have published to the store.
+"""
 
 import socket
 import statistics
@@ -26,17 +29,17 @@ from lmres.system.formatting import join_truncated, pluralize
 LOCAL_HOST_LABEL = "this host"
 CONNECT_TIMEOUT_S = 3.0
 MAX_CONNECTIONS = 100
-"""At a time, so that a large run behind a firewall is checked in seconds."""
+"""Number of concurrent connection attempts, so that even a large run behind a firewall is checked in seconds."""
 MAX_SLOWDOWN = 5
-"""Of a vault's copies, against the median. They share the network with the training."""
+"""How many times slower than the median a vault may receive peer copies, which share the network with training."""
 WATCH_MS = 2_000
-"""etcd looks at such a watch every 100 ms."""
+"""How long to wait for etcd to cancel a watch on a compacted revision. etcd processes such watches every 100 ms."""
 MAX_CLOCK_DIFFERENCE_S = 2.0
-"""A heartbeat of a busy host may be a second old when it is read."""
+"""Tolerated clock skew. It allows for the heartbeat of a busy host being a second old when it is read."""
 
 
 def check_run(run: RunAddress | None, policy_file: str | None) -> dict[str, CheckResult]:
-    """Return what differs between the hosts of the run, and which of them this host can not reach."""
+    """Check a live run's versions, clocks, ports, vault memory and bandwidth, and compare its policy with a file."""
     if run is None:
         summary = "no run given; give --rdzv-endpoint and --rdzv-id of a running run to compare its hosts"
         return {"run": CheckResult("skip", summary)}
@@ -67,7 +70,7 @@ def check_run(run: RunAddress | None, policy_file: str | None) -> dict[str, Chec
 
 
 def is_store_reachable(run: RunAddress) -> bool:
-    """Return whether a store of lmres answers at the endpoint, whatever runs it has."""
+    """Return whether an lmres store responds at the run's endpoint, even if it does not hold this run."""
     with suppress(NoSuchRun, ConfigError), Observer(run) as observer:
         observer.get(observer.keys.key(RunConfig))
         return True
@@ -75,11 +78,11 @@ def is_store_reachable(run: RunAddress) -> bool:
 
 
 def check_compaction(run: RunAddress | None) -> CheckResult:
-    """Find an etcd that does not compact its history. Each heartbeat adds to it, until etcd refuses all writes.
+    """Check that etcd compacts its history, which otherwise grows with each heartbeat until etcd rejects all writes.
 
-    No request returns etcd's settings. But etcd cancels a watch that begins before its last compaction
-    (``compact_revision`` in ``WatchResponse`` of its API), and the client reports that as a possible change. So a watch
-    from the first revision, of keys that no client writes, ends early only if etcd has compacted.
+    etcd has no request that returns its settings. However, it cancels a watch that starts before the last compaction
+    (``compact_revision`` in ``WatchResponse``), which the client reports as a possible change. A watch on unused keys
+    from the first revision therefore returns early only if etcd has compacted.
     """
     if run is None or run.store.type != "etcd":
         return CheckResult("skip", "no etcd given; give --rdzv-endpoint and --store-type etcd to check one")
@@ -103,7 +106,7 @@ def check_compaction(run: RunAddress | None) -> CheckResult:
 
 
 def check_versions(nodes: Sequence[NodeStatus]) -> CheckResult:
-    """Compare what is installed on the hosts, this one included."""
+    """Check that all nodes and the local host have the same software versions."""
     local_versions = versions()
     mismatches: list[str] = []
     for name, version in local_versions.items():
@@ -123,7 +126,7 @@ def check_versions(nodes: Sequence[NodeStatus]) -> CheckResult:
 
 
 def describe_differences(values: Mapping[str, str]) -> str:
-    """Return which host has which value, or "" if all that are known are the same."""
+    """Describe which hosts have which value, or return an empty string if all non-empty values are equal."""
     hosts: dict[str, list[str]] = {}
     for host, value in values.items():
         if value:
@@ -134,7 +137,7 @@ def describe_differences(values: Mapping[str, str]) -> str:
 
 
 def check_clocks(ahead_s: Mapping[str, float]) -> CheckResult:
-    """Compare the clocks. ``ahead_s``: how far each node's clock is ahead of this host's."""
+    """Check for clock skew, given the seconds by which each node's clock is ahead of the local clock."""
     if not ahead_s:
         return CheckResult("skip", "no node has sent a heartbeat with its time")
     all_clocks = {LOCAL_HOST_LABEL: 0.0, **ahead_s}
@@ -150,7 +153,7 @@ def check_clocks(ahead_s: Mapping[str, float]) -> CheckResult:
 
 
 def check_ports(nodes: Sequence[NodeStatus]) -> CheckResult:
-    """Connect to each agent, as its neighbours do, and pass on what the vaults say about each other."""
+    """Check that this host can connect to every agent, and that no vault reports an unreachable peer."""
     with ThreadPoolExecutor(MAX_CONNECTIONS) as pool:
         problems = list(filter(None, pool.map(_connect_error, (node for node in nodes if node.pulse_port))))
     vault_problems = {node.node_id: node.state.problem for node in nodes if node.state is not None}
@@ -166,7 +169,13 @@ def check_ports(nodes: Sequence[NodeStatus]) -> CheckResult:
 
 
 def check_bandwidth(bytes_per_s: Mapping[str, int]) -> CheckResult:
-    """Compare how fast the vaults have received their copies; 0: not known. A test transfer would slow the training."""
+    """Warn about vaults that receive peer copies much more slowly than the median.
+
+    The check uses rates that the vaults have already measured, because a test transfer would slow down training.
+
+    Args:
+        bytes_per_s: Each vault's receive rate by node id, or 0 if it is unknown.
+    """
     rates = {node_id: rate / 1e6 for node_id, rate in bytes_per_s.items() if rate}
     if not rates:
         return CheckResult(
@@ -187,7 +196,7 @@ def check_bandwidth(bytes_per_s: Mapping[str, int]) -> CheckResult:
 
 
 def check_budgets(states: Mapping[str, VaultSummary]) -> CheckResult:
-    """Pass on what fits into the memory of each node's vault."""
+    """Check that no node's vault reports a shortage of memory for its snapshot buffers."""
     sized_vaults = {
         node_id: state for node_id, state in states.items() if state.buffers is not None and state.state_bytes
     }
@@ -206,16 +215,16 @@ def check_budgets(states: Mapping[str, VaultSummary]) -> CheckResult:
 
 
 def _connect_error(node: NodeStatus) -> str:
-    """Return why this host can not connect to the agent, "" if it can."""
+    """Try a TCP connection to the node's agent. Return an error message, or an empty string on success."""
     try:
         socket.create_connection((node.address, node.pulse_port), timeout=CONNECT_TIMEOUT_S).close()
-    except (OSError, OverflowError, ValueError) as error:  # the address and the port come from the store
+    except (OSError, OverflowError, ValueError) as error:  # the address and port from the store may be malformed
         return f"{LOCAL_HOST_LABEL} cannot reach {sanitize(node.node_id)} at {sanitize(node.address)} port {node.pulse_port}: {error}"
     return ""
 
 
 def check_same_policy(policy: Policy | None, file: str) -> CheckResult:
-    """Compare the policy file of this host with the policy of the run."""
+    """Check that the local policy file matches the policy of the live run."""
     try:
         local_policy = load_policy(file)
     except ConfigError:

@@ -1,4 +1,4 @@
-"""Compare the policy with the limits of the scheduler that started this process: will a state be saved in time?"""
+"""The ``lmres doctor`` check that Slurm or Kubernetes leaves enough time to save the state on preemption."""
 
 import os
 import re
@@ -15,12 +15,12 @@ SHELLS = ("sh", "bash", "dash", "ash", "zsh")
 
 
 def check_scheduler(policy: Policy | None, env: Mapping[str, str] = os.environ) -> CheckResult:
-    """Find the scheduler by its environment variables, and check its limits."""
+    """Detect whether this process runs under Slurm or Kubernetes, and check the policy against that scheduler."""
     if "SLURM_JOB_ID" in env:
         try:
             command = ("scontrol", "show", "config")
             process = subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=True)
-        except (OSError, subprocess.SubprocessError) as error:  # a container may have no Slurm inside
+        except (OSError, subprocess.SubprocessError) as error:  # scontrol may be missing inside a container
             return CheckResult("skip", f"failed to query Slurm's limits with scontrol: {error}")
 
         end_time = env.get("SLURM_JOB_END_TIME", "")  # since Slurm 23.02
@@ -35,7 +35,13 @@ def check_scheduler(policy: Policy | None, env: Mapping[str, str] = os.environ) 
 
 
 def check_slurm(config: str, policy: Policy | None, remaining_s: float | None = None) -> CheckResult:
-    """``config``: what ``scontrol show config`` prints. ``left_s``: the time until the job's time limit."""
+    """Check that agents can write a checkpoint within Slurm's grace period after SIGTERM (``KillWait``).
+
+    Args:
+        config: The output of ``scontrol show config``.
+        policy: The policy to check, or None to only report Slurm's limits.
+        remaining_s: The time until the job's time limit, if known.
+    """
     match = re.search(r"^KillWait\s*=\s*(\d+)", config, re.MULTILINE)
     if match is None:
         return CheckResult(
@@ -53,12 +59,17 @@ def check_slurm(config: str, policy: Policy | None, remaining_s: float | None = 
 
 
 def check_pod(first_process: str, policy: Policy | None) -> CheckResult:
-    """``first_process``: the name of the container's first process, the only one that gets SIGTERM."""
+    """Check that SIGTERM reaches torchrun in a Kubernetes pod, and report the grace period that the pod needs.
+
+    Args:
+        first_process: The name of the container's PID 1, the only process that receives SIGTERM.
+        policy: The policy to check, if one was given.
+    """
     if first_process in SHELLS:
         summary = f"the first process of this container is {first_process}, which does not pass SIGTERM on to torchrun"
         advice = "start torchrun directly, or with exec; else no state is saved when the pod is deleted"
         return CheckResult("warn", summary, advice)
-    # The grace period of a pod can not be read in the pod.
+    # A pod's grace period cannot be read from inside the pod.
     leave_s = (policy or Policy()).recovery.leave_within_s
     return _check_persistence(
         f"terminationGracePeriodSeconds of this pod must be more than {leave_s:g} (leave_within_s)", policy
@@ -66,6 +77,7 @@ def check_pod(first_process: str, policy: Policy | None) -> CheckResult:
 
 
 def _check_persistence(summary: str, policy: Policy | None) -> CheckResult:
+    """Return ``summary`` as a passed check, or as a warning if the policy has no checkpoint directory."""
     if policy is not None and policy.checkpoint.durable.directory is None:
         summary = f"{summary}; the state is lost when the job ends, because it is only in memory"
         advice = "set checkpoint.durable.directory in the policy to a folder that all hosts share"

@@ -1,10 +1,10 @@
-"""Try what a run needs: a vault, a capture, a quorum group, and a file in the durable directory.
+"""The smoke tests ("trials") of ``lmres doctor``: a vault, a snapshot, a quorum group and the checkpoint directory.
 
-The trials run side by side, each in processes of its own, on loopback and without a GPU. All have one time limit. Their
-processes and files are removed however they end.
+The trials run concurrently in separate processes, on loopback and without a GPU. They share one time limit. Their
+processes and files are cleaned up regardless of the outcome.
 
-A capture and a quorum group are tried with a real agent and an unchanged program, so that nothing can work here that
-fails in a run. The agents are forks of this process, which has imported torch already.
+The snapshot and quorum trials use a real agent and an unmodified program, so that they exercise the same code as a run.
+The agents are forked from this process, which has already imported torch.
 """
 
 from __future__ import annotations
@@ -53,11 +53,18 @@ _ADVICE = {
 }
 
 TrialPoller = Callable[[Node], CheckResult | str | None]
-"""Returns the result of a trial, or what went wrong, or None while neither is known."""
+"""Polls a trial, and returns its result, an error message, or None if the outcome is not known yet."""
 
 
 def run_trials(directory: str | None, limit_s: float = DEFAULT_TIMEOUT_S) -> dict[str, CheckResult]:
-    """Return the result of each trial. ``directory``: the durable one. This process must have no other threads."""
+    """Run all trials concurrently, and return their results by name.
+
+    This function forks, so the calling process must be single-threaded.
+
+    Args:
+        directory: The checkpoint directory to test, or None to skip that trial.
+        limit_s: The time limit for all trials together.
+    """
     with tempfile.TemporaryDirectory(prefix="lmres-doctor-") as temp_dir, ExitStack() as stack:
         folder = Path(temp_dir)
 
@@ -66,7 +73,8 @@ def run_trials(directory: str | None, limit_s: float = DEFAULT_TIMEOUT_S) -> dic
             return cluster.run("doctor", [sys.executable, "-m", probes.__name__, kind, argument]), _poll_probe
 
         def start_agent(mode: str) -> tuple[Node, TrialPoller]:
-            program = (str(shutil.copy(PROGRAM, folder / f"{mode}.py")), mode)  # files of lmres are not the user's
+            # Run a copy, because files inside the lmres package do not count as user code.
+            program = (str(shutil.copy(PROGRAM, folder / f"{mode}.py")), mode)
             policy = POLICY.format(mode=mode)
             cluster = ForkedCluster(folder / mode, "1", max_restarts=0, policy=policy, env=ENVIRONMENT, program=program)
             stack.enter_context(cluster)
@@ -86,8 +94,17 @@ def run_trials(directory: str | None, limit_s: float = DEFAULT_TIMEOUT_S) -> dic
 
 
 def _wait_for_result(check: str, node: Node, poll: TrialPoller, deadline_s: float, limit_s: float) -> CheckResult:
+    """Poll a trial until it has a result, fails, exits or times out.
+
+    Args:
+        check: The trial's name, which selects the advice on failure.
+        node: The node that runs the trial.
+        poll: Extracts the outcome from the node's log or events.
+        deadline_s: The deadline, in terms of ``time.monotonic``.
+        limit_s: The configured time limit, for the timeout message.
+    """
     while True:
-        code = node.process.poll()  # before it is judged: it may end just after its result
+        code = node.process.poll()  # read the exit code first: the process may exit right after its result
         outcome = poll(node)
         if isinstance(outcome, CheckResult):
             return outcome
@@ -105,6 +122,7 @@ def _wait_for_result(check: str, node: Node, poll: TrialPoller, deadline_s: floa
 
 
 def _failure_with_log(check: str, node: Node, reason: str) -> CheckResult:
+    """Build a failed result that quotes the exceptions in the node's log, or else the log's last lines."""
     lines = [line for line in node.log.splitlines() if line.strip()]
     errors = [line for line in lines if _EXCEPTION.match(line) and "ChildFailedError" not in line]
     new_lines = [line for line in dict.fromkeys(errors or lines) if line not in reason]
@@ -112,6 +130,7 @@ def _failure_with_log(check: str, node: Node, reason: str) -> CheckResult:
 
 
 def _poll_probe(node: Node) -> CheckResult | None:
+    """Return the result that a ``probes`` subprocess has printed, or None if there is none yet."""
     result_line = next((line for line in node.log_lines() if line.startswith(probes.RESULT_PREFIX)), None)
     if result_line is None:
         return None
@@ -119,6 +138,7 @@ def _poll_probe(node: Node) -> CheckResult | None:
 
 
 def _poll_agent(mode: str, node: Node) -> CheckResult | str | None:
+    """Derive a trial's outcome from its agent's events: a result, an error message, or None if still pending."""
     if mode == "quorum" and node.events("training_resumed"):
         return CheckResult("ok", "an unchanged DDP program made a step in a quorum group of one replica")
     faults = [f"the worker failed: {event['detail']}" for event in node.events("fault_detected")]
@@ -133,7 +153,10 @@ def _poll_agent(mode: str, node: Node) -> CheckResult | str | None:
 
 
 class ForkedCluster(Cluster):
-    """Forks this process, which must have no other threads. Each command must be ``python -m MODULE ...``."""
+    """A local cluster that starts agents by forking this process, which avoids importing torch again.
+
+    This process must be single-threaded, and each command must have the form ``python -m MODULE ...``.
+    """
 
     def spawn(self, command: list[str], env: dict[str, str], output: int) -> AgentProcess:
         sys.stdout.flush()
@@ -145,6 +168,8 @@ class ForkedCluster(Cluster):
 
 
 class _ForkedProcess:
+    """A ``Popen``-like handle for a forked child process."""
+
     def __init__(self, pid: int) -> None:
         self.pid = pid
         self._code: int | None = None
@@ -167,7 +192,7 @@ class _ForkedProcess:
 
 
 def _run_module_and_exit(argv: list[str], env: dict[str, str], output: int) -> NoReturn:
-    """Run the module ``argv[0]`` as a new interpreter would, and never return into the code of the parent."""
+    """Run ``argv`` like ``python -m`` in a forked child, then exit without returning into the parent's code."""
     code = 1
     try:
         atexit._clear()
@@ -191,7 +216,7 @@ def _run_module_and_exit(argv: list[str], env: dict[str, str], output: int) -> N
         traceback.print_exc()
     finally:
         try:
-            atexit._run_exitfuncs()  # the agent writes the rest of its log there
+            atexit._run_exitfuncs()  # the agent flushes its log in an exit handler
             sys.stderr.flush()
         finally:
             os._exit(code)
