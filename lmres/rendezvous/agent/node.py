@@ -250,7 +250,7 @@ class AgentNode:
         Returns:
             True if the agent will save the training state and then exit by itself, False if it must exit now.
         """
-        if self._lifecycle.state is not AgentState.CONNECTING:
+        if self._lifecycle.has_loop:
             self._loop.workers.set_stop_signal(name)
         return self._lifecycle.on_signal(name)
 
