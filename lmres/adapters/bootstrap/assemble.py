@@ -1,4 +1,4 @@
-"""Install the engine, its patches and the checkpointer in this process, before any code of the program runs."""
+"""Construct the engine, the checkpointer and the resumer, and install their patches before the program runs."""
 
 import atexit
 import os
@@ -32,12 +32,12 @@ from lmres.gemini.client.worker import WorkerVault
 from lmres.link.settings import ResumeSettings
 
 INTERNAL_CALL_TIMEOUT_S = 30.0
-"""The longest that one internal call may block the program. A large state gets more, as in a pause."""
+"""The base limit on how long one internal call may block the program. Like a pause, it is extended for large states."""
 
 
 @dataclass(slots=True)
 class Attachment:
-    """Holds what was installed in this process."""
+    """The components that protect this worker, as created by ``build``."""
 
     engine: ProgramEngine
     checkpointer: Checkpointer
@@ -49,10 +49,12 @@ class Attachment:
     resumer: ResumeListener | None = None
 
     def on_crash(self, *, is_program_error: bool = False) -> None:
-        """Clean up after the program has failed, and finish the current capture. A capture shows whether the state is
-        finite, and that must be known before the failure is reported.
+        """Stop any resume in progress and finish the pending capture after an uncaught exception.
 
-        ``is_program_error``: the program itself has raised, and not because a peer or a server has failed.
+        The capture shows whether the state is finite, which must be known before the crash is reported.
+
+        Args:
+            is_program_error: Whether the exception originated in the program, rather than in a failed peer or server.
         """
         self.training_end.has_failed = True
         self._stop_seeking()
@@ -63,13 +65,13 @@ class Attachment:
                 self.checkpointer.check_numerics_at_end("when the program raises an exception")
 
     def start_at_step(self) -> None:
-        """Note that the program starts its loop at the step to resume by itself."""
+        """Record that the program starts its loop at the resume step itself, so that no seeking is needed."""
         self.checkpointer.captures_at_forward = True
         if self.resumer is not None:
             self.resumer.on_explicit_start()
 
     def detach_in_child(self) -> None:
-        """Switch protection off in a forked child, which is not the worker."""
+        """Disable protection in a child process that the worker has forked."""
         self._stop_seeking()
         self.engine.disable()
         atexit.unregister(self.engine.on_program_end)
@@ -98,11 +100,12 @@ def build(
         settings: How this worker takes snapshots, and from which step it resumes.
         vault: The connection to this node's vault.
         restored: The snapshot to resume from, or None to start from the beginning.
-        report: Sends status messages to the agent.
+        reporter: Sends status messages to the agent.
         on_step: Called with the number of each completed step.
         on_failure: Called with the reason if the resume fails. It must end the process.
-        on_aside: If given, protection ends after the first step that follows the restore, and this is called.
-        before_bad_end: Called before a numerical fault ends this worker.
+        on_protection_stopped: If given, protection ends after the first step that follows the restore, and this
+            function is called.
+        before_fault_exit: Called before the worker exits because of a numerical fault.
 
     Raises:
         StateError: The snapshot is damaged.
@@ -181,7 +184,7 @@ def build(
     if settings.adapter is not None:
         builtin.add_user_adapter(settings.adapter, engine, forward_patch)
 
-    atexit.register(training_end.on_exit)  # runs after the next one
+    atexit.register(training_end.on_exit)  # atexit runs this after ``on_program_end``
     atexit.register(engine.on_program_end)
     os.register_at_fork(after_in_child=attachment.detach_in_child)
     return attachment

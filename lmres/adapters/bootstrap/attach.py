@@ -1,11 +1,12 @@
-"""Attach this worker to its agent. If attaching fails, the program must not fail because of it.
+"""Attach a worker process to its agent.
 
-At step 0 the program then runs without protection. From a later step it would silently start again from the beginning.
-So the process ends instead, and the next plan lets the program start from its own checkpoint.
+A failure to attach must not break the program. At step 0, the program runs without protection. At a later step, it
+would silently restart from the beginning, so the process exits instead and the next plan falls back to the user
+checkpoint.
 
-The worker itself connects when its interpreter starts, so that even a failed import is reported. But it may be only a
-launcher. So each process asks the agent when it imports torch (``rendezvous.workers.wrapped`` has the rules), and until
-then it leaves the variables of lmres to its children.
+The worker connects at interpreter startup, so that even a failed import is reported. However, the worker may only be a
+wrapper that launches the training process. Each process therefore asks the agent for permission to attach when it
+imports torch (see ``rendezvous.workers.wrapped``). Until then, its children inherit the lmres environment variables.
 """
 
 from __future__ import annotations
@@ -25,13 +26,17 @@ if TYPE_CHECKING:
     from types import ModuleType
 
 ATTACH_VARIABLE = "LMRES_ATTACH"
-"""Set by the user for one process: 0 if it does not train, 1 if it does."""
+"""Lets the user declare whether a single process trains (1) or not (0)."""
 _AGENT_VARIABLES = (names.LINK_VARIABLE, names.CHECKPOINT_VARIABLE, names.WATCH_VARIABLE, names.REPLICA_VARIABLE)
 
 
 def attach_worker(worker_fds: str | None) -> None:
-    """Attach. ``numbers``: the descriptors from the agent; None in a process below a wrapper. Everything that waits in
-    here has a time limit."""
+    """Attach this process to its agent and handle any failure. All waits have a timeout.
+
+    Args:
+        worker_fds: The comma-separated file descriptors inherited from the agent, or None in a process that a wrapper
+            started.
+    """
     try:
         attach(worker_fds)
     except Exception as error:
@@ -39,7 +44,7 @@ def attach_worker(worker_fds: str | None) -> None:
 
 
 def attach(worker_fds: str | None) -> None:
-    """Connect to the agent, and install the rest when torch is imported. Raises as ``connect`` does."""
+    """Connect to the agent, and install lmres once torch is imported. Errors from ``connect`` propagate."""
     pid = os.getpid()
     initial_override = os.environ.pop(ATTACH_VARIABLE, None)
     worker_session = _connect(worker_fds) if worker_fds is not None else None
@@ -47,7 +52,7 @@ def attach(worker_fds: str | None) -> None:
         prepend_finder(worker_session.import_order)
 
     is_multiprocessing_child = any(argument.startswith("from multiprocessing.") for argument in sys.orig_argv)
-    if is_multiprocessing_child:  # as a data loader's worker is
+    if is_multiprocessing_child:  # for example a DataLoader worker
         return
     if worker_session is None and names.LINK_VARIABLE not in os.environ:
         return
@@ -56,7 +61,7 @@ def attach(worker_fds: str | None) -> None:
     agent_address, checkpoint_config, watch_config, replica_config = map(os.environ.get, _AGENT_VARIABLES)
 
     def on_torch_import(_torch: ModuleType) -> None:
-        """Install the rest before the program's code runs."""
+        """Install lmres before ``import torch`` returns to the program, if this is the training process."""
         if os.getpid() != pid:
             return
         override = os.environ.pop(ATTACH_VARIABLE, initial_override)
@@ -94,6 +99,7 @@ def _connect(worker_fds: str, *, may_be_helper: bool = False) -> WorkerSession |
 
 
 def _may_train(override: str | None, *, is_worker: bool) -> bool:
+    """Return whether this process may be the training process, honoring the ``LMRES_ATTACH`` override."""
     if override in ("0", "1"):
         return override == "1"
     if override:
@@ -106,15 +112,15 @@ def _may_train(override: str | None, *, is_worker: bool) -> bool:
 
 
 def _claim_session(agent_address: str, worker_session: WorkerSession | None) -> WorkerSession | None:
-    """Ask to be the attached process. Return its session, or None if another process has that place."""
+    """Ask the agent to attach this process. Return the session, or None if another process is attached instead."""
     try:
         descriptors = request_attach(agent_address)
-    except ConnectionRefusedError:  # a job that has only inherited the variables, as from sbatch, is not of this run
+    except ConnectionRefusedError:  # an unrelated job that inherited the variables, for example through sbatch
         return worker_session
     except OSError:
         if worker_session is None:
             raise
-        return worker_session  # for example in a network namespace of its own; it has its descriptors already
+        return worker_session  # the worker may be in another network namespace, but is already connected
 
     if worker_session is not None or not descriptors:
         for descriptor in descriptors:
@@ -122,7 +128,7 @@ def _claim_session(agent_address: str, worker_session: WorkerSession | None) -> 
         return worker_session if descriptors else None
 
     channel_fd, page_fd, *exit_code_fds = descriptors
-    if exit_code_fds:  # else this is the worker itself, after an exec
+    if exit_code_fds:  # absent if this is the worker process itself after an exec
         from lmres.adapters.bootstrap.exit_capture import record_exit_code
 
         record_exit_code(exit_code_fds[0])
@@ -130,14 +136,14 @@ def _claim_session(agent_address: str, worker_session: WorkerSession | None) -> 
 
 
 def _clear_agent_variables(env: MutableMapping[str, str]) -> None:
-    """Remove what would make a child attach."""
+    """Remove the environment variables that would make child processes attach."""
     for name in _AGENT_VARIABLES:
         env.pop(name, None)
     names.hide_bootstrap(env)
 
 
 def _report_failure(error: Exception, session: WorkerSession | None = None, *, is_replica: bool = False) -> None:
-    """Print why attaching failed, and end the process if it was to continue from a later step, or with others."""
+    """Log why attaching failed. Exit if the worker has to resume from a later step or belongs to a replica group."""
     from lmres.system.internal_errors import as_internal_error
     from lmres.system.torch_support import explain_error
 
@@ -145,7 +151,7 @@ def _report_failure(error: Exception, session: WorkerSession | None = None, *, i
     if resume_step == "0" and not is_replica:
         write_log_line(f"lmres: the program runs without protection, because attaching failed: {explain_error(error)}")
         return
-    if is_replica and session is not None:  # no level is left, so the run's exit code must say whose failure it is
+    if is_replica and session is not None:  # there is no fallback, so the run's exit code must point to lmres
         internal_error = as_internal_error(error)
         crash.fail_worker(session, f"lmres.errors.{type(internal_error).__name__}", str(internal_error))
     write_log_line(

@@ -1,19 +1,19 @@
-"""Handle an exception that ends the worker.
+"""Report an uncaught exception to the agent before the worker exits.
 
-When one worker fails, its peers soon fail too, because their connections break. So a failed worker reports to the agent
-at once and then waits for the plan. While it waits its connections stay open, and its peers do not fail. The order is:
+When a worker exits, its peers soon fail too because their connections break. A failed worker therefore reports to the
+agent immediately and then waits for the plan, which keeps its connections open. The exception hook does the following:
 
-1. report to the agent (bounded, and before anything that may be slow);
-2. write torch's error file as ``@record`` does, unless it exists;
-3. run the exception hook that would have run without us (it prints the traceback, or does the user's own work);
-4. flush the streams, send ``AwaitingRelease`` and wait until the agent releases the process.
+1. Report to the agent, with a timeout and before anything that may be slow.
+2. Write torchelastic's error file as ``@record`` does, unless the file exists.
+3. Run the previous exception hook, which prints the traceback or runs the user's code.
+4. Flush the streams, send ``AwaitingRelease``, and wait until the agent releases the process.
 
-A failure of lmres itself (``own_failure``) is reported and printed as such. Then the interpreter exits with its usual
-exit code. KeyboardInterrupt is not handled here, and SystemExit never arrives. If the user later installs a hook over
-ours, ours is put on top again at the next optimizer step (``install``).
+The interpreter then exits with its usual exit code. An error in lmres itself (``system.internal_errors``) is reported
+and printed as an internal error. ``KeyboardInterrupt`` is not handled here, and ``SystemExit`` never reaches the hook.
+If the program replaces the hook, ``install`` wraps the new hook at the next optimizer step.
 
-A process below a wrapper that fails before its training has begun may be a helper, whose failure the wrapper expects.
-It reports its exception as early, and does not wait.
+A process that a wrapper started, and that fails before training begins, may be a helper whose failure the wrapper
+expects. Such a process marks its report as early and does not wait.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ _installed_hook: ExceptHook | None = None
 
 
 def install(session: WorkerSession) -> None:
-    """Wrap the current ``sys.excepthook``, unless it is ours."""
+    """Wrap ``sys.excepthook`` with the crash handler, unless the handler is already the current hook."""
     global _installed_hook
     previous_hook = sys.excepthook
     if previous_hook is _installed_hook:
@@ -59,16 +59,24 @@ def install(session: WorkerSession) -> None:
             _handle_crash(session, previous_hook, value, trace)
 
     _installed_hook = excepthook
-    patches.remove(table.CRASHES)  # it only forgets the one that the program has replaced
+    patches.remove(table.CRASHES)  # only drops the record of the hook that the program replaced
     patches.set_attribute(table.CRASHES, sys, "excepthook", excepthook)
 
 
 def _handle_crash(
     session: WorkerSession, previous_hook: ExceptHook, value: BaseException, trace: TracebackType | None
 ) -> None:
+    """Report an uncaught exception, run the previous hook, and wait until the agent releases the process.
+
+    Args:
+        session: The worker's connection to its agent.
+        previous_hook: The ``sys.excepthook`` that lmres replaced.
+        value: The uncaught exception.
+        trace: The exception's traceback.
+    """
     import contextlib
 
-    session.mark_crashing()  # a user's hook may call an older hook of ours
+    session.mark_crashing()  # prevents reentry if the user's hook calls an earlier lmres hook
     monotonic_ms = time.monotonic_ns() // 1_000_000
     dist = sys.modules.get("torch.distributed")
     is_early = session.may_be_helper and not (dist is not None and dist.is_available() and dist.is_initialized())
@@ -93,9 +101,9 @@ def _handle_crash(
     exit_request = None
     try:
         previous_hook(type(value), value, trace)
-    except SystemExit as request:  # it sets the exit code
+    except SystemExit as request:  # the hook chose an exit code
         exit_request = request
-    except BaseException as hook_error:  # printed now as the interpreter would, since a waiting process may be killed
+    except BaseException as hook_error:  # print it like the interpreter, but now: a waiting process may be killed
         with contextlib.suppress(Exception):
             write_log_line("Error in sys.excepthook:")
             sys.__excepthook__(type(hook_error), hook_error, hook_error.__traceback__)
@@ -114,6 +122,7 @@ def _handle_crash(
 
 
 def _as_resume_failure(session: WorkerSession, error: BaseException) -> Exception | None:
+    """Return the error to report instead if ``error`` is attributable to the resume, and None otherwise."""
     from lmres.system.internal_errors import find_resume_error
 
     if session.attachment is None:
@@ -126,7 +135,7 @@ def _as_resume_failure(session: WorkerSession, error: BaseException) -> Exceptio
 
 
 def _is_program_error(error: BaseException) -> bool:
-    """Return whether an exception is the program's own, and does not follow from a lost peer or server."""
+    """Return whether an exception originated in the program, rather than in lmres or a lost peer or server."""
     from lmres.scout.evidence import classify_exception, is_outage
 
     type_name = f"{type(error).__module__}.{type(error).__qualname__}".removeprefix("builtins.")
@@ -140,8 +149,11 @@ def _is_program_error(error: BaseException) -> bool:
 
 
 def _flush_buffered_stderr() -> None:
-    """Until the first step, the hook of ``init_process_group`` is over ours. It collects what we print, and would show
-    it only after the wait, when this process is being stopped."""
+    """Write out the stderr text that torch's distributed exception hook has buffered.
+
+    Until the first step, the hook installed by ``init_process_group`` wraps the lmres hook and buffers its output. It
+    would print the traceback only after the wait, when this process is already being stopped.
+    """
     buffer = sys.stderr
     if isinstance(buffer, io.StringIO):
         prefix = f"[rank{os.environ.get('RANK', '0')}]: "
@@ -152,7 +164,16 @@ def _flush_buffered_stderr() -> None:
 
 
 def _report_crash(session: WorkerSession, error: BaseException, monotonic_ms: int, *, is_early: bool) -> None:
-    """Tell the agent. Write the file of torch's ``record_exception``, but atomically: torch fails on half of one."""
+    """Send a crash report to the agent and write torchelastic's error file.
+
+    The file has the format of ``record_exception``. It is written atomically, because torch fails on a partial file.
+
+    Args:
+        session: The worker's connection to its agent.
+        error: The exception to report.
+        monotonic_ms: The time of the crash on the monotonic clock.
+        is_early: Whether the process may be a helper that failed before training. If so, no file is written.
+    """
     error_type = type(error)
     error_file = os.environ.get(ERROR_FILE_VARIABLE)
     try:
@@ -182,7 +203,7 @@ def _report_crash(session: WorkerSession, error: BaseException, monotonic_ms: in
 
 
 def _append_outage_cause(text: str, error: BaseException) -> str:
-    """Add the error of a server or a file system that the program has answered with one of its own."""
+    """Append the cause to an error message if the exception chain contains a server or file system outage."""
     from lmres.scout.evidence import is_outage
 
     cause: BaseException | None = error
@@ -207,13 +228,16 @@ def _append_outage_cause(text: str, error: BaseException) -> str:
 
 
 def _append_device_error(text: str) -> str:
-    """Add the GPU's own error to that of a library. After a failed assert, cuBLAS only says "execution failed"."""
+    """Append the underlying CUDA error to the error message of a GPU library.
+
+    For example, cuBLAS reports only "execution failed" after a device-side assert.
+    """
     cuda = sys.modules.get("torch.cuda")
     is_library_error = "_STATUS_" in text or "ncclUnhandledCudaError" in text
     if cuda is None or not is_library_error or not cuda.is_initialized():
         return text
     try:
-        cuda.current_stream().query()  # does not wait, and repeats an error that has ruined the context
+        cuda.current_stream().query()  # does not block, and raises any sticky error of the CUDA context
     except Exception as error:
         first_line, _, _ = _safe_str(error).partition("\n")
         return f"{text[: MAX_MESSAGE_CHARS // 2]}\nThe device reports: {first_line[:MAX_LINE_CHARS]}"
@@ -224,7 +248,7 @@ def fail_worker(session: WorkerSession, type_name: str, message: str) -> NoRetur
     """End this process like a crashed worker: report the error, wait for the plan, exit with code 1."""
     import contextlib
 
-    # Of a state that is damaged or lost, the agent knows more: the files, and the step that is used instead.
+    # The agent logs a damaged or lost snapshot in more detail, with the files and the fallback step.
     write_log_line(f"lmres: {message}", level="debug" if type_name == "lmres.errors.StateError" else "error")
     session.mark_crashing()
     with contextlib.suppress(ImportError):
@@ -243,7 +267,16 @@ def _safe_str(value: BaseException) -> str:
 def build_crash_report(
     step: int, monotonic_ms: int, type_name: str, text: str, trace: str, *, is_early: bool = False
 ) -> Crashed:
-    """Return the message that reports to the agent the exception that ends this worker."""
+    """Build the ``Crashed`` message for the agent.
+
+    Args:
+        step: The worker's current step.
+        monotonic_ms: The time of the crash on the monotonic clock.
+        type_name: The qualified name of the exception's class.
+        text: The exception's message.
+        trace: The formatted traceback. It is truncated, and omitted if the report would still be too large.
+        is_early: Whether the process may be a helper that failed before training.
+    """
     from lmres.link.messages import MAX_LINE_BYTES, Crashed
     from lmres.system.stacks import truncate_stack
 

@@ -1,16 +1,16 @@
-"""Leave in memory that the agent reads how this process has ended. No code of ours can safely run at that moment.
+"""Record how this process ended in shared memory that the agent reads. No Python code can run safely at that point.
 
-**What compiled code printed last.** An error of the GPU or of NCCL often reaches NCCL's watchdog or a destructor first.
-The C++ runtime then prints the exception and aborts, while another thread may hold the interpreter lock for ever. Only
-that text says whose fault it was, and torchrun usually writes it to no file. So the C library's ``stderr`` gets a line
-buffer in shared memory. Each line is still written at once, and the last message stays in the buffer. Python's
-``sys.stderr`` does not use that stream.
+**The last native error message.** A GPU or NCCL error often surfaces first in NCCL's watchdog or in a destructor. The
+C++ runtime then prints the exception and aborts, while another thread may hold the GIL indefinitely. That message is
+the only evidence of the cause, and torchrun usually does not write it to a file. libc's ``stderr`` is therefore given a
+line buffer in shared memory. Each line is still written immediately, and the last message remains in the buffer.
+Python's ``sys.stderr`` does not use that stream.
 
-**The exit code.** Only the parent learns it, and a wrapper may hide it (``python train.py | tee log``). So a process
-below a wrapper notes its exit code itself. If it ends without a note, a signal has killed it. Python never sees the
-code of a ``SystemExit`` that ends it, but the C library passes it to the functions that were registered with
-``on_exit``, as ``function(code, argument)``. The interpreter is gone by then, so the function must be one of C that
-stores its first argument at the address in the second. ``srand48_r`` does that, as ``EXIT_RECORD``.
+**The exit code.** Only the parent process receives the exit code, and a wrapper may hide it, as in ``python train.py |
+tee log``. A process started by a wrapper therefore records the code itself, and a missing record means that a signal
+killed it. Python code never sees the code of the final ``SystemExit``, but libc passes it to ``on_exit`` handlers as
+``function(code, argument)``. The interpreter has shut down by then, so the handler must be a C function that stores its
+first argument at the address in its second. ``srand48_r`` does that, in the layout of ``EXIT_RECORD``.
 """
 
 import ctypes
@@ -30,7 +30,11 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def capture_native_stderr() -> int:
-    """Return the descriptor of the buffer, which stays open. Raises OSError."""
+    """Move the buffer of libc's ``stderr`` into shared memory, and return its file descriptor, which stays open.
+
+    Raises:
+        OSError: The buffer could not be created or installed.
+    """
     descriptor = linux.memfd_create(ABORT_BUFFER_NAME)
     os.ftruncate(descriptor, ABORT_BUFFER_BYTES)
     buffer = _map_shared(descriptor, ABORT_BUFFER_BYTES)
@@ -42,7 +46,7 @@ def capture_native_stderr() -> int:
 
 
 def record_exit_code(descriptor: int) -> None:
-    """Note the exit code in this file, and close the descriptor."""
+    """Arrange for the exit code to be written to the file behind ``descriptor`` at exit. Closes the descriptor."""
     record_address = _map_shared(descriptor, EXIT_RECORD_BYTES)
     os.close(descriptor)
     if record_address is None or _libc.on_exit(_libc.srand48_r, record_address) != 0:
@@ -62,13 +66,16 @@ def record_exit_code(descriptor: int) -> None:
 
         return wrapper
 
-    # These end the program without the C library's exit. After an exec, only the wrapper's exit code counts.
+    # These functions bypass libc's exit handlers. After an exec, only the wrapper's exit code counts.
     for name in ("_exit", "execv", "execve"):
         patches.set_attribute(table.EXITS, os, name, wrap_exit(getattr(os, name), takes_code=name == "_exit"))
 
 
 def _map_shared(descriptor: int, size: int) -> c_void_p | None:
-    """Map a file, or return None. Python would unmap its own ``mmap`` object before the exit."""
+    """Map a file for the lifetime of the process, and return its address, or None on failure.
+
+    This calls libc directly, because Python would unmap an ``mmap`` object before the process exits.
+    """
     _libc.mmap.restype = c_void_p
     _libc.mmap.argtypes = (c_void_p, c_size_t, c_int, c_int, c_int, c_long)
     access = mmap.PROT_READ | mmap.PROT_WRITE
@@ -77,7 +84,7 @@ def _map_shared(descriptor: int, size: int) -> c_void_p | None:
         return None
 
     def unshare_in_child() -> None:
-        """Give a forked child, such as a data loader's, its own memory, with the line that may be unfinished."""
+        """Give a forked child, such as a DataLoader worker, a private copy that includes any unfinished line."""
         unfinished = ctypes.string_at(address, size)
         _libc.mmap(address, size, access, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _MAP_FIXED, -1, 0)
         ctypes.memmove(address, unfinished, size)

@@ -1,21 +1,21 @@
-"""The fork server of an agent: a process that has imported the modules of a program, and from which workers are forked.
+"""The fork server: a process that imports a program's dependencies once and forks workers from that state.
 
-The agent starts it with the workers' own command (same interpreter, options, script and arguments). It is held while
-the interpreter imports ``site``, that is before the interpreter reads the program. Until then it imports only modules
-of the standard library and of installed packages. For each worker it forks a child. The child takes over the worker's
-environment, streams and descriptors, attaches like a cold worker, and returns. The interpreter itself then sets
-``__main__``, ``sys.path[0]`` and ``-m``, so tracebacks and exit codes are the usual ones.
+The agent starts the server with the workers' command line (same interpreter, options, script and arguments). The server
+runs while the interpreter imports ``site``, before the program is read, and imports only the standard library and
+installed packages. Each forked child takes over a worker's environment, streams and file descriptors, attaches like a
+cold worker, and returns to the interpreter's startup. The interpreter then handles ``__main__``, ``sys.path[0]`` and
+``-m`` itself, so tracebacks and exit codes are unchanged.
 
-If an import has a side effect that a new worker would not have (``preimport``), the server reports ``unfit`` to the
+If an import has a side effect that a cold worker would not have (``preimport``), the server reports ``unfit`` to the
 agent and exits.
 
-Output of the imports is stored, and printed when a worker begins. If a child fails while it becomes the worker, or its
-program sets other variables than the imports have had, it executes the same command again. The result is a cold start
-with the same pid, a moment later.
+The output of the imports is buffered and printed when a worker starts. If a child fails to initialize, or if the
+program sets environment variables to other values than the imports saw, the child re-executes the command. The result
+is a slightly delayed cold start with the same pid.
 
-The server and the agent exchange messages on a stream socket: a length (4 bytes), then JSON. The agent sends names of
-modules, and later more names when it has learned them. The server answers each time after it has imported them. A
-message with an environment and five descriptors asks for a worker.
+The server and the agent exchange JSON messages with a 4-byte length prefix over a stream socket. The agent sends module
+names as it learns them, and the server replies after importing each batch. A message with an environment and five file
+descriptors requests a worker.
 """
 
 from __future__ import annotations
@@ -52,9 +52,12 @@ if TYPE_CHECKING:
     from typing import Any, NoReturn
 
 FRAME_HEADER = struct.Struct("!I")
-"""Of a frame. ``lmres.system.framing`` is not imported, because a warm worker must have the modules of a cold one."""
+"""The length prefix of a message.
+
+``lmres.system.framing`` is not imported, because a warm worker must have the same modules loaded as a cold worker.
+"""
 REPARENT_TIMEOUT_S = 10.0
-"""How long a worker waits until it is a child of the agent. Normally that takes less than a millisecond."""
+"""How long a forked worker waits to be reparented to the agent. This normally takes less than a millisecond."""
 MAX_OUTPUT_BYTES = 64 * 1024
 _FDS_PER_WORKER = 5
 """A request for a worker carries these descriptors: agent channel, progress page, stdout, stderr, handshake."""
@@ -64,15 +67,21 @@ _STAT_ENV_END = 48
 
 
 def serve() -> Callable[[], None]:
-    """Import modules, and fork workers. Returns only in a worker, which then has the environment of a cold one. It
-    must call the result when it has attached, just before its program begins."""
-    signal_mask = signal.pthread_sigmask(signal.SIG_BLOCK, linux.JOB_SIGNALS)  # a fork does not inherit those that wait
+    """Serve the agent's requests to import modules and fork workers.
+
+    This function returns only in a forked worker, which then has the environment of a cold worker.
+
+    Returns:
+        A function that installs the check of the program's environment variables. The worker must call it after
+        attaching, just before the program starts.
+    """
+    signal_mask = signal.pthread_sigmask(signal.SIG_BLOCK, linux.JOB_SIGNALS)  # forks do not inherit pending signals
     channel = socket.socket(fileno=int(os.environ.pop(FORK_SERVER_FD_VARIABLE)))
     channel.set_inheritable(False)
     token_placeholder = os.environ.pop(TOKEN_PLACEHOLDER_VARIABLE)
     message, descriptors = _receive(channel)
     output = ImportOutputBuffer()
-    sys.modules.pop(linux.__name__)  # a cold worker does not have it yet
+    sys.modules.pop(linux.__name__)  # a cold worker has not imported this module yet
     del vars(sys.modules["lmres.system"])["linux"]
 
     try:
@@ -83,7 +92,7 @@ def serve() -> Callable[[], None]:
                 preimporter.import_modules(message["modules"])
                 output.check_size()
                 gc.collect()
-                gc.freeze()  # a collection in a worker would otherwise copy all memory that it shares with this process
+                gc.freeze()  # otherwise garbage collection in a worker would touch all copy-on-write pages
                 _send(channel, {"kind": "ready", "pid": os.getpid(), **preimporter.summary()})
             elif _fork_worker(channel, message["agent"], descriptors):
                 break
@@ -98,12 +107,18 @@ def serve() -> Callable[[], None]:
     atexit.register(_unfreeze_gc, os.getpid())
     if not preimporter.expected_variables():
         return lambda: None
-    fds = (channel_fd, os.dup(page_fd))  # attaching closes that of the page
+    fds = (channel_fd, os.dup(page_fd))  # attaching closes ``page_fd``, but a cold start would need it
     return lambda: _install_env_check(preimporter, message["env"], fds)
 
 
 def _install_env_check(preimporter: Preimporter, env: dict[str, str], fds: tuple[int, int]) -> None:
-    """Start cold if the program comes to an import with other variables than that import has had here."""
+    """Patch ``__import__`` to fall back to a cold start if a preimported module saw a different environment.
+
+    Args:
+        preimporter: Knows which variables were preset before each import.
+        env: The worker's initial environment, for the cold start.
+        fds: The descriptors of the agent channel and the progress page, for the cold start.
+    """
     from lmres.adapters.interpose import patches, table
 
     pending = preimporter.expected_variables()
@@ -141,16 +156,17 @@ def _install_env_check(preimporter: Preimporter, env: dict[str, str], fds: tuple
 
 
 def _unfreeze_gc(worker_pid: int) -> None:
-    """Let the last collection free the imported objects, as in a cold worker. Else Triton reports leaks."""
+    """Let the final garbage collection free the preimported objects. Otherwise Triton reports leaks at exit."""
     if os.getpid() == worker_pid:
         gc.unfreeze()
 
 
 def _fork_worker(channel: socket.socket, agent_pid: int, descriptors: list[int]) -> bool:
-    """Fork a worker as a child of the agent, not of this process. Return True in the worker, False in this process.
+    """Fork a worker that becomes a child of the agent. Return True in the worker and False in the server.
 
-    The worker's parent ends at once, so the kernel gives the worker to the agent (``PR_SET_CHILD_SUBREAPER``). The
-    worker sends its pid through the last descriptor. It ends if the agent does not answer.
+    This is a double fork. The intermediate process exits immediately, so the kernel reparents the worker to the agent
+    (``PR_SET_CHILD_SUBREAPER``). The worker sends its pid through the last descriptor, and exits unless the agent
+    acknowledges it.
     """
     try:
         child_pid = os.fork()
@@ -183,7 +199,7 @@ def _fork_worker(channel: socket.socket, agent_pid: int, descriptors: list[int])
 
 
 class ImportOutputBuffer:
-    """Store standard output and error in memory until the worker begins, then print them."""
+    """Buffers the fork server's stdout and stderr in memory, so that each worker can print the imports' output."""
 
     def __init__(self) -> None:
         self._buffer_fds = [linux.memfd_create("lmres-warm") for _ in range(2)]
@@ -202,8 +218,10 @@ class ImportOutputBuffer:
             )
 
     def connect(self, descriptors: Iterable[int]) -> None:
-        """Connect the streams of the worker, print the stored output, and set up ``sys.stdout`` and ``sys.stderr`` as
-        the interpreter does for these descriptors."""
+        """Redirect stdout and stderr to the worker's two ``descriptors``, and write the buffered output to them.
+
+        ``sys.stdout`` and ``sys.stderr`` are reinitialized as if the interpreter had started with these descriptors.
+        """
         for fd, worker_fd, buffer_fd in zip((1, 2), descriptors, self._buffer_fds):  # noqa: B905
             os.dup2(worker_fd, fd)
             os.close(worker_fd)
@@ -217,16 +235,16 @@ class ImportOutputBuffer:
             if isinstance(stream, io.TextIOWrapper) and isinstance(stream.buffer, io.FileIO):
                 raw = io.FileIO(fd, "wb", closefd=False)
                 raw.name = stream.name
-                # The same object, because modules keep references to it. It is unbuffered, as torchrun uses -u.
+                # Reinitialize in place, because modules keep references to the stream. It is unbuffered because
+                # torchrun passes -u.
                 io.TextIOWrapper.__init__(stream, raw, stream.encoding, stream.errors, "\n", write_through=True)
 
 
 class _EnvironmentBlock:
-    """Write the worker's token into the environment block that the process was started with.
+    """Writes a worker's token into the initial environment block of the process.
 
-    The agent finds a worker's children by this token in /proc/PID/environ, and a forked child has a copy of its
-    parent's block. Only the space that was reserved for the token is written, because C code may have kept pointers to
-    the rest.
+    The agent finds a worker's children by this token in ``/proc/PID/environ``, and a forked child has a copy of its
+    parent's block. Only a reserved placeholder is overwritten, because C code may hold pointers into the rest.
     """
 
     def __init__(self, placeholder: str) -> None:
@@ -267,12 +285,21 @@ def _become_worker(
     output: ImportOutputBuffer,
     env_block: _EnvironmentBlock,
 ) -> None:
+    """Give a forked process the environment and streams of a worker. Fall back to a cold start on any error.
+
+    Args:
+        env: The worker's environment. ``WORKER_FDS_VARIABLE`` is added in place.
+        fds: The descriptors of the agent channel, the progress page, stdout and stderr.
+        preimporter: Provides the environment variables that the imports changed.
+        output: The buffered output of the imports.
+        env_block: Receives the worker's token.
+    """
     channel_fd, page_fd, *stream_fds = fds
     env[WORKER_FDS_VARIABLE] = f"{channel_fd},{page_fd}"
     try:
         env_block.write_token(env[TOKEN_VARIABLE])
         output.connect(stream_fds)
-        for name in (__name__, Preimporter.__module__):  # a cold worker does not have them
+        for name in (__name__, Preimporter.__module__):  # a cold worker does not import these modules
             sys.modules.pop(name, None)
         os.environ.clear()
         os.environ.update(
@@ -282,7 +309,7 @@ def _become_worker(
             sys.modules[name].rank_zero_only.rank = RANK_READERS[name](sys.modules[name])
         if "numpy.random" in sys.modules:
             sys.modules["numpy.random"].seed()  # otherwise all workers would draw the same numbers
-    except BaseException as error:  # the same command is executed again, as if it were started now
+    except BaseException as error:  # fall back to a cold start
         for fd, worker_fd in zip((1, 2), stream_fds, strict=True):
             with contextlib.suppress(OSError):  # already connected
                 os.dup2(worker_fd, fd)
@@ -290,6 +317,7 @@ def _become_worker(
 
 
 def _start_cold(env: dict[str, str], fds: tuple[int, int], reason: str) -> NoReturn:
+    """Re-execute the worker's command in this process, keeping the agent channel and the progress page open."""
     write_log_line(f"lmres: warm start failed; starting this worker without preloaded modules: {reason}")
     for fd in fds:
         os.set_inheritable(fd, True)

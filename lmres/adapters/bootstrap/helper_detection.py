@@ -1,10 +1,10 @@
-"""Recognize a program that imports torch below a wrapper but does not train, such as one that counts the GPUs.
+"""Recognize helper programs that a wrapper starts and that import torch without training, such as a GPU counter.
 
-The decision is needed when torch is imported, before the program has done anything. So it is made from the names in the
-code of the main module. A program is a helper if none of them speaks of training, and if it imports only the standard
-library and ``PASSIVE_LIBRARIES``, so that no other code can train for it.
+The decision is needed when torch is imported, before the program has done anything, so it is based on the bytecode of
+the main module. A program is a helper if it uses no training-related name and imports only the standard library and
+``PASSIVE_LIBRARIES``, so that no other code can train on its behalf.
 
-Any other program may be the training. ``LMRES_ATTACH=0`` or ``1`` overrules this for one process.
+Any other program may be the training process. ``LMRES_ATTACH=0`` or ``1`` overrides the decision for one process.
 """
 
 import dis
@@ -17,7 +17,7 @@ from lmres.adapters.spi.side_effects import nested_code
 PASSIVE_LIBRARIES = frozenset(
     {"torch", "torchvision", "torchaudio", "numpy", "transformers", "datasets", "tokenizers", "huggingface_hub"}
 )
-"""Packages that train only if the program names something of ``_TRAINING_NAME``."""
+"""Packages that train only if the program uses a name that matches ``_TRAINING_NAME``."""
 
 _TRAINING_NAME = re.compile(
     r"(?<!pre)train|^pretrain(?!ed)|optim|backward|process_group|device_mesh|^step$|^fit$", re.I
@@ -37,7 +37,7 @@ def is_helper() -> bool:
 
 
 def cannot_train(main_code: CodeType) -> bool:
-    """Apply the rules above to the code of a main module."""
+    """Return whether a main module has no training-related names, no dynamic code, and no imports that could train."""
     code_objects = [main_code, *nested_code(main_code)]
     names = {name for code in code_objects for name in code.co_names}
     if any(_TRAINING_NAME.search(name) or _top_level_package(name) in _DYNAMIC_CODE_NAMES for name in names):

@@ -1,4 +1,4 @@
-"""Install the parts of lmres in an attached worker, when it has imported torch and before its program goes on."""
+"""Install the components of lmres in an attached worker, right after it has imported torch."""
 
 from __future__ import annotations
 
@@ -36,21 +36,29 @@ from lmres.system import python_support
 from lmres.system.log_output import set_agent_log_sink, write_log_line
 from lmres.system.torch_support import missing_torch_api_message
 
-if TYPE_CHECKING:  # imported where a failure can be reported
+if TYPE_CHECKING:  # at runtime, the import is deferred to where a failure can be reported
     from lmres.gemini.client.mapped import RestoredSnapshot
     from lmres.gemini.client.worker import WorkerVault
 
 RESTORE_TIMEOUT_S = 600.0
-"""How long the vault may make no progress with the state to restore."""
+"""How long a restore may go without progress in the vault before it fails."""
 
 
 def install(
     session: WorkerSession, checkpoint_config: str | None, watch_config: str | None, replica_config: str | None
 ) -> None:
-    """Install what the agent has asked for in ``CHECKPOINT_VARIABLE``, ``WATCH_VARIABLE`` and ``REPLICA_VARIABLE``."""
+    """Install the runtime patches and the features that the agent has enabled for this worker.
+
+    Args:
+        session: The worker's connection to its agent.
+        checkpoint_config: The encoded ``ResumeSettings`` from ``CHECKPOINT_VARIABLE``, or None to take no snapshots.
+        watch_config: The value of ``WATCH_VARIABLE``. Any value other than None enables ``adapters.watch``.
+        replica_config: In quorum mode, the value of ``REPLICA_VARIABLE``: a ``module:function`` entry point, a space,
+            and the entry point's settings. None otherwise.
+    """
     if session.may_be_helper:
         _report_first_model(session)
-    if "LMRES_NODE_ID" in session.environment:  # the agent of a node has a log
+    if "LMRES_NODE_ID" in session.environment:  # only a node's agent keeps a log
         set_agent_log_sink(lambda text, level: session.send(LogLine(text, level)))
 
     step_callbacks: list[Callable[[], None]] = []
@@ -75,7 +83,7 @@ def install(
     if replica_config is None:  # each replica counts its own generations
         file_store.install(session.environment)
     build_locks.install()
-    if threading.current_thread() is threading.main_thread():  # only that may set handlers
+    if threading.current_thread() is threading.main_thread():  # only the main thread may set signal handlers
         session.set_signals(signals.SignalDeferrer(session))
 
     _capture_abort_message(session)
@@ -91,12 +99,12 @@ def install(
         session.requested_modules.append("torch._dynamo")  # the first replay imports it, if no optimizer has
         _start_protection(checkpoint_config, session, counter)
 
-    if watch_config is not None:  # last, so that it records the program's calls and not ours
+    if watch_config is not None:  # installed last, so that it records the program's calls and not those of lmres
         try:
             from lmres.adapters.watch.install import build
 
             session.set_watch(build(session))
-        except Exception as error:  # training continues without it
+        except Exception as error:  # training continues without progress recording
             session.send(WatchStatus(armed=False, reason=_failure_reason(error)))
 
 
@@ -127,7 +135,7 @@ def _failure_reason(error: Exception) -> str:
 
 
 def _report_first_model(session: WorkerSession) -> None:
-    """Report the first parameter of a model. From then on the agent names this process as the one that trains."""
+    """Notify the agent when the first module parameter is registered, which marks this as the training process."""
     unsent = [ModelBuilt()]
 
     def on_parameter_registered(*_: object) -> None:
@@ -138,8 +146,11 @@ def _report_first_model(session: WorkerSession) -> None:
 
 
 def _start_protection(encoded_settings: str, session: WorkerSession, counter: StepCounter) -> None:
-    """Attach to the vault. Does not raise: at step 0 the program can run without protection. A worker that must
-    continue from a later step would silently start again, so it reports the reason and waits like a crashed worker."""
+    """Connect to the vault, and install the components that take and restore snapshots.
+
+    Errors are reported instead of raised. At step 0, the program then runs without protection. A worker that has to
+    resume from a later step would silently start over, so it fails like a crashed worker.
+    """
     reporter = Reporter(session)
     resume_step = 0
 
@@ -196,8 +207,21 @@ def _start_protection(encoded_settings: str, session: WorkerSession, counter: St
 def open_vault(
     settings: ResumeSettings, rank: int, reporter: Reporter, *, local_part_first: bool = False
 ) -> tuple[WorkerVault, RestoredSnapshot | None]:
-    """Return the connection to the vault, and the state that this worker start restores, None if there is none. Raises
-    VaultError and StateError. ``own_first``: see ``WorkerVault.await_restore``."""
+    """Connect to this node's vault and fetch the snapshot to resume from.
+
+    Args:
+        settings: The vault's address and the step to restore.
+        rank: The rank whose snapshots this worker reads and writes.
+        reporter: Marks progress while the worker waits for the snapshot.
+        local_part_first: Return as soon as the rank-local part is available. See ``WorkerVault.await_restore``.
+
+    Returns:
+        The connection and the snapshot. The snapshot is None if the worker starts at step 0.
+
+    Raises:
+        VaultError: The vault is unreachable or makes no progress.
+        StateError: The vault cannot provide the planned step.
+    """
     from lmres.gemini.client.worker import WorkerVault
 
     vault = WorkerVault.connect(settings.vault, rank=rank, generation=settings.generation, run_id=settings.run_id)

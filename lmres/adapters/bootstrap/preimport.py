@@ -1,20 +1,20 @@
-"""Import the modules of a program in advance, in a process from which workers are forked (``fork_server``).
+"""Import a program's dependencies ahead of time in the fork server (``fork_server``).
 
-An import must leave nothing behind that a new worker would not have. So each import is watched, and one with a side
-effect raises ``CannotStartWarm`` with the name of the module to skip:
+A forked worker must be indistinguishable from a cold worker. Each import is therefore checked against these rules, and
+a violation raises ``CannotStartWarm`` with the name of the module to skip:
 
 1. No code of the program runs early (``Preimporter.find_spec``), and the user has no ``sitecustomize``.
-2. An import leaves no accelerator open, no child process and no thread, and draws no random numbers.
-3. No import fails, because a failed import would leave half of a package behind.
+2. An import leaves no open accelerator, child process or thread behind, and draws no random numbers.
+3. No import fails, because that would leave a partially imported package behind.
 
-The environment variables that an import reads are recorded (``EnvReadTracker``). The agent decides what they mean.
-Where the program has set one between two imports, it is *given* here at the same place. A worker begins without it, and
-sets it itself; ``fork_server`` checks that it does.
+``EnvReadTracker`` records the environment variables that the imports read, and the agent evaluates them. If the program
+sets a variable between two imports, the variable is *preset* here at the same position. A worker starts without the
+variable and sets it itself, which ``fork_server`` verifies.
 
-A fork of a process that has initialized the GPU's driver cannot use a GPU. ``torch.cuda.is_available()`` and any
-compiled library can call ``cuInit`` without changing ``is_initialized()``, so the driver and the kernel are asked.
-Many packages only ask, while they are imported, whether there is a GPU. ``DeviceCountProxy`` gets that answer from a
-short-lived child. A package that needs more, such as the compute capability, is imported by each worker.
+A process that is forked after the GPU driver was initialized cannot use a GPU. ``torch.cuda.is_available()`` and native
+libraries can call ``cuInit`` without affecting ``is_initialized()``, so the driver and the kernel are queried directly.
+Many packages only check at import time whether a GPU exists, and ``DeviceCountProxy`` answers that from a short-lived
+child process. A package that needs more, such as the compute capability, is imported by each worker.
 """
 
 import contextlib
@@ -42,14 +42,17 @@ from lmres.link.modules import (
 )
 
 ENV_LISTING_MODULES = ("tqdm.utils", "networkx.utils.backends", "fsspec.config", "platform")
-"""Modules that list all variables but use only some of ``LOAD_TIME_ENV_PREFIXES``, or pass them to the command ``file``."""
+"""Modules whose reads of the environment are not recorded.
+
+They list all variables, but only use some that match ``LOAD_TIME_ENV_PREFIXES``, or pass them to the ``file`` command.
+"""
 
 RANK_READERS: dict[str, Callable[[Any], int]] = {
     "lightning.fabric.utilities.rank_zero": lambda module: module._get_rank() or 0,
     "lightning_fabric.utilities.rank_zero": lambda module: module._get_rank() or 0,
     "torchmetrics.utilities.prints": lambda _: int(os.environ.get("LOCAL_RANK", "0")),
 }
-"""Modules whose import reads the rank only to set ``rank_zero_only.rank``. Each worker sets that again."""
+"""Modules that read the rank at import only to set ``rank_zero_only.rank``, and how each worker recomputes it."""
 LMRES_MODULES = (
     "xxhash",
     "lmres.gemini.client.worker",
@@ -75,12 +78,17 @@ _CHILD_FAILED = 255
 """The exit code of a child of ``_run_in_child`` that has no result."""
 _DRIVER_UNINITIALIZED_CODES = (3, 34)  # CUDA_ERROR_NOT_INITIALIZED, CUDA_ERROR_STUB_LIBRARY
 _DEVICE_COUNT_FUNCTIONS = (("torch._C", "_cuda_getDeviceCount"), ("torch.cuda", "_device_count_nvml"))
-"""What ``is_available`` and ``device_count`` call. Those two stay as they are, because packages keep references."""
+"""The functions behind ``is_available`` and ``device_count``, which stay unpatched because packages hold references."""
 _VISIBLE_DEVICES_VARIABLES = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
 
 
 class CannotStartWarm(BaseException):
-    """This process cannot become a worker. ``name``: the module to skip next time; None if no skipping would help."""
+    """Raised when workers cannot safely be forked from this process.
+
+    Attributes:
+        reason: A description of the problem.
+        name: The module that the next fork server should skip, or None if skipping a module would not help.
+    """
 
     def __init__(self, reason: str, name: str | None = None) -> None:
         super().__init__(reason)
@@ -89,7 +97,10 @@ class CannotStartWarm(BaseException):
 
 
 def _with_parents(names: Iterable[str]) -> Iterable[str]:
-    """Yield each name after its packages, so that the outermost module with a side effect is found first."""
+    """Yield each module name after its parent packages, and finally ``LMRES_MODULES`` if torch is imported.
+
+    This order attributes a side effect to the outermost module that causes it.
+    """
     for name in names:
         parts = [name] if name.startswith(ENV_ENTRY_PREFIX) else name.split(".")
         for count in range(1, len(parts) + 1):
@@ -99,7 +110,7 @@ def _with_parents(names: Iterable[str]) -> Iterable[str]:
 
 
 class Preimporter:
-    """The imports and their side effects. While they run, it is the first finder in ``sys.meta_path``."""
+    """Imports modules and checks them for side effects. During imports, it is the first finder in ``sys.meta_path``."""
 
     def __init__(self, install_paths: InstallLocations) -> None:
         for name in ("sitecustomize", "usercustomize"):  # these must run before all other imports
@@ -119,10 +130,10 @@ class Preimporter:
         self._environ = EnvReadTracker()
         self._device_counts = DeviceCountProxy()
         self.changed_variables: dict[str, str | None] = {}
-        """The variables that the imports have changed."""
+        """The environment variables that the imports have changed. None marks a deleted variable."""
         self._preset_variables: list[tuple[int, str, str | None]] = []
         self.import_positions: dict[str, int] = {}
-        """For each module outside the standard library, how many variables were given before its import."""
+        """For each module outside the standard library, the number of variables that were preset before its import."""
 
     def import_modules(self, names: Iterable[str]) -> None:
         """Import ``names``. Raises CannotStartWarm if an import has a side effect that a worker must not have."""
@@ -149,12 +160,13 @@ class Preimporter:
             sys.meta_path.remove(self)
 
         is_bad_fork = getattr(sys.modules.get("torch.cuda"), "_is_in_bad_fork", None)
-        if is_bad_fork is not None and _run_in_child(is_bad_fork) != 0:  # only a fork can tell
+        if is_bad_fork is not None and _run_in_child(is_bad_fork) != 0:  # detectable only in a forked child
             raise CannotStartWarm("an import uses CUDA, which torch cannot re-initialize in a forked worker")
         if os.getcwd() != self._working_dir:  # noqa: PTH109
             raise CannotStartWarm("an import changed the working directory")
 
     def _preset_variable(self, entry: str) -> None:
+        """Set or delete an environment variable as the program does at this position in its import order."""
         name = env_name_of(entry)
         _, separator, hex_value = entry.partition(":")
         self._environ.rank_variables.discard(name)
@@ -172,7 +184,7 @@ class Preimporter:
         self._order.record_env_changes()
 
     def expected_variables(self) -> list[tuple[int, str, str | None]]:
-        """Return the place, name and value of the given variables on which the imports depend."""
+        """Return the position, name and value of each preset environment variable that the imports depend on."""
         return [
             (index, name, value)
             for index, name, value in self._preset_variables
@@ -180,6 +192,7 @@ class Preimporter:
         ]
 
     def _import(self, name: str) -> None:
+        """Import one module and record the environment variables that it changes. A missing module is ignored."""
         self._environ.current_import = name
         entry_count = len(self._order.entries)
         try:
@@ -188,22 +201,21 @@ class Preimporter:
             raise
         except BaseException as error:
             is_absent = isinstance(error, ModuleNotFoundError) and f"{name}.".startswith(f"{error.name}.")
-            if not is_absent and name not in LMRES_MODULES:  # the worker imports ours again, and reports the error
+            if not is_absent and name not in LMRES_MODULES:  # the worker retries lmres modules and reports the error
                 raise CannotStartWarm(f"import {name}: {error!r}"[:500], name) from error
-        if self._error is not None:  # the import caught our exception
+        if self._error is not None:  # the imported code swallowed the exception from ``find_spec``
             raise self._error
 
         self._order.record_env_changes()
         new_entries = list(self._order.entries.values())[entry_count:]
         for variable in map(env_name_of, new_entries):
-            if any(
-                variable == preset_name for _, preset_name, _ in self._preset_variables
-            ):  # a worker would keep the program's value
+            # A warm worker would keep the program's value instead of the value that the import sets.
+            if any(variable == preset_name for _, preset_name, _ in self._preset_variables):
                 raise CannotStartWarm(f"import {name} changes {variable}, which the program sets", name)
             self.changed_variables[variable] = self._environ.peek(variable)
 
     def find_spec(self, fullname: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        """Raise CannotStartWarm if an import would load a module of the program."""
+        """Find a module through the other finders, and raise ``CannotStartWarm`` if it is part of the program."""
         self._device_counts.install()  # torch may be in the middle of its import
         self._order.record_env_changes()
         package, _, _ = fullname.partition(".")
@@ -225,8 +237,11 @@ class Preimporter:
         return None
 
     def summary(self) -> dict[str, object]:
-        """Return the facts from which the agent decides whether this process can become a given worker."""
-        paths = {sys.executable, *self._install_paths.site_dirs}  # and each package's first file
+        """Describe the variables, files and packages that the imports depend on.
+
+        The agent uses this to decide whether a given worker can be forked from this process.
+        """
+        paths = {sys.executable, *self._install_paths.site_dirs}  # the loop adds each top-level module
         for name, module in list(sys.modules.items()):
             spec = getattr(module, "__dict__", {}).get("__spec__")
             if "." not in name and spec is not None and spec.has_location and spec.origin:
@@ -247,14 +262,14 @@ class Preimporter:
 
 
 class EnvReadTracker:
-    """Record which variables are read through ``os.environ``."""
+    """Records which environment variables are read through ``os.environ``, and by which import."""
 
     def __init__(self) -> None:
         self.current_import = ""
         self.first_readers: dict[str, str] = {}
-        """For each variable the module whose import read it first. ``ALL_VARIABLES`` stands for a listing."""
+        """Maps each variable to the first import that read it. ``ALL_VARIABLES`` means that all were listed."""
         self.rank_variables = {"RANK", "LOCAL_RANK"}
-        """Those of the launch, which the program does not set."""
+        """The rank variables that come from the launcher and that the program does not overwrite."""
         self._originals = {name: vars(type(os.environ))[name] for name in ("__getitem__", "__iter__", "__len__")}
 
     def install(self) -> None:
@@ -266,7 +281,7 @@ class EnvReadTracker:
             setattr(type(os.environ), name, function)
 
     def peek(self, name: str) -> str | None:
-        """Return a variable's value, without recording that."""
+        """Return the value of an environment variable without recording the read."""
         value = vars(os.environ)["_data"].get(os.fsencode(name))
         return None if value is None else os.fsdecode(value)
 
@@ -287,8 +302,10 @@ class EnvReadTracker:
 
 
 def _random_state() -> list[object]:
-    """Return the state of the random generators of NumPy and torch; None for modules that are not imported. Python's
-    own generator gets a new seed after each fork."""
+    """Return the RNG states of NumPy and torch, with None for a library that is not imported.
+
+    Python's ``random`` module is left out, because it is reseeded after every fork.
+    """
     numpy_state = None
     numpy = sys.modules.get("numpy.random.mtrand")
     if numpy is not None and hasattr(numpy, "_rand"):
@@ -302,10 +319,11 @@ def _random_state() -> list[object]:
 
 
 def _check_side_effects(name: str) -> None:
+    """Raise ``CannotStartWarm`` if importing ``name`` left an open accelerator, a thread or a child process behind."""
     if (driver_use := _describe_driver_use()) is not None:
         raise CannotStartWarm(f"import {name} {driver_use}", name)
     if threading.active_count() == 1 and _thread_count() > 1:
-        _run_in_child(lambda: 0)  # libraries that support forks end their idle threads before one: OpenBLAS does
+        _run_in_child(lambda: 0)  # fork-safe libraries such as OpenBLAS stop their idle threads before a fork
     if threading.active_count() > 1 or _thread_count() > 1:
         raise CannotStartWarm(f"import {name} starts a thread", name)
     with open(f"/proc/self/task/{os.getpid()}/children") as file:
@@ -314,7 +332,7 @@ def _check_side_effects(name: str) -> None:
 
 
 def _thread_count() -> int:
-    """Return the number of threads, without those that a library starts again after a fork."""
+    """Count this process's native threads, except jemalloc's background threads, which restart after a fork."""
     count = 0
     for thread in os.listdir("/proc/self/task"):  # noqa: PTH208
         ignore_exited = contextlib.suppress(FileNotFoundError, ProcessLookupError)
@@ -325,7 +343,7 @@ def _thread_count() -> int:
 
 
 def _describe_driver_use() -> str | None:
-    """Return how this process uses an accelerator, as the rest of a sentence. None: it does not."""
+    """Describe how this process uses an accelerator, in a phrase such as "initializes CUDA", or return None."""
     cuda = sys.modules.get("torch.cuda")
     if cuda is not None and cuda.is_initialized():
         return "initializes CUDA"
@@ -342,14 +360,14 @@ def _describe_driver_use() -> str | None:
 
 
 class DeviceCountProxy:
-    """Let torch count the GPUs in a child process, between ``divert`` and ``end``."""
+    """While installed, makes torch count the GPUs in a child process, so that the driver stays uninitialized here."""
 
     def __init__(self) -> None:
         self._originals: dict[tuple[str, str], Callable[[], int]] = {}
         self._counts: dict[tuple[str | None, ...], int | None] = {}
 
     def install(self) -> None:
-        """Replace those of torch's functions that exist by now."""
+        """Patch the device count functions that torch has defined so far. Safe to call repeatedly."""
         for module, name in _DEVICE_COUNT_FUNCTIONS:
             original = getattr(sys.modules.get(module), "__dict__", {}).get(name)
             if original is not None and (module, name) not in self._originals:
@@ -369,11 +387,11 @@ class DeviceCountProxy:
         def count() -> int:
             if os.getpid() != server_pid:
                 return original()
-            # The import now depends on these variables, so it must be seen to read them.
+            # The import depends on these variables, so read them where ``EnvReadTracker`` records it.
             key = (module, name, *map(os.environ.get, _VISIBLE_DEVICES_VARIABLES))
             if key not in self._counts:
                 self._counts[key] = _run_in_child(original)
-            # A wrong "no GPU" would stay in every warm worker, so it is not taken from the child.
+            # Do not trust a count of 0 from the child: a wrong "no GPU" would persist in every warm worker.
             return self._counts[key] or original()
 
         vars(count)["counts"] = self
@@ -381,7 +399,7 @@ class DeviceCountProxy:
 
 
 def _run_in_child(function: Callable[[], int]) -> int | None:
-    """Return what the function returns in a fork; None if it fails or returns a number outside of 0 to 254."""
+    """Run ``function`` in a forked child. Return its result, or None if it fails or the result is not in 0 to 254."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)  # Python warns of the idle threads of a BLAS library
         child_pid = os.fork()

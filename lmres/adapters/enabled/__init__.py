@@ -1,1 +1,1 @@
-"""``lmres.enable``: keep the training state in files, in a program that no agent has started."""
+"""Implement ``lmres.enable``, which saves and restores checkpoints in a program that runs without an agent."""

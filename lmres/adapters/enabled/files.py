@@ -1,18 +1,19 @@
-"""The saved states of a run, in a directory that all its ranks share: a folder or a URL.
+"""Read and write the checkpoints of ``lmres.enable`` in a folder or object store URL that all ranks share.
 
-Rules:
+The design follows these rules:
 
-1. All ranks restore the same step: the newest one that every rank has saved, and whose files every rank has read and
-   checked. Rank 0 reads the directory for all, and the ranks agree through ``torch.distributed``.
-2. A state is written by a thread, from memory of its own. The job is that of the vaults (``gemini.files.job``).
-3. Rank 0 removes old steps of the history that it continues, by the default ``Retention``: two complete ones stay.
-4. No rank waits for another one while it trains. So a rank decides alone how often it saves. Its interval is a power of
-   two, and so the ranks have steps in common, even if their disks differ.
-5. Files that cannot be read are never taken for absent. The program does not start then.
-6. A store that is slow or absent does not hold up the training. A step that finds it so is not saved.
-7. A URL cannot be locked. The program that starts last owns it, and an earlier one then removes no more steps.
-8. A step of another number of ranks is resharded (``capture.reshard``), and its history is continued.
-9. What replicas have in common is written once (``SharedPartDeduplicator``).
+1. All ranks restore the same step: the newest step that every rank has saved, read and verified. Rank 0 scans the
+   directory, and the ranks agree through ``torch.distributed``.
+2. A background thread writes each checkpoint from dedicated buffers, with the same ``WriteJob`` that vaults use
+   (``gemini.files.job``).
+3. Rank 0 prunes old steps of the current lineage with the default ``Retention``, which keeps two complete checkpoints.
+4. Ranks do not wait for each other during training, so each rank chooses its checkpoint interval independently.
+   Intervals are powers of two, so ranks have steps in common even if their disks differ in speed.
+5. Unreadable files are never treated as missing. The program fails to start instead.
+6. A slow or unreachable object store does not stall training. The affected checkpoints are skipped.
+7. A URL cannot be locked. The program that started last owns it, and earlier programs stop pruning.
+8. A checkpoint from a different world size is resharded (``capture.reshard``), and its lineage continues.
+9. The part that replicas share is written only once (``SharedPartDeduplicator``).
 """
 
 import contextlib
@@ -61,24 +62,24 @@ T = TypeVar("T")
 RUN_ID = "enable"
 LOCK_NAME = ".lock"
 LOCK_TIMEOUT_S = 100.0
-"""A file server may keep the lock of a dead host for 90 s."""
+"""How long to wait for the directory lock. A file server may keep the lock of a dead host for 90 s."""
 STORAGE_TIMEOUT_S = 300.0
-"""How long the directory may take to answer. The other ranks wait meanwhile, by default for 600 s at least."""
+"""How long the storage may take to respond. The waiting ranks' default collective timeout is at least 600 s."""
 _WARN_AFTER_S = 5.0
 _RETRY_INTERVAL_S = 1.0
 _START_OVER_HINT = "or use another directory to start from scratch"
 RETENTION = Retention()
 MAX_WRITE_FRACTION = 0.1
-"""The most of the time that a rank may spend on writing."""
+"""The maximum fraction of the time that a rank spends writing checkpoints."""
 SLOW_WRITE_BASE_S = 5.0
 SLOW_WRITE_BYTES_PER_S = 10 << 20
-"""A store counts as slow if a state takes longer than ``SLOW_WRITE_BASE_S``, and its size at this rate."""
+"""A write counts as slow if it takes longer than ``SLOW_WRITE_BASE_S`` plus its transfer time at this rate."""
 _FAILED_WRITE_S = 1.0
 RESERVE_HEADROOM = 1.25
 MIN_DEDUP_BYTES = 64 << 10
-"""A smaller part is written sooner than it is waited for."""
+"""The minimum size of a deduplicated shared part. Writing a smaller part is faster than waiting for another rank."""
 WRITER_START_TIMEOUT_S = 2.0
-"""A writer that has not begun by then is not saving this step."""
+"""How long a replica waits for its writer rank to start, before it assumes that the writer skips this step."""
 _MIN_POLL_S = 0.005
 
 
@@ -89,31 +90,36 @@ def log_once(text: str) -> None:
 
 
 class RankCheckpoint(NamedTuple):
-    """The state of this rank. With ``resharding`` it is that of its donor, one of another number of ranks."""
+    """The checkpoint data that this rank restores.
+
+    Attributes:
+        loaded: The tensors and metadata. If the world size has changed, they are based on a donor rank's checkpoint.
+        resharding: The conversion from the saved world size, or None if the world size is unchanged.
+    """
 
     loaded: LoadedSnapshot
     resharding: Resharding | None
 
 
 def _topology(world_size: int) -> str:
-    """Return the shape of the group as it is stored in the manifests."""
+    """Return the topology string that manifests store for this world size."""
     return "1 rank" if world_size == 1 else f"{world_size} ranks"
 
 
 def complete_keys(copies: Sequence[SnapshotInfo]) -> list[SnapshotKey]:
-    """Return the steps that all ranks have saved, newest first."""
+    """Return the keys of the checkpoints that all ranks have saved, newest first."""
     return sorted(complete_checkpoints(copies), reverse=True)
 
 
 def checkpoint_interval(*, write_s: float, step_s: float) -> int:
-    """Return how many steps lie between two saved ones: the smallest power of two that leaves enough time to write."""
+    """Return the checkpoint interval in steps: the smallest power of two that satisfies ``MAX_WRITE_FRACTION``."""
     write_budget_per_step_s = MAX_WRITE_FRACTION * max(step_s, 1e-6)
     min_steps = max(write_s, 1e-6) / write_budget_per_step_s
     return 1 << max(0, math.ceil(math.log2(min_steps)))
 
 
 def _run_with_timeout(directory: StoragePath, work: Callable[[], T]) -> T:
-    """Return the result of work in a directory that may never answer. Raises TimeoutError then."""
+    """Run a storage operation that may hang in a daemon thread. Raises TimeoutError after ``STORAGE_TIMEOUT_S``."""
     future = run_in_daemon_thread(work)
     if not wait([future], min(_WARN_AFTER_S, STORAGE_TIMEOUT_S)).done:
         log_once(f"waiting up to {STORAGE_TIMEOUT_S:g} s for {directory} to respond")
@@ -123,7 +129,7 @@ def _run_with_timeout(directory: StoragePath, work: Callable[[], T]) -> T:
 
 
 def _run_with_retries(directory: Url, work: Callable[[], T]) -> T:
-    """Return the result of work in a store. After a failure that may pass, repeat it for ``STORAGE_TIMEOUT_S`` at most."""
+    """Run an object store operation, retrying transient errors for up to ``STORAGE_TIMEOUT_S``."""
     deadline_s = time.monotonic() + STORAGE_TIMEOUT_S
     failures: list[OSError] = []
 
@@ -148,7 +154,16 @@ def _run_with_retries(directory: Url, work: Callable[[], T]) -> T:
 
 
 class RankCollectives:
-    """The ranks of the run. Every method must be called on all of them. ``device``: where the model is."""
+    """Object collectives on the default process group that also work in a single process.
+
+    Every method must be called on all ranks.
+
+    Args:
+        device: The model's device. A CUDA device is made current during the collectives.
+
+    Raises:
+        ConfigError: ``WORLD_SIZE`` is greater than 1, but the process group is not initialized.
+    """
 
     def __init__(self, device: torch.device) -> None:
         self.rank = 0
@@ -174,23 +189,29 @@ class RankCollectives:
         return values
 
     def from_rank0(self, read: Callable[[], T]) -> T:
-        """Return what rank 0 reads."""
+        """Call ``read`` on rank 0 and return its result on all ranks."""
         value = read() if self.rank == 0 else None
         return self.all_gather(value)[0]  # type: ignore[return-value]
 
     def raise_if_any(self, problem: str) -> None:
-        """Raise ConfigError on all ranks if one of them has a problem."""
+        """Raise ConfigError on all ranks if any rank passes a non-empty ``problem``."""
         problems = [f"rank {rank}: {text}" for rank, text in enumerate(self.all_gather(problem)) if text]
         if problems:
             raise ConfigError(problems[0])
 
 
 class SharedPartDeduplicator:
-    """Lets replicas write their shared part once, without a message. ``beginnings``: by rank, equal on replicas.
+    """Lets replicas write their shared part only once, coordinating through files instead of messages.
 
-    Ranks that began with the same parameters are taken for replicas, and the lowest is their *writer*. It keeps a
-    hidden mark in the folder of a step while it writes. The thread of each other rank waits for the end of that, and
-    leaves out its shared part only if the writer's manifest has the same digest. Otherwise it writes all parts.
+    Ranks that started with the same parameters are treated as replicas, and the lowest of them is their *writer*. While
+    it writes, the writer keeps a hidden marker file in the step's folder. The background thread of every other replica
+    waits until the marker is gone. It omits its shared part if the writer's manifest has the same digest, and otherwise
+    writes all parts.
+
+    Args:
+        directory: The checkpoint directory.
+        rank: This process's rank.
+        replica_keys: One key per rank. Ranks with equal keys are replicas.
     """
 
     def __init__(self, directory: StoragePath, rank: int, replica_keys: Sequence[Hashable]) -> None:
@@ -202,11 +223,11 @@ class SharedPartDeduplicator:
 
     @contextlib.contextmanager
     def announce_write(self, key: SnapshotKey, shared_bytes: int) -> Iterator[None]:
-        """Let the replicas of this rank wait meanwhile."""
+        """On a writer rank, keep the marker file in place during the context, so that the replicas wait."""
         marker = self._marker_path(key, self._rank)
         has_marker = False
         if self._is_writer and shared_bytes >= MIN_DEDUP_BYTES:
-            with contextlib.suppress(DurableError):  # the write of the state reports it
+            with contextlib.suppress(DurableError):  # the checkpoint write reports the error
                 write.write_marker(self._directory, RUN_ID, key, marker.name)
                 has_marker = True
         try:
@@ -216,20 +237,21 @@ class SharedPartDeduplicator:
                 open_storage(marker).remove(marker)
 
     def find_writer(self, copy: SnapshotInfo, timeout_s: float) -> int | None:
-        """Return the rank whose files have the shared part of this snapshot. None: this rank must write it."""
+        """Wait for the writer and return its rank if it saved the same shared part, or None if this rank must."""
         if self._writer_rank is None or copy.shared.length < MIN_DEDUP_BYTES:
             return None
         writer_copy = self._wait_for_writer(copy.key, self._writer_rank, timeout_s)
         if writer_copy is None:
             return None
         if writer_copy.shared != copy.shared:
-            self._writer_rank = None  # as with ZeRO or local SGD: waiting would only delay each step's files
+            self._writer_rank = None  # the ranks differ, as with ZeRO or local SGD, so waiting only adds delay
         return self._writer_rank
 
     def _wait_for_writer(self, key: SnapshotKey, writer: int, timeout_s: float) -> SnapshotInfo | None:
+        """Poll until rank ``writer`` has saved ``key``. Return its checkpoint's description, or None if it does not."""
         start_s = time.monotonic()
         has_started = False
-        while not hasattr(sys, "last_value"):  # else an exception has ended the program, and the writer may be dead
+        while not hasattr(sys, "last_value"):  # set after an uncaught exception, when the writer may be dead
             if _exists(self._marker_path(key, writer)):
                 has_started = True
             else:
@@ -250,7 +272,7 @@ class SharedPartDeduplicator:
 
 def _exists(path: StoragePath) -> bool:
     try:
-        if isinstance(path, Path):  # NFS remembers that a name was missing, until its folder is opened
+        if isinstance(path, Path):  # NFS caches negative lookups until the folder is opened
             for folder in (path.parent.parent, path.parent):
                 os.close(os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
         open_storage(path).look(path)
@@ -260,14 +282,21 @@ def _exists(path: StoragePath) -> bool:
 
 
 class CheckpointFiles:
-    """Reads and writes the states of this rank."""
+    """Reads and writes this rank's checkpoints. All ranks must construct it together.
+
+    Args:
+        directory: The folder or URL that all ranks share.
+        ranks: The collectives through which the ranks agree.
+
+    Raises:
+        ConfigError: The directory is inaccessible, locked by another program, or not shared by all ranks.
+    """
 
     def __init__(self, directory: StoragePath, ranks: RankCollectives) -> None:
-        """Raises ConfigError if the directory cannot be used."""
         self.write_s = 0.0
-        """How long a state takes: the shorter of the last two, so that one bad moment does not stretch the interval."""
+        """The shorter of the last two write durations, so that one slow write does not lengthen the interval."""
         self.resume_count = 0
-        """How often the run has continued from a saved step."""
+        """The number of times that the run has resumed from a checkpoint."""
         self.ranks = ranks
         self._lineage = 1
         self._directory = directory
@@ -287,16 +316,16 @@ class CheckpointFiles:
 
         self._check_directory()
         if isinstance(directory, Url):
-            # The back ends need thread pools, and Python closes those before it waits for the last state. Only this
-            # hook runs earlier.
+            # Object store clients need thread pools, which Python shuts down before it waits for the last write. Only
+            # this hook runs early enough.
             threading._register_atexit(self._wait_at_exit, os.getpid())  # type: ignore[attr-defined]
 
     def _wait_at_exit(self, pid: int) -> None:
-        if os.getpid() == pid:  # a forked child has no thread that writes
+        if os.getpid() == pid:  # a forked child has no writer thread
             self.wait()
 
     def _check_directory(self) -> None:
-        """Check that no other program saves its state here, and that all ranks see the same directory."""
+        """Claim the directory for this program, and check that all ranks see the same directory."""
         problem = ""
         token = ""
         folder = self._folder
@@ -329,11 +358,13 @@ class CheckpointFiles:
         self.ranks.raise_if_any(problem)
 
     def _claim_url(self, folder: Url) -> str:
-        """Write a new mark and return it; none if the store takes no file at present. A full one may not say so."""
+        """Write a new owner token to the object store and return it, or return an empty string if the write fails.
+
+        Write errors other than PermissionError are tolerated, because a full store may not report that it is full.
+        """
         token = secrets.token_hex(16)
-        _run_with_retries(
-            folder, lambda: open_storage(folder).list(folder)
-        )  # first: a write may create a mistyped bucket
+        # List before writing, because a write could create a bucket with a mistyped name.
+        _run_with_retries(folder, lambda: open_storage(folder).list(folder))
         try:
             open_storage(folder).put(folder / LOCK_NAME, token.encode())
         except PermissionError:
@@ -344,7 +375,7 @@ class CheckpointFiles:
         return token
 
     def _claim_folder(self, folder: Path) -> str:
-        """Lock the folder until this process ends, and return the new mark in the lock's file. Raises OSError."""
+        """Lock the folder until this process exits, write a new owner token, and return the token. Raises OSError."""
         token = secrets.token_hex(16)
         folder.mkdir(parents=True, exist_ok=True)
         try:
@@ -360,12 +391,12 @@ class CheckpointFiles:
             if error.errno not in mount.UNSUPPORTED_ERRNOS:
                 raise
 
-        # A file in a mounted bucket cannot be changed, and others see it only when it is closed. So the lock is on the
-        # folder, and holds only on this host.
+        # A file in a mounted bucket is immutable and becomes visible only when it is closed. Lock the folder instead,
+        # which only excludes programs on this host.
         folder_fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         cleanup = contextlib.ExitStack()
         cleanup.callback(os.close, folder_fd)
-        os.register_at_fork(after_in_child=cleanup.close)  # a loader's process that outlives this one must not keep it
+        os.register_at_fork(after_in_child=cleanup.close)  # an orphaned DataLoader worker must not hold the lock
         try:
             self._acquire_lock(lambda: fcntl.flock(folder_fd, fcntl.LOCK_EX | fcntl.LOCK_NB))
         except OSError as error:
@@ -394,7 +425,7 @@ class CheckpointFiles:
                 time.sleep(0.1)
 
     def _read_owner_token(self) -> str:
-        """Return the mark in the lock's file, or nothing if there is no such file. Raises OSError."""
+        """Return the owner token in the lock file, or an empty string if the file is missing. Raises OSError."""
         try:
             return open_storage(self._folder).read_small(self._folder / LOCK_NAME).decode(errors="replace")
         except FileNotFoundError:
@@ -403,11 +434,18 @@ class CheckpointFiles:
     # -- restoring
 
     def load(self, apply: Callable[[RankCheckpoint], None]) -> int:
-        """Call ``put`` with this rank's state of the newest step that all ranks can restore, and return that step. If
-        no step is complete, return 0.
+        """Restore the newest checkpoint that all ranks can read. All ranks must call this.
 
-        Later steps are removed, since the program repeats them. Raises ConfigError if complete steps exist, but none
-        can be restored, and if files cannot be read.
+        Checkpoints of later steps are removed, because the program repeats those steps.
+
+        Args:
+            apply: Loads this rank's checkpoint into the program's objects.
+
+        Returns:
+            The restored step, or 0 if there is no complete checkpoint.
+
+        Raises:
+            ConfigError: Files cannot be read, or complete checkpoints exist but none can be restored.
         """
         ranks = self.ranks
         scan = ranks.from_rank0(self._scan)
@@ -449,11 +487,18 @@ class CheckpointFiles:
             self._lineage = restored.lineage
             if ranks.rank == 0:
                 layout.discard_after(self._directory, RUN_ID, restored)
-            ranks.all_gather(None)  # no rank writes before that
+            ranks.all_gather(None)  # barrier: no rank may write until the later steps are removed
         return step
 
     def _restore(self, copy: SnapshotInfo, apply: Callable[[RankCheckpoint], None]) -> Damage | None:
-        """Return the damage that any rank has found. Raises ConfigError if the step fails but may be intact."""
+        """Read and apply one checkpoint, in lockstep with the other ranks.
+
+        Returns:
+            None on success, or the damage that any rank found.
+
+        Raises:
+            ConfigError: The restore failed although the checkpoint may be intact.
+        """
         loaded: list[RankCheckpoint] = []
         stages: list[Callable[[], None]] = [lambda: loaded.append(self._read(copy)), lambda: apply(loaded[0])]
         for stage in stages:  # no rank changes its model before all have read
@@ -469,7 +514,7 @@ class CheckpointFiles:
                 local_damage = Damage(file=str(folder), problem=problem, step=copy.step)
                 if isinstance(error, DamagedFile):
                     local_damage = error.damage
-                # An older step is taken only if the files are proven to be wrong.
+                # Fall back to an older step only if the files are known to be corrupt.
                 if not isinstance(error, (DurableError, StateError)) or isinstance(error.__cause__, OSError):
                     if loaded and isinstance(error, CaptureError):
                         remedy = "Run the program that wrote it"
@@ -484,7 +529,7 @@ class CheckpointFiles:
         return None
 
     def _scan(self) -> layout.ScanResult:
-        """Read the directory, again and again if that fails, for ``STORAGE_TIMEOUT_S`` at most."""
+        """List the checkpoints in the directory, retrying for up to ``STORAGE_TIMEOUT_S``."""
         deadline_s = time.monotonic() + STORAGE_TIMEOUT_S
         scan = layout.ScanResult(unlisted=f"{self._directory} did not respond within {STORAGE_TIMEOUT_S:g} s")
 
@@ -496,11 +541,12 @@ class CheckpointFiles:
                     return
                 time.sleep(_RETRY_INTERVAL_S)
 
-        with contextlib.suppress(TimeoutError):  # ``scan`` says so
+        with contextlib.suppress(TimeoutError):  # reported through ``scan.unlisted``
             _run_with_timeout(self._directory, scan_until_listed)
         return scan
 
     def _read(self, copy: SnapshotInfo) -> RankCheckpoint:
+        """Read a rank's checkpoint into the buffers, and reshard it if the world size has changed."""
         parts = self.get_buffers(copy.shared.length, copy.own.length)
         replicas = (
             other for other in (copy, *self._known_copies) if other.key == copy.key and other.shared == copy.shared
@@ -519,7 +565,7 @@ class CheckpointFiles:
     # -- writing
 
     def find_replicas(self, replica_key: Hashable) -> None:
-        """Call it on all ranks, with a value that is equal on replicas."""
+        """Group the ranks by ``replica_key``, so that each group writes one shared part. All ranks must call this."""
         self._deduplicator = SharedPartDeduplicator(
             self._directory, self.ranks.rank, self.ranks.all_gather(replica_key)
         )
@@ -529,14 +575,15 @@ class CheckpointFiles:
         return self._write_future is not None and not self._write_future.done()
 
     def wait(self) -> None:
-        """Wait until the last state is written."""
+        """Block until the pending write, if any, has finished."""
         if self._write_future is not None:
             self._write_future.result()
 
     def admit_request(self) -> bool:
-        """Return whether a step that the program asks for can be saved.
+        """Return whether a checkpoint that the program has requested should be saved.
 
-        If it asks more often than a slow store writes, each rank would save other steps. Then the interval decides.
+        If requests arrive faster than a slow object store can write, the ranks would save different steps. Such
+        requests are rejected, and the regular interval applies.
         """
         previous_request_s = self._last_request_s
         self._last_request_s = time.monotonic()
@@ -548,7 +595,7 @@ class CheckpointFiles:
         return True
 
     def wait_until_writable(self) -> bool:
-        """Wait until the last state is written. Return False instead if a store is slow or has failed."""
+        """Wait for the pending write and return True. Return False early if an object store is slow or failing."""
         if isinstance(self._directory, Url) and self._write_future is not None:
             remaining_s = 0 if self._last_error else max(self._write_deadline_s - time.monotonic(), 0)
             if not wait([self._write_future], remaining_s).done:
@@ -568,7 +615,16 @@ class CheckpointFiles:
     def get_buffers(
         self, shared_bytes: int, local_bytes: int, before_growing: Callable[[int], None] | None = None
     ) -> dict[str, memoryview]:
-        """Return memory for parts of these lengths, or more. ``before_growing`` gets their sum. Raises VaultError."""
+        """Return the buffers for the "shared" and "own" parts of a checkpoint, enlarging them if necessary.
+
+        Args:
+            shared_bytes: The minimum size of the shared part's buffer.
+            local_bytes: The minimum size of the rank-local part's buffer.
+            before_growing: Called with the sum of both sizes before new buffers are allocated.
+
+        Raises:
+            VaultError: The memory cannot be allocated.
+        """
         lengths = {"shared": shared_bytes, "own": local_bytes}
         if not self._buffers or any(self._buffers[name].capacity < length for name, length in lengths.items()):
             if before_growing is not None:
@@ -580,21 +636,22 @@ class CheckpointFiles:
         return {name: segment.view() for name, segment in self._buffers.items()}
 
     def write(self, step: int) -> None:
-        """Write the state that is in the memory, in the background."""
+        """Start writing the contents of the buffers as the checkpoint of ``step``, in the background."""
         self._write_deadline_s = time.monotonic() + self._slow_write_s
         self._write_future = self._executor.submit(self._write, step)
 
     def _write(self, step: int) -> None:
+        """Write a checkpoint, prune old checkpoints and update ``write_s``. Errors are logged instead of raised."""
         start_s = time.monotonic()
         try:
             with self._deduplicator.announce_write(SnapshotKey(step, self.resume_count + 1), self._lengths["shared"]):
                 self._write_files(step)
-                # Replicas wait for this too, so that their interval is not the shorter one.
+                # Prune while the replicas still wait, so that they do not choose a shorter interval than this rank.
                 if self.ranks.rank == 0 and self._may_prune():
                     layout.prune_lineage(self._directory, RUN_ID, self._lineage, RETENTION)
         except Exception as error:
             self._record_error(error)
-            # The time until a store is given up says nothing about a write, and the next try must not wait for it.
+            # The time until a write fails is not a valid duration. Cap it so that it does not delay the next attempt.
             self.write_s = max(self.write_s, min(time.monotonic() - start_s, _FAILED_WRITE_S))
             return
 
@@ -628,9 +685,9 @@ class CheckpointFiles:
         writer = self._deduplicator.find_writer(copy, self._slow_write_s)
         if writer is not None:
             copy = copy.for_checkpoint([copy.rank])
-        if isinstance(self._folder, Url) and step == self._last_written_step:  # again, after an outer loop's round
+        if isinstance(self._folder, Url) and step == self._last_written_step:  # recaptured by an outer loop
             manifest = layout.step_folder(self._folder, copy.key) / layout.manifest_name(copy.rank)
-            open_storage(manifest).remove(manifest)  # it must not stand beside other bytes
+            open_storage(manifest).remove(manifest)  # the old manifest must not appear next to new data
         self._last_written_step = step
         to_write = [SnapshotToWrite(copy, fds, writer)]
         job = WriteJob(
@@ -644,9 +701,9 @@ class CheckpointFiles:
         self._last_error = str(error)
 
     def _may_prune(self) -> bool:
-        """Return whether old steps may be removed: no other program has claimed the URL since this one."""
+        """Return whether old checkpoints may be removed, which is the case unless another program claimed the URL."""
         if isinstance(self._folder, Url) and self._owner_token:
-            with contextlib.suppress(OSError):  # a store that cannot be read loses no step either
+            with contextlib.suppress(OSError):  # pruning removes nothing from an unreadable store either
                 if self._read_owner_token() not in ("", self._owner_token):
                     log_once(
                         f"another program is now also saving checkpoints in {self._directory}:"

@@ -1,7 +1,8 @@
-"""Capture the state at the end of a round of the training loop, while the program continues with the next one.
+"""The session behind ``lmres.enable``, which checkpoints the training loop in the background.
 
-The state is copied during the next forward and backward. The program waits for the rest of the copy before its next
-optimizer step. After that, a thread writes the copy to files. If any of this fails, training continues without it.
+A capture starts at the end of a loop iteration, and the copy overlaps with the next forward and backward pass. The
+program waits for the rest of the copy before its next optimizer step. A thread then writes the copy to files
+(``files``). If any of this fails, training continues without the checkpoint.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ from lmres.policy import paths
 T = TypeVar("T")
 _STATE_FIELDS = ("roots", "optimizers", "schedulers", "scalers", "generators", "extra_tensors", "states")
 MEMORY_FRACTION = 0.5
-"""Of the host's free memory."""
+"""The fraction of the host's free memory that the copy of the training state may use."""
 
 
 def enable(
@@ -49,7 +50,10 @@ def enable(
     optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
     directory: str | os.PathLike[str],
 ) -> Session:
-    """See ``lmres.enable``."""
+    """Restore the newest checkpoint in ``directory`` and start saving checkpoints there. See ``lmres.enable``.
+
+    If an agent already protects this worker, return a session for that worker and leave ``directory`` unused.
+    """
     models = _as_tuple(torch.nn.Module, "model", model)
     optimizers = list(_as_tuple(torch.optim.Optimizer, "optimizer", optimizer))
     for index in range(len(optimizers)):
@@ -74,6 +78,7 @@ def enable(
 
 
 def _as_tuple(item_type: type[T], name: str, value: object) -> tuple[T, ...]:
+    """Normalize the argument called ``name`` to a non-empty tuple of ``item_type``, or raise TypeError."""
     items: tuple[T, ...] = ()
     if isinstance(value, item_type):
         items = (value,)
@@ -89,8 +94,10 @@ def _contains_ddp(model: torch.nn.Module) -> bool:
 
 
 def _with_shared_gradients(snapshot: CollectedState, *, is_ddp: bool) -> CollectedState:
-    """Move the gradients that DDP or HSDP has made equal on replicas to the shared part. Many loops still have them at
-    the end of a round, and they are as large as the model."""
+    """Move the gradients that DDP or HSDP has synchronized across replicas into the snapshot's shared part.
+
+    Many loops still hold their gradients at the end of an iteration, and the gradients are as large as the model.
+    """
     item_metadata = snapshot.meta["changing_items"]
     gradient_names = {item for item in snapshot.meta["grads"].values() if isinstance(item, str)}
     shared_names = {name for name in gradient_names if is_ddp or "shard" in item_metadata.get(name, ())}
@@ -100,20 +107,20 @@ def _with_shared_gradients(snapshot: CollectedState, *, is_ddp: bool) -> Collect
 
 
 def trace_iteration_end(tracing: Tracing, on_iteration_end: Callable[[], None]) -> None:
-    """Follow each loop around the current call until its next round begins, and call ``ended`` when this one ends.
+    """Trace the calling frames, and call ``on_iteration_end`` when the current loop iteration ends.
 
-    A state is exact only if it is captured between two rounds. Before that moment a schedule may not have advanced yet.
-    After it, the program has already drawn the next batch. No function is called at this moment, but Python's trace
-    function shows it: the program jumps back, over its call of the optimizer's step::
+    A checkpoint is exact only if it is captured between two iterations. Any earlier, a scheduler may not have stepped
+    yet. Any later, the program has already fetched the next batch. No function is called at that point, but Python's
+    trace function sees the program jump backward over its call of ``optimizer.step()``::
 
-        for step in range(first, last):     ◀─┐ the round has ended: ``ended`` is called
-            batch = next(batches)             │ the next round has begun: tracing stops
+        for step in range(first, last):     ◀─┐ the iteration has ended: ``on_iteration_end`` is called
+            batch = next(batches)             │ the next iteration has begun: tracing stops
             optimizer.step()                  │ this function is called: tracing begins
             schedule.step()                  ─┘
 
-    When an outer loop ends its round too (an epoch), ``ended`` is called again, since the program may have done more.
-    Python evaluates the condition of a ``while`` loop before it jumps back. So there ``ended`` is called after that,
-    and not at all in the last round. It is not called after ``break`` either.
+    If an iteration of an outer loop (an epoch) ends too, the callback runs again, because the program may have changed
+    more state. Python evaluates the condition of a ``while`` loop before it jumps back, so there the callback runs
+    after the condition, and not at all for the last iteration. It does not run after ``break`` either.
     """
 
     def trace_frame(frame: FrameType) -> tuple[TraceHandler, bool] | None:
@@ -142,12 +149,22 @@ def trace_iteration_end(tracing: Tracing, on_iteration_end: Callable[[], None]) 
 
 
 class EnabledSession(Session):
-    """The session of a program that saves its state by itself."""
+    """A ``Session`` that writes checkpoints directly to files, without an agent or a vault.
+
+    The constructor restores the newest complete checkpoint and installs hooks on the optimizers.
+
+    Args:
+        models: The models to save and restore.
+        optimizers: The optimizers to save and restore. Steps of the last optimizer count as training steps.
+        files: Reads and writes this rank's checkpoints.
+
+    Raises:
+        ConfigError: The directory cannot be read, or its checkpoints cannot be restored.
+    """
 
     def __init__(
         self, models: Sequence[torch.nn.Module], optimizers: Sequence[torch.optim.Optimizer], files: CheckpointFiles
     ) -> None:
-        """Restore the newest state. Raises ConfigError."""
         self._state = TrainingState(roots=tuple(models), optimizers=tuple(optimizers))
         self._added_states: dict[str, object] = {}
         self._files = files
@@ -160,14 +177,14 @@ class EnabledSession(Session):
         self._pending: PendingCopy | None = None
         self._restored: RankCheckpoint | None = None
         self._rng_resets: list[Callable[[], object]] = []
-        """What sets the random generators that are not restored."""
+        """Functions that undo the restore of those random number generators that must keep this rank's seed."""
 
         self._resume_step = self._restore()
         self._step = self._resume_step
         if files.ranks.world_size > 1:
             try:
                 replica_key = fingerprint(models)
-            except CaptureError:  # the first capture reports it
+            except CaptureError:  # the first capture reports the error
                 replica_key = files.ranks.rank
             files.find_replicas(replica_key)
 
@@ -177,6 +194,7 @@ class EnabledSession(Session):
         self._install_hooks(optimizers)
 
     def _restore(self) -> int:
+        """Restore the newest complete checkpoint and return its step, or return 0 if there is no checkpoint."""
         ranks = self._files.ranks
         initial_rng_states = rng_seeds.collect_states({})
 
@@ -192,7 +210,7 @@ class EnabledSession(Session):
             log_once(f"restored the checkpoint of step {step}")
         resharding = self._restored.resharding
         if resharding is not None and resharding.world_size > resharding.old_world_size:
-            # An added rank must not repeat the numbers of its donor, unless the program has seeded both alike.
+            # A new rank must not draw the same random numbers as its donor, unless the program seeded both alike.
             local_digests = rng_seeds.state_digests(initial_rng_states)
             donor_digests = ranks.all_gather(local_digests)[donor_rank(ranks.rank, resharding.old_world_size)]
             self._rng_resets = [
@@ -207,7 +225,7 @@ class EnabledSession(Session):
         return step
 
     def _apply_restored(self, state: TrainingState) -> None:
-        """Restore the objects in ``state``, and the random generators. Raises what ``restore.apply`` does."""
+        """Load the checkpoint into the objects in ``state`` and the RNGs. Errors from ``restore.apply`` propagate."""
         assert self._restored is not None
         loaded, resharding = self._restored
         selected_meta = {kind: loaded.meta[kind] if getattr(state, kind) else [] for kind in _STATE_FIELDS}
@@ -219,7 +237,7 @@ class EnabledSession(Session):
             reset_rng()
 
     def _install_hooks(self, optimizers: Sequence[torch.optim.Optimizer]) -> None:
-        """Install the hooks. The last optimizer counts the steps."""
+        """Hook into the optimizers and ``GradScaler.step``. Only the last optimizer advances the step count."""
         last_optimizer = optimizers[-1]
         for optimizer in optimizers:
             optimizer.register_step_pre_hook(self._before_step)
@@ -238,7 +256,7 @@ class EnabledSession(Session):
             skip_compilation(hook.__code__, recursive=True)
             hook._torchdynamo_disable = True  # type: ignore[union-attr]  # also if the step itself is compiled
 
-    # -- for the program
+    # -- public API
 
     @property
     def step(self) -> int:
@@ -250,7 +268,7 @@ class EnabledSession(Session):
 
     @property
     def generation(self) -> int:
-        """How often the program has continued from a saved state."""
+        """The number of times that the run has resumed from a checkpoint."""
         return self._files.resume_count
 
     @property
@@ -274,12 +292,14 @@ class EnabledSession(Session):
             log_once(f"the checkpoint of step {self._resume_step} has no {name!r}, so this object is not restored")
 
     def checkpoint(self) -> None:
-        """Save the state after the next optimizer step, at the end of its round. Call this in the same step on all
-        ranks."""
+        """Request a checkpoint at the end of the iteration that contains the next optimizer step.
+
+        All ranks must call this in the same step.
+        """
         self._is_capture_requested = True
 
     def detach(self) -> None:
-        """Detach a forked child: it does not train."""
+        """Disable checkpointing in a forked child process, which does not train."""
         self._is_enabled = False
         Session.enabled = None
         self._tracing.stop()
@@ -287,7 +307,7 @@ class EnabledSession(Session):
     # -- capturing
 
     def _run_guarded(self, work: Callable[[], None]) -> None:
-        """Run our own code. If it fails, no more states are saved, but training continues."""
+        """Run internal code. If it raises, disable checkpointing and let training continue."""
         if not self._is_enabled:
             return
         try:
@@ -303,6 +323,7 @@ class EnabledSession(Session):
         self._run_guarded(self._trace_if_due)
 
     def _trace_if_due(self) -> None:
+        """Schedule a capture for the end of this iteration if a checkpoint was requested or the interval is reached."""
         if self._is_capture_requested:
             self._is_capture_requested = self._files.admit_request()
         if not self._is_capture_requested:
@@ -316,9 +337,9 @@ class EnabledSession(Session):
         trace_iteration_end(self._tracing, lambda: self._run_guarded(self._capture))
 
     def _capture(self) -> None:
-        """Begin to copy the state. If an outer loop has ended its round too, begin again."""
+        """Start copying the training state. A second call, at the end of an outer iteration, replaces the copy."""
         self._has_iteration_ended = True
-        self._restored = None  # its memory is used again
+        self._restored = None  # this capture overwrites the buffers of the restored checkpoint
         if self._pending is not None:
             self._pending.finish()
             self._pending = None
@@ -335,11 +356,12 @@ class EnabledSession(Session):
         self._pending = self._copier.start(snapshot, layout, shared=memory["shared"], own=memory["own"])
         self._last_capture_step = self._step
         self._last_capture_s = time.monotonic()
-        if self._is_capture_requested:  # the program may end its loop now
+        if self._is_capture_requested:  # finish now, because the loop may exit before another optimizer step
             self._is_capture_requested = False
             self._finish_capture(block=True)
 
     def _before_buffer_growth(self, size: int) -> None:
+        """Release the copier's buffers, and raise ``MemoryRefused`` if ``size`` bytes exceed the memory budget."""
         self._copier.release_buffers()
         budget = measure_headroom(0, MEMORY_FRACTION)
         if not budget.fits(size):
@@ -358,12 +380,16 @@ class EnabledSession(Session):
                 )
 
     def _finish_capture(self, *, block: bool = False) -> None:
-        """Wait until the parameters may change, or for the whole copy. If the copy is finished, let it be written."""
+        """Wait until the parameters may be modified, and start writing the checkpoint if the copy has finished.
+
+        Args:
+            block: Whether to wait for the entire copy.
+        """
         pending = self._pending
         if pending is None:
             return
         pending.before_step()
-        if not block and not pending.done:  # a copy from a device may end later
+        if not block and not pending.done:  # a device copy may finish after this step
             return
 
         self._pending = None

@@ -1,1 +1,1 @@
-"""Watch the loss and the updates of the live program, and report a training that they have damaged."""
+"""Monitor the loss and the parameter updates of the running program, and report non-finite values and loss spikes."""

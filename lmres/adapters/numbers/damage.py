@@ -1,18 +1,19 @@
-"""Decide whether values that are not finite have damaged the training.
+"""Decide whether non-finite values have damaged the model.
 
-A non-finite loss, sample or snapshot only raises a *suspicion*. The program may deal with it, for example by skipping
-the batch or loading a checkpoint. The tensors are inspected if the suspicion lasts, before each save, and at the end.
-What an inspection finds is damage, unless it is accepted. The evidence for accepting it is a finite loss:
+A non-finite loss, parameter sample or snapshot only raises a *suspicion*, because the program may handle it, for
+example by skipping the batch or loading a checkpoint. All tensors are inspected if the suspicion outlasts a grace
+period, before each user checkpoint, and at the end of training. Non-finite values found by an inspection count as
+damage unless they are *accepted* as harmless. The evidence for accepting them is a finite loss:
 
-======================================================== ==========================================================
-values                                                   are accepted
-======================================================== ==========================================================
-that exist when a model begins to train                  at once; NaN only if the first loss is finite
-infinite parameters, and their optimizer state           with the next finite loss
-infinite optimizer state before the first snapshot       with the next finite loss
-other NaN or infinity in parameters, optimizer state     only with ``auto``, if the loss stays finite for the grace
-or running variances                                     period. It may be a rare row that has not been used yet
-======================================================== ==========================================================
+===================================================== ============================================================
+Non-finite values                                     Accepted
+===================================================== ============================================================
+present when a model starts training                  immediately; NaN only if the first loss is finite
+infinite parameters, and their optimizer state        at the next finite loss
+infinite optimizer state before the first snapshot    at the next finite loss
+any other in parameters, optimizer state or           only with the ``auto`` policy, if the loss stays finite for
+running variances                                     the grace period, since they may be in a rarely used row
+===================================================== ============================================================
 """
 
 import math
@@ -31,7 +32,7 @@ from lmres.scout import consensus
 GRACE_STEPS = 25
 GRACE_S = 60.0
 MIN_GRACE_STEPS = 2
-"""The grace period lasts ``GRACE_STEPS``, or ``GRACE_S`` and at least this many steps."""
+"""A grace period ends after ``GRACE_STEPS`` steps, or after ``GRACE_S`` seconds and at least this many steps."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,15 +49,15 @@ class _GracePeriod:
 
 @dataclass(slots=True, kw_only=True)
 class _Suspicion:
-    """A reason to believe that the model may be damaged.
+    """Evidence that the model may be damaged.
 
     Attributes:
-        since: A step before any damage.
-        backward: The completed steps at the last backward before the suspicion arose.
-        grace: The time that the program has to deal with it.
-        step: The first step after which values are known not to be finite. 0 if only a loss was not finite.
-        is_exact: An inspection after each step has found ``step``.
-        harmless: Runs while the values are not finite although every loss is.
+        last_good_step: A step that precedes any damage.
+        backward_step: The number of completed steps at the last backward pass before the suspicion arose.
+        grace: The period in which the program may handle the problem itself.
+        first_bad_step: The first step after which the model is known to be non-finite, or 0 if only a loss was.
+        is_exact: Whether ``first_bad_step`` was found by inspecting the model after every step.
+        finite_loss_period: Runs while the model has non-finite values but every loss is finite.
     """
 
     last_good_step: int
@@ -68,13 +69,16 @@ class _Suspicion:
 
 
 class NonFiniteDetector:
-    """Collects the evidence of one worker. ``found``: damage for which the worker must stop.
+    """Collects evidence of non-finite values in one worker and decides whether the model is damaged.
 
     Args:
-        inspector: Reads the program's tensors.
-        settings: The policy, and the steps that this process repeats.
-        report: The link to the agent.
+        inspector: Scans the program's tensors.
+        settings: The policy for non-finite values, and the steps that this process repeats.
+        reporter: Sends status messages to the agent.
         steps: Returns the number of completed steps.
+
+    Attributes:
+        fault: The damage for which the worker must exit, or None.
     """
 
     def __init__(
@@ -83,9 +87,9 @@ class NonFiniteDetector:
         self.fault: NumericalFaultDetected | None = None
         self.recovery = SelfRecovery(settings, reporter)
         self.last_finite_step = settings.resume_step
-        """The last step with a good snapshot."""
+        """The last step whose snapshot passed validation."""
         self.is_loss_finite: bool | None = None
-        """Of the newest loss. None before the first, and on a rank that computes none."""
+        """Whether the latest loss is finite. None before the first loss, and on ranks that compute no loss."""
         self._inspector = inspector
         self._policy = settings.on_nonfinite
         self._reporter = reporter
@@ -93,7 +97,7 @@ class NonFiniteDetector:
         self._suspicion: _Suspicion | None = None
         self._backward_step = 0
         self._initial_findings: list[NonFiniteTensor] = []
-        """Accepted when the model began to train, and not yet confirmed by a loss."""
+        """The non-finite tensors that were accepted when the model started training, until a loss confirms them."""
         self._was_initial_revoked = False
 
     @property
@@ -102,20 +106,24 @@ class NonFiniteDetector:
 
     @property
     def first_bad_step(self) -> int:
-        """The first step after which values were seen not to be finite. 0 if there is no such suspicion."""
+        """The first step of the current suspicion after which the model was seen to be non-finite, or 0."""
         if self._suspicion is None:
             return 0
         return self._suspicion.first_bad_step
 
     @property
     def is_suspicion_recent(self) -> bool:
-        """Whether the program may only now be reacting to a suspicion."""
+        """Whether a suspicion arose so recently that the program may still be reacting to it."""
         return (
             self._suspicion is not None and self._completed_steps() - self._suspicion.grace.start_step < MIN_GRACE_STEPS
         )
 
     def is_overdue(self, *, skips_steps: bool) -> bool:
-        """Return whether it is time to ``check``. ``skips_steps``: the program may make no updates meanwhile."""
+        """Return whether a suspicion has lasted long enough that ``check`` should be called.
+
+        Args:
+            skips_steps: Whether the program may be skipping its updates. If so, time alone can end the grace period.
+        """
         suspicion = self._suspicion
         if suspicion is None or self._policy == "report":
             return False
@@ -128,14 +136,19 @@ class NonFiniteDetector:
     # -- evidence
 
     def accept_initial_values(self) -> None:
-        """Accept the values with which a model begins to train."""
+        """Provisionally accept the non-finite values with which a model starts training."""
         if self._suspicion is None:
             findings = self._inspector.scan()
             self._inspector.accept(findings)
             self._initial_findings += findings
 
     def record_loss(self, steps: int, loss: float) -> None:
-        """Note the sum of the losses since the last update. ``steps``: the completed steps at its last backward."""
+        """Record a loss, and raise a suspicion if it is not finite.
+
+        Args:
+            steps: The number of completed steps at the time of the backward pass.
+            loss: The sum of the losses since the last update.
+        """
         is_first_loss = self.is_loss_finite is None
         self._backward_step = steps
         self.is_loss_finite = math.isfinite(loss)
@@ -148,35 +161,38 @@ class NonFiniteDetector:
             self._suspicion.finite_loss_period = None
         elif self._policy != "report":
             ranks.announce_bad_loss(steps)
-        self._ensure_suspicion(steps - 1)  # the update before may have caused it
+        self._ensure_suspicion(steps - 1)  # the previous update may have caused this loss
         if initial_nans:
             self._inspector.revoke(initial_nans)
             self._was_initial_revoked = True
             self.record_nonfinite(steps - 1, max(1, steps))
             if is_first_loss and steps > self.last_finite_step:
-                self.recovery.expect_nan()  # a replica has got this state from one that trains on with it
+                self.recovery.expect_nan()  # this replica was healed from a donor that trains with these values
 
     def record_nonfinite(self, last_good_step: int, step: int) -> None:
-        """Note that values were not finite after ``step``, and were still sound after the step ``since``."""
+        """Record that the model was intact after ``last_good_step`` and had non-finite values after ``step``."""
         suspicion = self._ensure_suspicion(last_good_step)
         if not suspicion.first_bad_step:
             suspicion.first_bad_step = step
 
     def record_finite_step(self) -> None:
-        """Note a step with a finite loss and a finite sample. That ends a suspicion that rests on a loss alone."""
+        """Record a step with a finite loss and parameter sample, which clears a suspicion based only on a loss."""
         if self._suspicion is not None and not self._suspicion.first_bad_step:
             self._clear_suspicion()
 
     def record_finite_snapshot(self, step: int) -> None:
+        """Record a finite snapshot of ``step``, which clears a suspicion of damage at an earlier step."""
         if 0 < self.first_bad_step < step:
             self._clear_suspicion()
 
     # -- inspections
 
     def review(self, *, is_urgent: bool = False) -> list[NonFiniteTensor]:
-        """Inspect the tensors, accept what the newest loss shows to be harmless, and return the other findings.
+        """Scan the tensors, accept the values that the latest loss shows to be harmless, and return the rest.
 
-        ``is_urgent``: a snapshot is needed now, so the grace period of harmless values is cut short.
+        Args:
+            is_urgent: Whether a snapshot is needed now. If so, values that have only produced finite losses are
+                accepted before their grace period ends.
         """
         findings = self._inspector.scan()
         if self.is_loss_finite is not False:
@@ -189,7 +205,7 @@ class NonFiniteDetector:
         return findings
 
     def review_after_loss(self) -> None:
-        """Review the tensors from which the newest loss was computed, unless that loss is not finite."""
+        """Clear the suspicion or advance its finite-loss period after a loss. Do nothing if the loss is not finite."""
         if self.is_loss_finite is False:
             return
 
@@ -204,7 +220,7 @@ class NonFiniteDetector:
                 self._accept_as_harmless(findings)
 
     def inspect_update(self, applied_step: int) -> None:
-        """Inspect the tensors right after the update of step ``made``, which gives the exact step of any damage."""
+        """Scan the tensors right after the update of ``applied_step``, to find the exact step of any damage."""
         if self._suspicion is not None and (self._suspicion.is_exact or self.recovery.is_pending):
             return
         findings = self._inspector.scan()
@@ -227,11 +243,11 @@ class NonFiniteDetector:
             self._handle_damage(self._suspicion, findings)
 
     def request_inspection(self) -> None:
-        """Let the next ``check`` inspect the tensors although nothing was seen."""
+        """Make the next ``check`` scan the tensors even if no non-finite value has been observed."""
         self._ensure_suspicion(self.last_finite_step)
 
     def check(self) -> None:
-        """Decide a suspicion: the model is sound, or it is damaged."""
+        """Resolve the current suspicion by scanning the tensors, and set ``fault`` if the worker must exit."""
         suspicion = self._suspicion
         if suspicion is None or self._policy == "report" or suspicion.finite_loss_period is not None:
             return
@@ -247,7 +263,11 @@ class NonFiniteDetector:
             self._handle_damage(suspicion, findings)
 
     def check_at_end(self, when: str) -> None:
-        """Stop the worker if the program ends without having repaired its model. ``when``: for the message."""
+        """Set ``fault`` if the program is ending without having repaired its damaged model.
+
+        Args:
+            when: A phrase that completes the error message, such as "at the end of the program".
+        """
         if not self.recovery.is_pending or self._suspicion is None or self._suspicion.finite_loss_period is not None:
             return
         if self._inspector.has_models:
@@ -278,7 +298,7 @@ class NonFiniteDetector:
         self._clear_suspicion()
 
     def _handle_damage(self, suspicion: _Suspicion, findings: Sequence[NonFiniteTensor]) -> None:
-        """Stop the worker for this damage, or leave it to the program."""
+        """Set ``fault`` for confirmed damage, or start a period in which the program may recover by itself."""
         primary = next((finding for finding in findings if finding.has_nan), findings[0])
         step = suspicion.first_bad_step or self._completed_steps()
         bad_loss_ranks = ranks.with_bad_loss(suspicion.backward_step)

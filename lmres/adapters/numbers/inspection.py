@@ -1,9 +1,11 @@
-"""Find the values of a model and its optimizers that are not finite, apart from those that the program trains with.
+"""Scan models and optimizers for unexpected non-finite values.
 
-Many healthy programs hold such values: ``-inf`` in the bias of impossible outputs, the optimizer state that weight
-decay derives from it, or uninitialized memory in a parameter that is never used. Once a finding is *accepted*, the
-tensor may keep that number of non-finite elements. NaN and infinity count alike, because an update can turn one into
-the other. An inspection reads every tensor and waits for the device, so ordinary steps never run one.
+Many healthy programs hold non-finite values: ``-inf`` in the bias of impossible outputs, the optimizer state that
+weight decay derives from that bias, or uninitialized memory in an unused parameter. Once a finding is *accepted*, the
+tensor may keep that number of non-finite elements. NaN and infinity are counted together, because an update can turn
+one into the other.
+
+A scan reads every tensor and synchronizes with the device, so it never runs in ordinary steps.
 """
 
 import contextlib
@@ -26,14 +28,14 @@ VARIANCE = "running variance"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NonFiniteTensor:
-    """A tensor with more non-finite elements than were accepted.
+    """A finding of a scan: a tensor with more non-finite elements than were accepted.
 
     Attributes:
         name: The tensor's description in messages.
-        owner: The id of the buffer or parameter. For optimizer state, that of its parameter.
-        role: ``PARAMETER``, ``VARIANCE``, or the key of the optimizer state.
+        owner_id: The id of the buffer or parameter. For optimizer state, the id of its parameter.
+        role: ``PARAMETER``, ``VARIANCE``, or "state" followed by the key of the optimizer state.
         count: The number of non-finite elements on this rank.
-        has_nan: Whether one of them is NaN.
+        has_nan: Whether any element is NaN.
     """
 
     name: str
@@ -44,12 +46,17 @@ class NonFiniteTensor:
 
     @property
     def may_be_mask(self) -> bool:
-        """Whether it is a parameter that is infinite but not NaN, as programs set it on purpose."""
+        """Whether the tensor could be an intentional mask, that is, a parameter with infinities but no NaN."""
         return self.role == PARAMETER and not self.has_nan
 
 
 class TensorInspector:
-    """Inspects the program's tensors. ``on_accept`` is called when the set of accepted tensors has changed."""
+    """Scans the program's tensors for non-finite values, and tracks which of them are accepted as harmless.
+
+    Args:
+        objects: The program's models and optimizers.
+        on_accept: Called whenever a finding is accepted or revoked.
+    """
 
     def __init__(self, objects: ProgramObjects, on_accept: Callable[[], None]) -> None:
         self._objects = objects
@@ -70,7 +77,7 @@ class TensorInspector:
         return (id(tensor), PARAMETER) in self._accepted or (id(tensor), VARIANCE) in self._accepted
 
     def accept(self, findings: Iterable[NonFiniteTensor]) -> None:
-        """Allow these values from now on. Snapshots no longer check the parameters among them."""
+        """Treat these non-finite values as harmless, and exempt their parameters from the snapshot finiteness check."""
         for finding in findings:
             self._accepted[finding.owner_id, finding.role] = finding.count
             if finding.role == PARAMETER:
@@ -86,7 +93,7 @@ class TensorInspector:
             self._on_accept()
 
     def scan(self) -> list[NonFiniteTensor]:
-        """Return all findings: first parameters, then optimizer state, then running variances."""
+        """Return the tensors with unaccepted non-finite values: parameters, optimizer state, then running variances."""
         with plain_tensor_ops():
             all_parameters = list(iter_parameters(self._objects))
             results = [
@@ -107,7 +114,7 @@ class TensorInspector:
         return [finding for finding in results if finding is not None]
 
     def local_values(self, finding: NonFiniteTensor) -> torch.Tensor | None:
-        """Return this rank's part of the parameter of a finding, or None if the finding is of another tensor."""
+        """Return this rank's shard of the parameter that ``finding`` refers to, or None if it is not a parameter."""
         if finding.role != PARAMETER:
             return None
         with plain_tensor_ops():
@@ -116,7 +123,10 @@ class TensorInspector:
             )
 
     def _examine_state(self, name: str, parameter: torch.Tensor) -> Iterator[NonFiniteTensor | None]:
-        """An infinite moment of Adam stays infinite, and its parameter never moves again."""
+        """Check each optimizer state tensor of a parameter, yielding a finding or None.
+
+        The state matters because an infinite Adam moment stays infinite and freezes its parameter.
+        """
         for optimizer in self._objects.optimizers:
             state = optimizer.state.get(parameter)
             if not isinstance(state, dict):
@@ -128,6 +138,14 @@ class TensorInspector:
                         yield self._examine(f"the optimizer's {key} for {name}", parameter, f"state {key}", shard)
 
     def _examine(self, name: str, owner: torch.Tensor, role: str, values: torch.Tensor) -> NonFiniteTensor | None:
+        """Return a finding if a tensor has more non-finite elements than were accepted, and None otherwise.
+
+        Args:
+            name: The tensor's description in messages.
+            owner: The parameter or buffer that the values belong to.
+            role: The kind of tensor, as in ``NonFiniteTensor.role``.
+            values: The rank-local values to check.
+        """
         count = count_nonfinite(values)
         if count <= self._accepted.get((id(owner), role), 0):
             return None
@@ -159,7 +177,7 @@ def _named_parameters(model: torch.nn.Module, shards: dict[int, torch.Tensor]) -
 
 
 def _upcast_float8(values: torch.Tensor) -> torch.Tensor:
-    """torch has few operations for float8."""
+    """Convert a float8 tensor to bfloat16, because torch supports few operations on float8."""
     if values.element_size() == 1:
         return values.bfloat16()
     return values
@@ -176,9 +194,9 @@ def running_variances(root: torch.nn.Module) -> list[tuple[str, torch.Tensor]]:
 
 
 def iter_parameters(objects: ProgramObjects) -> Iterator[tuple[str, torch.Tensor, torch.Tensor]]:
-    """Yield the name, the tensor and this rank's part of each parameter: of the models, then the optimizers' copies.
+    """Yield (name, tensor, rank-local values) for each model parameter, then for the optimizers' parameter copies.
 
-    For a parameter that is gathered at the moment, the tensor is its shard.
+    For a sharded parameter that is currently gathered, the yielded tensor is its shard.
     """
     roots = list(objects.roots)
     shards = sharded_parameters(roots)
@@ -193,5 +211,5 @@ def iter_parameters(objects: ProgramObjects) -> Iterator[tuple[str, torch.Tensor
         tensor = shards.get(id(parameter), parameter)
         if id(tensor) not in seen:
             seen.add(id(tensor))
-            with contextlib.suppress(CaptureError):  # then there are no snapshots either, which is reported
+            with contextlib.suppress(CaptureError):  # snapshots fail with the same error and report it
                 yield name, tensor, primary_tensor(tensor, name)

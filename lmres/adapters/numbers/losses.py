@@ -1,6 +1,7 @@
-"""Follow the loss from step to step: detect spikes (``scout.spikes``), and send the values to the agent.
+"""Track the loss across steps, detect spikes (``scout.spikes``), and send the values to the agent.
 
-Only one rank of the run does that. Every rank reports a loss that stays non-finite without damage to the model.
+Only one rank of the run detects spikes and sends losses. Every rank warns about a loss that stays non-finite without
+damaging the model.
 """
 
 import math
@@ -15,7 +16,7 @@ from lmres.link.settings import ResumeSettings
 from lmres.scout import spikes
 
 NONFINITE_WARN_STEPS = 100
-"""This many steps in a row without a finite loss are reported, although they have damaged nothing."""
+"""The number of consecutive non-finite losses that triggers a warning even if the model is intact."""
 MAX_BUFFERED_LOSSES = 256
 SEND_INTERVAL_S = 1.0
 _MAX_REPORTED_UPDATE = 1e18
@@ -25,13 +26,13 @@ SPIKE_DETECTOR_KEY = "the level of the loss"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StepMetrics:
-    """What was measured in one step.
+    """The measurements of one training step.
 
     Attributes:
         step: The number of the step.
-        loss: The sum of its losses, None if it had none.
-        update: How far a sample of the parameters has moved. NaN if the sample is not finite.
-        rate: The learning rate, 0 if it is not known.
+        loss: The sum of the step's losses, or None if it had no loss.
+        update_size: The RMS change of a sample of the parameters, or NaN if the sample is not finite.
+        learning_rate: The learning rate, or 0 if it is unknown.
     """
 
     step: int
@@ -41,7 +42,11 @@ class StepMetrics:
 
 
 class LossMonitor:
-    """Follows the losses of one worker. ``found``: a spike for which the worker must stop."""
+    """Monitors the losses of one worker for spikes and for streaks of non-finite values.
+
+    Attributes:
+        fault: The loss spike for which the worker must exit, or None.
+    """
 
     def __init__(self, engine: ProgramEngine, settings: ResumeSettings, reporter: Reporter) -> None:
         self.fault: NumericalFaultDetected | None = None
@@ -58,15 +63,21 @@ class LossMonitor:
 
     @property
     def is_loss_stable(self) -> bool:
-        """Whether no spike may have begun."""
+        """Whether the loss shows no sign of a spike."""
         return self._detector is None or not self._detector.episode
 
     def on_second_update(self, step: int) -> None:
-        """Suspend the detection of spikes: if models play against each other, no loss has to fall."""
+        """Suspend spike detection after a second update in one step, since adversarial losses need not decrease."""
         self._detect_from_step = step + spikes.CONFIRM_STEPS
 
     def count_nonfinite_steps(self, metrics: StepMetrics, *, is_new_step: bool, warn: bool) -> None:
-        """Count the steps in a row whose loss is not finite. ``is_new``: this is the first update of the step."""
+        """Count consecutive steps with a non-finite loss.
+
+        Args:
+            metrics: The measurements of the latest update.
+            is_new_step: Whether this is the first update of the training step.
+            warn: Whether to warn when the count reaches ``NONFINITE_WARN_STEPS``.
+        """
         if metrics.loss is None or math.isfinite(metrics.loss):
             self._nonfinite_streak = 0
         elif is_new_step:
@@ -77,7 +88,12 @@ class LossMonitor:
             self._warn_once(NumericalFault(kind="nonfinite", since=first_bad_step - 1, step=first_bad_step), detail)
 
     def record_step(self, metrics: StepMetrics, *, became_nonfinite: bool) -> None:
-        """Judge a step, and now and then send the losses. ``has_blown_up``: its update was the first with NaN."""
+        """Check a step for a loss spike, and periodically send the buffered losses to the agent.
+
+        Args:
+            metrics: The measurements of the step.
+            became_nonfinite: Whether this step's update was the first to produce non-finite values.
+        """
         detector = self._get_detector(metrics)
         if detector is None:
             return
@@ -106,7 +122,7 @@ class LossMonitor:
             self._last_sent_s = time.monotonic()
 
     def _get_detector(self, metrics: StepMetrics) -> spikes.SpikeDetector | None:
-        """Return the spike detector, if this rank runs it. That is decided after the first step with a loss."""
+        """Return the spike detector, or None if this rank does not run it. The rank is chosen at the first loss."""
         if metrics.loss is not None and not self._is_detector_rank_known:
             self._is_detector_rank_known = True
             if ranks.is_loss_rank():
@@ -120,6 +136,7 @@ class LossMonitor:
             self._reporter.send(NumericalFaultDetected(fault, f"{detail}. Training continues"))
 
     def _handle_anomaly(self, detector: spikes.SpikeDetector, anomaly: spikes.LossAnomaly | None) -> None:
+        """Set ``fault`` for a spike that the policy skips, or report the anomaly with advice for a manual rollback."""
         if anomaly is None:
             return
 

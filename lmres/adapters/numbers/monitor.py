@@ -1,10 +1,11 @@
-"""Watch the loss and the updates of the live program.
+"""Connect the numerical checks to the events of a training step.
 
-``readings`` fetches a few numbers in each step without waiting for a device. ``damage`` decides whether non-finite
-values have damaged the training, ``losses`` looks for spikes, and ``validation`` decides which snapshots to keep. This
-module connects them to the events of a step.
+``readings`` fetches the loss and a parameter sample in every step without synchronizing with the device. ``damage``
+decides whether non-finite values have damaged the model, ``losses`` detects loss spikes, and ``validation`` decides
+which snapshots to keep.
 
-After bad numbers, the steps up to them are repeated with an inspection after each, which gives the exact step.
+After a numerical fault, the steps leading up to it are repeated with a full inspection after each update, which
+identifies the exact step.
 """
 
 import functools
@@ -26,20 +27,23 @@ from lmres.link.settings import ResumeSettings
 
 
 class NumericsMonitor:
-    """The numbers of one worker. After each call, the owner stops the worker if ``pop_fault`` gives a reason.
+    """Monitors one worker for non-finite values and loss spikes.
+
+    After each call, the caller must check ``pop_fault`` and exit the worker if it returns a fault.
 
     Args:
-        engine: The program's objects and steps.
-        settings: The policy, and the steps that this process repeats.
-        report: The link to the agent.
-        on_masks: Called when other parameters than before may be non-finite in snapshots (``collect.MASKED_PARAMETER_IDS``).
+        engine: Tracks the program's objects and steps.
+        settings: The policy for numerical faults, and the steps that this process repeats.
+        reporter: Sends status messages to the agent.
+        on_masks_changed: Called after a change to the set of parameters that may be non-finite in snapshots
+            (``collect.MASKED_PARAMETER_IDS``).
     """
 
     def __init__(
         self, engine: ProgramEngine, settings: ResumeSettings, reporter: Reporter, on_masks_changed: Callable[[], None]
     ) -> None:
         self.report_only = settings.on_nonfinite == "report"
-        """Whether damage never stops this worker."""
+        """Whether non-finite values are only reported and never stop this worker."""
         self.is_model_inspected = False
         """Whether the newest model was inspected before its first update."""
         self._engine = engine
@@ -51,32 +55,32 @@ class NumericsMonitor:
         self.validator = SnapshotValidator(self.readings, self._inspector, self._damage, report_only=self.report_only)
         self._repeated_steps = range(settings.resume_step + 1, settings.careful_until + 1)
         self._loss_sum: float | None = None
-        """The sum since the last update."""
+        """The sum of the losses since the last update."""
         self._has_backward = False
         """Whether there was a backward since the last update."""
         self._has_announced_loss = False
         self._last_save_check_step = 0
         self._known_optimizer_ids: set[int] | None = None
-        """The ids of the optimizers at the first update after ``begin``."""
+        """The ids of the optimizers at the first update after ``inspect_new_model``."""
 
     @property
     def is_loss_stable(self) -> bool:
-        """Whether no spike may have begun."""
+        """Whether the loss shows no sign of a spike."""
         return self._losses.is_loss_stable
 
     @property
     def is_check_due(self) -> bool:
-        """Whether the program has had its time to deal with a suspicion, so that ``check`` is due."""
+        """Whether ``check`` should be called, because the program's time to handle non-finite values has run out."""
         return self._damage.is_overdue(skips_steps=not self._has_backward)
 
     @property
     def is_suspicion_recent(self) -> bool:
-        """Whether the program may only now be reacting to a suspicion."""
+        """Whether non-finite values appeared so recently that the program may still be reacting to them."""
         return self._damage.is_suspicion_recent
 
     @property
     def continues_training(self) -> bool:
-        """Whether the run will not go back for the present damage."""
+        """Whether training continues without a rollback despite any current damage."""
         return self.report_only or self._damage.recovery.is_pending
 
     @property
@@ -85,29 +89,32 @@ class NumericsMonitor:
         return self._inspector.has_accepted
 
     def pop_fault(self) -> NumericalFaultDetected | None:
-        """Return, once, why the worker must stop."""
+        """Return and clear the numerical fault for which the worker must exit, if any."""
         fault = self._losses.fault or self._damage.fault
         self._losses.fault = None
         self._damage.fault = None
         return fault
 
-    # -- the events of a step
+    # -- step events
 
     def inspect_new_model(self) -> None:
-        """Learn, before a model's first update, whether it has values that are not finite on purpose."""
+        """Scan a model for intentional non-finite values, such as masks, before its first update."""
         self.is_model_inspected = True
         self._known_optimizer_ids = None
         self._damage.accept_initial_values()
 
     def on_new_model(self) -> None:
-        """Release the tensors of earlier models, and inspect the new one unless it is only a copy made in the loop."""
+        """Release the tensors of earlier models and schedule an inspection of the new model.
+
+        If the optimizers are unchanged, the model is taken to be a copy made in the loop and is not inspected.
+        """
         if self._known_optimizer_ids != self._optimizer_ids():
             self.is_model_inspected = False
         self.readings.drop_references()
         self._damage.recovery.release_parameter()
 
     def on_backward(self, tensors: Sequence[torch.Tensor]) -> None:
-        """Read the loss. If values are under suspicion, it shows whether they are harmless."""
+        """Read the loss at the start of a backward pass, and use it to decide whether suspect values are harmless."""
         steps = self._engine.steps
         self._has_backward = True
         for tensor in tensors:
@@ -118,14 +125,20 @@ class NumericsMonitor:
                 self.readings.read_loss(tensor, functools.partial(self._on_loss, steps))
 
         if self._needs_inspection(steps + 1) or (self._damage.first_bad_step and not self.report_only):
-            self.readings.poll(block=True)  # also tells the other ranks before their update where NaN began
+            self.readings.poll(block=True)  # also announces a non-finite loss before the other ranks update
             self._damage.review_after_loss()
             if not self._damage.is_suspected:
                 self.validator.clear_bad_sample()
 
     def on_optimizer_step(self, step: int, optimizer: torch.optim.Optimizer | None, *, is_new_step: bool) -> None:
-        """Handle the end of an optimizer's step. ``is_new``: no other optimizer has made this step before."""
-        applied_step = step if optimizer is not None else step - 1  # without an optimizer, the update follows only now
+        """Sample the parameters after an optimizer step, and scan all tensors if the step needs an inspection.
+
+        Args:
+            step: The number of the training step.
+            optimizer: The optimizer that stepped, or None if the step was counted without an optimizer.
+            is_new_step: Whether this is the first update of the training step.
+        """
+        applied_step = step if optimizer is not None else step - 1  # without an optimizer, the update is yet to come
         if is_new_step or self._has_backward:
             if not is_new_step:
                 self._losses.on_second_update(step)
@@ -142,7 +155,10 @@ class NumericsMonitor:
             self._damage.inspect_update(applied_step)
 
     def before_save(self) -> None:
-        """NaN may be outside the sample and not have reached the loss yet, as in a rare row of an embedding."""
+        """Scan all tensors for damage before the program saves a user checkpoint.
+
+        A NaN can be outside the sample and not have reached the loss yet, for example in a rarely used embedding row.
+        """
         if not self.report_only and self.is_model_inspected and self._last_save_check_step < self._engine.steps:
             self._last_save_check_step = self._engine.steps
             self.readings.poll(block=True)
@@ -150,15 +166,23 @@ class NumericsMonitor:
         self.check()
 
     def check(self, *, block: bool = True) -> None:
-        """Decide a suspicion: the model is sound, or it is damaged. ``waits``: for readings from a device."""
+        """Process the pending reads, and decide whether a suspect model is damaged.
+
+        Args:
+            block: Whether to wait for values that are still being copied from the device.
+        """
         self.readings.poll(block=block)
         self._damage.check()
 
     def check_at_end(self, when: str) -> None:
-        """Handle the end of the program, which can no longer repair its model. ``when``: for the message."""
+        """Record a fault if the program is ending without having repaired its damaged model.
+
+        Args:
+            when: A phrase that completes the error message, such as "at the end of the program".
+        """
         self._damage.check_at_end(when)
 
-    # -- readings that have arrived
+    # -- callbacks for asynchronous reads
 
     def _on_loss(self, steps: int, loss: float) -> None:
         self._loss_sum = loss + (self._loss_sum or 0.0)
@@ -167,6 +191,15 @@ class NumericsMonitor:
     def _on_update(
         self, step: int, applied_step: int, learning_rate: float, is_new_step: bool, update_size: float
     ) -> None:
+        """Pass the measurements of an update to the detectors, once its parameter sample has reached the host.
+
+        Args:
+            step: The number of the training step.
+            applied_step: The last step whose update the sample includes.
+            learning_rate: The learning rate of the update, or 0 if it is unknown.
+            is_new_step: Whether this is the first update of the training step.
+            update_size: The RMS change of the sampled parameters, or NaN if they are not finite.
+        """
         metrics = StepMetrics(step=step, loss=self._loss_sum, update_size=update_size, learning_rate=learning_rate)
         self._loss_sum = None
         self.validator.record_update(step, update_size)
@@ -181,7 +214,11 @@ class NumericsMonitor:
             self._losses.record_step(metrics, became_nonfinite=became_nonfinite)
 
     def _needs_inspection(self, step: int) -> bool:
-        """Return whether a step is repeated, or follows one that is left out and so may have the same cause."""
+        """Return whether all tensors must be scanned at ``step``.
+
+        This applies to steps that are repeated after a fault, and to the first step after a skipped range, which may
+        fail for the same reason.
+        """
         skipped_steps = self._engine.skips
         return not self.report_only and (
             step in self._repeated_steps or (step - 1 in skipped_steps and step not in skipped_steps)
@@ -196,7 +233,7 @@ class NumericsMonitor:
 
 
 def _learning_rate(optimizer: torch.optim.Optimizer | None) -> float:
-    """Return the rate of the first parameter group, or 0 if it is not a plain number."""
+    """Return the learning rate of the first parameter group, or 0 if it is not a Python number."""
     if optimizer is None or not optimizer.param_groups:
         return 0.0
     rate = optimizer.param_groups[0].get("lr")

@@ -1,4 +1,4 @@
-"""Read the loss of each backward and a few parameters after each update, without waiting for a device."""
+"""Read each loss, and a parameter sample after each update, without synchronizing with the device."""
 
 import contextlib
 import functools
@@ -17,13 +17,15 @@ from lmres.errors import CaptureError
 
 SAMPLED_TENSORS = 4
 SAMPLED_ELEMENTS = 64
-"""The sample. Neighbouring elements of few tensors take one quick operation."""
+"""The number of elements per sampled tensor. Contiguous slices of a few tensors are gathered in one fast operation."""
 
 
 class AsyncMetricReader:
-    """Hands each value to its function when it has arrived, in the order in which they were asked for.
+    """Copies losses and parameter samples to the host, and passes them to callbacks in the order of the requests.
 
-    ``is_accepted``: returns whether a tensor may have non-finite values. Such a tensor is not sampled.
+    Args:
+        objects: The program's models, optimizers and gradient scalers.
+        is_accepted: Returns whether a tensor is allowed to have non-finite values. Such tensors are not sampled.
     """
 
     def __init__(self, objects: ProgramObjects, is_accepted: Callable[[torch.Tensor], bool]) -> None:
@@ -31,13 +33,13 @@ class AsyncMetricReader:
         self._is_accepted = is_accepted
         self._pending: deque[tuple[AsyncRead | torch.Tensor, Callable[[torch.Tensor], None]]] = deque()
         self._sample: list[tuple[torch.Tensor, int, torch.Tensor]] = []
-        """Each sampled parameter, its address, and the view of its elements."""
+        """For each sampled parameter: its local shard, the shard's data pointer, and a view of the sampled elements."""
         self._previous_values: list[float] = []
         self._variances: list[torch.Tensor] = []
-        """One running variance of each model. A batch with NaN ruins it, even if the program skips the update."""
+        """One running variance per model. A NaN batch corrupts it even if the program skips the update."""
 
     def read_loss(self, tensor: torch.Tensor, callback: Callable[[float], None]) -> None:
-        """Read a scalar from which a backward begins, without the factor of a gradient scaler."""
+        """Read a scalar loss asynchronously, and pass it to ``callback`` with any loss scaling removed."""
         with plain_tensor_ops(), contextlib.suppress(CaptureError):  # a tensor without values, or of an unknown class
             loss = to_local(tensor, "the loss")
             scales = [getattr(scaler, "_scale", None) for scaler in self._objects.scalers]
@@ -54,8 +56,10 @@ class AsyncMetricReader:
                 self._enqueue([loss], lambda value: callback(scalar(value / factor)))
 
     def read_update(self, callback: Callable[[float], None]) -> None:
-        """Read how far the sample has moved since the last call, as the root of the mean square. 0 if that is not
-        known, and NaN if the sample is not finite."""
+        """Read the RMS change of the sampled parameters since the previous call, and pass it to ``callback``.
+
+        The value is 0 if the change is unknown, and NaN if the sample is not finite.
+        """
         with plain_tensor_ops():
             if not self._sample or any(shard.data_ptr() != address for shard, address, _ in self._sample):
                 self._choose_sample()
@@ -67,6 +71,7 @@ class AsyncMetricReader:
             self._enqueue([values], functools.partial(self._on_sample, callback, len(self._variances)))
 
     def poll(self, *, block: bool = False) -> None:
+        """Run the callbacks of the finished reads. If ``block`` is true, wait for all pending reads."""
         while self._pending:
             value, callback = self._pending[0]
             if not block and isinstance(value, AsyncRead) and not value.is_ready:
@@ -75,19 +80,20 @@ class AsyncMetricReader:
             callback(value.wait() if isinstance(value, AsyncRead) else value)
 
     def drop_references(self) -> None:
-        """Release the program's tensors. Any thread may call it."""
+        """Release the references to the program's tensors. May be called from any thread."""
         self._sample = []
         self._previous_values = []
         self._variances = []
 
     def _enqueue(self, tensors: list[torch.Tensor], callback: Callable[[torch.Tensor], None]) -> None:
-        """Hand one tensor to ``then``, or the concatenation of several on one GPU."""
+        """Queue a read of one tensor, or of the concatenation of several tensors on the same GPU."""
         first = tensors[0]
         value = AsyncRead(*tensors) if first.is_cuda else first
         self._pending.append((value, callback))
         self.poll()
 
     def _on_sample(self, callback: Callable[[float], None], variance_count: int, values: torch.Tensor) -> None:
+        """Compute the update size from a sample whose first ``variance_count`` values are running variances."""
         elements = values.tolist()
         previous = self._previous_values
         current = elements[variance_count:]
@@ -110,7 +116,7 @@ class AsyncMetricReader:
         shards = [shard for shard in shards if shard.device == shards[0].device]
 
         stride = max(1, len(shards) // SAMPLED_TENSORS)
-        chosen = shards[::-stride][:SAMPLED_TENSORS]  # from the end: most rows of an embedding rest
+        chosen = shards[::-stride][:SAMPLED_TENSORS]  # start at the end: most embedding rows do not change in a step
         sample = []
         for shard in chosen:
             middle = shard.numel() // 2

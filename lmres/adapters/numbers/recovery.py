@@ -1,7 +1,7 @@
-"""Give a program that causes NaN the time to recover by itself (``recovery.on_nonfinite: auto``).
+"""Give a program that causes NaN time to recover by itself (``recovery.on_nonfinite: auto``).
 
-The program is known to cause NaN once a repeat of the steps has given it again. From then on, damage is reported and
-training goes on. The worker stops only if the model is still damaged after ``recovery.nonfinite_timeout_s``, or when
+If NaN recurs when the steps are repeated, the program or its data is the cause. From then on, damage is reported and
+training continues. The worker exits only if the model is still damaged after ``recovery.nonfinite_timeout_s`` or when
 the program ends. The planner then ends the run, or repeats the steps if they have not been repeated yet.
 """
 
@@ -18,10 +18,13 @@ from lmres.link.settings import ResumeSettings
 
 @dataclass(slots=True)
 class _Episode:
-    """Damage with which the program trains on.
+    """A period in which the program continues to train with a damaged model.
 
-    ``parameter`` has the values of one damaged parameter, of which ``count`` were not finite. They show whether the
-    program has recovered, even if it has dropped its model by the time the interpreter exits.
+    Attributes:
+        damage: The fault that started the period.
+        parameter: The local values of one damaged parameter. They show whether the program has recovered, even if it
+            has dropped its model by the time the interpreter exits.
+        nonfinite_count: The initial number of non-finite elements in ``parameter``.
     """
 
     damage: NumericalFaultDetected
@@ -31,7 +34,7 @@ class _Episode:
 
 
 class SelfRecovery:
-    """Tracks the time in which the program trains on with a damaged model."""
+    """Tracks the period in which the program is allowed to repair a damaged model itself."""
 
     def __init__(self, settings: ResumeSettings, reporter: Reporter) -> None:
         self._settings = settings
@@ -41,7 +44,7 @@ class SelfRecovery:
 
     @property
     def is_pending(self) -> bool:
-        """Whether the model is damaged, and the program has been left to repair it."""
+        """Whether the model is damaged and lmres is waiting for the program to repair it."""
         return self._episode is not None
 
     @property
@@ -51,22 +54,28 @@ class SelfRecovery:
 
     @property
     def is_still_damaged(self) -> bool:
-        """Whether the parameter that showed the damage is still as it was."""
+        """Whether the tracked parameter has at least as many non-finite elements as when the damage was found."""
         episode = self._episode
         if episode is None or episode.parameter is None:
             return False
         return count_nonfinite(episode.parameter) >= episode.nonfinite_count
 
     def should_defer_to_program(self, fault: NumericalFault) -> bool:
-        """Return whether training goes on with this damage, without a repeat of the steps."""
+        """Return whether training should continue despite ``fault``, instead of rolling back to repeat the steps."""
         return self._settings.on_nonfinite == "auto" and (self._program_causes_nan or self._has_recurred(fault))
 
     def expect_nan(self) -> None:
-        """Note other evidence that the program causes NaN."""
+        """Record that the program is known to cause NaN, although no steps were repeated to show it."""
         self._program_causes_nan = True
 
     def begin(self, damage: NumericalFaultDetected, parameter: torch.Tensor | None, nonfinite_count: int) -> None:
-        """Report the damage, and start the timeout. For ``parameter`` and ``count``, see ``_Episode``."""
+        """Report the damage to the agent and start the recovery timeout.
+
+        Args:
+            damage: The detected fault.
+            parameter: The local values of a damaged parameter, or None if the damaged tensor is not a parameter.
+            nonfinite_count: The number of non-finite elements in the damaged tensor.
+        """
         if self._has_recurred(damage.trouble):
             diagnosis = "It recurred when the steps were repeated, so the data or the program is the cause"
         else:
@@ -82,27 +91,33 @@ class SelfRecovery:
         self._reporter.send(NotFinite(damage.trouble.step, may_recover=True))
 
     def end(self) -> None:
-        """Note that the model is sound again."""
+        """End the recovery period because the model is intact again."""
         self._episode = None
 
     def release_parameter(self) -> None:
-        """Release the damaged parameter, because the program has made a new model."""
+        """Release the damaged parameter after the program has created a new model."""
         if self._episode is not None:
             self._episode.parameter = None
 
     def give_up(self, when: str) -> NumericalFaultDetected:
-        """End the wait, and return the report with which the worker stops. ``when`` completes its sentence."""
+        """End the recovery period and return the fault with which the worker exits.
+
+        Args:
+            when: A phrase that completes the message "the model is still not finite".
+        """
         assert self._episode is not None
         damage = self._episode.damage
         self._episode = None
         return _program_fault(damage, f", and the model is still not finite {when}", waits=True)
 
     def _has_recurred(self, fault: NumericalFault) -> bool:
+        """Return whether ``fault`` overlaps the earlier fault whose steps this process repeats."""
         settings = self._settings
         return settings.reruns_numerical_fault and fault.overlaps(settings.careful_since, settings.careful_until)
 
 
 def _program_fault(damage: NumericalFaultDetected, detail_suffix: str, *, waits: bool) -> NumericalFaultDetected:
+    """Return a copy of a fault report that is attributed to the program and has an extended message."""
     trouble = NumericalFault(
         kind="nonfinite", since=damage.trouble.since, step=damage.trouble.step, is_left_to_program=True
     )

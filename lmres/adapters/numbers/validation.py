@@ -10,19 +10,22 @@ from lmres.adapters.numbers.readings import AsyncMetricReader
 
 OUTLIER_UPDATE_FACTOR = 100
 SUSPECT_STEPS = 8
-"""After an update ``OUTLIER_UPDATE_FACTOR`` times larger than any before, NaN may follow. No snapshot is kept for this many steps."""
+"""The number of steps for which snapshots are rejected after an outlier update, because NaN may follow.
+
+An outlier is more than ``OUTLIER_UPDATE_FACTOR`` times as large as any earlier update.
+"""
 
 
 class SnapshotVerdict(Enum):
-    """What the numbers of a snapshot allow."""
+    """The result of a snapshot's numerical validation. Only ``GOOD`` snapshots are sealed."""
 
     GOOD = auto()
     RETAKE = auto()
-    """It has non-finite values, and those of the live model have just been accepted. The next snapshot will do."""
+    """The snapshot is not finite, but the live model's values have just been accepted. The next snapshot will pass."""
     SUSPECT = auto()
-    """It is finite, but NaN may soon follow from it."""
+    """The snapshot is finite, but closely follows an unusually large update that may lead to NaN."""
     BAD_BUFFERS = auto()
-    """Only running variances are damaged, in which replicas may rightly differ."""
+    """Only running variances are damaged. These may legitimately differ between replicas."""
     NOT_FINITE = auto()
 
 
@@ -33,7 +36,7 @@ class SnapshotValidator:
         readings: Delivers the losses and update sizes. It is polled before each verdict.
         inspector: Knows which non-finite values the program uses on purpose.
         damage: Inspects the live model if a snapshot is suspect, and is told the result of each validation.
-        only_reports: Whether the policy only reports non-finite values. Then only the parameters are validated.
+        report_only: Whether the policy only reports non-finite values. Then only the parameters are validated.
     """
 
     def __init__(
@@ -67,7 +70,13 @@ class SnapshotValidator:
         self._has_bad_sample = False
 
     def validate(self, step: int, copy_result: CopyResult, *, is_forced: bool) -> SnapshotVerdict:
-        """Return whether the run could go on from the snapshot of a step, and learn from it."""
+        """Decide whether training could safely resume from a snapshot, and update the damage detector.
+
+        Args:
+            step: The step of the snapshot.
+            copy_result: The result of the copy, including its finiteness checks.
+            is_forced: Whether the snapshot is forced. A forced snapshot is never rejected as ``SUSPECT``.
+        """
         self._readings.poll()
         verdict = self._validate_values(step, copy_result, is_forced=is_forced)
         self._last_verdict = verdict
@@ -81,6 +90,7 @@ class SnapshotValidator:
         return SnapshotVerdict.GOOD
 
     def _validate_values(self, step: int, copy_result: CopyResult, *, is_forced: bool) -> SnapshotVerdict:
+        """Check a snapshot for harmful non-finite values, scanning the live model if there is any sign of them."""
         damage = self._damage
         if copy_result.all_finite and not self._report_only:
             self._checks_state = True
@@ -94,7 +104,7 @@ class SnapshotValidator:
         roles = {finding.role for finding in findings}
         if self._report_only:
             roles &= {PARAMETER}
-        if not has_bad_sample:  # the forward of the next step may have changed them since the copy
+        if not has_bad_sample:  # the next forward pass may have changed the variances since the copy
             roles.discard(VARIANCE)
         if roles:
             damage.record_nonfinite(damage.last_finite_step, step)
@@ -102,9 +112,9 @@ class SnapshotValidator:
                 return SnapshotVerdict.BAD_BUFFERS
             return SnapshotVerdict.NOT_FINITE
 
-        # If it happens twice in a row, the program replaces these values in each step before it uses them.
+        # Retake only once. A second occurrence means that the program overwrites these values before each use.
         if not copy_result.finite and self._last_verdict is not SnapshotVerdict.RETAKE:
             return SnapshotVerdict.RETAKE
         if has_bad_state:
-            self._checks_state = False  # it is accepted, or belongs to no parameter
+            self._checks_state = False  # the non-finite state is accepted or belongs to no parameter
         return SnapshotVerdict.GOOD

@@ -1,1 +1,5 @@
-"""Take snapshots of the live program: when, and with which contents. ``capture`` turns the tensors into bytes."""
+"""Take snapshots of the running program.
+
+This package decides when a worker takes a snapshot and what the snapshot contains. ``adapters.capture`` serializes the
+tensors.
+"""

@@ -1,7 +1,8 @@
-"""Put off a capture while the loop has work in the background that a new process would take for done.
+"""Defer snapshots while the training loop has unfinished background work.
 
-A program keeps a future for its last save, waits for it later, and then names that checkpoint as its newest. A state
-from the time in between would lead to an incomplete one. A finished future is captured with its result.
+A typical program keeps a future for its last asynchronous save, waits for it later, and then marks that checkpoint as
+the latest. A process that resumed from a snapshot taken in between would treat the save as finished and point to an
+incomplete checkpoint. Finished futures are safe, because they are captured with their results.
 """
 
 import time
@@ -10,7 +11,7 @@ from collections.abc import Sequence
 from concurrent.futures import Future, wait
 
 INITIAL_WAIT_S = 0.5
-"""A capture waits so long for futures that it meets for the first time. They may only fetch the next batch."""
+"""How long a capture waits for newly seen futures, which may only be prefetching the next batch."""
 MAX_DEFER_S = 5.0
 """How long captures are deferred if no background save has begun."""
 MAX_SAVE_DEFER_S = 3600.0
@@ -19,7 +20,7 @@ _DEFER_REASON = "the program has unfinished background work, such as an asynchro
 
 
 class BackgroundWork:
-    """Knows the futures that the captures of this process wait for."""
+    """Tracks the program's unfinished futures and decides whether they block a capture."""
 
     def __init__(self) -> None:
         self._pending: Sequence[Future[object]] = ()
@@ -28,16 +29,21 @@ class BackgroundWork:
         self._has_background_save = False  # since the last capture
 
     def on_save(self, is_in_background: bool) -> None:
+        """Record the start of a user checkpoint save. A background save raises the limit to ``MAX_SAVE_DEFER_S``."""
         self._has_background_save |= is_in_background
 
     def defer_reason(self) -> str:
-        """Return why no state is captured now, or an empty text."""
+        """Return why snapshots are currently deferred, or an empty string if they are not."""
         if not self._has_timed_out() and not all(future.done() for future in self._pending):
             return _DEFER_REASON
         return ""
 
     def allows_capture(self, unfinished: Sequence[Future[object]]) -> bool:
-        """Return whether a state may be captured in which these futures have no result."""
+        """Return whether a state that contains the ``unfinished`` futures may be captured.
+
+        Before returning False, wait up to ``INITIAL_WAIT_S`` so that the caller can retry. Futures that outlast the
+        deferral limit are ignored from then on.
+        """
         pending = [future for future in unfinished if future not in self._ignored]
         if pending and not self._has_timed_out():
             self._pending = pending

@@ -1,7 +1,7 @@
-"""Read a snapshot: its tensors, and the graphs and notes that ``contents`` has stored beside them.
+"""Define the metadata of a snapshot, and read back the tensors, object graphs and metadata that ``contents`` stores.
 
-The notes are stored as one JSON object with the names and the order of their fields. So a change needs a new format
-(``capture.upgrade``). A default stands for a note that an older format lacks.
+The metadata is stored as one JSON object whose keys follow the names and order of the dataclass fields. Changing the
+fields therefore requires a new format version (``capture.upgrade``). Defaults fill in fields that older formats lack.
 """
 
 from __future__ import annotations
@@ -32,24 +32,24 @@ INITIAL_RNG = "generators at the first start"
 
 @dataclass(frozen=True, kw_only=True)
 class SetupMetadata:
-    """What a process notes at the end of its set-up. The record is false until then."""
+    """Information that a process records at the end of setup. The empty record used until then is falsy."""
 
     built: Mapping[str, object] = field(default_factory=dict)
-    """The settings with which the optimizers and schedulers were built."""
+    """The hyperparameters with which the optimizers and schedulers were constructed."""
     numbers: Mapping[str, float] = field(default_factory=dict)
-    """The numbers in the command line, by their options."""
+    """The numeric command-line options, by name."""
     life: Mapping[str, str] = field(default_factory=dict)
-    """The texts that identify the process, such as its pid and its port."""
+    """Values that identify this process, such as its pid, host name and ``MASTER_PORT``."""
     generators: Mapping[str, str] = field(default_factory=dict)
-    """For each random generator of the process, a text that is equal for equal seeds."""
+    """A digest of the seed of each random number generator."""
     files: Sequence[str] = ()
     """The files that are open for writing."""
     source: int | None = None
-    """A hash of the program's own modules."""
+    """A combined hash of the program's source files."""
     sources: Mapping[str, int] | None = None
-    """A hash for each of those modules, by its name. None before format 12."""
+    """The hash of each of the program's source files, by module name. None before format 12."""
     machine: str | None = None
-    """The kind of the processor and the versions of the libraries."""
+    """The processor type and the library versions."""
 
     def __bool__(self) -> bool:
         return bool(self.life)
@@ -57,44 +57,47 @@ class SetupMetadata:
 
 @dataclass(frozen=True, kw_only=True)
 class SnapshotMetadata:
-    """The notes of one snapshot."""
+    """The information that a resume needs in addition to a snapshot's tensors and object graphs."""
 
     route: CallPath
+    """The call path from the program's entry point to the innermost training loop."""
     is_in_loop: bool = False
     changes: Sequence[StructureChange] | None = None
-    """What the loop has changed in the structure. None before format 11."""
+    """The structural changes that the training loop has made since setup. None before format 11."""
     taken: Sequence[SourceCount] | None = None
-    """The counted sources of items. None before format 11."""
+    """The number of items consumed from each counted data source. None before format 11."""
     updated: Sequence[tuple[int, int]] = ()
-    """The key and the node of each tensor in the fingerprint that the loop updates in place."""
+    """The key and node index of each tensor selected by ``ProgramContents.track_inplace_tensors``."""
     set_up: SetupMetadata
     learned: dict[str, Any] = field(default_factory=dict)
+    """Observations about the program that persist across restarts (``ProgramEngine.learned``)."""
     lost_times: Sequence[tuple[float, float]] = ()
+    """The intervals whose work was lost in earlier restarts, as (snapshot time, restart time) in Unix seconds."""
     time: float | None = None
     """When the snapshot was taken, in Unix seconds."""
     lifetime: Sequence[float] = ()
-    """See ``program.process.lifetime``."""
+    """Monotonic timestamps, beginning with the process start and the capture. See ``program.process.lifetime``."""
     settings: Mapping[str, object] = field(default_factory=dict)
-    """The environment variables and flags of torch that the loop has changed."""
+    """The environment variables and torch flags that have changed since setup."""
     used: Mapping[str, Sequence[int]]
-    """For each kind of the program's objects, the step at which each one was last used."""
+    """The step at which each tracked object was last used, by kind of object (models, optimizers and so on)."""
     stepped: Sequence[int] = ()
-    """The positions of the optimizers that have made the last step; -1 for one that the program has dropped."""
+    """The indices of the optimizers that performed the last step, with -1 for each dropped optimizer."""
     evaluation_counts: bool = False
     """Whether forwards in evaluation mode count as training."""
     internals: Sequence[Sequence[Any]] = ()
-    """For each model, what each framework in it keeps beside tensors."""
+    """For each model, the non-tensor state of every framework that manages a part of the model."""
     process: int = 0
-    """Names the step hashes of the process that took the snapshot."""
+    """Identifies the capturing process in the log of step hashes."""
     unsought: str = ""
-    """Why the loop cannot be sought."""
+    """Why the position in the training loop cannot be restored, or an empty string."""
 
     def encode(self) -> str:
         return json.dumps(vars(self) | {"set_up": vars(self.set_up)}, separators=(",", ":"))
 
     @staticmethod
     def from_dict(stored: Mapping[str, Any]) -> SnapshotMetadata:
-        """Return the notes in a decoded JSON object. Raises KeyError, TypeError or ValueError if it is damaged."""
+        """Build the metadata from decoded JSON. Raises KeyError, TypeError or ValueError if the data is corrupt."""
         values = _known_fields(stored, SnapshotMetadata)
         values["route"] = CallPath.from_stored(stored.get("route", ((), ())))
         values["set_up"] = SetupMetadata(**_known_fields(stored["set_up"], SetupMetadata))
@@ -106,32 +109,45 @@ class SnapshotMetadata:
 
 
 def _known_fields(stored: Mapping[str, Any], record_type: type[SetupMetadata | SnapshotMetadata]) -> dict[str, Any]:
-    """Formats 1 to 4 have further notes, which ``resume.old`` reads."""
+    """Select the stored values that are fields of ``record_type``.
+
+    Formats 1 to 4 have additional keys, which ``resume.old`` reads.
+    """
     return {spec.name: stored[spec.name] for spec in fields(record_type) if spec.name in stored}
 
 
 class SnapshotReader:
-    """One snapshot that was read. Its notes and graphs raise KeyError, TypeError or ValueError if they are damaged."""
+    """Provides access to the tensors, object graphs and metadata of a restored snapshot.
+
+    The metadata and graphs are decoded on first access, which raises KeyError, TypeError or ValueError if they are
+    corrupt.
+
+    Args:
+        restored: The snapshot's raw bytes and step.
+        omitted_tensors: The names of tensors that the snapshot describes but does not contain. They read as empty.
+
+    Raises:
+        CaptureError: The snapshot cannot be parsed.
+    """
 
     def __init__(self, restored: RestoredSnapshot, omitted_tensors: Collection[str] = ()) -> None:
-        """``lacking``: the tensors that it only describes. They are empty here. Raises CaptureError."""
         loaded = read(restored.own, restored.shared, own_only=restored.await_remainder is not None)
         self.step: int = restored.step
         placeholders = dict.fromkeys(omitted_tensors, torch.empty(0, device="cpu"))
         self.loaded = replace(loaded, tensors={**placeholders, **loaded.tensors})
 
     def reshard(self, resharding: Resharding) -> None:
-        """Show the tensors as this rank needs them. Call it before any item is read."""
+        """Switch to the tensors as resharded for this rank. Call it before reading any tensor."""
         self.loaded = resharding.loaded
 
     @functools.cached_property
     def item_names(self) -> dict[str, str]:
-        """The item of each of the program's tensors."""
+        """Maps the name of each tensor in the program's variables to its key in ``loaded.tensors``."""
         return dict(self.loaded.meta["extra_tensors"])
 
     @property
     def has_graph(self) -> bool:
-        """Formats 1 to 4 have none."""
+        """Whether the snapshot contains an object graph. Formats 1 to 4 do not."""
         return GRAPH in self.item_names
 
     @functools.cached_property
@@ -143,7 +159,7 @@ class SnapshotReader:
         return SnapshotMetadata.from_dict(self.raw_metadata)
 
     def validate_metadata(self) -> None:
-        """Raise KeyError if the default of a note stands for a damaged one, and not for an older format."""
+        """Raise KeyError if a field that this format requires is missing, since its default would hide the damage."""
         required = ["learned", "lost_times"]
         if self.has_graph:
             required += ["lifetime", "settings"]
@@ -178,7 +194,7 @@ class SnapshotReader:
         return {name: self.loaded.tensors[item] for name, item in items.items()}, strides
 
     def optimizer_step_count(self) -> int | None:
-        """Return the highest step count in the optimizers' state, None if they keep none."""
+        """Return the highest ``step`` value in the captured optimizer states, or None if no state has that key."""
         meta = self.loaded.meta
         tensors = self.loaded.tensors
         state_lists = [optimizer["state"] for optimizer in meta["optimizers"]]

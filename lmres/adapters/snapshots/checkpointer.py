@@ -1,6 +1,8 @@
-"""Take snapshots of the live program. The engine reports forwards, steps and boundaries, and this module acts on them.
+"""Coordinate the snapshots of one worker.
 
-``schedule`` says when a snapshot is due, ``contents`` what belongs to it, and ``writer`` copies it into the vault.
+The ``ProgramEngine`` notifies the ``Checkpointer`` of forward passes, optimizer steps and step boundaries. The
+checkpointer asks ``schedule`` whether a snapshot is due, collects the state with ``contents``, and copies it into the
+vault with ``writer``.
 """
 
 import contextlib
@@ -45,11 +47,11 @@ from lmres.gemini.client.worker import WorkerVault
 from lmres.link.settings import ResumeSettings
 
 FLUSH_TIMEOUT_S = 3.0
-"""How long a program that has failed waits for its device to finish a capture. The device may hang."""
+"""How long a crashed worker waits for a device copy to finish. The wait is bounded because the device may hang."""
 
 
 class _Activity(Enum):
-    """Work that may fail without making later snapshots wrong. After a failure it rests until the backoff ends."""
+    """Work whose failure does not invalidate later snapshots. A failed activity is suspended until the backoff ends."""
 
     SNAPSHOTS = auto()
     STEP_HASHES = auto()
@@ -57,23 +59,23 @@ class _Activity(Enum):
 
 
 class Checkpointer(ReleasedCheckpointer):
-    """Takes the snapshots of one worker. Its state is that of its writer (``WriterState``).
+    """Takes the snapshots of one worker in response to the engine's callbacks.
 
-    No method raises into the program. If the vault is away, a snapshot is lost. After an error in a capture or in a
-    measurement, snapshots are retried with a backoff. An error in the bookkeeping on which later snapshots depend ends
-    protection.
+    The callbacks do not raise errors into the program. If the vault is unavailable, the current snapshot is lost. A
+    failed capture or measurement is retried with a backoff. An error in bookkeeping that later snapshots depend on ends
+    protection. ``WriterState`` describes the progress of the current snapshot.
 
     Args:
         engine: Tracks the program's objects and steps.
-        settings: How this worker takes snapshots.
+        settings: The worker's snapshot and resume settings.
         vault: The connection to this node's vault.
-        report: Sends status messages to the agent.
+        reporter: Sends status messages to the agent.
         contents: Collects the program's variables for a snapshot.
-        own: Reports when the program saves or loads a user checkpoint.
+        user_checkpoints: Reports when the program saves or loads a user checkpoint.
         hashes: The log of per-step hashes against which a resume is verified.
-        proof: Verifies the steps that are repeated after a resume.
+        verifier: Verifies the steps that are repeated after a resume.
         handlers: Keeps the changes made by the program's signal handlers out of snapshots.
-        before_bad_end: Called before a numerical fault ends this worker.
+        before_fault_exit: Called before the worker exits because of a numerical fault.
     """
 
     def __init__(
@@ -91,9 +93,12 @@ class Checkpointer(ReleasedCheckpointer):
         before_fault_exit: Callable[[], None],
     ) -> None:
         self.captures_at_forward = settings.resume == "env"
-        """Capture at forwards and not at heads, since the program starts its loop at the step by itself."""
+        """Whether snapshots are taken at a step's first forward pass instead of at the loop head.
+
+        This applies to programs that start their loop at the resume step themselves.
+        """
         self.states = contents.added_states
-        """The objects that the program has added, by name."""
+        """The objects registered with ``Session.add_state``, by name."""
         self._handlers = handlers
         self._before_fault_exit = before_fault_exit
         self._engine = engine
@@ -126,11 +131,11 @@ class Checkpointer(ReleasedCheckpointer):
         self._gradients = GradientDropTracker(engine)
         self._background = BackgroundWork()
         self._pending_user_checkpoints = user_checkpoints if settings.steps_made else None
-        """Until the first forward, if an earlier process has made steps that the program's checkpoint may have."""
+        """Set until the first forward pass if a user checkpoint may contain steps from an earlier process."""
         self._is_probe_due = True
-        """True until the first step boundary, where ``_probe_assumptions`` collects the state once without capturing it."""
+        """True until the first step boundary, where ``_probe_assumptions`` does a dry run of a capture."""
         self._probed_assumptions: list[DeviceAssumption] = []
-        """The guesses of that trial, until the device has confirmed or corrected them."""
+        """The assumptions of the dry run that still await their values from the device."""
         self._defer_reason = ""
         self._inexact_reason = ""
 
@@ -140,36 +145,39 @@ class Checkpointer(ReleasedCheckpointer):
 
     @property
     def saved_step(self) -> int:
-        """The newest step that this process has handed to the vault, -1 before the first."""
+        """The newest step that this process has sealed, or -1 before the first snapshot."""
         return self._writer.saved_step
 
     @property
     def interval(self) -> int:
-        """The steps between two snapshots."""
+        """The current snapshot interval, in steps."""
         return self._schedule.tuner.interval
 
     def note_difference(self, reason: str) -> None:
-        """Note why the run differs from the one before the restart."""
+        """Record a reason why the resumed run differs from the run before the restart."""
         self._verifier.record_difference(reason)
 
     def reserve_for(self, restored: RestoredSnapshot) -> None:
-        """Request the memory of a restored state at once, so that the next step is captured."""
-        with contextlib.suppress(VaultError):  # the next capture meets the same error and reports it
+        """Reserve buffers of a restored snapshot's size, so that the very next step can be captured."""
+        with contextlib.suppress(VaultError):  # the next capture hits the same error and reports it
             self._writer.reserve(len(restored.shared), len(restored.own), "restored")
 
-    # -- events that ask for a snapshot --------------------------------------------------------------------------------
+    # -- snapshot requests ---------------------------------------------------------------------------------------------
 
     def capture_soon(self) -> None:
-        """Take a snapshot at the next boundary, if a buffer is free. All ranks must call this in the same step."""
+        """Request a best-effort snapshot at the next step boundary. All ranks must call this in the same step."""
         self._schedule.request()
         if not self.captures_at_forward:
             self._engine.stop_at_head()
 
     def capture_now(self, step: int, capture_point: CapturePoint) -> bool:
-        """Force a snapshot of exactly this step, now. All ranks must call this at the same step.
+        """Take a forced snapshot of ``step`` and block until it is replicated.
 
-        Return True when the vault has the step and has sent its copies. Return False if the state is not finite or not
-        protected, or if the vault takes longer than a pause may. Training may go on afterwards.
+        All ranks must call this at the same step. Training may continue afterwards.
+
+        Returns:
+            True once the vault holds the snapshot and has sent its peer copies. False if the state is not finite, the
+            worker is not protected, the capture fails, or the pause timeout expires.
         """
         if self._engine.is_protected and not self._contents.setup_metadata:
             frame, _ = capture_point
@@ -177,7 +185,7 @@ class Checkpointer(ReleasedCheckpointer):
         return self._force_snapshot(step, capture_point, wait_for_replication=True)
 
     def _on_training_save(self) -> None:
-        """Let a snapshot follow, so that the newest one is not older than the program's own checkpoint."""
+        """Schedule a snapshot after a user checkpoint, so that the newest snapshot is not older than the checkpoint."""
         engine = self._engine
         if not engine.is_protected:
             return
@@ -190,12 +198,16 @@ class Checkpointer(ReleasedCheckpointer):
         elif engine.is_protected and not engine.is_followed:
             self._run_guarded(lambda: self._schedule.on_user_save(engine.steps))
 
-    # -- the engine's reports, in the order of a step ------------------------------------------------------------------
+    # -- engine callbacks, in the order of a step ----------------------------------------------------------------------
 
     def on_boundary(self, step: int, capture_point: CapturePoint | None) -> None:
-        """Do what is due between this step and the next. Between two snapshots that is next to nothing.
+        """Handle a step boundary: finish a pending capture, take a snapshot if due, and pause if requested.
 
-        ``moment``: None if no state can be captured here.
+        This is very cheap at steps without a snapshot.
+
+        Args:
+            step: The step that has just completed.
+            capture_point: The program's current position, or None if the state cannot be captured there.
         """
         schedule = self._schedule
         writer = self._writer
@@ -204,7 +216,7 @@ class Checkpointer(ReleasedCheckpointer):
             self._run_guarded(lambda: schedule.request_from_group(step))
 
         state = writer.state
-        if state is WriterState.COPYING:  # copies from a device were not finished at the step
+        if state is WriterState.COPYING:  # the device copy was still running at the optimizer step
             self._run_guarded(lambda: writer.seal_if_done(step), _Activity.SNAPSHOTS)
             state = writer.state
         if state is not WriterState.COPYING and not writer.copier.has_buffers(writer.vault.buffer_views):
@@ -249,7 +261,7 @@ class Checkpointer(ReleasedCheckpointer):
         if self._pending_user_checkpoints is not None:
             user_checkpoints = self._pending_user_checkpoints
             self._pending_user_checkpoints = None
-            with engine.ours:  # it may wait for another rank
+            with engine.ours:  # the call may block on another rank
                 self._find_first_step(user_checkpoints)
         if not self._contents.setup_metadata and is_in_loop:
             self._run_guarded(lambda: self._end_setup(frame))
@@ -270,7 +282,10 @@ class Checkpointer(ReleasedCheckpointer):
             self._run_guarded(self.divergence.before_forward)
 
     def poll_capture(self) -> None:
-        """Seal a capture whose copy has ended, unless a forward or a backward of this step may still withdraw it."""
+        """Run the numerical checks that are due, and seal the pending capture if its copy has finished.
+
+        The capture stays open while a forward or backward pass of this step could still invalidate it.
+        """
         if not self.numerics.is_model_inspected and self._engine.phase == "live" and not cuda_graphs.is_recording():
             self._run_guarded(self.numerics.inspect_new_model, _Activity.NUMERICS)
         if self.numerics.is_check_due and not cuda_graphs.is_recording():
@@ -285,7 +300,12 @@ class Checkpointer(ReleasedCheckpointer):
             self._run_guarded(self._writer.seal_early, _Activity.SNAPSHOTS)
 
     def on_backward(self, tensors: Sequence[torch.Tensor], *, accumulates_grad: bool) -> None:
-        """Handle the beginning of a backward from these tensors. ``is_of_loss``: it adds to the gradients."""
+        """Handle the start of a backward pass.
+
+        Args:
+            tensors: The tensors from which the backward pass starts, usually the loss.
+            accumulates_grad: Whether the pass accumulates into the parameters' gradients.
+        """
         self.poll_capture()
         if self.divergence.is_observing:
             self._run_guarded(self.divergence.before_backward)
@@ -295,7 +315,11 @@ class Checkpointer(ReleasedCheckpointer):
             self._run_guarded(lambda: self._verifier.record_loss(tensors), _Activity.STEP_HASHES)
 
     def before_step(self, invalid_steps: Sequence[int]) -> None:
-        """Prepare for a change of the parameters. ``void``: captured steps that turned out not to be restorable."""
+        """Make it safe for an optimizer to modify the parameters while a capture may be pending.
+
+        Args:
+            invalid_steps: Captured steps that turned out not to be restorable. Their snapshots are withdrawn.
+        """
         if invalid_steps:
             self._run_guarded(lambda: self._writer.withdraw(invalid_steps))
         if self._writer.state is WriterState.COPYING:
@@ -304,7 +328,12 @@ class Checkpointer(ReleasedCheckpointer):
             self._run_guarded(self.divergence.changes.before_update)
 
     def on_optimizer_step(self, optimizer: torch.optim.Optimizer | None, *, is_new_step: bool) -> None:
-        """Handle the end of each optimizer's step. ``is_new``: it is this step's first, and ``stepped`` follows."""
+        """Run the numerical and divergence checks after an optimizer step.
+
+        Args:
+            optimizer: The optimizer that stepped, or None if the step was counted without an optimizer.
+            is_new_step: Whether this is the first update of the training step. If so, ``on_step`` is called next.
+        """
         self._run_numerics_check(
             lambda: self.numerics.on_optimizer_step(self._engine.steps, optimizer, is_new_step=is_new_step)
         )
@@ -312,13 +341,14 @@ class Checkpointer(ReleasedCheckpointer):
             self._run_guarded(lambda: self._count_update(optimizer))
 
     def _count_update(self, optimizer: torch.optim.Optimizer | None) -> None:
+        """Report an optimizer step to the ``ChangeCounter``, selecting the parameters to watch on first use."""
         changes = self.divergence.changes
         if optimizer is not None and not changes.has_parameters:
             changes.watch(optimizer)
         changes.after_update(optimizer)
 
     def on_step(self, step: int) -> None:
-        """Handle the end of a step."""
+        """Update the schedule, the step hashes and the resume verification after a completed training step."""
         self._schedule.on_step()
         self.divergence.changes.after_step()
         try:
@@ -326,7 +356,7 @@ class Checkpointer(ReleasedCheckpointer):
                 self._run_guarded(lambda: self._hash_step(step), _Activity.STEP_HASHES)
             if not (self._engine.is_followed or device_waits.has_device()):
                 self._schedule.user_saves.on_step()
-        finally:  # the other ranks wait for this one's findings
+        finally:  # the other ranks wait for this rank's verification result
             self._verifier.after_step()
         self.replays.on_step(step)
 
@@ -336,25 +366,30 @@ class Checkpointer(ReleasedCheckpointer):
         self._hashes.poll()
 
     def needs_loop_head(self, step: int) -> bool:
-        """Return whether the boundary after this step must be at the head of the loop."""
+        """Return whether the engine must report the boundary after ``step`` at the loop head, to allow a capture."""
         if self.captures_at_forward:
             return False
         is_due = self._urgency(step, self._writer.state) is not Urgency.NONE
         return is_due or self._pause.is_requested(step) or self._is_probe_due
 
-    # -- the engine's other reports ------------------------------------------------------------------------------------
+    # -- other engine callbacks ----------------------------------------------------------------------------------------
 
     def check_numerics(self) -> None:
-        """End this worker if bad numbers have damaged its parameters. The program is about to use them."""
+        """Exit the worker if non-finite values have damaged the model. Call it before the program uses the model."""
         if self._engine.is_protected:
             self._run_numerics_check(self.numerics.check)
 
     def check_numerics_at_end(self, when: str) -> None:
-        """End this worker if the program ends without having repaired its model. ``when``: for the message."""
+        """Exit the worker with a numerical fault if the program is ending with a model that is still damaged.
+
+        Args:
+            when: A phrase that completes the error message, such as "at the end of the program".
+        """
         if self._engine.is_protected and self._engine.phase == "live":
             self._run_numerics_check(lambda: self.numerics.check_at_end(when))
 
     def _check_before_save(self, _: bool) -> None:
+        """Check the model for non-finite values before the program saves a user checkpoint."""
         if self._engine.is_protected and self._engine.phase == "live" and self._engine.outside():
             self._run_numerics_check(self.numerics.before_save)
 
@@ -362,6 +397,7 @@ class Checkpointer(ReleasedCheckpointer):
         self._reporter.report_comparison_status(f"the program's replicas can differ by design: {reason}", armed=False)
 
     def _run_numerics_check(self, work: Callable[[], None]) -> None:
+        """Run a ``NumericsMonitor`` call. If it finds a fault, report the fault and exit the worker."""
         self._run_guarded(work, _Activity.NUMERICS)
         fault = self.numerics.pop_fault()
         if fault is not None:
@@ -369,7 +405,7 @@ class Checkpointer(ReleasedCheckpointer):
             self._reporter.report_and_exit(fault)
 
     def drop_references(self) -> None:
-        """Drop references to the program's objects: it has a new model, and may have dropped another."""
+        """Drop cached references to the program's objects, because a new model may have replaced an earlier model."""
         self.numerics.on_new_model()
         self.divergence.on_new_model()
         self._contents.drop_references()
@@ -379,9 +415,9 @@ class Checkpointer(ReleasedCheckpointer):
             self.replays.player.reset()
 
     def release(self) -> None:
-        """Release the tensors of a model or an optimizer that the program has dropped.
+        """Release the tensors of a model or optimizer that the program has dropped.
 
-        The program may need their memory at once. This may run at any moment, also in another thread.
+        The program may need the memory immediately. This method can be called at any time and from any thread.
         """
         self.numerics.readings.drop_references()
         self.divergence.changes.drop_references()
@@ -396,7 +432,7 @@ class Checkpointer(ReleasedCheckpointer):
                 player.reset()
 
     def flush(self) -> None:
-        """Seal the capture that a device still works on, if that ends soon. Call it after ``before_step``."""
+        """Wait up to ``FLUSH_TIMEOUT_S`` for a pending device copy and seal it. Call it after ``before_step``."""
         deadline_s = time.monotonic() + FLUSH_TIMEOUT_S
         while self._writer.state is WriterState.COPYING and time.monotonic() < deadline_s:
             time.sleep(POLL_S)
@@ -406,7 +442,10 @@ class Checkpointer(ReleasedCheckpointer):
     # -- taking a snapshot ---------------------------------------------------------------------------------------------
 
     def _urgency(self, step: int, state: WriterState) -> Urgency:
-        """Return what the schedule says. Until memory is requested, each boundary is due, to measure the state."""
+        """Return the scheduled urgency of a snapshot at ``step``, adjusted for the backoff and the writer's state.
+
+        Until buffers are reserved, every boundary is due, so that the size of the state is measured early.
+        """
         urgency = self._schedule.urgency(step)
         if self.retry.is_suspended and urgency is not Urgency.FORCED:
             return Urgency.NONE
@@ -432,7 +471,7 @@ class Checkpointer(ReleasedCheckpointer):
                 self.poll_capture()
 
     def _force_snapshot(self, step: int, capture_point: CapturePoint, *, wait_for_replication: bool) -> bool:
-        """Wait until the vault has this step, at most as long as a pause. Return whether it has."""
+        """Capture ``step``, blocking for at most the pause timeout. Return whether the vault holds the snapshot."""
         self._run_guarded(device_waits.wait_for_device)
         start_s = time.monotonic()
         while self._engine.is_protected and self._writer.nonfinite_step != step:
@@ -445,7 +484,11 @@ class Checkpointer(ReleasedCheckpointer):
         return False
 
     def _save_for_pause(self, step: int, capture_point: CapturePoint) -> bool:
-        """Force this step while the pause waits. Return True when the vault is done with it. Raises CanNotSave."""
+        """Advance the forced snapshot of a pause, and return whether it is sealed and replicated.
+
+        Raises:
+            CannotSave: Snapshots are deferred, the state is not finite, the capture failed, or protection has ended.
+        """
         if self._defer_reason:
             raise CannotSave(self._defer_reason)
         if self._writer.nonfinite_step == step:
@@ -457,19 +500,28 @@ class Checkpointer(ReleasedCheckpointer):
         return False
 
     def _poll_forced(self, step: int, capture_point: CapturePoint, *, wait_for_replication: bool) -> bool:
-        """Advance a forced snapshot, and return whether it is done. It is tried even during a backoff."""
+        """Advance a forced snapshot and return whether it is done. Forced snapshots ignore the backoff."""
         self._suspended.discard(_Activity.SNAPSHOTS)
         collect = functools.partial(self._collect_if_ready, capture_point)
         poll = functools.partial(self._writer.poll_forced, step, collect, waits_for_copies=wait_for_replication)
         return bool(self._run_guarded(poll, _Activity.SNAPSHOTS))
 
     def _run_guarded(self, work: Callable[[], object], activity: _Activity | None = None) -> object:
-        """Run internal code and return its result, or None if it fails. Without an activity, that ends protection."""
+        """Run internal code without letting its errors reach the program.
+
+        Args:
+            work: The function to run.
+            activity: The activity to suspend after a transient error. If None, any error other than an unavailable
+                vault ends protection.
+
+        Returns:
+            The result of ``work``, or None if it failed or the activity is suspended.
+        """
         if self._suspended and activity in self._suspended:
             return None
         try:
             return self._engine.guarded(work)
-        except VaultAway:  # this capture is lost; a later one goes to the next vault
+        except VaultAway:  # this capture is lost; later captures go to the replacement vault
             self._writer.abandon()
             self._writer.copier.release_buffers_async()  # release the memory of the old vault
         except Exception as error:
@@ -489,7 +541,13 @@ class Checkpointer(ReleasedCheckpointer):
     def collect_state(
         self, capture_point: CapturePoint, assumptions: list[DeviceAssumption] | None = None
     ) -> CollectedState:
-        """Return the present state, without a copy. ``guesses``: see ``Collector.collect``."""
+        """Collect the current training state without copying its tensors.
+
+        Args:
+            capture_point: The program's current frame, and the forward's arguments if the capture is at a forward pass.
+            assumptions: If given, values on a device are assumed instead of read, and the assumptions are appended to
+                this list. See ``Collector.collect``.
+        """
         contents = self._contents
         _, forward_arguments = capture_point
         problem = "" if self.captures_at_forward else self._engine.loops.problem
@@ -498,7 +556,8 @@ class Checkpointer(ReleasedCheckpointer):
             inexact_reason = f"the position in the training loop cannot be restored: {problem}"
 
         with contents.expose_framework_state():
-            # Such a state is only measured. With a device that waits for the next forward: pinning twice costs more.
+            # The first state is collected only to size the buffers. On a GPU, sizing waits until the next forward has
+            # shown whether gradients are needed, because pinning memory twice would cost more.
             is_unsized = self._writer.state is WriterState.UNSIZED
             is_sizing_only = is_unsized and assumptions is not None and not torch.cuda.is_initialized()
             omit_gradients = forward_arguments is None and self._gradients.should_omit(if_unknown=is_sizing_only)
@@ -524,7 +583,7 @@ class Checkpointer(ReleasedCheckpointer):
         self, capture_point: CapturePoint, assumptions: list[DeviceAssumption]
     ) -> CollectedState | None:
         """Return the state to capture, or None while the program has unfinished work in the background."""
-        for _ in range(2):  # ``accepts`` waits a moment, so the second state may have the work's result
+        for _ in range(2):  # ``allows_capture`` waits briefly, so the work may be finished on the second attempt
             assumptions.clear()
             state = self.collect_state(capture_point, assumptions)
             if self._background.allows_capture(self._contents.unfinished_futures):
@@ -534,7 +593,10 @@ class Checkpointer(ReleasedCheckpointer):
         return None
 
     def _probe_assumptions(self, capture_point: CapturePoint) -> None:
-        """Try the guesses once before memory is requested: a wrong one would cost a capture, and larger memory."""
+        """Test the assumptions about device values in a dry run before any buffers are reserved.
+
+        In a real capture, a wrong assumption would waste the capture and require larger buffers.
+        """
         if self._is_probe_due:
             self._is_probe_due = False
             if torch.cuda.is_initialized():
@@ -544,7 +606,7 @@ class Checkpointer(ReleasedCheckpointer):
             self._probed_assumptions = []
 
     def _check_gradients(self, capture_point: CapturePoint) -> None:
-        """If the program still has the gradients that a snapshot has left out, withdraw it and make room for them."""
+        """Withdraw the last snapshot and enlarge the buffers if it omitted gradients that the program has kept."""
         if not self._gradients.confirm_omission():
             self._writer.withdraw([self._engine.steps])
             if self._writer.state is not WriterState.UNSIZED:
@@ -552,13 +614,17 @@ class Checkpointer(ReleasedCheckpointer):
                 self._writer.ensure_capacity(state, plan_layout(state))
 
     def _end_setup(self, frame: FrameType) -> None:
+        """Record the baseline, the training identity and the start of the loop at the end of setup."""
         self._contents.take_baseline(frame)
         if IDENTITY_KEY not in self._engine.learned:
             self._engine.learned[IDENTITY_KEY] = vars(describe_setup(self._engine.objects, self._contents.inputs))
         places.record_loop_start(self._engine)
 
     def _find_first_step(self, user_checkpoints: UserCheckpointHooks) -> None:
-        """Find the step at which a program begins whose state is not restored. Rank 0 decides for all."""
+        """Determine the starting step of a program that was not restored from a snapshot.
+
+        Rank 0 infers the step from the user checkpoint that the program loaded, and publishes it to the other ranks.
+        """
         engine = self._engine
         step = 0
         is_loaded = user_checkpoints.variables_before_load is not None

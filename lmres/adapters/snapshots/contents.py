@@ -1,4 +1,8 @@
-"""Collect what a snapshot holds beside model and optimizer: the variables, the route to the loop, and notes."""
+"""Collect the Python state of the program for a snapshot.
+
+Besides the models and optimizers, a snapshot holds the object graph of the program's variables, the call path to the
+training loop, and metadata. ``captured`` defines the metadata and reads all three back.
+"""
 
 from __future__ import annotations
 
@@ -71,15 +75,21 @@ PER_PROCESS_ENV_VARS = (
 MAX_INPLACE_TENSOR_BYTES = 1 << 20
 _MAX_OPAQUE_NAMES = 3
 _DROPS_GRADIENTS_KEY = "the loop begins by dropping its gradients"
-"""A key of ``learned``."""
+"""The key in ``ProgramEngine.learned`` under which ``GradientDropTracker`` stores its result."""
 
 
 class ProgramContents:
-    """Collects the program's state. ``initial_rng``: the packed random generators from the first start."""
+    """Walks the program's variables and assembles the ``TrainingState`` of a snapshot.
+
+    Args:
+        engine: Tracks the program's objects, loops and steps.
+        passes: Tracks the program's data loader passes.
+        initial_rng: The packed RNG states from the first start of the run.
+    """
 
     def __init__(self, engine: ProgramEngine, passes: LoaderTracker, initial_rng: bytes) -> None:
         self.added_states: dict[str, Any] = {}
-        """Objects that the program has added, by name."""
+        """The objects registered with ``Session.add_state``, by name."""
         self.passes = passes
         self.initial_rng = initial_rng
         self.baseline = Baseline()
@@ -87,15 +97,15 @@ class ProgramContents:
         self.sources = SourceTracker(engine)
         self.structure = StructureTracker(engine)
         self.unfinished_futures: list[Future[object]] = []
-        """The futures in the last snapshot that the loop has made, and that were not done."""
+        """The futures created by the training loop that were unfinished when the state was last collected."""
         self.setup_metadata = SetupMetadata()
         self.opaque_summary = ""
-        """What the last snapshot holds that changes and cannot be restored."""
+        """Names a few opaque objects in the last snapshot, which change during training but cannot be restored."""
         self._engine = engine
         self._encoded_baseline = b""
         self._epoch_start_step = 0
         self._baselines_by_depth: dict[int, Baseline] = {}
-        """If a setup loop repeats, the setup ends where that loop begins. The key is the number of setup calls."""
+        """Other baselines, by number of setup calls. If a setup loop repeats, setup ends where that loop begins."""
         self._setup_settings: dict[str, object] = {}
         self._expected_folders: list[str] = []
         self._opaque_labels: list[str] = []
@@ -104,12 +114,12 @@ class ProgramContents:
         self._samples: dict[bool, tuple[weakref.ref[torch.nn.Module], ParameterSample]] = {}
 
     def restore_initial_rng(self, initial_rng: bytes) -> None:
-        """Give the process the random generators that the first start of the run had."""
+        """Reset the random number generators to their states at the first start of the run."""
         self.initial_rng = initial_rng
         rng.set_rng(rng.unpack(initial_rng))
 
     def take_baseline(self, frame: FrameType) -> WalkResult:
-        """Take the baseline, at the end of the set-up."""
+        """Record the baseline object graph and ``setup_metadata`` at the end of setup, and return the baseline walk."""
         self.inputs.stop()
         self.structure.end_setup()
         for calls in self._engine.loops.setup.possible_future_calls():
@@ -138,9 +148,9 @@ class ProgramContents:
         return walked
 
     def has_edited_source(self, earlier: SetupMetadata) -> bool:
-        """Return whether one of the program's modules differs from that of an earlier process.
+        """Return whether any of the program's source files has changed since ``earlier`` was recorded.
 
-        The two setups end at different moments, so each may know modules that the other does not.
+        Setup ends at different points in the two processes, so each may have hashed modules that the other has not.
         """
         if earlier.sources is None:
             return earlier.source != self.setup_metadata.source
@@ -151,10 +161,10 @@ class ProgramContents:
         return any(current.get(name, digest) != digest for name, digest in earlier.sources.items())
 
     def watch_sources(self, frame: FrameType, arguments: ForwardArguments) -> None:
-        """Call it at the first forward of each step in a loop."""
+        """Update the tracking of the loop's data sources. Call it at the first forward pass of each step in a loop."""
         engine = self._engine
         if len(engine.loops.training_loops) > 1 and engine.learned.get(ITERATION_START_KEY) == engine.steps:
-            if engine.steps > self._epoch_start_step + 1:  # else each step has its own iteration of the outermost loop
+            if engine.steps > self._epoch_start_step + 1:  # an outer iteration with a single step is not an epoch
                 self.sources.on_new_epoch()
             self._epoch_start_step = engine.steps
         if self.sources.needs_scan:
@@ -165,12 +175,12 @@ class ProgramContents:
     def structure_differences(
         self, changes: Sequence[StructureChange], frame: FrameType, *, has_new_settings: bool
     ) -> list[str]:
-        """Return how the structure of this process differs from that of a snapshot with these changes."""
+        """Describe how the live program's structure differs from that of a snapshot that recorded ``changes``."""
         walked = self.walk(scopes(frame), []) if changes else None
         return self.structure.differences(changes, walked, has_new_settings=has_new_settings)
 
     def registered_roots(self) -> dict[str, object]:
-        """Return the objects that lmres knows of, whether a variable holds them or not."""
+        """Return the tracked models, optimizers and other objects as graph roots, since no variable may hold them."""
         objects_by_kind = {kind: list(getattr(self._engine.objects, kind)) for kind in REGISTRY_NAMES}
         objects_by_kind["passes"] = list(self.passes)
         return {
@@ -180,6 +190,14 @@ class ProgramContents:
         }
 
     def walk(self, roots: Mapping[str, object], assumptions: list[DeviceAssumption] | None = None) -> WalkResult:
+        """Build the object graph that is reachable from ``roots``.
+
+        The graph only refers to model and optimizer tensors, because their values are captured separately.
+
+        Args:
+            roots: The scopes and objects to start from, by name.
+            assumptions: If given, receives assumptions about device values. See ``Collector.collect``.
+        """
         objects = self._engine.objects
         modules = objects.modules()
         model_tensors = list(objects.parameters(modules))
@@ -193,7 +211,7 @@ class ProgramContents:
         captured_separately = [*zip(model_tensors, itertools.repeat(None)), *optimizer_states]
         scratch = [obj for root in objects.roots for obj in framework_of(root).scratch(root)]
 
-        # An added object restores its own memory.
+        # Objects registered with ``add_state`` restore their byte buffers themselves.
         attributes = (
             value for added in self.added_states.values() for value in getattr(added, "__dict__", {}).values()
         )
@@ -213,7 +231,7 @@ class ProgramContents:
 
     @contextlib.contextmanager
     def expose_framework_state(self) -> Iterator[None]:
-        """Let the frameworks show all of their state, while it is captured or restored."""
+        """Make each model's framework expose its complete state for the duration of a capture or restore."""
         with contextlib.ExitStack() as stack:
             for root in self._engine.objects.roots:
                 stack.enter_context(framework_of(root).shown(root))
@@ -228,14 +246,14 @@ class ProgramContents:
         process_id: int,
         seek_problem: str,
     ) -> TrainingState:
-        """Return the training state for a snapshot.
+        """Assemble the training state of a snapshot, including the object graph and the metadata.
 
         Args:
-            moment: The program's current frame, and the forward's arguments if the capture is at a forward.
-            guesses: See ``Collector.collect``.
+            capture_point: The program's current frame, and the forward's arguments if the capture is at a forward pass.
+            assumptions: If given, receives assumptions about device values. See ``Collector.collect``.
             edit_graph: Modifies the object graph in place before it is encoded.
             process_id: Identifies this process in the log of step hashes.
-            unsought: Why the position in the training loop cannot be restored, or an empty string.
+            seek_problem: Why the position in the training loop cannot be restored, or an empty string.
         """
         frame, arguments = capture_point
         engine = self._engine
@@ -304,13 +322,13 @@ class ProgramContents:
         return unfinished
 
     def _stepped_optimizer_positions(self) -> list[int]:
-        """Return the value of ``SnapshotMetadata.stepped``."""
+        """Return the indices of the optimizers that performed the last step, with -1 for each dropped optimizer."""
         live_numbers = [number for number, _, _ in self._engine.objects.optimizers.entries()]
         stepped_numbers = (number for number in self._engine.step_state.stepped_optimizers if number >= 0)
         return [live_numbers.index(number) if number in live_numbers else -1 for number in stepped_numbers]
 
     def _select_baseline(self) -> None:
-        """Switch to the baseline that fits the present setup loops."""
+        """Switch to the baseline that matches the current number of setup calls."""
         depth = len(self._engine.loops.setup.calls)
         self._engine.learned[SETUP_DEPTH_KEY] = depth
         if depth in self._baselines_by_depth:
@@ -318,6 +336,7 @@ class ProgramContents:
             self._encoded_baseline = nodes.encode(self.baseline.graph)
 
     def _record_opaque_objects(self, graph: nodes.Graph, counted_sources: Sequence[int]) -> None:
+        """Update ``opaque_summary`` from ``graph``, ignoring the counted data sources that a resume reads again."""
         baseline_graph = self.baseline.graph
         reread_ids = {
             id(graph[inner_index])
@@ -343,9 +362,18 @@ class ProgramContents:
     def track_inplace_tensors(
         self, walked: WalkResult, chosen: Mapping[int, int] | None = None
     ) -> list[tuple[int, int]]:
-        """Choose some small tensors on a device that the loop updates in place, such as the scales of FP8, for the
-        fingerprint. Return a key for each, which stays while it is chosen, and its node. ``chosen``: the same from a
-        restored snapshot, with the nodes of this walk."""
+        """Select small, long-lived GPU tensors to include in the fingerprint.
+
+        The loop typically updates such tensors in place, as it does with FP8 scales.
+
+        Args:
+            walked: The current object graph.
+            chosen: A restored snapshot's selection, which maps keys to node indices in ``walked``. If None, a new
+                selection is made.
+
+        Returns:
+            The key and node index of each selected tensor. A tensor keeps its key while it stays selected.
+        """
         if not torch.cuda.is_initialized():
             return []
 
@@ -376,7 +404,14 @@ class ProgramContents:
         return [(key, chosen[key]) for key in updated]
 
     def fingerprint(self, *, with_buffers: bool = False) -> int | AsyncFingerprint:
-        """Return the fingerprint of the parameters, or a ``AsyncFingerprint`` one from a device. 0 if they have none."""
+        """Hash a sample of the active model's parameters.
+
+        Args:
+            with_buffers: Also sample the buffers and the tensors selected by ``track_inplace_tensors``.
+
+        Returns:
+            The hash, an ``AsyncFingerprint`` if the values are on a device, or 0 if no model can be sampled.
+        """
         root = self._engine.objects.roots.active_root()
         cached = self._samples.get(with_buffers)
         if root is None:
@@ -406,7 +441,7 @@ def _class_name(node: nodes.GraphNode) -> str:
 
 
 def _source_hashes(modules: Iterable[Mapping[str, object]]) -> dict[str, int]:
-    """Return a hash of the file of each module that belongs to the program. ``modules``: their globals."""
+    """Hash the source files of the program's modules, given their globals. Return the hashes by module name."""
     hashes = {}
     for module_globals in modules:
         path = module_globals.get("__file__")
@@ -419,7 +454,7 @@ def _source_hashes(modules: Iterable[Mapping[str, object]]) -> dict[str, int]:
 def optimizer_state_tensors(
     optimizer: torch.optim.Optimizer, optimizer_index: int
 ) -> Iterator[tuple[torch.Tensor, tuple[int, int, str]]]:
-    """Yield the tensors of an optimizer's state, each with its place."""
+    """Yield each state tensor of an optimizer with its location: (optimizer index, parameter index, state key)."""
     parameters = (parameter for group in optimizer.param_groups for parameter in group["params"])
     positions = {id(parameter): position for position, parameter in enumerate(parameters)}
     for parameter, state in optimizer.state.items():
@@ -431,7 +466,7 @@ def optimizer_state_tensors(
 
 
 def numeric_cli_options() -> dict[str, float]:
-    """Return the numbers in the command line, by their options. The rest is not captured, since it may hold secrets."""
+    """Return the numeric command-line options by name. Other arguments are left out because they may hold secrets."""
     numbers = {}
     for previous, argument in itertools.pairwise(sys.argv):
         option, _, value = argument.rpartition("=")
@@ -448,11 +483,13 @@ def numeric_cli_options() -> dict[str, float]:
 
 
 class GradientDropTracker:
-    """Learns whether a loop drops its gradients between its head and its first forward.
+    """Learns whether the training loop discards its gradients between the loop head and the first forward pass.
 
-    Many loops begin with ``zero_grad()``. At the head they still have the last gradients, which are as large as the
-    model and would be stored for each rank. A state has zeros in their place. The next forward confirms that, for each
-    state: while ``is_check_pending``, call ``confirm_omission`` there."""
+    Many loops begin with ``zero_grad()``. At the loop head they still hold the previous gradients, which are as large
+    as the model and would be stored for every rank. Snapshots of such loops treat the gradients as zero.
+
+    Each omission must be confirmed: if ``is_check_pending`` is set, call ``confirm_omission`` at the next forward pass.
+    """
 
     def __init__(self, engine: ProgramEngine) -> None:
         self.is_check_pending = False
@@ -461,10 +498,15 @@ class GradientDropTracker:
 
     @property
     def is_undecided(self) -> bool:
+        """Whether the first check is still pending, so that the size of a snapshot is not yet known."""
         return self.is_check_pending and _DROPS_GRADIENTS_KEY not in self._engine.learned
 
     def should_omit(self, *, if_unknown: bool) -> bool:
-        """Return whether the state at this head does without the gradients."""
+        """Return whether a snapshot at this loop head should omit the gradients.
+
+        Args:
+            if_unknown: Whether to omit them if the loop's behavior has not been observed yet.
+        """
         are_dropped = self._engine.learned.get(_DROPS_GRADIENTS_KEY)
         self.is_check_pending = are_dropped is not False and self._has_gradients()
         if are_dropped is None:
@@ -473,7 +515,7 @@ class GradientDropTracker:
         return self._were_omitted
 
     def confirm_omission(self) -> bool:
-        """Return False if the last state lacks gradients that the program still has."""
+        """Record whether the loop dropped its gradients. Return False if the last snapshot wrongly omitted them."""
         self.is_check_pending = False
         are_dropped = not self._has_gradients()
         self._engine.learned[_DROPS_GRADIENTS_KEY] = are_dropped

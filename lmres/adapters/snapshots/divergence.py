@@ -1,12 +1,12 @@
-"""Find evidence that the program itself lets its replicas differ, so that a difference is no sign of corruption.
+"""Detect programs whose replicas differ by design, so that a mismatch is not reported as silent data corruption.
 
-Replicas are equal after each step only if all of them make the same steps, and if only the optimizer, whose gradients
-are averaged, changes their parameters. A program that breaks this may keep its replicas equal for a long time, so
-waiting for the first difference would take a healthy run for a corrupt one.
+Replicas stay identical only if they all run the same steps, and if their parameters are modified only by an optimizer
+with averaged gradients. A program can violate this and still keep its replicas equal for a long time. Without advance
+evidence, its first mismatch would make a healthy run look corrupted.
 
-``DivergenceDetector`` finds lasting reasons, with which replicas are not compared at all. ``ChangeCounter`` counts occasions,
-such as an evaluation with averaged weights. The replicas are still compared after those, but a difference that appears
-then is the program's (``lmres.gemini.protocol.program_changes``).
+``DivergenceDetector`` finds permanent causes, which disable the comparison of replicas. ``ChangeCounter`` counts
+occasional causes, such as an evaluation with averaged weights. Replicas are still compared after such an event, but a
+mismatch that appears with it is attributed to the program (``lmres.gemini.protocol.program_changes``).
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -21,18 +21,18 @@ from lmres.adapters.spi.registry import managed_modules
 from lmres.gemini.protocol.program_changes import RATES_MODULUS, ProgramChanges
 
 OBSERVED_STEPS = 3
-"""The forwards of a process's first steps are observed. Some modules initialize themselves in the very first one."""
+"""The number of initial steps whose forward passes are observed. Some modules initialize lazily in the first step."""
 MAX_WATCHED_PARAMETERS = 1024
-"""The version counters of at most this many parameters are read twice in each step."""
+"""The maximum number of parameters whose version counters are read, which happens twice per step."""
 
 
 class ChangeCounter:
-    """Counts the program's writes to trained parameters outside of its optimizers, and sums up its learning rates.
+    """Counts writes to trained parameters outside of optimizer steps, and keeps a running hash of the learning rates.
 
-    A write that the previous step has made too, such as clamping a temperature, is a habit and is not counted again.
+    A write that also occurred in the previous step, such as clamping a temperature, is not counted again.
 
     Args:
-        roots: The program's outermost modules. It is read again each time, and follows the program.
+        roots: A live view of the program's top-level modules. It is iterated again on each use.
     """
 
     def __init__(self, roots: Iterable[torch.nn.Module]) -> None:
@@ -49,15 +49,18 @@ class ChangeCounter:
 
     @property
     def has_parameters(self) -> bool:
-        """Whether ``watch`` was called for the present model."""
+        """Whether ``watch`` has been called for the current model."""
         return self._watched is not None
 
     def totals(self) -> ProgramChanges:
-        """Return the totals so far, including a write since the last update. This may wait for a GPU."""
+        """Return the counts so far, including writes since the last optimizer step. This may block on the GPU."""
         return self.deferred_totals()()
 
     def deferred_totals(self) -> Callable[[], ProgramChanges]:
-        """Return a function that gives the totals as of now. It waits for the work that a GPU has queued by now."""
+        """Record the current counts without blocking, and return a function that retrieves them.
+
+        The returned function waits for the GPU work that was queued up to this call.
+        """
         totals = replace(
             self._totals_including(self._written_indices()), rates=self._learning_rate_hash, updates=self._updates
         )
@@ -65,19 +68,20 @@ class ChangeCounter:
         return lambda: replace(totals, rewrites=count_rewrites())
 
     def after_update(self, optimizer: torch.optim.Optimizer | None) -> None:
-        """Call this after each step of an optimizer."""
+        """Record the parameter versions and learning rates. Call it after every optimizer step."""
         self._versions = _version_counters(self._watched or ())
         self._rewrites.after_update()
         if isinstance(optimizer, torch.optim.Optimizer):
             rates = (group.get("lr") for group in optimizer.param_groups)
-            plain_rates = tuple(rate for rate in rates if isinstance(rate, float))  # a tensor may be on a device
+            plain_rates = tuple(rate for rate in rates if isinstance(rate, float))  # tensor rates may need a GPU sync
             self._learning_rate_hash = (self._learning_rate_hash + hash(plain_rates)) % RATES_MODULUS
             self._updates += 1
 
     def after_step(self) -> None:
-        """Call this after each training step.
+        """Count a large write if gradient reduction stopped in this step. Call it after every training step.
 
-        If gradients are no longer averaged, as when the program bypasses DDP, each rank rewrites its whole model.
+        When gradients are no longer averaged, for example because the program bypasses DDP, each rank updates its whole
+        model independently.
         """
         session = agent_link.current()
         if session is None or session.watch is None:  # collectives are not recorded
@@ -92,7 +96,7 @@ class ChangeCounter:
         self._was_reduced = is_reduced
 
     def before_update(self) -> None:
-        """Call this before each step of an optimizer."""
+        """Count the parameter writes since the previous optimizer step. Call it before every optimizer step."""
         self._rewrites.before_update()
         if self._versions is not None:
             written = self._written_indices()
@@ -101,7 +105,7 @@ class ChangeCounter:
             self._versions = None
 
     def drop_references(self) -> None:
-        """Release the parameters, because the program has a new model or has dropped one."""
+        """Release the watched parameters after the program has created or dropped a model."""
         self._totals = self._totals_including(self._written_indices())
         self._watched = None
         self._rewrites.watch(())
@@ -119,6 +123,7 @@ class ChangeCounter:
         return {index for index, (old, new) in enumerate(zip(before, current, strict=False)) if old != new}
 
     def _totals_including(self, written: set[int]) -> ProgramChanges:
+        """Return the totals with the ``written`` parameters counted, except those also written in the previous step."""
         totals = self._totals
         newly_written = written - self._previously_written
         if newly_written:
@@ -128,8 +133,10 @@ class ChangeCounter:
         return totals
 
     def watch(self, optimizer: torch.optim.Optimizer) -> None:
-        """Choose the model's parameters that the optimizer updates itself. A framework whose optimizer has
-        copies of them writes the originals after each step."""
+        """Start watching the model parameters that ``optimizer`` updates directly.
+
+        Other parameters are ignored, because a framework that optimizes copies writes the originals after every step.
+        """
         optimized_ids = {id(tensor) for group in optimizer.param_groups for tensor in group["params"]}
         modules = (module for root in self._roots for _, module in walk_modules(root))
         parameters = (parameter for module in modules for parameter in module._parameters.values())
@@ -146,15 +153,15 @@ class ChangeCounter:
 
 
 class DivergenceDetector:
-    """Observes the program's models for reasons why its replicas may differ.
+    """Observes the program's models for permanent reasons why its replicas may differ.
 
     Args:
-        roots: The program's outermost modules. It is read again each time, and follows the program.
-        on_found: Called once, with the reason.
+        roots: A live view of the program's top-level modules. It is iterated again on each use.
+        on_detected: Called once, with the first reason found.
 
     Attributes:
         reason: Why replicas may differ. Empty while no reason is known.
-        changes: Counts what else the program does to its parameters.
+        changes: Counts the program's occasional writes to its parameters.
     """
 
     def __init__(self, roots: Iterable[torch.nn.Module], on_detected: Callable[[str], None]) -> None:
@@ -177,13 +184,16 @@ class DivergenceDetector:
         self._always_written = None
 
     def before_forward(self) -> None:
-        """Call this before the first forward of a step, while ``is_observing``."""
+        """Record the parameter versions before a step's first forward pass. Call it only while ``is_observing``."""
         if self._versions is not None:  # the last step had no backward
             self._steps_left -= 1
         self._versions = self._read_versions()
 
     def before_backward(self) -> None:
-        """Call this before a backward, while ``is_observing``."""
+        """Check which parameters the forward pass modified. Call it only while ``is_observing``.
+
+        A parameter that is modified in every observed step is a reason for replicas to differ.
+        """
         before = self._versions
         if before is None:
             return
@@ -200,7 +210,7 @@ class DivergenceDetector:
             self._record_reason(f"its forward pass modifies the parameter {min(self._always_written)}")
 
     def check_frameworks(self) -> None:
-        """Ask the frameworks that wrap the models. Call this before a comparison."""
+        """Ask each model's frameworks whether they let replicas differ. Call it before replicas are compared."""
         for root in self._roots:
             for framework, module in managed_modules(root):
                 self._record_reason(framework.why_replicas_differ(module))
@@ -211,7 +221,10 @@ class DivergenceDetector:
             self._on_detected(reason)
 
     def _read_versions(self) -> dict[str, int]:
-        """Return the version counters of the parameters. Those of sharded ones also change when they are gathered."""
+        """Return the version counters of the plain parameters, by name.
+
+        Sharded parameters are excluded, because gathering them also increments their counters.
+        """
         parameters = {}
         for root in self._roots:
             for prefix, module in walk_modules(root):
@@ -222,5 +235,5 @@ class DivergenceDetector:
 
 
 def _version_counters(tensors: Sequence[torch.Tensor]) -> list[int]:
-    with torch._C.DisableTorchFunction():  # a function mode of the program must not see this
+    with torch._C.DisableTorchFunction():  # hide these reads from the program's TorchFunctionMode
         return [tensor._version for tensor in tensors]

@@ -1,10 +1,12 @@
-"""Find the flags by which a program remembers a signal, such as ``ending = any_rank(got_signal)``.
+"""Find the variables through which a signal can end the training loop, such as ``ending = any_rank(got_signal)``.
 
-A state with such a flag would end the next process early, and without a signal that would be a success. Its earlier
-value cannot be put in its place, since the flag may have changed for a good reason. So no such state is captured.
+A process that resumed with such a flag set would stop early and, having received no signal, would appear to have
+succeeded. Restoring the flag's earlier value is not safe either, because the flag may have changed for a legitimate
+reason. Therefore no snapshot is taken while a flag is changed.
 
-A *flag* is a truth value that a condition reads which ends a running loop, directly or through one function. It is
-known by its name. A *limit* is an integer in such a condition that no loop counts. It has changed if it is lower.
+A *flag* is a truth value that an exit condition of a running loop reads, directly or through one function call. Flags
+are matched by name. A *limit* is an integer in an exit condition that is not a loop counter. A limit counts as changed
+only if it has decreased.
 """
 
 import ast
@@ -19,12 +21,17 @@ from lmres.adapters.variables.scopes import program_stack
 from lmres.adapters.variables.walk import WalkResult
 
 VariableKey = tuple[str, str]
-"""The class or function that holds a variable, and its name."""
+"""Identifies a variable by the class or function that holds it, and by its name."""
 _EXIT_NAMES = frozenset({"exit", "_exit", "quit", "SystemExit"})
 
 
 class ExitFlags:
-    """The flags of the loops around ``frame``, as they are in ``found``."""
+    """Records the flags and limits that can end the running loops, in order to detect later changes.
+
+    Args:
+        frame: The program's innermost frame. All loops on its call stack are analyzed.
+        walked: The object graph that provides the initial values.
+    """
 
     def __init__(self, frame: FrameType | None, walked: WalkResult) -> None:
         callers = program_stack(frame)
@@ -47,7 +54,7 @@ class ExitFlags:
         self._numeric_flag_names = _names_in(
             operand for condition in conditions for operand in _deciding_operands(condition)
         )
-        """A number is a flag only where it decides alone. Elsewhere it is a count."""
+        """The names whose numeric values count as flags, because they alone decide a condition."""
 
         nodes = [node for loop in loops for node in ast.walk(loop)]
         counters = _names_in(node.target for node in nodes if isinstance(node, (ast.AugAssign, ast.For)))
@@ -55,11 +62,11 @@ class ExitFlags:
         self._initial_flags, self._initial_limits = self._read(walked)
 
     def drop_innermost_flags(self) -> None:
-        """Forget the flags that only the innermost loop reads: it has had its time to end by them."""
+        """Stop tracking the flags that only the innermost loop reads, once that loop has had time to act on them."""
         self._names -= self._innermost_only_names
 
     def changed_flag(self, walked: WalkResult) -> str:
-        """Return the name of a flag that has a value which it did not have before, "" if there is none."""
+        """Return the name of a flag or limit that has changed in ``walked``, or an empty string."""
         flags, limits = self._read(walked)
         changed = [key for key, values in flags.items() if values - (self._initial_flags.get(key) or {False})]
         changed += [key for key, limit in limits.items() if limit < self._initial_limits.get(key, limit)]
@@ -85,6 +92,7 @@ class ExitFlags:
 
 
 def _truth_values(encoded: Any, walked: WalkResult, may_be_number: bool) -> Iterator[bool]:
+    """Yield the truth values that a variable holds if it can be a flag: a scalar, a scalar tensor or a list."""
     if encoded is None or type(encoded) is bool or (may_be_number and not is_node(encoded)):
         yield bool(encoded)
     elif is_node(encoded):
@@ -93,13 +101,14 @@ def _truth_values(encoded: Any, walked: WalkResult, may_be_number: bool) -> Iter
         value = walked.objects[index]
         if node.kind is Kind.TENSOR and value is not None and value.numel() == 1 and not value.is_meta:
             number = value.item()
-            if number.real % 1 == 0 or may_be_number:  # a loss is no flag
+            if number.real % 1 == 0 or may_be_number:  # a fractional value, such as a loss, is not a flag
                 yield bool(number)
         elif node.label == "builtins:list":
             yield from (item for item in node.items if type(item) is bool)
 
 
 def _exit_statements(loop: ast.AST) -> Iterator[ast.If | ast.While]:
+    """Yield the ``while`` statements in a loop, and the ``if`` statements that contain a break, return or exit."""
     for node in ast.walk(loop):
         exits = (type(child) in (ast.Break, ast.Return) or _node_name(child) in _EXIT_NAMES for child in ast.walk(node))
         if isinstance(node, ast.While) or (isinstance(node, ast.If) and any(exits)):
@@ -107,7 +116,10 @@ def _exit_statements(loop: ast.AST) -> Iterator[ast.If | ast.While]:
 
 
 def _deciding_operands(test: ast.expr) -> Iterator[ast.expr]:
-    """Yield ``x`` for the conditions ``x``, ``x.item()``, ``x > 0``, ``x == 1``, ``x is not None`` and ``x or y``."""
+    """Yield the operands whose truth value alone decides a condition.
+
+    For example, yield ``x`` for ``x``, ``x.item()``, ``x > 0``, ``x == 1``, ``x is not None`` and ``x or y``.
+    """
     match test:
         case ast.Call(func=ast.Attribute(value=value, attr="item")):
             yield from _deciding_operands(value)
@@ -122,7 +134,7 @@ def _deciding_operands(test: ast.expr) -> Iterator[ast.expr]:
 
 
 def _node_name(node: ast.AST) -> object:
-    """Return the name of a variable or an attribute, or a text, which may be a key."""
+    """Return the name of a variable or attribute node, or the value of a constant, which may be a dictionary key."""
     if isinstance(node, ast.Constant):
         return node.value
     return getattr(node, "id", None) or getattr(node, "attr", None)
@@ -134,7 +146,7 @@ def _names_in(trees: Iterable[ast.AST]) -> set[str]:
 
 
 def _names_read_by(conditions: list[ast.expr], namespaces: list[Mapping[str, object]]) -> set[str]:
-    """Return the names in these conditions, and in the functions that they name."""
+    """Return the names used by the conditions and by the functions that they refer to."""
     names = _names_in(conditions)
     return names.union(*(code.co_names for code in _find_code_objects(names, namespaces)))
 

@@ -1,4 +1,7 @@
-"""Describe which training a setup has built. Every snapshot carries the description from the run's first start."""
+"""Identify a training by what its setup built and read, so that a new job can check that a snapshot belongs to it.
+
+Every snapshot carries the identity from the first start of the run.
+"""
 
 import contextlib
 import math
@@ -16,21 +19,21 @@ from lmres.errors import CaptureError
 from lmres.link.referenced_env import value_digests
 
 IDENTITY_KEY = "identity of the training"
-"""The key in ``ProgramEngine.learned``. Snapshots have it since format 12."""
+"""The key of the identity in ``ProgramEngine.learned``. Present in snapshots since format 12."""
 SAMPLED_ELEMENTS = 4
 
 
 @dataclass(frozen=True, kw_only=True)
 class TrainingIdentity:
-    """What one rank's setup has built and read.
+    """A summary of the initial weights and the inputs of one rank's setup.
 
     Attributes:
-        rank: The rank that it describes. A healed replica carries the record of another rank.
-        seed: That of torch's default generator when the first optimizer was built. A loop may seed it again.
-        weights: A few elements each of some trained parameters.
-        variables: Digests of ``SetupInputs.variables``. None if the inputs were not watched.
-        files: Digests of the files that the setup has read, by path.
-        sources: The same for the program's own modules.
+        rank: The rank that this record describes. A healed replica carries the record of another rank.
+        seed: The seed of torch's default generator when the first optimizer was built. The loop may reseed it later.
+        weights: A few elements from each of several trained parameters.
+        variables: Digests of ``SetupInputs.variables``, or None if the inputs were not tracked.
+        files: Digests of the files that the setup read, by path.
+        sources: Digests of the program's source files, by path.
     """
 
     rank: int
@@ -54,6 +57,7 @@ def describe_setup(objects: ProgramObjects, inputs: SetupInputs, *, with_weights
 
 
 def _sample_weights(objects: ProgramObjects) -> list[list[float]]:
+    """Return a few finite elements from each of several optimized parameters, rounded to five significant digits."""
     groups = (group for optimizer in objects.optimizers for group in optimizer.param_groups)
     samples = []
     with plain_tensor_ops():

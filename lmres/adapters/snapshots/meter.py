@@ -1,10 +1,11 @@
-"""Estimate what protection costs this worker, to choose the interval. Only the timed part is shown to users.
+"""Estimate the overhead of protection for this worker, as input for choosing the snapshot interval.
 
-* Captures and replays are timed, because the program waits for them.
-* Each step pays for the patches around module calls and steps. One patch is faster than a clock reading, so the
-  calls are counted, and multiplied by the usual cost of one.
-* The copying thread, the vault and the agent use processor time. It costs the program only the part for which no
-  processor was idle.
+The estimate has three components, of which only the first is shown to users:
+
+* Captures and replays block the program, so they are timed.
+* The patches around module calls and optimizer steps slow down every step. A patch costs less than reading the clock,
+  so the number of calls is multiplied by a typical cost per call.
+* The copy thread, the vault and the agent consume CPU time, which counts only to the extent that no CPU was idle.
 """
 
 import contextlib
@@ -17,9 +18,9 @@ from lmres.gemini.client.worker import WorkerVault
 from lmres.gemini.protocol.interval import CostSample
 
 SUBMODULE_CALL_OVERHEAD_S = 0.6e-6
-"""What the patches add to the call of a module inside another one."""
+"""The time that the patches add to each submodule call."""
 STEP_OVERHEAD_S = 600e-6
-"""What they add to a usual step, with the looks at its stack. A step has pushed our code out of the caches."""
+"""The time that the patches and their stack inspection add to a typical step, given that they run with cold caches."""
 _CPUCLOCK_SCHED = 2
 
 
@@ -34,7 +35,18 @@ class _ClockReadings(NamedTuple):
 
 
 class OverheadMeter:
-    """Sums up the costs between two captures. The vault serves ``ranks`` workers."""
+    """Accumulates the overhead over a measurement span, which normally runs from one capture to the next.
+
+    Args:
+        vault: The connection to this node's vault.
+        local_world_size: The number of workers that share the CPU cost of the vault and the agent.
+
+    Attributes:
+        capture_s: How long captures have blocked the program in this span.
+        replay_s: The time spent on replays in this span.
+        copy_s: The CPU time of the copy thread in this span.
+        copy_steps: The number of steps for which the last capture was still pending.
+    """
 
     def __init__(self, vault: WorkerVault, local_world_size: int) -> None:
         self._vault = vault
@@ -47,11 +59,16 @@ class OverheadMeter:
 
     @property
     def elapsed_s(self) -> float:
-        """Return the seconds since the last cut."""
+        """The seconds since the current span began."""
         return time.perf_counter() - self._span_start.wall_s
 
     def end_span(self, *, steps: int, step_overhead_s: float) -> CostSample:
-        """Return the costs since the last cut, and start again at zero."""
+        """Return the costs of the current span and start a new span.
+
+        Args:
+            steps: The number of training steps in the span.
+            step_overhead_s: The estimated total cost of the patches over these steps.
+        """
         previous = self._span_start
         current = self._read_clocks()
         elapsed = (max(0.0, end - start) for start, end in zip(previous, current, strict=True))
@@ -93,7 +110,7 @@ class OverheadMeter:
 
 
 def _cpu_time_s(pid: int) -> float:
-    """Return the processor time of a process, 0 if it has ended."""
+    """Return the CPU time of a process in seconds, or 0 if the process has exited."""
     cpu_clock_id = (~pid << 3) | _CPUCLOCK_SCHED
     try:
         return time.clock_gettime(cpu_clock_id)

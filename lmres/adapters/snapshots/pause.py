@@ -1,10 +1,10 @@
-"""Pause the worker at a boundary when the agent requests it, so that all ranks stop at the same saved step.
+"""Pause the worker at a step boundary on the agent's request, so that all ranks stop at the same saved step.
 
-The agent writes its request to the progress page: the step to pause at, ``NEXT_BOUNDARY`` for the next boundary, or 0 for none.
-The worker reads it once a step. While it is paused it still marks progress, so that it does not look hung. It continues
-when the request changes, or after a time limit, even if the agent is gone.
+The agent writes its request to the progress page: a step number, ``NEXT_BOUNDARY``, or 0 for no pause. The worker
+checks the request in every step. A paused worker keeps marking progress so that it is not mistaken for hung. It
+continues when the request changes, or after a timeout in case the agent has died.
 
-For a rehearsal the worker goes on for some steps after it has saved the step, and only then reports that one.
+In a rehearsal, the worker saves the requested step, trains for a few more steps, and only then reports the pause.
 """
 
 import time
@@ -17,7 +17,7 @@ from lmres.errors import VaultAway
 NEXT_BOUNDARY = 1
 MAX_PAUSE_S = 10.0
 SNAPSHOTS_PER_PAUSE = 3
-"""One until a buffer is free, one for this step, and one for the vault of a host that is about to go."""
+"""The snapshot timeouts that a pause allows for: freeing a buffer, saving the step, and a departing host's vault."""
 _POLL_S = 0.005
 _PROGRESS_INTERVAL_S = 0.05
 
@@ -27,13 +27,18 @@ class CannotSave(Exception):
 
 
 class WorkerPause:
-    """Pauses this worker when the agent requests it. ``round_s``: returns ``WorkerVault.snapshot_timeout_s``."""
+    """Carries out the agent's pause requests in this worker.
+
+    Args:
+        reporter: Reads the agent's requests and reports their outcome.
+        snapshot_timeout_s: Returns the current ``WorkerVault.snapshot_timeout_s``.
+    """
 
     def __init__(self, reporter: Reporter, *, snapshot_timeout_s: Callable[[], float] = lambda: 0.0) -> None:
         self._reporter = reporter
         self._snapshot_timeout_s = snapshot_timeout_s
         self._ignored_request = 0
-        """A request that came too late, or has lasted too long."""
+        """The step of the last request that arrived too late or timed out."""
         self._rehearsal_saved_step = 0
         """In a rehearsal, the step that is saved."""
         self._rehearsal_pause_step = 0
@@ -41,22 +46,28 @@ class WorkerPause:
 
     @property
     def timeout_s(self) -> float:
-        """How long a pause may last. That grows with the time that the state needs to become safe."""
+        """The maximum duration of a pause. It grows with the time that a snapshot needs to become safe."""
         return MAX_PAUSE_S + SNAPSHOTS_PER_PAUSE * self._snapshot_timeout_s()
 
     def is_past_saved_step(self) -> bool:
-        """Return whether the worker has gone on from the saved step, which must stay the newest one."""
+        """Return whether a rehearsal is training beyond its saved step, which must remain the newest snapshot."""
         return self._rehearsal_saved_step > 0 and self._reporter.requested_pause_step() in (
             NEXT_BOUNDARY,
             self._rehearsal_saved_step,
         )
 
     def is_requested(self, step: int) -> bool:
+        """Return whether a pause request is due or overdue at the boundary after ``step``."""
         requested_step = self._reporter.requested_pause_step()
         return requested_step not in (0, self._ignored_request) and requested_step <= max(step, NEXT_BOUNDARY)
 
     def pause(self, step: int, save: Callable[[], bool]) -> None:
-        """Pause until the agent lets go. ``save`` is called until it returns True (saved) or raises CanNotSave."""
+        """Save the requested step, and block until the agent releases the worker or the pause times out.
+
+        Args:
+            step: The step that has just completed.
+            save: Advances the snapshot of this step. It is polled until it returns True or raises ``CannotSave``.
+        """
         reporter = self._reporter
         has_reported = False
         last_progress_s = float("-inf")
@@ -92,11 +103,11 @@ class WorkerPause:
         self._rehearsal_saved_step = 0
 
     def _try_save(self, step: int, save: Callable[[], bool]) -> bool:
-        """Try to save the step once. Return whether that is over, with or without success."""
+        """Poll ``save`` once and handle its outcome. Return False if it must be polled again."""
         try:
             if not save():
                 return False
-        except VaultAway:  # try again with the next vault
+        except VaultAway:  # retry with the replacement vault
             return False
         except CannotSave as error:
             self._reporter.report_paused(step, problem=str(error))

@@ -1,4 +1,4 @@
-"""Compute parts of the model again between two steps (``adapters.replay``), at the steps that the group agrees on."""
+"""Run replays (``adapters.replay``) at the steps that the group agrees on, to detect silent data corruption."""
 
 import contextlib
 import time
@@ -17,7 +17,14 @@ from lmres.system.torch_support import explain_error
 
 
 class ReplayRunner:
-    """Runs a ``Replayer``, whose results go to the vault. If a replay fails, replays end, but snapshots continue."""
+    """Drives a ``Replayer`` from the training loop. An error in a replay disables replays but not snapshots.
+
+    Args:
+        engine: Tracks the program's models and steps.
+        settings: Provides the minimum replay interval. No replayer is created if ``replay_every`` is 0.
+        vault: Receives the replay results.
+        reporter: Tells the agent how much of the model the replays cover.
+    """
 
     def __init__(self, engine: ProgramEngine, settings: ResumeSettings, vault: WorkerVault, reporter: Reporter) -> None:
         self._engine = engine
@@ -36,17 +43,17 @@ class ReplayRunner:
             )
 
     def set_player(self, player: Replayer) -> None:
-        """Run another player, whose owner sets its interval and compares its results."""
+        """Replace the replayer. The caller becomes responsible for setting its interval and comparing its results."""
         self.player = player
         self._min_interval = 0
 
     def set_intervals(self, snapshot_steps: int, replay_steps: int) -> None:
-        """Follow the group's intervals. Replays come at steps that have a snapshot."""
+        """Adopt the group's replay interval, aligned so that replays fall on steps that have a snapshot."""
         if self.player is not None and self._min_interval:
             self.player.interval_steps = replay_interval(snapshot_steps, max(self._min_interval, replay_steps))
 
     def on_forward(self, player: Replayer, arguments: ForwardArguments) -> float:
-        """Replay if that is due at this first forward of a step. Return the seconds that it has cost."""
+        """Run a replay if it is due at this step's first forward pass. Return its cost in seconds."""
         step = self._engine.steps
         if player.is_recording_inputs:
             self._run_guarded(player.stop_recording_inputs)
@@ -60,15 +67,17 @@ class ReplayRunner:
         return time.perf_counter() - start_s + player.take_device_s()
 
     def on_step(self, step: int) -> None:
+        """Record the peak device memory at the end of the step in which a replay ran."""
         if step == self._replayed_step + 1 and self.player is not None and self.player.devices:
             self.player.record_peak_memory()
 
     def _report_coverage(self, covered: int, modules: int, reason: str) -> None:
         self._reporter.report_replay_coverage(covered, modules, reason)
-        with contextlib.suppress(VaultError):  # the next capture meets the same error and reports it
+        with contextlib.suppress(VaultError):  # the next capture hits the same error and reports it
             self._vault.set_can_replay(self.player is not None and self.player.has_parts)
 
     def _run_guarded(self, work: Callable[[], None]) -> None:
+        """Run replay code. If it raises, disable replays and report the error to the agent."""
         try:
             self._engine.guarded(work)
         except Exception as error:

@@ -1,4 +1,4 @@
-"""Suspend snapshots after a failure that may pass, and try again with an exponential backoff."""
+"""Suspend snapshots after a transient failure, and retry with exponential backoff."""
 
 import time
 from collections.abc import Callable
@@ -13,7 +13,7 @@ MAX_DOUBLINGS = 7
 
 
 def is_permanent(error: Exception) -> bool:
-    """Return whether each later capture would fail in the same way. The caller handles ``VaultAway`` first."""
+    """Return whether every later capture would fail with this error too. Callers must handle ``VaultAway`` first."""
     return isinstance(error, (UnsupportedState, VaultError))
 
 
@@ -24,7 +24,9 @@ def failure_reason(error: Exception) -> str:
 
 
 class CaptureRetry:
-    """The backoff of one worker. It reports only the first failure of a series; the agent reports the recovery.
+    """Tracks the backoff after failed captures.
+
+    Only the first of consecutive failures is reported. The agent reports the recovery.
 
     Attributes:
         reason: Why the last attempt failed. Empty once a snapshot has succeeded again.
@@ -52,7 +54,7 @@ class CaptureRetry:
         self.is_suspended = True
 
     def resume_if_due(self) -> bool:
-        """End the backoff if its time is over. Return whether this call has ended it."""
+        """Lift the suspension if the backoff has expired, and return whether this call lifted it."""
         is_due = self.is_suspended and self._clock() >= self._retry_at_s
         if is_due:
             self.is_suspended = False

@@ -1,9 +1,10 @@
-"""Notice from a sample of their values that the program has rewritten several parameters between two optimizer steps.
+"""Detect parameter writes that bypass autograd's version counters, by sampling values between optimizer steps.
 
-A write through ``.data`` or NumPy raises no version counter. But between two optimizer steps nothing computes the
-parameters, and a memory fault hits one place. So if several of them change in that time, the program has written them.
+Writes through ``.data`` or NumPy do not increment a tensor's version counter. However, training does not update
+parameters between optimizer steps, and a memory fault affects a single location. If several parameters change in that
+gap, the program must have written them.
 
-Samples on a GPU are copied asynchronously, and compared when they have arrived.
+Samples on a GPU are copied asynchronously and compared once they reach the host.
 """
 
 from __future__ import annotations
@@ -23,7 +24,12 @@ SAMPLED_ELEMENTS = 64
 
 @dataclass(frozen=True, slots=True)
 class _Sample:
-    """Some elements of several parameters. ``sizes``: how many bytes of ``values`` belong to each parameter."""
+    """Sampled elements of several parameters.
+
+    Attributes:
+        values: The concatenated elements, or their pending copy from the GPU.
+        sizes: The number of bytes in ``values`` that belong to each parameter.
+    """
 
     values: torch.Tensor | AsyncRead
     sizes: list[int]
@@ -47,7 +53,7 @@ class RewriteCounter:
         self._count = 0
 
     def watch(self, parameters: Sequence[torch.Tensor]) -> None:
-        """Sample some of these parameters from now on, spread over the model, and release the earlier ones."""
+        """Replace the sampled parameters with an evenly spaced subset of ``parameters``."""
         with torch._C.DisableTorchFunction():
             # Tied weights count once.
             by_address = {parameter.data_ptr(): parameter for parameter in parameters if _can_sample(parameter)}
@@ -67,13 +73,13 @@ class RewriteCounter:
                 self._count += 1
 
     def deferred_count(self) -> Callable[[], int]:
-        """Return a function that gives the count as of now. Only that function may wait for a GPU."""
+        """Record the current count without blocking. Return a function that retrieves it and may block on the GPU."""
         count = self._count
         gaps = [*self._pending, *self._sample_current_gap()]
         return lambda: count + sum(1 for gap in gaps if _is_rewritten(*gap))
 
     def _sample_current_gap(self) -> list[tuple[_Sample, _Sample]]:
-        """Return the sample after the last update together with a new one, if there are both."""
+        """Return ``[(sample after the last update, new sample)]``, or an empty list if either sample is unavailable."""
         before = self._post_update_sample
         if before is None:
             return []
@@ -83,7 +89,10 @@ class RewriteCounter:
         return [(before, current)]
 
     def _take_sample(self) -> _Sample | None:
-        """Views are not kept: the program may replace ``.data``, and expects the old memory to be freed."""
+        """Copy a few elements of each watched parameter. Return None if they cannot be sampled.
+
+        The views are not cached, because a program that replaces ``.data`` expects the old memory to be freed.
+        """
         parameters = self._parameters
         if len(parameters) < 2:
             return None
@@ -113,6 +122,7 @@ def _strided_sample(parameter: torch.Tensor) -> torch.Tensor:
 
 
 def _is_rewritten(before: _Sample, after: _Sample) -> bool:
+    """Return whether at least two parameters differ between the samples."""
     old = before.read()
     new = after.read()
     if old == new or before.sizes != after.sizes:

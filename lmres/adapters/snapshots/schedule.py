@@ -1,6 +1,7 @@
-"""Decide at which steps this rank takes a snapshot. ``urgency`` and ``is_forced`` have the reasons.
+"""Decide at which steps this rank takes a snapshot.
 
-A snapshot is of use only if all ranks take it. So every reason must name the same step on all ranks.
+``SnapshotSchedule.urgency`` and ``SnapshotSchedule.is_forced`` list the triggers. A snapshot is useful only if all
+ranks take it, so every trigger must select the same step on all ranks.
 """
 
 import os
@@ -20,17 +21,17 @@ OVERHEAD_REPORT_INTERVAL_S = 10.0
 
 
 class Urgency(Enum):
-    """How much a snapshot of a step is worth."""
+    """Whether a step needs a snapshot, and whether training blocks for it."""
 
     NONE = auto()
     BEST_EFFORT = auto()
-    """It is taken if a buffer is free. Training does not wait."""
+    """The snapshot is taken if a buffer is free, and skipped otherwise."""
     FORCED = auto()
-    """Training waits until the vault has it, at most as long as a pause."""
+    """Training blocks until the vault holds the snapshot or the pause timeout expires."""
 
 
 def create_interval_tuner(settings: ResumeSettings) -> IntervalTuner:
-    """Return a new pace that follows these settings."""
+    """Create the tuner that chooses the snapshot interval, configured from the worker's settings."""
     rules = IntervalConfig(
         interval_steps=settings.interval_steps,
         overhead_budget=settings.overhead_budget,
@@ -47,9 +48,13 @@ def create_interval_tuner(settings: ResumeSettings) -> IntervalTuner:
 
 
 class SnapshotSchedule:
-    """Knows why a step gets a snapshot, measures what snapshots cost, and asks for an interval.
+    """Decides which steps get a snapshot, measures the overhead, and proposes a snapshot interval to the group.
 
-    ``on_intervals`` gets the steps between two snapshots and between two replays, when the group has agreed on them.
+    Args:
+        settings: The worker's snapshot and resume settings.
+        vault: Carries this rank's requests to the coordinator, and provides the group's agreed schedule.
+        on_intervals: Called with the snapshot interval and the replay interval, in steps, when the group has agreed on
+            them. Only used if the snapshot interval is adaptive.
     """
 
     def __init__(
@@ -64,19 +69,19 @@ class SnapshotSchedule:
         self._agreed: GroupSchedule | None = None
         self._is_requested = False
         self._requested_step = 0
-        self._may_force = True  # not after a wait in vain, until a snapshot is sealed again
-        self._steps_since_capture = 0  # since the last capture began
-        self._is_measuring = False  # the time before the first capture says nothing about a step
-        self._last_step = 0  # the last one whose capture began, or was left out on purpose
-        self._holder_pid: int | None = None  # the pid of the vault that has that step, or does not need it
+        self._may_force = True  # false from a failed forced snapshot until the next sealed snapshot
+        self._steps_since_capture = 0  # counted from the start of the last capture
+        self._is_measuring = False  # the time before the first capture is not representative of a step
+        self._last_step = 0  # the last step whose capture started or was skipped deliberately
+        self._holder_pid: int | None = None  # the vault that holds ``_last_step`` or does not need it
         self._reported_miss = 0
         self._replaced_miss = 0
         self._has_reported_overdue = False
         self._shortage: BufferShortage | None = None
-        self._last_report_s = 0.0  # from the last capture to the last report of the pace
+        self._last_report_s = 0.0  # ``meter.elapsed_s`` at the last call of ``report_interval``
 
     def urgency(self, step: int) -> Urgency:
-        """Return whether the boundary after this step gets a snapshot. This runs twice in every step."""
+        """Return the urgency of a snapshot at the boundary after ``step``. This runs twice in every step."""
         agreed = self._vault.agreed_steps
         if agreed is not self._agreed:
             self._agreed = agreed
@@ -90,58 +95,58 @@ class SnapshotSchedule:
             return Urgency.BEST_EFFORT
         if self.tuner.is_due(step) or self._is_requested:
             return Urgency.BEST_EFFORT
-        if step == self.user_saves.step:  # rank 0 has written the program's own checkpoint
+        if step == self.user_saves.step:  # rank 0 saved a user checkpoint
             return Urgency.BEST_EFFORT
-        if step == agreed.extra_step:  # some rank has missed a snapshot, or has asked for one
+        if step == agreed.extra_step:  # a rank missed a snapshot or requested an extra snapshot
             return Urgency.BEST_EFFORT
         return Urgency.NONE
 
     def is_forced(self, step: int) -> bool:
-        """Return whether exactly this step must have a snapshot."""
+        """Return whether ``step`` requires a forced snapshot, to compare replicas again or to keep it permanently."""
         if step == self._settings.differed_at_step:
             return True
         return self.tuner.is_permanent(step)  # a multiple of ``keep_every``
 
     def request(self) -> None:
-        """Want a snapshot at the next boundary that can have one."""
+        """Request a best-effort snapshot at the next step boundary at which a capture is possible."""
         self._is_requested = True
 
-    # -- what has become of a step
+    # -- step and capture events
 
     def on_step(self) -> None:
         self._steps_since_capture += 1
-        if (
-            self._steps_since_capture == 1 and not self._is_measuring
-        ):  # the set-up and the resume say nothing about a step
+        if self._steps_since_capture == 1 and not self._is_measuring:
+            # Exclude the time spent on setup and resume from the measurement.
             self.meter.end_span(steps=1, step_overhead_s=0.0)
 
     def clear_request(self) -> None:
-        """Note that a wanted snapshot is tried now, which fulfils a request."""
+        """Clear a pending ``request``, because a capture is being attempted."""
         self._is_requested = False
 
     def record_skipped(self, step: int) -> None:
-        """Note that all ranks leave this step out, so that it does not count as missed."""
+        """Record that all ranks skip the snapshot of ``step``, so that it does not count as missed."""
         self._last_step = step
         self._holder_pid = self._vault.pid
 
     def record_withdrawn(self, step: int) -> None:
-        """Note that a sealed snapshot is of no use after all."""
+        """Record that the sealed snapshot of ``step`` was withdrawn. If it was the latest, it counts as missed."""
         if step == self._last_step:
             self._holder_pid = None
 
     def record_force_failure(self) -> None:
-        """Note that a forced snapshot has failed. Training does not wait for the next one."""
+        """Record that a forced snapshot failed. Forced snapshots become best-effort until a snapshot is sealed."""
         self._may_force = False
 
     def on_capture_start(self, step: int, module_count: int) -> None:
-        """Note that a capture begins, and measure what protection has cost since the last one."""
+        """Record the start of a capture, and pass the overhead since the previous capture to the interval tuner."""
         self._shortage = None
         patch_overhead_s = self._steps_since_capture * (module_count * SUBMODULE_CALL_OVERHEAD_S + STEP_OVERHEAD_S)
         span = self.meter.end_span(steps=max(1, self._steps_since_capture), step_overhead_s=patch_overhead_s)
         if self._is_measuring:
             self.tuner.add_sample(span)
             if self.tuner.choice.steps > self.tuner.interval:
-                self._request_step(step)  # a slower rank hears of the longer interval first, and would skip this step
+                # A slower rank could receive the longer interval before it reaches this step, and would skip the step.
+                self._request_step(step)
             self.report_interval()
 
         self._is_measuring = True
@@ -150,7 +155,12 @@ class SnapshotSchedule:
         self._holder_pid = None
 
     def on_sealed(self, *, blocking_s: float, background_s: float) -> None:
-        """Note that the vault has a snapshot, for which the program has waited and a thread has worked so long."""
+        """Record a sealed snapshot and its cost.
+
+        Args:
+            blocking_s: How long the capture blocked the program.
+            background_s: The CPU time of the copy thread.
+        """
         self._may_force = True
         self._holder_pid = self._vault.pid
         self.meter.capture_s += blocking_s
@@ -164,7 +174,7 @@ class SnapshotSchedule:
             return
         if device_waits.has_device():
             self.request_from_group(step)
-        else:  # no rank can finish its next step before this one joins it
+        else:  # on the CPU, no rank can finish the next step without rank 0, so the announcement arrives in time
             self.user_saves.announce(step + 1)
             self._request_step(step + 1)
 
@@ -175,7 +185,10 @@ class SnapshotSchedule:
             self._request_step(extra_step)
 
     def _request_step(self, step: int) -> None:
-        """Ask through the vaults. A rank that hears of it too late reports a miss, and so asks for a later step."""
+        """Ask all ranks, through the vaults, to capture ``step``.
+
+        A rank that receives the request too late reports a missed snapshot, which requests a later step.
+        """
         if step > self._requested_step:
             self._requested_step = step
             self._vault.report(CaptureMissed(0, extra_step=step))
@@ -184,7 +197,11 @@ class SnapshotSchedule:
         return self.tuner.choice.step_s or self.meter.elapsed_s / max(1, self._steps_since_capture)
 
     def is_report_due(self) -> bool:
-        """Return whether steps have become too slow for the interval, or the cost is stale. Then call ``report_interval``."""
+        """Return whether ``report_interval`` should be called.
+
+        A report is due if the reported overhead is stale, or if this call shortens the interval because steps have
+        slowed down.
+        """
         elapsed_s = self.meter.elapsed_s
         return (
             self.tuner.shorten_if_late(steps=self._steps_since_capture, since_s=elapsed_s)
@@ -192,14 +209,22 @@ class SnapshotSchedule:
         )
 
     def report_interval(self) -> None:
+        """Send this rank's preferred interval and its measured overhead to the vault."""
         meter = self.meter
         self._last_report_s = self.meter.elapsed_s
         overhead = self.tuner.overhead(self._last_report_s, meter.capture_s, meter.replay_s)
         self._vault.report_intervals(choice=self.tuner.choice, overhead=overhead)
 
     def last_missed_step(self, step: int, start_step: int) -> int:
-        """Return the last step before this one that all ranks were to capture, if this rank has not, or has
-        discarded it, or has a new vault; else 0. No capture may be in progress."""
+        """Return the last scheduled snapshot step if this rank's vault lacks that snapshot, and 0 otherwise.
+
+        The capture may not have happened, it may have been discarded, or the vault may have been replaced. Do not call
+        this while a capture is in progress.
+
+        Args:
+            step: The current step. Only earlier steps are considered.
+            start_step: The step at which this process started training.
+        """
         extra_step = self._vault.agreed_steps.extra_step
         past_extra_step = extra_step if extra_step < step else 0
         due_step = max(self.tuner.previous_due_step(step), past_extra_step)
@@ -210,9 +235,15 @@ class SnapshotSchedule:
         return 0
 
     def report_missed(self, missed_step: int, step: int, *, is_deferred: bool, is_suspended: bool = False) -> None:
-        """At the boundary of ``step``, have the other ranks drop a ``missed`` one, and ask for an extra step as soon as
-        a buffer is free. ``is_put_off``: the state is unfit for a snapshot, which the user learns in another way.
-        ``is_suspended``: this rank could not capture an extra step yet."""
+        """Tell the group to drop a snapshot that this rank missed, and request a replacement once a buffer is free.
+
+        Args:
+            missed_step: The step whose snapshot is missing.
+            step: The step that has just completed.
+            is_deferred: Whether the program's state currently prevents snapshots. The user is told about that
+                separately, so it does not count as a buffer shortage.
+            is_suspended: Whether this rank is in a backoff and could not capture a replacement yet.
+        """
         pace = self.tuner
         vault = self._vault
         if self._last_step > 0 and not self._has_reported_overdue:
@@ -229,7 +260,7 @@ class SnapshotSchedule:
             vault.report(CaptureMissed(step))
 
     def _track_buffer_shortage(self, step: int, *, is_deferred: bool) -> None:
-        """Report once that training has gone on for far longer than planned while no buffer was free."""
+        """Track how long no buffer has been free, and report once if that far exceeds the snapshot interval."""
         if is_deferred or self._vault.has_grant():
             self._shortage = None
             return

@@ -1,8 +1,11 @@
-"""Keep what the program's signal handlers change out of its state. A restored ``should_stop`` would end the next job.
+"""Keep the changes made by the program's signal handlers out of snapshots.
 
-The program is walked before and after a handler. Later captures get the earlier value of each plain variable that
-differs, until the program itself changes that again. What the program derives from such a variable cannot be told from
-its training. So nothing is captured while a flag that can end its loop has changed since a signal (``exit_flags``).
+Restoring a handler's ``should_stop = True`` would end the next job. The object graph is therefore walked before and
+after each handler. Later snapshots store the earlier value of every plain variable that the handler changed, until the
+program changes the variable again.
+
+Values that the program derives from such a variable are indistinguishable from training state. Snapshots are therefore
+deferred while a flag that can end the loop has changed since a signal (``exit_flags``).
 """
 
 from collections.abc import Callable, Iterator
@@ -20,13 +23,13 @@ from lmres.adapters.variables.walk import WalkResult
 from lmres.system.log_output import write_log_line
 
 _ALL_ITEMS = None
-"""The place of all items of a list or a set."""
+"""The member key that stands for the entire contents of a list or set."""
 MAX_ITEMS = 256
 _READ_FAILED = "failed to read the program's variables"
 
 
 class SignalChangeTracker:
-    """Knows what the program's signal handlers have changed. It is the ``SignalTarget`` of ``runtime.signals``."""
+    """Tracks the variables changed by the program's signal handlers. Implements ``runtime.signals.SignalTarget``."""
 
     def __init__(self, engine: ProgramEngine, contents: ProgramContents, signals: SignalDeferrer | None) -> None:
         self._engine = engine
@@ -34,9 +37,9 @@ class SignalChangeTracker:
         self._signals = signals
         """None if the worker has no agent."""
         self._changes: dict[tuple[int, str], dict[object, tuple[object, object]]] = {}
-        """By object and place, the values before and after."""
+        """The values before and after the handler ran, by owning object and member."""
         self._flags: ExitFlags | None = None
-        """As they were before a signal, while that may still change one."""
+        """The exit flags from before a signal. They are kept as long as the signal could still affect them."""
         self._signal_step = 0
         self._logged_reason = ""
 
@@ -54,6 +57,7 @@ class SignalChangeTracker:
         return bool(self._changes)
 
     def on_signal(self, frame: FrameType | None) -> None:
+        """Record the step of a signal, and the values of the exit flags before the program reacts to it."""
         self._signal_step = self._engine.steps
         if self._flags is not None or not self.is_training:
             return
@@ -64,7 +68,7 @@ class SignalChangeTracker:
             self._flags = self._engine.run_or_give_up(_READ_FAILED, ExitFlags, frame, walked)
 
     def changed_flag(self, frame: FrameType) -> str:
-        """Return the name of a flag that can end the loop and has changed since a signal, "" if there is none."""
+        """Return the name of an exit flag that has changed since a signal, or an empty string."""
         if self._flags is None:
             return ""
         walked = self._walk(frame)
@@ -83,7 +87,7 @@ class SignalChangeTracker:
         return name
 
     def defer_reason(self, frame: FrameType) -> str:
-        """Return why the present state must not be captured, "" if it may."""
+        """Return why a signal currently prevents snapshots, or an empty string. A new reason is also logged."""
         reason = ""
         if flag := self.changed_flag(frame):
             reason = f"the variable '{flag}' changed after a signal and can end the training loop"
@@ -101,6 +105,7 @@ class SignalChangeTracker:
         return reason
 
     def run_handler(self, call: Callable[[], object], frame: FrameType | None) -> None:
+        """Run one of the program's signal handlers and record which variables it changes."""
         self.on_signal(frame)
         before = self._walk(frame)
         try:
@@ -112,7 +117,7 @@ class SignalChangeTracker:
                     self._record_changes(dict(_nodes_by_owner(before)), after)
 
     def has_changes(self, frame: FrameType) -> bool:
-        """Return whether a variable is still as a handler has set it."""
+        """Return whether any variable still has the value that a signal handler assigned."""
         if self._changes:
             walked = self._walk(frame)
             if walked is not None:
@@ -120,7 +125,10 @@ class SignalChangeTracker:
         return any(self._changes.values())
 
     def revert_in_graph(self, walked: WalkResult) -> None:
-        """Put the earlier values into a graph."""
+        """Undo the signal handlers' changes in an object graph, without modifying the live objects.
+
+        Changes that the program has since overwritten are no longer tracked.
+        """
         if not self._changes:
             return
 
@@ -159,6 +167,7 @@ class SignalChangeTracker:
 
 
 def _nodes_by_owner(walked: WalkResult) -> Iterator[tuple[tuple[int, str], GraphNode]]:
+    """Yield the graph nodes of scopes and small objects, each with a key that is stable across walks."""
     for obj, node in zip(walked.objects[1:], walked.graph[1:], strict=True):
         if node.kind in (Kind.SCOPE, Kind.OBJECT) and len(node.items) <= MAX_ITEMS:
             if type(obj) is not Scope:
@@ -171,6 +180,7 @@ def _nodes_by_owner(walked: WalkResult) -> Iterator[tuple[tuple[int, str], Graph
 
 
 def _get_members(node: GraphNode) -> dict[Any, Any]:
+    """Return a node's contents, keyed by attribute name, ``(dictionary key,)`` or ``_ALL_ITEMS``."""
     members: dict[Any, Any] = dict(zip(node.names, node.values, strict=True))
     if node.keys is not None and not any(map(is_node, node.keys)):
         return members | {(key,): item for key, item in zip(node.keys, node.items, strict=True)}
@@ -180,19 +190,19 @@ def _get_members(node: GraphNode) -> dict[Any, Any]:
 
 
 def _set_members(node: GraphNode, members: dict[Any, Any]) -> None:
+    """Replace a node's contents with ``members``, in the format of ``_get_members``. ``MISSING`` removes a member."""
     members = {member: value for member, value in members.items() if value is not MISSING}
     node.names = [member for member in members if type(member) is str]
     node.values = [members[member] for member in node.names]
     if node.keys is not None and not any(map(is_node, node.keys)):
-        node.keys = [
-            member[0] for member in members if type(member) is tuple
-        ]  # dictionary keys are wrapped in 1-tuples
+        # Dictionary keys are wrapped in 1-tuples.
+        node.keys = [member[0] for member in members if type(member) is tuple]
         node.items = [members[key,] for key in node.keys]
     node.items = members.get(_ALL_ITEMS, node.items)
 
 
 def _is_unchanged(current: object, previous: object) -> bool:
-    """Return whether a place is unchanged. The numbers of nodes differ between walks, so lists count by length."""
+    """Return whether a member kept its value. Lists are compared by length, as node indices differ between walks."""
     if type(current) is list and type(previous) is list:
         return len(current) == len(previous)
     return same_value(current, previous)

@@ -1,13 +1,15 @@
-"""Tell a program that stops itself, as before a time limit, from one that has finished.
+"""Classify why a training loop ended, to distinguish finished training from a voluntary stop before a time limit.
 
-=========================================== ==========================================================================
-the loop has ended because                  the next job
-=========================================== ==========================================================================
-a framework says that the training is over  decides again with the captured values, so it ends at once
-a number has reached its limit              the same, unless the program's own checkpoint gives other numbers
-a ``clocked`` value says so                 decides again with fresh flags and clocks, also inside an epoch
-of anything else                            continues from the program's own checkpoint, if that has the last step
-=========================================== ==========================================================================
+The cause is stored in the final snapshot and determines what the next job does:
+
+===================================== ==========================================================================
+Cause                                 Behavior of the next job
+===================================== ==========================================================================
+a framework reports the end           re-evaluates the exit condition with the captured values, and so exits
+a counter reached its limit           the same, unless the user checkpoint provides different values
+a clock-dependent condition           re-evaluates the condition with fresh flags and timers, even mid-epoch
+anything else                         continues from the user checkpoint, if that contains the final step
+===================================== ==========================================================================
 """
 
 from __future__ import annotations
@@ -35,14 +37,20 @@ from lmres.adapters.variables.scopes import scope_of, scopes
 from lmres.adapters.variables.walk import WalkResult
 
 STOP_CAUSE_KEY = "why the loop has ended"
-"""A key of ``learned``."""
+"""The key of the last ``LoopStop`` in ``ProgramEngine.learned``."""
 MAX_DEPTH = 4
 ValuesByVariable = dict[tuple[str, str], Any]
-"""Values by the class or function that holds them, and by their names."""
+"""Variable values, keyed by the owning class or function and the variable's name."""
 
 
 class LoopStop(NamedTuple):
-    """Why the loop has ended at a step. ``names``: the clocked ones, or those in the comparison with the limit."""
+    """The reason why a training loop ended.
+
+    Attributes:
+        step: The last completed step.
+        cause: The kind of exit condition. Empty if the loop finished normally or no exit was recorded.
+        names: For "clock", the clock-dependent variables. For "limit", the variables in the comparison.
+    """
 
     step: int
     cause: Literal["", "limit", "clock", "other"] = ""
@@ -50,12 +58,19 @@ class LoopStop(NamedTuple):
 
     @staticmethod
     def from_learned(learned: Mapping[str, Any], step: int) -> LoopStop:
+        """Return the stop that ``learned`` records for ``step``, or a stop with an empty cause."""
         stop = LoopStop(*learned.get(STOP_CAUSE_KEY, (step,)))
         return stop if stop.step == step else LoopStop(step)
 
     def needs_user_checkpoint(self, setup_differences: Collection[VariableDifference]) -> bool:
-        """Return whether only a program that begins by itself would go on. It has loaded a checkpoint of this step, so
-        a number that differs belongs to one job, such as its first step. A counter may be off by one."""
+        """Return whether training can continue only from the user checkpoint, because a restored loop would exit.
+
+        The setup has loaded a user checkpoint of the same step. An integer that still differs from the snapshot is
+        therefore specific to one job, such as the job's first step. Counters may be off by one.
+
+        Args:
+            setup_differences: The variables whose values after setup differ from the snapshot.
+        """
         if self.cause != "limit":
             return self.cause == "other"
 
@@ -70,20 +85,23 @@ class LoopStop(NamedTuple):
 
 
 class LoopStopClassifier:
-    """Finds why a loop ends."""
+    """Determines why a loop ended by analyzing its exit condition and the program's variables."""
 
     def __init__(self, contents: ProgramContents) -> None:
         self._contents = contents
         self._clock_independent: set[Statement] = set()
         self._reached_limit = LoopStop(-1)
-        """The limit that has ended an inner loop which a clock could have ended too."""
+        """The last stop at a limit whose exit condition also depends on a clock. Outer loops inherit this cause."""
 
     def classify_inner(self, frame: FrameType, loop_exit: LoopExit, step: int) -> LoopStop | None:
-        """Return None if the outer loop shows the end as well. It cannot if its condition calls the inner one, which
-        would run again with it."""
+        """Classify the exit of an inner loop, or return None if the snapshot can wait until the outer loop exits.
+
+        The snapshot cannot wait after a clock-dependent stop, or if the inner loop is called from a condition.
+        Re-evaluating that condition would run the inner loop again.
+        """
         if any(isinstance(statement.node, (ast.If, ast.While)) for _, statement in calling_statements(frame)):
             return self.classify(frame, loop_exit, step)
-        if loop_exit.statement in self._clock_independent:  # it may end each step
+        if loop_exit.statement in self._clock_independent:  # avoid a new analysis: the loop may exit in every step
             return None
         stop = self.classify(frame, loop_exit, step)
         if stop.cause == "clock":
@@ -91,6 +109,7 @@ class LoopStopClassifier:
         return None
 
     def classify(self, frame: FrameType, loop_exit: LoopExit, step: int) -> LoopStop:
+        """Return why the loop in ``frame`` ended after ``step``."""
         condition = getattr(loop_exit.statement.node, "test", None)
         function = function_for_frame(frame)
         if condition is None:
@@ -131,7 +150,18 @@ class LoopStopClassifier:
 def _reached_limits(
     condition: ast.expr, enclosing: SourceFunction, clocked: ClockAnalyzer, *, is_true: bool, depth: int = 0
 ) -> Iterator[list[str]]:
-    """Yield the names in each comparison that alone makes a condition true, or false, and that stays so."""
+    """Find the comparisons that decide a condition on their own and permanently, such as ``step >= max_steps``.
+
+    Args:
+        condition: The exit condition, or an expression that it is computed from.
+        enclosing: The function that contains the expression.
+        clocked: Resolves assignments and identifies clock-dependent values.
+        is_true: The truth value of the expression that ends the loop.
+        depth: The current recursion depth, limited to ``MAX_DEPTH``.
+
+    Yields:
+        The sorted variable names of each such comparison.
+    """
     subexpressions: list[tuple[ast.expr, SourceFunction]] = []
     match condition:
         case ast.UnaryOp(op=ast.Not(), operand=operand):
@@ -150,7 +180,7 @@ def _reached_limits(
             frame = clocked.running_functions[enclosing]
             has_call_or_modulo = any(isinstance(node, (ast.Call, ast.Mod)) for node in nodes)
             if not has_call_or_modulo and not clocked.clock_dependencies(condition, enclosing):
-                with contextlib.suppress(NameError, AttributeError, TypeError, LookupError):  # it was not evaluated
+                with contextlib.suppress(NameError, AttributeError, TypeError, LookupError):  # a skipped operand
                     code = compile(ast.Expression(condition), "<lmres>", "eval")
                     if bool(eval(code, frame.f_globals, scope_of(frame).variables())) is is_true:
                         yield sorted(set(filter(None, map(expression_name, nodes))))
@@ -165,11 +195,11 @@ def _reached_limits(
             yield from _reached_limits(subexpression, function, clocked, is_true=is_true, depth=depth + 1)
 
 
-# -- fresh flags and clocks --------------------------------------------------------------------------------------------
+# -- resetting stop flags and timers after a resume --------------------------------------------------------------------
 
 
 def copy_scalars(walked: WalkResult, names: Collection[str]) -> ValuesByVariable:
-    """Return copies of the numbers with these names, also of a tensor or a list that holds one."""
+    """Copy the named variables that hold a number, including single-element tensors and lists."""
     copies: ValuesByVariable = {}
     for key, encoded in _find_variables(walked.graph, names).items():
         value = _live_value(walked, encoded)
@@ -185,8 +215,14 @@ def copy_scalars(walked: WalkResult, names: Collection[str]) -> ValuesByVariable
 
 
 def reset_scalars(walked: WalkResult, names: Collection[str], fresh_values: ValuesByVariable) -> None:
-    """Give these names the values that this process had made by itself. One that it had not made yet gets a zero,
-    unless it is a moment."""
+    """Reset restored scalar variables to the values that this process had before the restore.
+
+    Args:
+        walked: The object graph of the restored program. Its live objects are modified.
+        names: The variables to reset.
+        fresh_values: The result of ``copy_scalars`` before the restore. A variable that is missing here is set to zero,
+            unless its name indicates a timestamp.
+    """
     restored_values = copy_scalars(walked, names)
     for node, owner in zip(walked.graph, walked.objects, strict=True):
         for name, member, encoded in named_children(node):
@@ -228,6 +264,7 @@ def _find_variables(graph: Graph, names: Collection[str]) -> ValuesByVariable:
 
 
 def _as_number(value: Any) -> Any:
+    """Return the number in a scalar, a single-element tensor or a single-element list, and None for other values."""
     if type(value) is torch.Tensor and value.numel() == 1 and not value.is_meta:
         return value.item()
     if type(value) is list and len(value) == 1:
@@ -236,7 +273,7 @@ def _as_number(value: Any) -> Any:
 
 
 def _is_flag(value: Any) -> bool:
-    """Return whether a small value is a truth value, and no time."""
+    """Return whether a scalar looks like a boolean flag rather than a time."""
     number = _as_number(value)
     if type(value) is torch.Tensor:
         return bool(number % 1 == 0)

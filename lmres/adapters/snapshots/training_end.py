@@ -1,10 +1,11 @@
-"""Tell the end of the training from an interruption, and capture the last step.
+"""Distinguish the end of training from an interruption, and capture the final step.
 
-A loop that ends after a signal has been interrupted, and nothing more is captured. Only one that has used up its count
-is complete all the same. But a handler may change the limit of a ``while``, or end each inner loop at once. Where that
-is possible, no change by a handler may be left. A rank that got no signal itself cannot see the handler's changes.
+A loop that exits after a signal counts as interrupted, and no further snapshot is taken. The exception is a loop that
+ran all of its iterations. However, a signal handler can lower the limit of a ``while`` loop, or make every inner loop
+exit immediately. Such loops count as complete only if no change made by a handler remains. A rank that did not receive
+the signal itself cannot observe the handler's changes.
 
-A program that stops itself by a clock (``self_stop``) is captured at the first loop that it leaves.
+A program that stops itself based on a clock (``stop_cause``) is captured at the first loop that it exits.
 """
 
 from collections.abc import Callable
@@ -21,13 +22,13 @@ from lmres.adapters.snapshots.stop_cause import STOP_CAUSE_KEY, LoopStop, LoopSt
 
 
 class TrainingEndHandler:
-    """Forces a snapshot of the last step when the program leaves its loop, unless a signal has ended that.
+    """Forces a snapshot of the final step when the program leaves its training loop, unless a signal ended the loop.
 
     Args:
         engine: Tracks the program's loops and steps.
-        checkpointer: Takes the last snapshot.
-        contents: Reads the program's variables, to find out why a loop has ended.
-        report: Sends status messages to the agent.
+        checkpointer: Takes the final snapshot.
+        contents: Reads the program's variables, to find out why a loop ended.
+        reporter: Sends status messages to the agent.
         signals: The signals that this worker has received, or None if it has no agent.
         handlers: Tracks the variables that the program's signal handlers have changed.
     """
@@ -55,11 +56,11 @@ class TrainingEndHandler:
         """The step at which the end of an inner loop was captured."""
 
     def set_empty_loop_callback(self, callback: Callable[[], None]) -> None:
-        """Call ``callback`` if the training loop ends before this process has made a step."""
+        """Register a callback that runs if the training loop exits before this process has completed a step."""
         self._on_empty_loop = callback
 
     def notify_empty_loop(self) -> None:
-        """Handle a training loop that has ended before this process has made a step."""
+        """Run the callback registered with ``set_empty_loop_callback``, if any."""
         if self._on_empty_loop is not None:
             self._on_empty_loop()
 
@@ -68,6 +69,7 @@ class TrainingEndHandler:
             self._signals.on_forward(frame)
 
     def on_loop_exit(self, frame: FrameType, loop_exit: LoopExit) -> None:
+        """Handle the exit of a training loop, by reporting an interruption or capturing the final step."""
         engine = self._engine
         checkpointer = self._checkpointer
         signals = self._signals
@@ -83,7 +85,7 @@ class TrainingEndHandler:
             if changed_flag or signals.is_interrupted:
                 has_changes = bool(changed_flag) or self._handlers.has_changes(frame)
                 if self._was_ended_by_signal(signals, loop_exit, has_changes=has_changes):
-                    if checkpointer.saved_step != step:  # a capture that is under way may hold what follows from a flag
+                    if checkpointer.saved_step != step:  # a pending capture may hold values derived from an exit flag
                         checkpointer.before_step([step])
                     signals.report_interruption()
                     return
@@ -110,12 +112,12 @@ class TrainingEndHandler:
             was_cut_short = has_changes or not signals.has_local_signal
         else:
             was_cut_short = has_changes and not loop_exit.iterators
-        # The program has long since dealt with a request such as "save now", and has trained on.
+        # The program handled a request such as "save now" long ago and continued training.
         was_handled = signals.has_expired and self._handlers.has_seen_changes and not has_changes
         return was_cut_short or not (loop_exit.is_count_exhausted or was_handled)
 
     def on_exit(self) -> None:
-        """Handle the exit of the interpreter. After a signal or an exception, the training has not reached its end."""
+        """Run the final numerical check at interpreter exit, unless a signal or an exception ended training early."""
         is_interrupted = self._signals is not None and self._signals.is_interrupted
         if not is_interrupted and not self.has_failed:
             self._checkpointer.check_numerics_at_end("at the end of the program")
@@ -123,6 +125,7 @@ class TrainingEndHandler:
     def _capture_final_step(
         self, classify: Callable[[FrameType, LoopExit, int], LoopStop | None], frame: FrameType, loop_exit: LoopExit
     ) -> None:
+        """Force a snapshot that records why the loop ended and report the end, unless ``classify`` returns None."""
         engine = self._engine
         stop = engine.run_or_give_up("failed to inspect the training loop", classify, frame, loop_exit, engine.steps)
         if stop is not None and self.has_vault:

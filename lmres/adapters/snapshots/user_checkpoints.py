@@ -1,4 +1,4 @@
-"""Notice that the program loads or saves a checkpoint of its own, and tell the step of one that it has loaded."""
+"""Detect when the program loads or saves a user checkpoint, and infer the step of a loaded checkpoint."""
 
 import contextlib
 import io
@@ -26,17 +26,20 @@ from lmres.errors import CaptureError
 
 
 class UserCheckpointHooks:
-    """Patches the functions with which a program loads and saves its own checkpoints.
+    """Patches the functions with which a program loads and saves user checkpoints.
 
-    ``variables_before_load``: the program's plain variables at the first load of its set-up; None if it has made none.
-
-    The agent learns the paths, for ``user_checkpoints.move_torn`` and to know the cost of a start without a snapshot.
+    The paths are reported to the agent, which uses them to move partially written checkpoints aside and to estimate the
+    cost of restarting without a snapshot.
 
     Args:
-        engine: Tells which phase the program is in.
-        report: Sends the paths to the agent.
-        job_began_s: When this job started, to recognize the files that it has written.
+        engine: Provides the program's current phase.
+        reporter: Sends the paths to the agent.
+        job_start_s: The job's start time in Unix seconds, to recognize the files that this job wrote.
         on_load: Called before each load with its path, or with an empty string if the path is unknown.
+
+    Attributes:
+        variables_before_load: The names and values of the program's scalar variables before the first load during
+            setup. None if the setup has loaded nothing.
     """
 
     def __init__(
@@ -65,11 +68,13 @@ class UserCheckpointHooks:
         self._training_save_hooks.insert(0, hook)
 
     def assume_load(self) -> None:
-        """Count the set-up as one that has loaded a checkpoint, since another rank has."""
+        """Treat this rank's setup as having loaded a user checkpoint, because another rank did."""
         if self.variables_before_load is None:
             self.variables_before_load = set()
 
     def _wrap(self, original: Callable[..., object], saves: bool = True) -> Callable[..., object]:
+        """Wrap a checkpoint function to run the hooks. A call is a load if ``saves`` is false or its mode is "rb"."""
+
         def wrapper(*args: object, **kwargs: object) -> object:
             uses_buffer = any(issubclass(type(arg), io.BytesIO) for arg in args)
             if not uses_buffer or not _is_pickling(sys._getframe(1)):
@@ -98,7 +103,7 @@ class UserCheckpointHooks:
         if path and self._engine.phase not in ("seek", "live"):
             try:
                 modified_s = os.stat(path).st_mtime  # noqa: PTH116
-            except (OSError, ValueError):  # the program's own call says that
+            except (OSError, ValueError):  # the program's load call will report the error
                 modified_s = 0.0
             if modified_s < self._job_start_s:
                 modified_s = 0.0
@@ -115,14 +120,17 @@ class UserCheckpointHooks:
 
 
 def _is_pickling(frame: FrameType | None) -> bool:
-    """Return whether torch itself uses a buffer, to pickle a tensor. A program's buffer goes to a file or a bucket."""
+    """Return whether a serialization call comes from torch, which pickles tensors through in-memory buffers.
+
+    A buffer that the program passes does count as a checkpoint, because it ends up in a file or a bucket.
+    """
     while frame is not None and module_of(frame).startswith(("torch.serialization", "lmres.")):
         frame = frame.f_back
     return frame is None or module_of(frame).startswith("torch.")
 
 
 def _extract_path(argument: Any) -> str:
-    """Return the path in an argument: a path, an open file, or a reader or writer of torch's. Empty if it is none."""
+    """Return the absolute local path of a path, open file, or DCP reader or writer, and otherwise an empty string."""
     if issubclass(type(argument), (io.BufferedReader, io.BufferedWriter)):
         argument = argument.name
     elif type(argument).__module__.startswith("torch.distributed.checkpoint"):
@@ -138,8 +146,21 @@ def infer_loaded_step(
     hashes: StepHashes,
     differences: Iterable[VariableDifference],
 ) -> int:
-    """Return the step of the checkpoint that the set-up has loaded, 0 if nothing shows it. ``held``: all objects of the
-    program. ``found``: how its variables differ from the captured ones."""
+    """Infer the step of the user checkpoint that the setup loaded.
+
+    The evidence is tried in this order: fingerprints logged at earlier saves, optimizer step counts, the program's
+    counters, and equality with the snapshot's weights.
+
+    Args:
+        captured: The snapshot that the worker resumes from.
+        objects: The program's tracked models and optimizers.
+        reachable: All objects that are reachable from the program's variables.
+        hashes: The log with the model's fingerprint at each save.
+        differences: The variables whose live values differ from the snapshot.
+
+    Returns:
+        The step, or 0 if it cannot be determined.
+    """
     models = [obj for obj in reachable if issubclass(type(obj), torch.nn.Module)]
     captured_roots = captured.loaded.meta["roots"]
     root_class = captured_roots[0]["class"] if captured_roots else ""
@@ -152,7 +173,7 @@ def infer_loaded_step(
 
     loaded_count = optimizer_step_count(objects, models)
     captured_count = captured.optimizer_step_count()
-    if loaded_count and captured_count:  # the optimizers have not counted the steps that a gradient scaler skipped
+    if loaded_count and captured_count:  # use the difference: optimizers do not count steps skipped by a GradScaler
         return captured.step + loaded_count - captured_count
 
     counter_step = infer_step_from_counters(differences, captured.step)
@@ -184,7 +205,7 @@ def _has_captured_weights(model: torch.nn.Module, captured: SnapshotReader) -> b
 
 
 def optimizer_step_count(objects: ProgramObjects, models: Iterable[torch.nn.Module]) -> int | None:
-    """Return the step count that the frameworks or the optimizers keep, None if they keep none."""
+    """Return the highest step count of the models' frameworks, else of the optimizers, or None if neither counts."""
     framework_counts = (framework_of(model).steps_made(model) for model in models)
     counts = [count for count in framework_counts if count is not None]
     if not counts:
@@ -194,8 +215,18 @@ def optimizer_step_count(objects: ProgramObjects, models: Iterable[torch.nn.Modu
 
 
 def infer_step_from_counters(differences: Iterable[VariableDifference], step: int) -> int | None:
-    """Return the step of a loaded checkpoint by the numbers that had grown until the captured ``step``, and that the
-    load has changed. It is later only if all of them are. None: there are none."""
+    """Estimate the step of a loaded user checkpoint from the program's counters.
+
+    A counter is an integer variable that had increased by the time of the snapshot, and that the load changed.
+
+    Args:
+        differences: The variables whose live values differ from the snapshot.
+        step: The step of the snapshot.
+
+    Returns:
+        None if there are no counters, and 0 if any counter is behind the snapshot. Otherwise the loaded value of the
+        step counter, or ``step + 1`` if no captured counter equals ``step``.
+    """
     counters = []
     for variable in differences:
         if variable.is_from_setup:

@@ -1,8 +1,9 @@
-"""Copy the program's state into the vault's buffers.
+"""Copy the training state into the vault's buffers.
 
-The host never waits for a device in a step. A capture from a device is sealed when its copy has ended, one from the
-host at the next step, and no other capture begins until then. What a snapshot would have to read from a device is
-guessed, and a capture with a wrong guess is discarded.
+The host never synchronizes with a device during a step. A capture of device tensors is sealed once its copy finishes,
+and a capture of host tensors at the next optimizer step. Only one capture is pending at a time. Values that would
+require a blocking device read are assumed instead (``DeviceAssumption``), and the capture is discarded if an assumption
+turns out to be wrong.
 """
 
 import time
@@ -33,32 +34,35 @@ from lmres.gemini.protocol.program_changes import ProgramChanges
 RESERVE_HEADROOM = 1.25
 RESERVE_EXTRA_BYTES = 256 * 1024
 MAX_SEALED_HISTORY = 16
-"""Sealed steps that a later backward may still show to be not restorable."""
+"""The number of sealed steps that are remembered, in case a later backward pass invalidates their snapshots."""
 DOUBLE_AFTER_REQUESTS = 3
-"""After so many requests for more memory, a part of the state is assumed to grow with each step."""
+"""After this many buffer requests, the state is assumed to grow with every step, and requested sizes are doubled."""
 RESIZE_TIMEOUT_S = 1.0
-"""How long a capture waits for more memory when the state has outgrown what it has."""
+"""How long a capture waits for a larger buffer after the state has outgrown the reservation."""
 POLL_S = 0.005
 CollectFn = Callable[[list[DeviceAssumption]], CollectedState | None]
-"""Returns the program's state, or None if it must not be captured now. It adds its guesses to the list."""
+"""Collects the training state and appends its assumptions to the list. Returns None if the capture must be deferred."""
 
 
 class WriterState(Enum):
-    """The package's README has the transitions."""
+    """The state of a ``SnapshotWriter``. The package's README lists the transitions."""
 
     UNSIZED = auto()
-    """No memory is requested yet."""
+    """The size of the training state is unknown, and no buffers have been requested."""
     IDLE = auto()
     COPYING = auto()
-    """A thread or a device writes into a buffer."""
+    """A capture is pending: a thread or a device is copying the state into a buffer."""
 
 
 @dataclass(slots=True)
 class _PendingCapture:
-    """The data of ``WriterState.COPYING``.
+    """A capture that has started and is not yet sealed or discarded.
 
-    ``equals``: see ``layout`` in ``WorkerVault.seal``. ``blocked_s``: how long the program waited before the copy
-    began. ``is_withdrawn``: the step has turned out not to be restorable.
+    Attributes:
+        comparison_key: Equal on the ranks whose snapshots must match. Sent as ``Seal.layout``.
+        blocked_s: How long the program was blocked before the copy started.
+        changes: Returns the counts of the program's parameter writes at the time of the capture.
+        is_withdrawn: Whether the step has turned out not to be restorable.
     """
 
     grant: Grant
@@ -74,7 +78,7 @@ class _PendingCapture:
 
 @dataclass(slots=True)
 class _Reservation:
-    """The size of a buffer as last requested, and how often that was."""
+    """The buffer sizes that were last requested from the vault, and the number of requests so far."""
 
     shared_bytes: int = 0
     local_bytes: int = 0
@@ -85,11 +89,16 @@ class _Reservation:
         return self.requests > 0 and layout.shared_bytes <= self.shared_bytes and layout.own_bytes <= self.local_bytes
 
     def grow(self, shared_bytes: int, local_bytes: int, varying_bytes: int) -> None:
-        """Take these sizes with some room, or twice the size if the state keeps growing (LBFGS collects a history).
+        """Set the sizes for the next request, with headroom for the rank-local part.
 
-        ``varying_bytes`` of the own part get more room, since new memory would have to be pinned again.
+        The sizes are doubled if the state keeps growing, as the history of LBFGS does.
+
+        Args:
+            shared_bytes: The size of the shared part.
+            local_bytes: The size of the rank-local part.
+            varying_bytes: Additional room for device tensors that may change shape, to avoid pinning new memory.
         """
-        if not self.requests or shared_bytes > self.shared_bytes:  # it is the larger part by far, as a rule
+        if not self.requests or shared_bytes > self.shared_bytes:  # counted separately: usually by far the larger part
             self.shared_growths += 1
             if self.shared_growths > DOUBLE_AFTER_REQUESTS:
                 shared_bytes *= 2
@@ -101,9 +110,20 @@ class _Reservation:
 
 
 class SnapshotWriter:
-    """Requests buffers of the state's size, copies one state at a time into them, and seals it.
+    """Reserves vault buffers, copies one snapshot at a time into them, and seals the result.
 
-    Methods that reach the vault raise VaultError. After any error, call ``abandon``.
+    Methods that contact the vault can raise ``VaultError``. Call ``abandon`` after any error.
+
+    Args:
+        engine: Provides the program's models.
+        vault: The connection to this node's vault.
+        reporter: Reports snapshots and the protection status to the agent.
+        schedule: Is notified of the start, outcome and cost of each capture.
+        hashes: Logs hashes of the steps after each snapshot, for verifying a resume.
+        numerics: Validates each snapshot before it is sealed.
+        divergence: Determines whether this rank's state can be compared with its replicas.
+        topology: Describes the group's nodes and ranks. It is stored with each snapshot.
+        on_sealed: Called after each sealed snapshot.
     """
 
     def __init__(
@@ -146,13 +166,20 @@ class SnapshotWriter:
 
     @property
     def saved_step(self) -> int:
-        """The newest step that this process has handed to the vault, -1 before the first."""
+        """The newest step that this process has sealed, or -1 before the first snapshot."""
         return self._sealed_steps[-1] if self._sealed_steps else -1
 
     # -- memory
 
     def reserve(self, shared_bytes: int, local_bytes: int, layout: str, *, varying_bytes: int = 0) -> None:
-        """Request buffers for a state of these sizes. ``layout``: see ``WorkerVault.reserve``."""
+        """Request snapshot buffers from the vault.
+
+        Args:
+            shared_bytes: The size of the shared part.
+            local_bytes: The size of the rank-local part, before headroom is added.
+            layout: A key that is equal on ranks that may be replicas. See ``WorkerVault.reserve``.
+            varying_bytes: Additional room in the rank-local part for tensors that may change shape.
+        """
         reservation = self._reservation
         reservation.grow(shared_bytes, local_bytes, varying_bytes)
         self.vault.reserve(shared_bytes=reservation.shared_bytes, own_bytes=reservation.local_bytes, layout=layout)
@@ -161,7 +188,7 @@ class SnapshotWriter:
         """Request larger buffers if this state does not fit."""
         if not self._reservation.fits(layout):
             self.copier.prepare_for(state)
-            # The batch and the program's variables on a device may have other shapes each time.
+            # The batch and the program's other device tensors may change shape between snapshots.
             variable_items = {item for _, item in state.meta["extra_tensors"]}
             on_device = (item for item in state.own if item.tensor.is_cuda or item.device_rows)
             varying_bytes = sum(item.tensor.nbytes for item in on_device if item.name in variable_items)
@@ -170,16 +197,16 @@ class SnapshotWriter:
             )
 
     def _comparison_key(self, state: CollectedState) -> str:
-        """Return a text that is equal on the ranks whose states must be equal. Only those are compared."""
+        """Return a key shared by the ranks whose states must be identical. Only ranks with equal keys are compared."""
         self._divergence.check_frameworks()
         if self._divergence.reason:
             return replica_signature(state, f"{machine.signature()} rank {ranks.env_rank()}")
         return replica_signature(state, machine.signature())
 
-    # -- a capture begins
+    # -- starting a capture
 
     def poll_forced(self, step: int, collect: CollectFn, *, waits_for_copies: bool) -> bool:
-        """Capture exactly this step. Call it until it returns True: see ``WorkerVault.poll_forced``."""
+        """Advance a forced snapshot of ``step``. Poll until it returns True; see ``WorkerVault.poll_forced``."""
 
         def capture_and_seal() -> bool:
             if not self.capture(step, collect):
@@ -190,7 +217,11 @@ class SnapshotWriter:
         return self.vault.poll_forced(step, capture_and_seal, waits_for_copies=waits_for_copies)
 
     def capture(self, step: int, collect: CollectFn) -> bool:
-        """Begin to capture this step, and return whether a buffer was free. If it is too small, request memory."""
+        """Start copying the state of ``step`` into a buffer, requesting larger buffers if necessary.
+
+        Returns:
+            True if the copy started. False if no suitable buffer was free or ``collect`` returned None.
+        """
         start_s = time.perf_counter()
         grant = self.vault.poll_grant(step)
         if grant is None and self.state is not WriterState.UNSIZED:
@@ -221,7 +252,7 @@ class SnapshotWriter:
         self._hashes.hash_steps_after(step)
 
         comparison_key = self._comparison_key(state)
-        changes = self._divergence.changes.deferred_totals()  # queued before the copy, so ready when that is
+        changes = self._divergence.changes.deferred_totals()  # queued first, so it is ready when the copy finishes
         copy = self.copier.start(
             state,
             layout,
@@ -234,7 +265,10 @@ class SnapshotWriter:
         return True
 
     def _await_grant(self, step: int) -> Grant | None:
-        """Return the larger buffer if it comes soon. Else an extra step replaces this one."""
+        """Wait up to ``RESIZE_TIMEOUT_S`` for an enlarged buffer.
+
+        Return None if no buffer is granted. An extra snapshot at a later step then replaces this snapshot.
+        """
         vault = self.vault
         deadline_s = time.monotonic() + RESIZE_TIMEOUT_S
         while True:
@@ -245,12 +279,13 @@ class SnapshotWriter:
                 return None
             time.sleep(POLL_S)
 
-    # -- a capture ends
+    # -- finishing a capture
 
     def seal_if_done(self, at_step: int | None = None) -> None:
-        """Return when the parameters may change. Seal the capture, unless a device still works on it.
+        """Wait until the parameters may be modified, and seal the pending capture unless a device is still copying.
 
-        ``at_step``: the step of the boundary, if this is called at one.
+        Args:
+            at_step: The current step if this is called at a step boundary, to measure how many steps the copy spans.
         """
         capture = self._capture
         assert capture is not None
@@ -261,7 +296,7 @@ class SnapshotWriter:
             self.seal()
 
     def seal_early(self) -> None:
-        """Seal the capture if that needs no wait. The parameters need not change yet."""
+        """Seal the pending capture ahead of the optimizer step, if that is possible without blocking."""
         capture = self._capture
         if (
             capture is not None
@@ -271,10 +306,15 @@ class SnapshotWriter:
             self.seal()
 
     def seal(self, *, is_forced: bool = False) -> bool:
-        """Finish the present capture, if there is one. Return whether the vault has got it.
+        """Finish the pending capture, if any, and hand it to the vault.
 
-        It is discarded if it is torn, not finite, withdrawn or wrongly guessed. Unless it is forced, also if NaN
-        may soon follow from it.
+        The capture is discarded if it is torn, not finite, withdrawn, or based on a wrong assumption.
+
+        Args:
+            is_forced: Keep the snapshot even if it follows an unusually large update that may lead to NaN.
+
+        Returns:
+            Whether a snapshot was sealed.
         """
         capture, self._capture = self._capture, None
         if capture is None:
@@ -324,7 +364,7 @@ class SnapshotWriter:
         return True
 
     def _record_rejection(self, capture: _PendingCapture, verdict: SnapshotVerdict) -> None:
-        """Note that a step has no snapshot because of its numbers. An extra step would be no better."""
+        """Record that a snapshot failed numerical validation. No replacement is requested, since it would fail too."""
         self._schedule.record_skipped(capture.step)
         if verdict is not SnapshotVerdict.SUSPECT:
             self.nonfinite_step = capture.step
@@ -336,7 +376,7 @@ class SnapshotWriter:
                 self._reporter.report_nonfinite(capture.step)
 
     def withdraw(self, steps: Sequence[int]) -> None:
-        """Make sure that no snapshot of these steps is restored, whether it is sealed already or not."""
+        """Invalidate the pending or sealed snapshots of ``steps``, so that they are never restored."""
         if self._capture is not None and self._capture.step in steps:
             self._capture.is_withdrawn = True
         for step in set(steps).intersection(self._sealed_steps):
@@ -344,12 +384,12 @@ class SnapshotWriter:
             self._schedule.record_withdrawn(step)
 
     def abandon(self) -> None:
-        """Forget the present capture. The next one uses its buffer."""
+        """Drop the pending capture without sealing it. The next capture reuses its buffer."""
         self.copier.abandon()
         self._capture = None
 
 
 def verify_assumptions(assumptions: Sequence[DeviceAssumption]) -> bool:
-    """Settle each guess, also after a wrong one. Return whether all were right."""
+    """Return whether all assumptions hold. Every assumption is checked, so that all violations are recorded."""
     results = [assumption.verify() for assumption in assumptions]
     return all(results)

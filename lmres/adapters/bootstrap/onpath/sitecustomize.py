@@ -1,13 +1,13 @@
-"""The first ``sitecustomize`` on the worker's path: remove it, run the user's own one, and attach the worker.
+"""Attach a worker to its agent at interpreter startup, after running the user's ``sitecustomize``.
 
-The user must not notice this file. So its folder leaves ``sys.path``, and ``sitecustomize`` in ``sys.modules`` is the
-user's module or absent. If the user has none, the ImportError that the interpreter expects is raised from here. An
-error in the user's module is passed on unchanged. The folder stays in PYTHONPATH as long as a child may be the
-training.
+This is the first ``sitecustomize`` on the worker's path, and it must be invisible to the program. It removes its folder
+from ``sys.path`` and leaves either the user's module or nothing in ``sys.modules``. If the user has no such module, the
+ImportError that the interpreter expects propagates from here, as does any error in the user's module. The folder stays
+in ``PYTHONPATH`` as long as a child process may be the training process.
 
-Every Python that a wrapper starts runs this file, also an old one without lmres, and must not be disturbed by it.
+Every interpreter that a wrapper starts runs this file, so it must also be harmless in an old Python without lmres.
 
-A fork server (``bootstrap.fork_server``) waits in here. Each worker that it forks continues like a new process.
+A fork server (``bootstrap.fork_server``) blocks in this module. Each forked worker continues like a new process.
 """
 
 import os
@@ -28,7 +28,7 @@ def _remove_from_path() -> None:
 
 
 class _MissingLmresReporter:
-    """A finder that finds nothing. When torch is imported, it reports that this interpreter cannot import lmres."""
+    """An import hook that reports, when torch is imported, that this interpreter cannot import lmres."""
 
     def __init__(self, agent_address: "str | None", error: Exception, is_worker: bool) -> None:
         self._agent_address = agent_address
@@ -44,7 +44,7 @@ class _MissingLmresReporter:
         reason = f"{sys.executable} cannot import lmres ({self._error!r}). Install the same version of lmres there"
         sys.stderr.write(f"lmres: the program runs without protection: {reason}\n")
         if self._is_worker and os.environ.get("LMRES_RESUME_STEP", "0") != "0":
-            os._exit(1)  # it would silently start again from step 0; the next plan lets it use its own checkpoint
+            os._exit(1)  # avoid a silent restart from step 0; the next plan falls back to the user checkpoint
         if self._agent_address is None:
             return
         import socket
@@ -60,6 +60,7 @@ class _MissingLmresReporter:
 
 
 def _attach() -> None:
+    """Attach to the agent, or install the launcher hook in a non-worker process under ``lmres run``."""
     worker_fds = os.environ.pop("LMRES_WORKER_FDS", None)  # only for this process, not for its children
     agent_address = os.environ.get("LMRES_WORKER_LINK")
     is_child_of_agent = agent_address is None or agent_address.startswith(f"lmres-{os.getppid()}-")
@@ -68,7 +69,7 @@ def _attach() -> None:
 
     try:
         if worker_fds is None and agent_address is None:
-            if "LMRES_RUN" in os.environ:  # no worker, but perhaps a launcher
+            if "LMRES_RUN" in os.environ:  # not a worker, but possibly a launcher under ``lmres run``
                 from lmres.prefix.hook import install
 
                 install()
@@ -88,15 +89,15 @@ if "LMRES_WARM_FD" in os.environ:
     try:
         from lmres.adapters.bootstrap import attach, fork_server  # noqa: F401 (the workers need ``attach``)
 
-        check_variables = fork_server.serve()  # returns only in its workers
+        check_variables = fork_server.serve()  # returns only in forked workers
     except BaseException:  # also KeyboardInterrupt, because the interpreter would go on to run the user's program
         import traceback
 
         traceback.print_exc()
         os._exit(1)
-    _remove_from_path()  # the worker has an environment of its own
+    _remove_from_path()  # again, because the forked worker received a new environment
 try:
-    __import__("sitecustomize")  # the user's, now that our folder is off the path
+    __import__("sitecustomize")  # finds the user's module, now that this folder is off the path
 finally:
     _attach()
     if check_variables is not None:
