@@ -30,7 +30,7 @@ from lmres.adapters.interpose.patches import skip_compilation
 from lmres.adapters.interpose.tracing import TraceHandler, Tracing
 from lmres.adapters.numbers.inspection import has_nan
 from lmres.adapters.program import rng_seeds
-from lmres.adapters.runtime import agent_link as attached
+from lmres.adapters.runtime import agent_link
 from lmres.adapters.runtime.interrupts import reraise_if_from_signal
 from lmres.adapters.session import Session, validate_state
 from lmres.errors import CaptureError
@@ -60,7 +60,7 @@ def enable(
         while not hasattr(optimizers[index], "_optimizer_step_pre_hooks"):  # Accelerate's wrapper has no hooks
             optimizers[index] = optimizers[index].optimizer
 
-    worker = attached.current()
+    worker = agent_link.current()
     if worker is not None and worker.attachment is not None:
         worker.attachment.start_at_step()
         return Session(worker)
@@ -276,7 +276,7 @@ class EnabledSession(Session):
         return self._is_enabled
 
     def mark_progress(self) -> None:
-        worker = attached.current()
+        worker = agent_link.current()
         if worker is not None:
             worker.mark_progress()
 

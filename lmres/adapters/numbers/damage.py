@@ -309,8 +309,8 @@ class NonFiniteDetector:
         else:
             detail += f"{primary.name} became NaN or infinite on rank {ranks.env_rank()}"
 
-        trouble = NumericalFault(kind="nonfinite", since=suspicion.last_good_step, step=step)
-        damage = NumericalFaultDetected(trouble, detail, ranks=bad_loss_ranks, waits=True)
+        fault = NumericalFault(kind="nonfinite", since=suspicion.last_good_step, step=step)
+        damage = NumericalFaultDetected(fault, detail, ranks=bad_loss_ranks, waits=True)
         if self.recovery.should_defer_to_program(damage.trouble):
             suspicion.first_bad_step = step
             self.recovery.begin(damage, self._inspector.local_values(primary), primary.count)

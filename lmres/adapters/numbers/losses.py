@@ -141,19 +141,22 @@ class LossMonitor:
             return
 
         last_good_step = max(1, anomaly.step - spikes.MARGIN_STEPS - 1)
-        trouble = NumericalFault(
+        fault = NumericalFault(
             kind=anomaly.kind, since=last_good_step, step=anomaly.step, until=anomaly.until + spikes.MARGIN_STEPS
         )
-        detail = f"the loss rose above its usual level of {anomaly.level:.4g} in step {anomaly.step} and is now {anomaly.loss:.4g}"
+        detail = (
+            f"the loss rose above its usual level of {anomaly.level:.4g} in step {anomaly.step}"
+            f" and is now {anomaly.loss:.4g}"
+        )
         rollback_failed = self._settings.careful_until == anomaly.step <= self._settings.resume_step
         if anomaly.kind == "spike" and self._settings.on_spike == "skip" and not rollback_failed:
-            self.fault = NumericalFaultDetected(trouble, detail, waits=True)
+            self.fault = NumericalFaultDetected(fault, detail, waits=True)
         elif detector.should_report(anomaly):
             if anomaly.kind == "shift":
                 detail += ". It jumped once and has been falling since, which suggests a change in the data"
-            last_bad_step = trouble.until if anomaly.kind == "spike" else "the last step of the bad data"
+            last_bad_step = fault.until if anomaly.kind == "spike" else "the last step of the bad data"
             advice = (
                 "To undo it: lmres rollback STEP --skip N,"
                 f" with a STEP up to {last_good_step} and STEP + N = {last_bad_step}"
             )
-            self._reporter.send(NumericalFaultDetected(trouble, f"{detail}. Training continues. {advice}"))
+            self._reporter.send(NumericalFaultDetected(fault, f"{detail}. Training continues. {advice}"))

@@ -118,7 +118,7 @@ class SelfRecovery:
 
 def _program_fault(damage: NumericalFaultDetected, detail_suffix: str, *, waits: bool) -> NumericalFaultDetected:
     """Return a copy of a fault report that is attributed to the program and has an extended message."""
-    trouble = NumericalFault(
+    fault = NumericalFault(
         kind="nonfinite", since=damage.trouble.since, step=damage.trouble.step, is_left_to_program=True
     )
-    return NumericalFaultDetected(trouble, damage.detail + detail_suffix, damage.ranks, waits)
+    return NumericalFaultDetected(fault, damage.detail + detail_suffix, damage.ranks, waits)

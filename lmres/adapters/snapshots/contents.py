@@ -276,7 +276,7 @@ class ProgramContents:
         places.record_created_dirs(engine, self._expected_folders)
 
         stepped_positions = self._stepped_optimizer_positions()
-        notes = SnapshotMetadata(
+        metadata = SnapshotMetadata(
             route=call_path,
             is_in_loop=is_in_loop,
             changes=self.structure.record_changes(walked, call_path, encoded_graph, self._encoded_baseline),
@@ -305,7 +305,7 @@ class ProgramContents:
                 **{name: tensor.detach() for name, tensor in walked.tensors.items()},
                 **{name: torch.frombuffer(bytearray(data), dtype=torch.uint8) for name, data in blobs.items()},
             },
-            extra=notes.encode(),
+            extra=metadata.encode(),
             states=dict(self.added_states),
             device_rows=walked.parts,
         )

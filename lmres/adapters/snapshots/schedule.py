@@ -32,7 +32,7 @@ class Urgency(Enum):
 
 def create_interval_tuner(settings: ResumeSettings) -> IntervalTuner:
     """Create the tuner that chooses the snapshot interval, configured from the worker's settings."""
-    rules = IntervalConfig(
+    config = IntervalConfig(
         interval_steps=settings.interval_steps,
         overhead_budget=settings.overhead_budget,
         max_interval_s=settings.max_interval_s,
@@ -44,7 +44,7 @@ def create_interval_tuner(settings: ResumeSettings) -> IntervalTuner:
         failures=settings.run_failures,
         is_quorum_mode=settings.is_of_replica,
     )
-    return IntervalTuner(rules)
+    return IntervalTuner(config)
 
 
 class SnapshotSchedule:
@@ -244,12 +244,12 @@ class SnapshotSchedule:
                 separately, so it does not count as a buffer shortage.
             is_suspended: Whether this rank is in a backoff and could not capture a replacement yet.
         """
-        pace = self.tuner
+        tuner = self.tuner
         vault = self._vault
         if self._last_step > 0 and not self._has_reported_overdue:
             self._track_buffer_shortage(step, is_deferred=is_deferred or is_suspended)
 
-        extra_step = pace.extra_step(step, self._step_time_s())
+        extra_step = tuner.extra_step(step, self._step_time_s())
         if extra_step is None or missed_step == self._replaced_miss:
             return
         if vault.has_grant() and not is_suspended:

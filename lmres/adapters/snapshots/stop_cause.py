@@ -117,14 +117,14 @@ class LoopStopClassifier:
 
         walked = self._contents.walk(scopes(frame))
         is_while_condition = isinstance(loop_exit.statement.node, ast.While)
-        clocked = ClockAnalyzer(frame, walked)
-        clock_names = clocked.clock_dependencies(condition, function)
+        analyzer = ClockAnalyzer(frame, walked)
+        clock_names = analyzer.clock_dependencies(condition, function)
         if not clock_names:
             self._clock_independent.add(loop_exit.statement)
         if has_finished(walked.objects):
             return LoopStop(step)
 
-        limit_names = next(_reached_limits(condition, function, clocked, is_true=not is_while_condition), None)
+        limit_names = next(_reached_limits(condition, function, analyzer, is_true=not is_while_condition), None)
         if limit_names:
             stop = LoopStop(step, "limit", limit_names)
             if clock_names:

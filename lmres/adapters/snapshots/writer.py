@@ -321,8 +321,8 @@ class SnapshotWriter:
             return False
 
         copy_result = capture.copy.finish()
-        numbers = self._numerics
-        verdict = numbers.validator.validate(capture.step, copy_result, is_forced=is_forced)
+        numerics = self._numerics
+        verdict = numerics.validator.validate(capture.step, copy_result, is_forced=is_forced)
         assumptions_hold = verify_assumptions(capture.assumptions)
         if (
             not assumptions_hold
@@ -341,13 +341,13 @@ class SnapshotWriter:
             shared_length=capture.layout.shared_bytes,
             own_length=capture.layout.own_bytes,
             finite=True,
-            all_finite=copy_result.all_finite or numbers.has_accepted_values,
+            all_finite=copy_result.all_finite or numerics.has_accepted_values,
             layout=capture.comparison_key,
             changes=capture.changes(),
             topology=self._topology,
             blocking_ms=blocking_ms,
             checksum=copy_result.checksum,
-            is_calm=numbers.is_loss_stable,
+            is_calm=numerics.is_loss_stable,
         )
         self.vault.seal(capture.grant, seal_message)
 
