@@ -1,14 +1,16 @@
-"""See a run from outside: its state, its nodes and its incidents.
+"""Inspect a run from outside: its state, its nodes and its incidents.
 
     with Observer(RunAddress("host0:29400", "my-run")) as observer:
         status = observer.status()
         incidents = incidents_of_run(observer.read().view)
 
-``msgspec.to_builtins`` turns both into plain data, as ``lmres status --json`` prints them.
+``msgspec.to_builtins`` converts both results to plain data, which is how ``lmres status --json`` prints them.
 
-The modules here turn records and events into values for people and programs. They print nothing. ``client`` reads the
-records from a run's store, ``event_files`` reads the events, and ``requests`` writes an operator's requests. Each agent
-computes its plans from the same records with the same functions, so the reasons shown are those of the agents.
+This package turns store records and agent events into values that the CLI, the dashboard and scripts can present. It
+prints nothing. ``client`` reads records from a run's store, ``event_files`` reads the agents' event logs, and
+``requests`` and ``restarts`` submit an operator's requests. The observer runs the same planner on the same records as
+the agents do, so the reasons that it reports match theirs.
 
-``metrics`` is used inside an agent: it computes the agent's metrics, and ``exporter`` serves them.
+Three parts run inside an agent: ``metrics`` computes the agent's metrics, ``exporter`` serves them, and ``webhook``
+posts notifications.
 """

@@ -1,8 +1,7 @@
-"""Read and change the records of a run from outside.
+"""Store client for reading and modifying a run's records from outside the run.
 
-An observer never creates a store and never keeps one alive: its connection declares the role "observer" when it opens.
-
-If there is no store, no such run, or a foreign service at the endpoint, the error is ``NoSuchRun``.
+The connection is opened with the role "observer", so it never starts a store and never keeps one alive. Requests raise
+``NoSuchRun`` if the endpoint has no store, belongs to another service, or does not know the run.
 """
 
 from __future__ import annotations
@@ -45,13 +44,13 @@ MAX_WATCH_S = 5.0
 
 
 class NoSuchRun(LmresError):
-    """The run is not there: no store, a store without this run, or another service at the endpoint."""
+    """The run was not found: the endpoint has no store, belongs to another service, or does not know the run."""
 
     exit_code = ExitCode.NO_SUCH_RUN
 
 
 class NoAnswer(NoSuchRun):
-    """The store did not answer in time. A write may or may not have happened."""
+    """The store did not respond in time. If the request was a write, it may or may not have been applied."""
 
 
 class NothingListens(NoAnswer):
@@ -60,8 +59,16 @@ class NothingListens(NoAnswer):
 
 @dataclass(frozen=True, slots=True)
 class RunAddress:
-    """Where a run is, as it is given to torchrun: endpoint, run id and ``--rdzv-conf``, of which only the keys about
-    the store matter. Raises ConfigError if one is wrong."""
+    """Identifies a run by the rendezvous options that were passed to torchrun.
+
+    Attributes:
+        endpoint: The value of ``--rdzv-endpoint``.
+        run_id: The value of ``--rdzv-id``.
+        conf: The entries of ``--rdzv-conf``. Only the store settings are used.
+
+    Raises:
+        ConfigError: If a value is invalid.
+    """
 
     endpoint: str
     run_id: str
@@ -80,7 +87,7 @@ class RunAddress:
 
     @property
     def store_host(self) -> str | None:
-        """The one host of the store, None for etcd."""
+        """The host that runs the TCP store, or None for etcd."""
         store = self.store
         if store.type == "tcp":
             return store.endpoints[0][0]
@@ -88,10 +95,16 @@ class RunAddress:
 
 
 class Observer:
-    """Reads a run and writes the records of an operator. For one thread. Each request takes at most ``TIMEOUT_MS``."""
+    """A connection to a run's store, used to read the run's records and to write operator requests.
+
+    Not thread-safe. Each store transaction times out after ``TIMEOUT_MS``.
+
+    Args:
+        run: The run to observe.
+        store: A store to use instead of connecting to the run's store, for tests.
+    """
 
     def __init__(self, run: RunAddress, store: Store | None = None) -> None:
-        """``store`` replaces the run's store, for tests."""
         self.run = run
         self.keys = run.keys
         self._revision = 0
@@ -108,7 +121,7 @@ class Observer:
         self._store.close()
 
     def read(self) -> RunSnapshot:
-        """Read all records of the run. Raises NoSuchRun."""
+        """Read all records of the run. Raises ``NoSuchRun`` if the store is unreachable or lacks the run."""
         result = self._transact(Txn(success=self._change_ranges(after=0)))
         control, registrations, *_ = result.reads
         if not control and not registrations:
@@ -128,9 +141,16 @@ class Observer:
         return self._apply_changes(empty, result)
 
     def read_changes(self, before: RunSnapshot) -> RunSnapshot:
-        """Bring a snapshot up to date. The store sends only the records that have changed since. Raises NoSuchRun."""
+        """Return the current records, fetching only those that changed since ``before`` was read.
+
+        ``before.view`` is updated in place, unless a full read is necessary.
+
+        Raises:
+            NoSuchRun: If the store is unreachable or no longer has the run.
+        """
         view = before.view
-        # A later run with the same id has another configuration. Deletions show only if all records are read.
+        # Two changes require a full read: a new run has reused the id (its RunConfig differs), or keys were deleted (an
+        # incremental read does not show deletions).
         guard_keys = (self.keys.key(RunConfig), self.keys.key(RemovedKeys))
         unchanged = tuple(map(view.compare_unchanged, guard_keys))
         result = self._transact(Txn(compares=unchanged, success=self._change_ranges(after=view.revision)))
@@ -139,7 +159,7 @@ class Observer:
         return self._apply_changes(before, result)
 
     def _change_ranges(self, *, after: int) -> tuple[Range, ...]:
-        """Return the reads of all that has changed after a revision. Of the reports they bring only one page."""
+        """Build the range reads for all records modified after a revision. Reports are limited to one page."""
         keys = self.keys
         min_revision = after + 1 if after else 0
         unpaged = (Range(prefix=prefix, min_mod_revision=min_revision) for prefix in (keys.ctl, keys.reg, keys.leases))
@@ -147,7 +167,7 @@ class Observer:
         return (*unpaged, reports_page)
 
     def _apply_changes(self, snapshot: RunSnapshot, result: TxnResult) -> RunSnapshot:
-        """Take in the answer to ``_change_ranges``, and read the further pages of reports."""
+        """Apply the result of the ``_change_ranges`` reads to ``snapshot``, fetching any remaining pages of reports."""
         control, registrations, leases, page = result.reads
         entries = [*control, *registrations, *page]
         while len(page) >= REPORT_PAGE_SIZE:
@@ -158,8 +178,14 @@ class Observer:
         return replace(snapshot, leases={**snapshot.leases, **self._decode_leases(leases)})
 
     def wait(self, prefixes: tuple[str, ...], timeout_ms: int) -> bool:
-        """Wait for a change of a record with one of these prefixes, since the last read. Return whether there was one
-        in time. Raises NoSuchRun."""
+        """Block until a record under one of the key prefixes has changed since the last read.
+
+        Returns:
+            Whether a record changed before the timeout.
+
+        Raises:
+            NoSuchRun: If the store is unreachable.
+        """
         with self._translate_errors():
             return self._store.wait(prefixes, after_revision=self._revision, timeout_ms=timeout_ms)
 
@@ -168,7 +194,7 @@ class Observer:
         return entries[0] if entries else None
 
     def replace(self, entry: StoreEntry, value: str) -> bool:
-        """Write a record, unless it was changed since it was read. Return whether it was written."""
+        """Set the entry's key to ``value`` if it is unchanged since ``entry`` was read. Return whether it was set."""
         compare = Compare(key=entry.key, mod_revision=entry.mod_revision)
         put = Put(key=entry.key, value=value)
         return self._transact(Txn(compares=(compare,), success=(put,))).succeeded
@@ -179,7 +205,7 @@ class Observer:
         return self._decode_leases(entries)
 
     def status(self) -> RunStatus:
-        """Watch the heartbeats of the live nodes, then read all records."""
+        """Return the status of the run, after polling for up to ``MAX_WATCH_S`` to measure the heartbeat ages."""
         snapshot = self.read()
         view = snapshot.view
         live_nodes = [member.node_id for member in view.live_members()]
@@ -189,11 +215,18 @@ class Observer:
         return build_status(self.read(), heartbeats)
 
     def update(self, change: Callable[[StoreView], tuple[object, tuple[str, ...]] | None]) -> tuple[RunSnapshot, bool]:
-        """Read the records, let ``change`` compute what to write, and write it. Retry if another writer was faster.
+        """Perform a read-modify-write of one record, retrying if a concurrent writer interferes.
 
-        ``change`` returns a record, and the other keys that must not have changed since the read. It returns None if
-        nothing has to be written. It is called again after a write with an unknown outcome.
-        Returns the records, the change included, and whether this call wrote it. Raises NoSuchRun.
+        Args:
+            change: Given the current records, returns the record to write and any other keys that must stay unchanged
+                until the write, or None if no write is needed. It is called on every attempt, including after a write
+                whose outcome is unknown.
+
+        Returns:
+            The records including the change, and whether this call wrote it.
+
+        Raises:
+            NoSuchRun: If the run cannot be read, or the write fails ``MAX_ATTEMPTS`` times.
         """
         written = False
         for _ in range(MAX_ATTEMPTS):
@@ -208,7 +241,8 @@ class Observer:
             try:
                 result = self._transact(Txn(compares=compares, success=(put,)))
             except NoAnswer:
-                written = True  # unknown: if the next read shows the change, it was most likely ours
+                # The outcome is unknown. If the next read shows the change, assume that this write made it.
+                written = True
                 continue
 
             written = False
@@ -241,7 +275,7 @@ class Observer:
 
     @contextmanager
     def _translate_errors(self) -> Iterator[None]:
-        """Turn the errors of a store into NoSuchRun."""
+        """Re-raise store errors as ``NoSuchRun`` or one of its subclasses."""
         prefix = f"no store at {format_value(self.run.endpoint)}"
         try:
             yield
@@ -261,7 +295,13 @@ class Observer:
 def watch_heartbeats(
     read: Callable[[], dict[str, LeaseEntry]], nodes: Collection[str], interval_s: float
 ) -> dict[str, LeaseAge]:
-    """Measure the age of each node's heartbeat by watching the leases, until every node has sent one."""
+    """Measure heartbeat ages by polling the leases until every node has sent a heartbeat, or a timeout expires.
+
+    Args:
+        read: Reads the current leases, by node id.
+        nodes: The ids of the nodes to watch.
+        interval_s: The run's heartbeat interval, which determines the polling rate and the timeout.
+    """
     heartbeats = HeartbeatTracker()
     now_s = time.monotonic()
     heartbeats.observe(read(), now_s)

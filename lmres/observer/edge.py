@@ -1,4 +1,4 @@
-"""The paths under which lmres 0.1 offered the observer, such as ``lmres.observer.edge.observer``. They still work."""
+"""Backward-compatible aliases for the import paths of lmres 0.1, such as ``lmres.observer.edge.observer``."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""Read the event files of agents."""
+"""Read the ``events.jsonl`` files that agents write, so that a run can be analyzed without its store."""
 
 from collections.abc import Iterable, Iterator
 from pathlib import Path
@@ -14,10 +14,17 @@ MAX_PROBLEMS = 100
 
 
 def read_events(paths: Iterable[str | Path]) -> tuple[list[AgentEvent], tuple[Unreadable, ...]]:
-    """Read event files, given directly or by their folder. Raises ConfigError for any other path.
+    """Read the incident-related events from agents' event files.
 
-    Returns the events about incidents in order of time, and the unreadable lines, for example the last line of an agent
-    that was killed while it wrote.
+    Args:
+        paths: Event files, or the state directories that contain them.
+
+    Returns:
+        The events in chronological order, and up to ``MAX_PROBLEMS`` lines that could not be parsed, such as the last
+        line of an agent that was killed in the middle of a write.
+
+    Raises:
+        ConfigError: If a path does not lead to a readable file.
     """
     events: list[AgentEvent] = []
     problems: list[Unreadable] = []
@@ -40,7 +47,7 @@ def read_events(paths: Iterable[str | Path]) -> tuple[list[AgentEvent], tuple[Un
 
 
 def _find_event_files(location: str | Path) -> list[Path]:
-    """Return the file, or that in the folder. Before it comes its older part, if the agent has rotated it."""
+    """Resolve a file or state directory to its event file, preceded by the rotated file if there is one."""
     path = Path(location)
     if path.is_dir():
         current = path / FILE_NAME
@@ -59,7 +66,7 @@ def _find_event_files(location: str | Path) -> list[Path]:
 
 
 def _read_lines(path: Path) -> Iterator[bytes]:
-    """Yield the lines. One that is too long for an event is cut, because the path may be a checkpoint by mistake."""
+    """Yield the file's lines, truncated to ``MAX_LINE_BYTES`` in case the user passed a checkpoint by mistake."""
     with path.open("rb") as file:
         while line := file.readline(MAX_LINE_BYTES):
             yield line

@@ -1,7 +1,7 @@
-"""Build the incidents of a run from the events of its agents, for a run whose store is gone.
+"""Reconstruct the incidents of a run from its agents' events, for use after the store is gone.
 
-Every agent writes an event for each fault and plan that it sees. The same fault from several agents counts once, at its
-earliest time. Times of different hosts are compared only for display.
+Every agent logs an event for each fault and plan that it observes. A fault that several agents logged is counted once,
+with its earliest timestamp. Timestamps from different hosts are compared only for display.
 """
 
 import math
@@ -21,12 +21,17 @@ from lmres.scout.evidence import WEIGHT_ORDER
 from lmres.scout.hangs.report import WorkerObservation
 
 EventFields: TypeAlias = Mapping[str, Any]
-"""One line of ``events.jsonl`` as JSON. Its fields depend on its name (``docs/reference/events.md``)."""
+"""One decoded line of ``events.jsonl``. ``docs/reference/events.md`` lists the fields of each event."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PlanPart:
-    """A group that a plan concerns. ``replica`` is None in ``mode: restart``."""
+    """A worker group that a plan affects.
+
+    Attributes:
+        replica: The replica group, or None in restart mode.
+        from_generation: The generation of the group that the plan ends.
+    """
 
     replica: int | None = None
     from_generation: int
@@ -35,12 +40,19 @@ class PlanPart:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AgentEvent:
-    """One event of an agent, as far as it is about incidents. ``time`` in Unix seconds.
+    """An agent's event, reduced to the fields that are needed to reconstruct incidents.
 
-    ``sights``: what the workers were doing when a fault was reported, each with its node. ``output``: the last lines
-    that rank 0 printed. In ``mode: quorum``, ``replica`` is the one that the event is about, and ``run_token`` differs
-    between runs with the same id. ``degraded``: the level in a ``resume_degraded``, without phases. ``is_of_own_run``:
-    the plan is of release 0.3.0 or older, in which each replica was a run of its own.
+    Attributes:
+        event: The name of the event.
+        time: The Unix timestamp.
+        sights: What the workers were doing when the fault was reported, as ``(node id, observation)`` pairs.
+        phases: The report of a ``recovery_completed`` event.
+        degraded: The lowered resume level of a ``resume_degraded`` event, without phase durations.
+        output: The last lines that rank 0 printed.
+        replica: In quorum mode, the replica group that the event concerns.
+        run_token: In quorum mode, distinguishes runs that share a run id.
+        parts: The worker groups that ``plan`` affects.
+        is_of_own_run: Whether the plan comes from release 0.3.0 or older, where each replica was a separate run.
     """
 
     event: str
@@ -65,7 +77,7 @@ class AgentEvent:
 
 
 def parse_event(line: bytes) -> AgentEvent:
-    """Return the event. Raises RecordError if the line is incomplete or no event."""
+    """Parse one line of an event file. Raises ``RecordError`` if the line is incomplete or not an event."""
     try:
         body = msgspec.json.decode(line, type=dict[str, Any])
         event = {name: body[name] for name in ("event", "time", "run_id", "node_id", "generation")}
@@ -103,13 +115,13 @@ def _fault_fields(body: EventFields) -> dict[str, object]:
 def _recovery_fields(body: EventFields) -> dict[str, object]:
     durations = {name: value for name, value in body.items() if name.endswith("_s")}
     fields = {**body, "phases": durations}
-    if body.get("exact") is False:  # versions without levels
+    if body.get("exact") is False:  # Written by a version that predates resume levels.
         fields.setdefault("reason", NOT_REPORTED_REASON)
     return fields
 
 
 def _plan_fields(body: EventFields) -> dict[str, object]:
-    """Return the fields of the plan's record, as far as the event has them, and its parts."""
+    """Extract the ``AgentEvent`` fields of a ``plan_committed`` event, with placeholders for unlogged plan fields."""
     node_by_slot = {int(slot): node_id for slot, node_id in body["active"].items()}
     parts = body.get("replicas") or [{**body, "slots": list(node_by_slot)}]
     slots = list(node_by_slot)
@@ -126,9 +138,17 @@ def _plan_fields(body: EventFields) -> dict[str, object]:
 
 
 def choose_run(events: Sequence[AgentEvent], run_id: str | None) -> tuple[str, list[AgentEvent]]:
-    """Return the events of the given run, or of the run with the newest event. Raises ConfigError.
+    """Select the events of one run. If its id was reused, only the latest run with that id is selected.
 
-    If the run id was used several times, only the events of the latest run are returned.
+    Args:
+        events: The events of any number of runs, in chronological order.
+        run_id: The run to select, or None for the run with the newest event.
+
+    Returns:
+        The run's id and its events.
+
+    Raises:
+        ConfigError: If no event has the given run id.
     """
     run_ids = sorted({event.run_id for event in events})
     if run_id is None:
@@ -157,7 +177,7 @@ def choose_run(events: Sequence[AgentEvent], run_id: str | None) -> tuple[str, l
 
 
 def incidents_of_events(events: Sequence[AgentEvent]) -> list[Incident]:
-    """Return the incidents, oldest first. ``events`` are those of one run, in order of time."""
+    """Reconstruct the incidents, oldest first, from the chronologically ordered events of one run."""
     if not any(event.is_of_own_run for event in events):
         return _build_incidents(events)
 
@@ -169,7 +189,10 @@ def incidents_of_events(events: Sequence[AgentEvent]) -> list[Incident]:
 
 
 def _legacy_replica_incidents(events: Sequence[AgentEvent]) -> list[Incident]:
-    """Return the incidents of a replica of release 0.3.0. Its plans began anew when all its agents had left."""
+    """Reconstruct the incidents of one replica from events written by release 0.3.0 or older.
+
+    In those releases, a replica started a new sequence of plans whenever all of its agents had left.
+    """
     incidents: list[Incident] = []
     start_plan_ids: set[str] = set()
     start_index = 0
@@ -192,7 +215,7 @@ def _legacy_replica_incidents(events: Sequence[AgentEvent]) -> list[Incident]:
 
 
 def _build_incidents(events: Sequence[AgentEvent]) -> list[Incident]:
-    """Return the incidents of one series of plans."""
+    """Build an incident for each plan after the start, and pending incidents for faults that have no plan."""
     plans: dict[int, Plan] = {}
     plan_events: dict[int, AgentEvent] = {}
     for event in events:
@@ -229,7 +252,7 @@ def _build_incidents(events: Sequence[AgentEvent]) -> list[Incident]:
     if plans and plans[max(plans)].action == "stop":
         return incidents
 
-    # Without plans, the events of a replica's lost node are missing.
+    # There may be no plans if the events of a replica's lost node are missing. Use the remaining events instead.
     if not newest_generations:
         newest_generations = {event.replica: event.generation for event in events if event.replica is not None}
 
@@ -239,7 +262,7 @@ def _build_incidents(events: Sequence[AgentEvent]) -> list[Incident]:
         incident_id = max(plans, default=generation) + 1
         reason = "these events contain no plan for this failure"
         pending = _incident_from_faults(faults, incident_id, reason, outputs.get((replica, generation), ()), replica)
-        # The other replicas continue without a lost one.
+        # A lost replica is an incident even in a finished run, because the other replicas continue without it.
         is_replica_lost = replica is not None and any(fault.failure_class == "node_lost" for fault in pending.evidence)
         if faults and (is_replica_lost or not is_over):
             incidents.append(pending)
@@ -261,6 +284,18 @@ def _planned_incident(
     start_time: float | None,
     has_failed: bool,
 ) -> Incident:
+    """Build the incident for one committed plan.
+
+    Args:
+        events: The events to search for the plan's faults and recovery reports.
+        plan_event: The earliest event that logged the plan.
+        plan: The committed plan.
+        previous_plan: The preceding plan, or None if it is not in the events.
+        output: The last lines that rank 0 printed before the failure.
+        start_time: The Unix time of the run's first plan, or None if unknown.
+        has_failed: Whether a later plan superseded this one. The recovery then counts as failed unless a node reported
+            its completion.
+    """
     parts = plan_event.parts
     replica = None
     slots: tuple[int, ...] = ()
@@ -289,9 +324,11 @@ def _elapsed_s(start_time: float | None, end_time: float) -> float | None:
 
 
 def _node_recoveries(events: Sequence[AgentEvent], fault_time: float | None) -> tuple[NodePhases, ...]:
-    """Return how the recovery went on each node. A level may have been lowered after the first step.
+    """Return each node's recovery report, including any downgrade of its resume level after the first step.
 
-    ``fault_s``: the time of the earliest evidence.
+    Args:
+        events: The events of the generation that the recovery started.
+        fault_time: The Unix time of the earliest evidence, or None if there is no evidence.
     """
     by_node = {}
     for event in events:
@@ -319,7 +356,15 @@ def _node_recoveries(events: Sequence[AgentEvent], fault_time: float | None) -> 
 def _incident_from_faults(
     faults: Sequence[AgentEvent], incident_id: int, reason: str, output: tuple[str, ...], replica: int | None
 ) -> Incident:
-    """Return the pending incident ``number``, with each fault once. The plan's ``reason`` names the first cause."""
+    """Build a pending incident from fault events, merging duplicate reports of the same fault.
+
+    Args:
+        faults: The fault events, in chronological order.
+        incident_id: The generation that the incident's plan starts.
+        reason: The plan's reason, or why there is no plan. A fault that it quotes is preferred as the first cause.
+        output: The last lines that rank 0 printed.
+        replica: The affected replica group, or None for the whole run.
+    """
     unique: dict[tuple[object, ...], Observation] = {}
     for event in faults:
         fault = event.fault
@@ -337,7 +382,7 @@ def _incident_from_faults(
     first_cause = min(candidates, key=lambda fault: WEIGHT_ORDER.get(fault.weight, math.inf), default=None)
     evidence = tuple(replace(fault, first=fault is first_cause) for fault in unique.values())
 
-    # Of each worker the first report counts.
+    # Keep only the first observation of each rank.
     workers: dict[int, tuple[str, WorkerObservation]] = {}
     for event in faults:
         for node_id, worker in event.sights:

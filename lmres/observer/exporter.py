@@ -1,7 +1,8 @@
-"""Serve the metrics of an agent to Prometheus, and send them to OpenTelemetry.
+"""Export an agent's metrics to Prometheus and OpenTelemetry.
 
-The agent hands over its events and rounds. A thread of its own computes the values from them, and other threads answer
-requests. So neither a slow client nor a missing collector delays the agent, and a failure here ends only the metrics.
+The agent only enqueues its events and control cycle results. A background thread aggregates them, and further threads
+serve or push the values. A slow client or an unreachable collector therefore never delays the agent, and an error in
+this module disables only the metrics.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from lmres.store.address import join_host_port
 from lmres.system.addresses import is_loopback
 from lmres.system.listen import ANY_PORT, PortRange, listen_on
 
-if TYPE_CHECKING:  # they are optional, or slow to import
+if TYPE_CHECKING:  # These modules are optional or slow to import.
     from http.server import HTTPServer
 
     from opentelemetry.sdk.metrics import MeterProvider
@@ -38,30 +39,38 @@ log = logging.getLogger("lmres")
 MAX_QUEUED = 10_000
 CLOSE_TIMEOUT_S = 2.0
 CLIENT_TIMEOUT_S = 5.0
-"""How long to wait for a client that sends or reads nothing."""
+"""Socket timeout for a Prometheus client that stops sending or reading."""
 MAX_FALLBACK_PORTS = 32
-"""How many ports after the one of the policy are tried, for further agents on this host."""
+"""Number of ports to try after the configured one, so that several agents can share a host."""
 
 
 class AgentMetrics:
-    """The metrics of one agent. ``add_event`` and ``add_cycle`` may be called from any thread, take microseconds and
-    never raise."""
+    """Aggregates and exports the metrics of one agent on background threads.
+
+    ``add_event`` and ``add_cycle`` are thread-safe, take microseconds and never raise.
+
+    Args:
+        run_id: The value of the ``run_id`` label.
+        node_id: The value of the ``node_id`` label.
+        port: The preferred port of the Prometheus endpoint, or 0 to disable the endpoint.
+        address: This host's address.
+        ports: The port range that is open at this site, used if ``port`` is taken.
+    """
 
     def __init__(self, *, run_id: str, node_id: str, port: int, address: str, ports: PortRange) -> None:
-        """``port``: for Prometheus, 0 for none. ``address``: this host's own. ``ports``: those that the site opens."""
         self._labels = dict(zip(COMMON_LABELS, (run_id, node_id), strict=True))
         self._port = port
         self._address = address
         self._ports = ports
         self._aggregator = MetricsAggregator()
-        self._lock = threading.Lock()  # never held while anything is sent
+        self._lock = threading.Lock()  # Guards the aggregator. Never held during network I/O.
         self._queue: queue.Queue[Callable[[], None] | None] = queue.Queue(MAX_QUEUED)
         self._server: HTTPServer | None = None
         self._provider: MeterProvider | None = None
         self._stopped = threading.Event()
         try:
             threading.Thread(target=self._run, name="lmres-metrics", daemon=True).start()
-        except RuntimeError as error:  # no more threads
+        except RuntimeError as error:  # The process cannot start any more threads.
             log.warning("failed to start the metrics thread: %s; training continues without metrics", error)
             self._stopped.set()
 
@@ -72,7 +81,7 @@ class AgentMetrics:
         self._enqueue(partial(self._aggregator.add_round, outcome, inputs, slot))
 
     def close(self) -> None:
-        """Send the last values and end. Takes a limited time."""
+        """Flush the final values and stop the exporters, waiting at most ``CLOSE_TIMEOUT_S``."""
         self._enqueue(None)
         self._stopped.wait(CLOSE_TIMEOUT_S)
 
@@ -82,14 +91,15 @@ class AgentMetrics:
 
     def _enqueue(self, update: Callable[[], None] | None) -> None:
         if not self._stopped.is_set():
-            with contextlib.suppress(queue.Full):  # the metrics then lack something; the agent does not wait
+            with contextlib.suppress(queue.Full):  # Drop the update rather than block the agent.
                 self._queue.put_nowait(update)
 
     def _run(self) -> None:
+        """Start the exporters, apply queued updates until closed, and shut the exporters down."""
         for start_exporter in (self._start_prometheus, self._start_otlp):
             try:
                 start_exporter()
-            except Exception:  # one of the two may still work
+            except Exception:  # The other exporter may still work.
                 log.warning("failed to start a metrics exporter; training continues without it", exc_info=True)
 
         try:
@@ -110,7 +120,7 @@ class AgentMetrics:
             self._server.server_close()
 
     def _start_prometheus(self) -> None:
-        """Answer requests for ``/metrics`` in another thread, one after the other."""
+        """Start a thread that serves ``/metrics`` one request at a time, if a port is configured."""
         if not self._port:
             return
         from http.server import HTTPServer
@@ -134,7 +144,7 @@ class AgentMetrics:
             timeout = CLIENT_TIMEOUT_S
 
         class ScrapeServer(HTTPServer):
-            """It has one thread, so that many clients can not use up the memory of the agent."""
+            """A single-threaded server, so that concurrent clients cannot exhaust the agent's memory."""
 
             def handle_error(self, request: object, client: object) -> None:
                 log.debug("failed to serve a metrics request from %s", client, exc_info=True)
@@ -154,7 +164,7 @@ class AgentMetrics:
             log.info("metrics for Prometheus: http://%s/metrics (%s is taken)", endpoint, self._port)
 
     def collect(self) -> Iterator[MetricFamily]:
-        """Return the metrics as the library of Prometheus wants them."""
+        """Yield the current metrics. Implements the collector interface of ``prometheus_client``."""
         from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 
         values = self.values()
@@ -168,7 +178,10 @@ class AgentMetrics:
                 yield family
 
     def _start_otlp(self) -> None:
-        """Send the metrics from time to time, in a thread of the library. Its variables say where and how often."""
+        """Start the periodic OTLP export, if an endpoint is configured.
+
+        The OpenTelemetry SDK runs the export thread, and reads the endpoint and interval from ``OTEL_*`` variables.
+        """
         is_disabled = os.environ.get("OTEL_SDK_DISABLED", "").lower() == "true"
         if is_disabled or os.environ.get("OTEL_METRICS_EXPORTER") == "none" or not _otlp_setting("ENDPOINT"):
             return
@@ -185,7 +198,8 @@ class AgentMetrics:
             log.info("cannot send metrics to the OTLP endpoint, because a package is not installed: %s", error)
             return
 
-        logging.getLogger("opentelemetry").setLevel(logging.ERROR)  # else each try to reach a lost collector is logged
+        # By default, the library logs every retry to an unreachable collector.
+        logging.getLogger("opentelemetry").setLevel(logging.ERROR)
         self._provider = MeterProvider([PeriodicExportingMetricReader(exporter())], shutdown_on_exit=False)
         meter = self._provider.get_meter("lmres", __version__)
 
@@ -203,16 +217,24 @@ class AgentMetrics:
 
 
 def _otlp_setting(name: str) -> str:
-    """Return a setting of the exporter. The one for metrics wins over the general one."""
+    """Read an OTLP setting from the environment, preferring the metrics-specific variable to the general one."""
     return os.environ.get(f"OTEL_EXPORTER_OTLP_METRICS_{name}") or os.environ.get(f"OTEL_EXPORTER_OTLP_{name}", "")
 
 
 def listen_for_prometheus(address: str, port: int, ports: PortRange) -> socket.socket:
-    """Listen on this port. If another agent has it, take the first free one of the site's ports, or else of the next
-    ones. Raises OSError.
+    """Open the listening socket of the Prometheus endpoint.
 
-    Prometheus may use another network than the training, so the port is open on all addresses. A run that uses only the
-    loopback address stays there.
+    The socket binds to all interfaces, because Prometheus may use a different network than the training does. A run
+    that uses a loopback address binds only to that address.
+
+    Args:
+        address: This host's address.
+        port: The preferred port.
+        ports: The range to search if ``port`` is taken, for example by another agent. With ``ANY_PORT``, the next
+            ``MAX_FALLBACK_PORTS`` ports are searched.
+
+    Raises:
+        OSError: If no port can be bound.
     """
     if ports == ANY_PORT:
         first = port + 1

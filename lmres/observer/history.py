@@ -1,8 +1,8 @@
-"""The steps of a run over time, with what each incident has cost; and its loss over the steps, with what was done.
+"""Compute the data for a run's charts: steps over time with the cost of each incident, and loss over steps.
 
-All of it comes from the store: the trails in the leases, the plans, and the reports of the recoveries. So every viewer
-sees the same, however late it starts, and the size does not depend on the age of the run. Times are Unix seconds from
-the clocks of the run's hosts.
+All data comes from the store: the progress samples in the leases, the plans, and the recovery reports. Every viewer
+therefore sees the same history no matter when it connects, and the size of the data does not grow with the age of the
+run. Timestamps are Unix seconds from the clocks of the run's hosts.
 """
 
 import statistics
@@ -20,16 +20,23 @@ from lmres.rendezvous.protocol.view import StoreView
 from lmres.system.formatting import pluralize
 
 MAX_NUMBER = 10**11
-"""A larger time or step is damage."""
+"""Upper bound for timestamps and steps. Larger values indicate a corrupted record."""
 MAX_LOSS = 1e100
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChartedIncident:
-    """One incident in the chart. ``name`` and ``kind`` are those of ``lmres incidents``. ``time``: of the failure.
+    """An incident as it appears in the chart of steps over time.
 
-    ``total_s``: until the first new step; for an attempt without one, until the next failure; if it ``is_open``, until
-    now. ``replica``: the only one that was interrupted, in ``mode: quorum``. ``cost``: all that in words.
+    Attributes:
+        name: See ``Incident.name``.
+        kind: See ``Incident.kind``.
+        time: The time of the failure.
+        total_s: The time from the failure to the first new step. If there was no such step, the time until the next
+            failure, or until now for an open incident.
+        is_open: Whether the recovery is still in progress.
+        replica: In quorum mode, the interrupted replica group if there was only one.
+        cost: The duration and the lost steps, formatted for display.
     """
 
     name: str
@@ -44,8 +51,14 @@ class ChartedIncident:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StepHistory:
-    """``time``: what the hosts' clocks show now. ``points``: times and steps from the start of the run until now; the
-    steps between two points are not known. ``removed``: how many older incidents the store no longer has."""
+    """The progress of a run over time.
+
+    Attributes:
+        time: The current time according to the hosts' clocks.
+        points: ``(time, step)`` samples from the start of the run until now. Steps between samples are unknown.
+        interruptions: The incidents, oldest first.
+        removed: The number of older incidents that were deleted from the store.
+    """
 
     time: float | None = None
     points: tuple[ProgressPoint, ...] = ()
@@ -55,7 +68,7 @@ class StepHistory:
 
 @dataclass(frozen=True, slots=True, order=True)
 class LossMark:
-    """What was done with the steps from ``first`` to ``last``."""
+    """An annotation of the loss chart: the action taken for the steps ``first`` through ``last``."""
 
     first: int
     last: int
@@ -64,8 +77,16 @@ class LossMark:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LossHistory:
-    """``points``, ``abandoned``, ``update``: as in ``LossCurve``, from all nodes. ``steps``, ``scale``: the ends of a
-    chart's axes. A loss may lie above the scale, because one that has exploded would flatten all others."""
+    """The loss curve of a run, merged from the ``LossCurve`` of every node.
+
+    Attributes:
+        points: The losses of the steps that were not rolled back.
+        abandoned: The losses of steps that were rolled back.
+        update: The magnitude of the latest optimizer update.
+        marks: The step ranges affected by numerical faults and rollbacks.
+        steps: The range of the step axis.
+        scale: The range of the loss axis. It may exclude an exploded loss, which would flatten the rest of the curve.
+    """
 
     points: tuple[LossPoint, ...]
     abandoned: tuple[LossPoint, ...]
@@ -76,7 +97,10 @@ class LossHistory:
 
 
 def step_history(snapshot: RunSnapshot, step: int | None) -> StepHistory:
-    """Return the history of a run that is at this step. It is empty if the agents are too old to report times."""
+    """Build the step history of a run whose current step is ``step``.
+
+    The history is empty if the agents run an older version that reports no timestamps.
+    """
     view = snapshot.view
     leases = {node_id: entry.lease for node_id, entry in snapshot.leases.items() if entry.lease is not None}
     clocks = {node_id: lease.clock_s for node_id, lease in leases.items() if _is_plausible(lease.clock_s)}
@@ -114,12 +138,13 @@ def step_history(snapshot: RunSnapshot, step: int | None) -> StepHistory:
         interruptions.append(interruption)
 
         exact_points = _restart_points(view, incident, interruption)
-        if exact_points:  # they are exact, unlike the trail
+        if exact_points:  # Replace the approximate samples from the leases for the duration of the restart.
             end_time, _ = exact_points[-1]
             points = [point for point in points if not start_time < point[0] <= end_time]
             points += exact_points
 
-    points = sorted(_plausible_points(points), key=lambda point: point[0])  # by time only
+    # Sort by time only, so that points with the same timestamp keep their order.
+    points = sorted(_plausible_points(points), key=lambda point: point[0])
     if points:
         latest_time, latest_step = points[-1]
         now = max(now, latest_time)
@@ -135,7 +160,19 @@ def step_history(snapshot: RunSnapshot, step: int | None) -> StepHistory:
 def _failure_time(
     view: StoreView, incident: Incident, clocks: Mapping[str, float | None], now: float, last_activity: float
 ) -> float | None:
-    if incident.action == PENDING:  # no plan has the time yet: take the last sign of life
+    """Estimate when the failure behind an incident occurred.
+
+    Args:
+        view: The run's records.
+        incident: The incident to place on the time axis.
+        clocks: The timestamp of each node's last heartbeat, by node id.
+        now: The current time according to the hosts' clocks.
+        last_activity: The timestamp of the newest progress sample or plan.
+
+    Returns:
+        The Unix time, or None if the plan has no timestamp or is a requested stop.
+    """
+    if incident.action == PENDING:  # No plan provides a timestamp yet, so use the last observed activity.
         last_heartbeat = now
         if incident.evidence:
             blamed_node = incident.evidence[0].node_id or ""
@@ -153,7 +190,7 @@ def _failure_time(
     if plan is not None and plan.cause is not None:
         detect_ms = min(max(0, plan.cause.detect_ms or 0), MAX_NUMBER)
 
-    # The time from the failure to the plan includes a wait for a standby, once a node has reported it.
+    # Prefer the failure-to-plan delay that the nodes reported, because it includes any wait for a standby.
     delays_s = ((node.phases.get("detect_s") or 0.0) + (node.phases.get("decide_s") or 0.0) for node in incident.phases)
     return incident.time - max(delays_s, default=detect_ms / 1000)
 
@@ -175,7 +212,14 @@ def _is_plausible(number: float | None) -> bool:
 
 
 def _chart_incident(incident: Incident, time: float, next_time: float | None, now: float) -> ChartedIncident:
-    """``next_time``: that of the next incident of the same workers."""
+    """Compute the duration and cost of an incident for the chart.
+
+    Args:
+        incident: The incident to chart.
+        time: The time of its failure.
+        next_time: The time of the next failure that affected the same workers, if any.
+        now: The current time.
+    """
     has_stopped = incident.action == "stop"
     steps_lost = incident.steps_lost
     is_open = incident.total_s is None and next_time is None and not has_stopped
@@ -215,7 +259,10 @@ def _chart_incident(incident: Incident, time: float, next_time: float | None, no
 
 
 def _restart_points(view: StoreView, incident: Incident, interruption: ChartedIncident) -> list[ProgressPoint]:
-    """Return the points of a restart of all workers: the step at the failure, then the one where training went on."""
+    """Return chart points that show the drop from the step at the failure to the step at which training resumed.
+
+    The result is empty unless the incident restarted all workers.
+    """
     plan = view.get(Plan, incident.id)
     if plan is None or plan.time is None or plan.parts or plan.action == "stop":
         return []
@@ -241,7 +288,7 @@ def format_lost_steps(steps: int) -> str:
 
 
 def loss_history(snapshot: RunSnapshot) -> LossHistory | None:
-    """Return the losses of the run, or None if no worker has sent a finite one."""
+    """Build the loss history of a run, or return None if no worker has reported a finite loss."""
     leases = (entry.lease for entry in snapshot.leases.values() if entry.lease is not None)
     curves = [lease.losses for lease in leases if lease.losses is not None and lease.losses.points]
     reported = (point for curve in curves for point in curve.points if _is_plausible(point.step))
@@ -277,6 +324,7 @@ def _training_order(point: LossPoint) -> tuple[int, int]:
 
 
 def _loss_marks(view: StoreView) -> Iterator[LossMark]:
+    """Yield a mark for each numerical fault, rollback and range of skipped steps. Marks may repeat."""
     for _, evidence in view.scan(Evidence):
         fault = evidence.cause.trouble
         if fault is not None and evidence.reaction == "report":
@@ -296,5 +344,7 @@ def _loss_marks(view: StoreView) -> Iterator[LossMark]:
                 yield LossMark(first_step, last_step, "repeated")
             else:
                 yield LossMark(first_step, last_step, "rolled_back")
-        elif fault and not plan.parts:  # no older state was kept. Of replicas, only the last to fail goes back
+        elif fault and not plan.parts:
+            # No older state was available to roll back to. Per-replica plans are excluded, because in quorum mode
+            # only the last replica to fail rolls back.
             yield LossMark(fault.step, fault.step, "reported")

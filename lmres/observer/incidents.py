@@ -1,7 +1,7 @@
-"""The incidents of a run: what failed, the evidence, the plan, and how long the recovery took.
+"""The incidents of a run: what failed, the evidence, the recovery plan, and how long the recovery took.
 
-There are two sources: the run's records, read here, and its agents' events (``events.py``). Each builds a pending
-incident from the evidence, and adds the plan to it.
+This module builds incidents from store records, and ``events`` builds them from the agents' event files. Both first
+create a ``pending_incident`` from the evidence, and then complete it through ``with_plan``.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ from lmres.scout.hangs.report import HangReport, WorkerObservation
 from lmres.system.stacks import program_frame
 
 PENDING = "pending"
-"""The action of an incident without a plan."""
+"""The value of ``Incident.action`` until a plan is committed."""
 
 RecoveryOutcome = Literal["recovered", "restarted", "failed"]
 
 MAX_MS = 10**12
-"""Larger times are cut: a damaged record may hold any number."""
+"""Durations are clamped to this value, because a corrupted record can contain any number."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProgramException:
-    """An exception of the program. ``last_lines`` are the last lines of its traceback."""
+    """An exception raised by the training program, with the last lines of its traceback."""
 
     type: str
     message: str
@@ -45,10 +45,17 @@ class ProgramException:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Observation:
-    """One piece of evidence. ``first`` marks the one that the plan names as the cause.
+    """One piece of evidence in an incident.
 
-    ``exit_status`` is negative for a signal. ``at_s`` is the time in seconds after the earliest evidence, or None if
-    the clocks can not be compared. ``output`` has the last lines that a crashed worker printed.
+    Attributes:
+        headline: A one-line description of the fault.
+        reporter: The node that reported the fault. Empty if the fault is known only from the plan.
+        weight: ``primary`` for a likely root cause, ``secondary`` for a consequence of another failure, and otherwise
+            ``ambiguous`` or ``unknown``.
+        exit_status: The exit code of the process, or the negated signal number.
+        output: The last lines that a crashed worker printed.
+        first: Whether the plan names this fault as the cause of the incident.
+        at_s: Seconds since the earliest evidence, or None if the clocks are not comparable.
     """
 
     failure_class: str
@@ -69,10 +76,14 @@ class Observation:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerActivity:
-    """What a worker was doing when an alarm was raised.
+    """What a worker was doing when a fault was reported.
 
-    ``last`` is the collective that it entered last, as text; ``state`` is that of ``/proc/PID/stat``; ``stack`` is that
-    of the main thread, outermost frame first. It is empty once the program has ended, for example by an exception.
+    Attributes:
+        phase_s: The time that the worker had spent in ``phase``.
+        state: The process state from ``/proc/PID/stat``.
+        last: A description of the last collective that the worker entered.
+        stack: The main thread's stack, outermost frame first. Empty if the program had already ended, for example with
+            an exception.
     """
 
     rank: int
@@ -87,7 +98,7 @@ class WorkerActivity:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SlotChange:
-    """The node that holds a slot, before and after the plan. ``before`` is None if not known. "": no node."""
+    """The node that holds a slot before and after a plan. An empty string means vacant, and None means unknown."""
 
     slot: int
     before: str | None
@@ -96,9 +107,12 @@ class SlotChange:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodePhases:
-    """A recovery on one node, as in ``recovery_completed``. ``phases`` are in seconds.
+    """One node's report on a recovery. See ``Recovered`` for the fields that are not listed here.
 
-    ``at_s``: its end, in seconds after the earliest evidence. Only events have it.
+    Attributes:
+        phases: The duration of each recovery phase in seconds.
+        at_s: Seconds from the earliest evidence to the end of the recovery. Set only when built from a
+            ``recovery_completed`` event.
     """
 
     node_id: str
@@ -114,7 +128,7 @@ class NodePhases:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LargestPart:
-    """The part of the start that took longest, and what would shorten it."""
+    """The slowest part of the workers' startup, with advice on how to shorten it."""
 
     part: str
     time_s: float
@@ -123,20 +137,34 @@ class LargestPart:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Incident:
-    """One recovery. ``id`` is the generation that its plan starts. ``total_s`` is the time of the slowest node.
+    """A failure or a planned restart, together with its evidence, its plan and the outcome of the recovery.
 
-    ``quarantined`` has only the nodes that this plan quarantined. ``charged`` names the nodes that spend a restart.
-    ``run_s`` is the time from the start of the run to the plan, and ``time`` the Unix time of the plan. Old agents do
-    not store the latter, and events only have the former if the first plan is among them. ``replica``: in
-    ``mode: quorum``, the one that the plan is for, unless it is for all. ``rank0_output``: what rank 0 printed last.
-
-    ``result`` is what the workers have reported after a step, None until then. ``recovered``: they have restored the
-    state. ``restarted``: they train without it. ``failed``: the next plan came before a step. ``level``: the lowest of
-    all nodes, with ``level_reason`` if it is not ``exact``. ``steps_lost``: since the last failure of a generation that
-    trained, so it includes the attempts that failed. ``healed_from``: the replica that gave its state.
-    ``newcomers``: nothing has failed; the group has grown by these nodes. ``verified``: what all nodes have compared
-    with the run before the failure (``weights``, ``batches`` or ``none``), None until one has reported.
-    ``decision``: the ``reason`` without what the ``evidence`` says, for a view that shows both.
+    Attributes:
+        id: The generation that the plan starts.
+        action: The plan's action, or ``PENDING``.
+        cause: The headline of the first cause, or the reason if there is no such evidence.
+        reason: The planner's explanation of the plan, or of why there is no plan yet.
+        plan_at_s: Seconds from the earliest evidence to the plan. Set only when built from events.
+        total_s: The recovery time of the slowest node.
+        moves: The node in each affected slot, before and after the plan.
+        quarantined: The nodes that this plan newly quarantined.
+        charged: The nodes on which the restart counts against ``--max-restarts``.
+        phases: Each node's recovery report.
+        run_s: Seconds from the start of the run to the plan. None if built from events that lack the first plan.
+        time: The Unix time of the plan. Older agents do not store it.
+        replica: In quorum mode, the replica group that the plan applies to, or None if it applies to all.
+        rank0_output: The last lines that rank 0 printed.
+        result: ``recovered`` if the workers restored the training state, ``restarted`` if they train without it, and
+            ``failed`` if the next plan came before they completed a step. None until one of these is known.
+        level: The lowest resume level of all nodes.
+        level_reason: Why the level is not ``exact``.
+        steps_lost: The steps lost since the last failure of a generation that trained, so failed recovery attempts are
+            included.
+        healed_from: The replica group that donated the training state.
+        newcomers: The nodes that were added, if the incident is a scale-up rather than a failure.
+        verified: What all nodes compared with the run before the failure: ``weights``, ``batches`` or ``none``. None
+            until a node has reported.
+        decision: The reason without the text that repeats the evidence, for views that show both.
     """
 
     id: int
@@ -175,7 +203,7 @@ class Incident:
 
     @property
     def kind(self) -> str:
-        """The failure class for people. A rehearsal, a rollback, a growth and a stop on request have none."""
+        """The category to display: the failure class, or ``stop``, ``growth``, ``rehearsal`` or ``rollback``."""
         if self.action == "stop" and self.failure_class == "none":
             return "stop"
         if self.newcomers:
@@ -188,7 +216,7 @@ class Incident:
 
     @property
     def name(self) -> str:
-        """The id for people: ``REPLICA.ID`` in ``mode: quorum``."""
+        """The id to display, which is ``REPLICA.ID`` for an incident of a single replica group."""
         if self.replica is None:
             return str(self.id)
         return f"{self.replica}.{self.id}"
@@ -206,9 +234,15 @@ def pending_incident(
     output: tuple[str, ...],
     replica: int | None,
 ) -> Incident:
-    """Return an incident as it is before its plan, which will start this generation.
+    """Create an incident that has evidence but no plan yet.
 
-    ``sights``: what agents saw of their workers, each with its node. ``output``: the last lines of rank 0.
+    Args:
+        generation: The generation that the incident's plan will start.
+        reason: The plan's reason, or why there is no plan.
+        evidence: The reported faults. Without any, the incident is classified as a drain.
+        worker_observations: What the workers were doing, as ``(node id, observation)`` pairs.
+        output: The last lines that rank 0 printed.
+        replica: The affected replica group, or None for the whole run.
     """
     if evidence:
         first_cause = next((observation for observation in evidence if observation.first), evidence[0])
@@ -262,17 +296,25 @@ def with_plan(
     *,
     has_failed: bool,
 ) -> Incident:
-    """Add the plan and the recovery to an incident. Its times are left to the caller, because each source has others.
+    """Complete a pending incident with its plan and the outcome of the recovery.
 
-    ``before``: the plan before, None if not known. ``slots``: of the replica that the plan is for, empty for all.
-    ``has_failed``: the plan's generation has ended without a step.
+    The caller sets the timestamps, because store records and events provide different ones.
+
+    Args:
+        pending: The result of ``pending_incident``.
+        plan: The committed plan.
+        previous_plan: The preceding plan, or None if unknown.
+        phases: The recovery reports received so far.
+        slots: The slots of the replica group that the plan applies to. Empty means all slots.
+        has_failed: Whether the plan's generation ended without completing a step.
     """
     active = [node for node in plan.active if node.slot in slots or not slots]
     worst = least_exact(phases)
     result: RecoveryOutcome | None = None
     level = None
     level_reason = ""
-    if worst is not None:  # agents of older versions report neither level nor reason, and call each restart a recovery
+    if worst is not None:
+        # Older agents report neither a level nor a reason, and treat every restart as a recovery.
         if worst.level in RESTORED_LEVELS or not (worst.level or worst.reason):
             result = "recovered"
         else:
@@ -298,7 +340,7 @@ def with_plan(
         cause=next((observation.headline for observation in pending.evidence if observation.first), plan.reason),
         verdict=plan.verdict,
         plan_id=plan.plan_id,
-        # Training continues only when all nodes do.
+        # The slowest node determines when training continues.
         total_s=max((total_s for total_s in totals_s if total_s is not None), default=None),
         moves=tuple(moves),
         standby=plan.standby,
@@ -355,11 +397,11 @@ def _worker_activity(node_id: str, observation: WorkerObservation) -> WorkerActi
     )
 
 
-# -- from records -----------------------------------------------------------------------------------------------------
+# -- Incidents from store records --------------------------------------------------------------------------------------
 
 
 def incidents_of_run(view: StoreView) -> list[Incident]:
-    """Return the incidents that the store keeps, oldest first. The last ones may have no plan yet."""
+    """Build the incidents from a run's store records, oldest first. The newest ones may not have a plan yet."""
 
     def build_incidents() -> list[Incident]:
         oldest_generation = max(1, view.removed_generation)
@@ -398,12 +440,12 @@ def _planned_incident(view: StoreView, plan: Plan) -> Incident:
 
 
 def removed_incident_count(view: StoreView) -> int:
-    """Return how many older incidents the store does not keep any more."""
+    """Return the number of older incidents that were deleted from the store."""
     return max(0, view.removed_generation - 1)
 
 
 def _unplanned_incident(view: StoreView, group_records: StoreView) -> Incident | None:
-    """Return the incident of a group that has no plan yet, or None. A lost replica may never get one."""
+    """Return the group's incident that still awaits a plan, if any. A lost replica may never get a plan."""
     decisions = forecast_decisions(view)
     generation = group_records.generation
     decision = decisions.get(group_records.group)
@@ -433,10 +475,19 @@ def _incident_from_records(
     reason: str,
     replica: int | None,
 ) -> Incident:
-    """Return the pending incident ``number`` from what the records say about the end of ``generation``: its evidence
-    and its lost nodes up to the revision ``until``, in order of arrival. ``cause``, ``reason``: those of the plan."""
+    """Build a pending incident from a generation's evidence and lost nodes, in order of arrival at the store.
+
+    Args:
+        view: The records of the affected worker group.
+        generation: The generation that the incident ended.
+        cause: The cause named by the plan, if any.
+        max_revision: Nodes that were lost after this store revision are ignored.
+        incident_id: The generation that the incident's plan starts.
+        reason: The plan's reason, or why there is no plan.
+        replica: The affected replica group, or None for the whole run.
+    """
     evidence = sorted(view.scan(Evidence, generation), key=lambda pair: pair[0].create_revision)
-    # Times are those of the first reporter's host. Clocks of other hosts can not be compared with it.
+    # Only evidence from the first reporter's host gets a time offset, because hosts' clocks are not comparable.
     boot_id = next((report.boot_id for _, report in evidence), "")
     start_ms = min((report.at_ms for _, report in evidence if report.boot_id == boot_id), default=0)
 
@@ -458,7 +509,7 @@ def _incident_from_records(
                 by_revision.append((revision, _observation(view.gone_cause(gone), gone.by, "primary", first=is_cause)))
 
     if cause is not None and not any(observation.first for _, observation in by_revision):
-        # The record was overwritten, because the node came back and left again. The plan still has the cause.
+        # The node rejoined and left again, which overwrote its Gone record. Use the cause stored in the plan.
         by_revision.append((max_revision, _observation(cause, "", "primary", first=True)))
 
     by_revision.sort(key=lambda pair: pair[0])
@@ -470,6 +521,15 @@ def _incident_from_records(
 
 
 def _observation(cause: Cause, reporter: str, weight: str, *, first: bool, at_s: float | None = None) -> Observation:
+    """Convert a stored ``Cause`` to an ``Observation``.
+
+    Args:
+        cause: The fault.
+        reporter: The node that reported the fault, or an empty string.
+        weight: See ``Observation.weight``.
+        first: Whether the plan names this fault as the cause of the incident.
+        at_s: Seconds since the earliest evidence, if known.
+    """
     fields = {
         **evidence_fields(cause, weight, reporter),
         "failure_class": cause.failure_class,

@@ -1,4 +1,4 @@
-"""Say how the last resume of a run went: in a recovery, a rehearsal, or a start from files."""
+"""Summarize a run's most recent resume, whether it was a recovery, a rehearsal or a start from a checkpoint."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -13,17 +13,20 @@ _LEVELS_BY_SEVERITY = ("none", "untried", "unknown", *LEVELS, "failed")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LastResume:
-    """The result of a run's last resume, and what the next one could not restore.
+    """The outcome of a run's last resume attempt, and any known obstacle to the next one.
 
-    ``level``: that of the last try, or one of these:
-
-    - ``untried``; ``none``: the policy keeps no state;
-    - ``failed``: the workers made no step; ``unknown``: they did, but have not reported a level.
-
-    ``total_s``: the time until the first step on the slowest node. ``reason``: why the level is not ``exact``.
-    ``proved_by``: the way that the last try has taken, if repeated steps have proved it then or before.
-    ``unsought``: a sentence on the loop or object that the workers could not restore after a failure; empty if none.
-    ``now_steps``, ``now_s`` and ``is_measured`` are constant: seeking repeats no step. Scripts may read these keys.
+    Attributes:
+        level: The resume level of the attempt. Otherwise ``untried`` if there was no attempt, ``none`` if the policy
+            saves no training state, ``failed`` if the workers completed no step, or ``unknown`` if they completed a
+            step but reported no level.
+        total_s: The time to the first step on the slowest node.
+        reason: Why the level is not ``exact``.
+        proved_by: The resume strategy, if verification confirmed it in this or an earlier attempt.
+        unsought: A warning about a loop or object that the workers would be unable to restore after a failure. Empty if
+            there is none.
+        now_steps: Always 0, because seeking repeats no steps. Kept because scripts may read the JSON key.
+        now_s: Always 0, and kept for the same reason.
+        is_measured: Always False, and kept for the same reason.
     """
 
     level: str = "untried"
@@ -39,7 +42,7 @@ class LastResume:
 
 
 def last_resume(view: StoreView) -> LastResume:
-    """Return the last try that is over, with the first warning of a node about the next one."""
+    """Summarize the last finished resume attempt, adding the first warning of any node about the next resume."""
     warnings = (record.warning for _, record in sorted(view.by_node(ResumeWarning, view.generation).items()))
     first_warning = next(filter(None, warnings), "")
 
@@ -68,7 +71,7 @@ def last_resume(view: StoreView) -> LastResume:
 
 
 def worst_resume(replicas: Sequence[LastResume]) -> LastResume:
-    """Return the worst of the replicas' last tries, the newest of equal ones, with the first warning of any."""
+    """Return the worst resume among the replicas (the newest on a tie), with the first warning of any replica."""
     worst = max(replicas, key=lambda resume: (_LEVELS_BY_SEVERITY.index(resume.level), resume.generation or 0))
     first_warning = next((resume.unsought for resume in replicas if resume.unsought), "")
     return replace(worst, unsought=first_warning)

@@ -1,4 +1,4 @@
-"""Follow a run: what can only be said after it was read several times, and the newest view of it."""
+"""The live view of a run, and the measurements that need repeated reads: heartbeat ages and the step rate."""
 
 from collections import deque
 from collections.abc import Collection, Mapping
@@ -11,17 +11,17 @@ from lmres.observer.status import Health, LeaseAge, RunStatus
 RATE_WINDOW_S = 10.0
 MAX_GAP_S = 5.0
 STORE_LATE_S = 3.0
-"""A store that answers later is a problem worth a message."""
+"""Time without a successful read after which the view reports a problem."""
 STORE_GONE_S = 10.0
-"""When a store that is gone will not come back. Agents give up after the same time."""
+"""Time after which a missing store is considered permanently gone. Agents use the same timeout."""
 
 
 @dataclass(slots=True)
 class HeartbeatTracker:
-    """The age of each node's heartbeat.
+    """Measures the age of each node's heartbeat across successive reads of the leases.
 
-    A lease is a counter without a time, because clocks of different hosts can not be compared. So its age is known only
-    after it was seen to change.
+    A lease is a counter rather than a timestamp, because the clocks of different hosts are not comparable. Its age is
+    therefore known only after the tracker has seen it change.
     """
 
     _revisions: dict[str, int] = field(default_factory=dict)
@@ -31,9 +31,12 @@ class HeartbeatTracker:
     _last_read_s: float = 0.0
 
     def observe(self, leases: Mapping[str, LeaseEntry], now_s: float, clock_s: float | None = None) -> None:
-        """Compare the leases with those read before. After a long gap the ages are not known any more.
+        """Record which leases changed since the previous read. A gap of more than ``MAX_GAP_S`` resets all ages.
 
-        ``clock_s``: this host's time since 1970, to compare the clocks of the hosts with it.
+        Args:
+            leases: The current leases, by node id.
+            now_s: The monotonic time of the read.
+            clock_s: This host's Unix time. If given, each node's clock offset is measured against it.
         """
         if self._watch_start_s is None or now_s - self._last_read_s > MAX_GAP_S:
             self._watch_start_s = now_s
@@ -68,13 +71,13 @@ class _StepSample(NamedTuple):
 
 @dataclass(slots=True)
 class StepRateMeter:
-    """The number of steps a second in this generation, over the last ``RATE_WINDOW_S`` or the last two changes."""
+    """Measures steps per second in the current generation, over ``RATE_WINDOW_S`` but at least two samples."""
 
     _generation: int = 0
     _samples: deque[_StepSample] = field(default_factory=deque)
 
     def observe(self, generation: int, step: int | None, now_s: float) -> float | None:
-        """Take in the newest step, and return the speed. None: not known yet."""
+        """Record the current step and return the steps per second, or None if there are too few samples."""
         samples = self._samples
         if generation != self._generation or step is None:
             self._generation = generation
@@ -89,7 +92,7 @@ class StepRateMeter:
 
         start_s, first_step = samples[0]
         end_s, last_step = samples[-1]
-        # Steps are reported now and then. Only a pause that is longer than usual makes the run slower.
+        # Steps are reported intermittently, so the time since the last report counts only if it is unusually long.
         mean_interval_s = (end_s - start_s) / (len(samples) - 1)
         if now_s - end_s > 2 * mean_interval_s:
             end_s = now_s
@@ -98,14 +101,18 @@ class StepRateMeter:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LiveView:
-    """A run as it was read last.
+    """The most recent status of a run, as shown by ``lmres top`` and the dashboard.
 
-    - ``problem``: why it could not be read since, empty if it could. ``silent_s``: for how long.
-    - ``ended``: the run is over, and this is the last view of it.
-    - ``incidents_version`` changes with the incidents.
-    - ``restorable_step``, ``verified_step``: the newest ones of the run. ``overhead``: ``status.waiting_share`` plus
-      estimates of the other costs of protection. It is not shown, but scripts may read it.
-    - ``health``: that of the status, but not ``ok`` while the run cannot be read.
+    Attributes:
+        incidents_version: A counter that increases whenever the incidents change.
+        restorable_step: The newest step that the run can restore.
+        verified_step: The newest step that was checked for silent data corruption.
+        overhead: ``status.waiting_share`` plus estimates of the other protection costs. Not displayed, but scripts may
+            read it.
+        health: ``status.health``, downgraded from ``ok`` while the run cannot be read.
+        problem: Why the run cannot be read at the moment. Empty if it can.
+        silent_s: The time since the last successful read.
+        ended: Whether the run is over, which makes this the final view.
     """
 
     run_id: str
@@ -125,7 +132,15 @@ class LiveView:
 def live_view(
     run_id: str, endpoint: str, status: RunStatus, steps_per_s: float | None, incidents_version: int
 ) -> LiveView:
-    """Return the view of a run that was just read."""
+    """Build the view of a run after a successful read.
+
+    Args:
+        run_id: The id of the run.
+        endpoint: The rendezvous endpoint.
+        status: The status that was just read.
+        steps_per_s: The measured step rate, or None if unknown.
+        incidents_version: The current value of the counter of incident changes.
+    """
     vaults = [node.state for node in status.nodes if node.state is not None and node.role != "gone"]
     if steps_per_s is not None:
         steps_per_s = round(steps_per_s, 3)
@@ -145,10 +160,14 @@ def live_view(
 
 
 def stale_view(view: LiveView, problem: str, *, silent_s: float, gone_s: float) -> LiveView:
-    """Return the last view of a run that can not be read now.
+    """Mark the previous view as outdated after a failed read.
 
-    ``silent_s``: the time since it could. ``gone_s``: how long there has been no store, or no such run in it. A store
-    that only does not answer may come back.
+    Args:
+        view: The previous view.
+        problem: The error message. It is suppressed for the first ``STORE_LATE_S``.
+        silent_s: The time since the last successful read.
+        gone_s: How long the store, or the run in it, has been missing. Pass 0 for a store that is merely unresponsive,
+            because it may recover.
     """
     if silent_s < STORE_LATE_S:
         problem = ""

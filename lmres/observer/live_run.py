@@ -1,7 +1,7 @@
-"""Follow a run for ``lmres top`` and ``lmres dashboard``.
+"""Monitor a run continuously for ``lmres top`` and ``lmres dashboard``.
 
-A thread reads what has changed, once a second, and at once after a new plan. All viewers share its newest view, so
-their number does not matter to the store.
+A background thread reads the changed records once per second, and immediately after a new plan. All viewers share the
+resulting view, so additional viewers add no load on the store.
 """
 
 from __future__ import annotations
@@ -21,10 +21,14 @@ MIN_POLL_INTERVAL_S = 0.05
 
 
 class LiveRun:
-    """Follows a run, as a context manager, until the run ends or the context does.
+    """A context manager that polls a run in the background until the run ends or the context exits.
 
-    ``view`` and ``incidents`` (oldest first) are replaced, never changed, so any thread may read them. Raises NoSuchRun
-    on entering if there is no such run now.
+    Entering the context raises ``NoSuchRun`` if the run cannot be read. The attributes are replaced but never mutated,
+    so any thread may read them.
+
+    Attributes:
+        view: The most recent view of the run.
+        incidents: The incidents of the run, oldest first.
     """
 
     view: LiveView
@@ -49,7 +53,7 @@ class LiveRun:
 
     def __exit__(self, *error: object) -> None:
         self._closed.set()
-        self._observer.close()  # ends a request that the thread still waits for
+        self._observer.close()  # Aborts any request that the polling thread is blocked on.
         self._thread.join(POLL_INTERVAL_S)
 
     def _poll_loop(self) -> None:
@@ -63,7 +67,7 @@ class LiveRun:
             except Exception as error:
                 problem = f"stopped monitoring the run after an internal error: {error!r}"
                 self.view = replace(self.view, problem=problem, ended=True)
-                raise  # the traceback is printed
+                raise  # Let the thread print the traceback.
 
     def _on_read_error(self, error: NoSuchRun) -> None:
         now_s = time.monotonic()
@@ -79,9 +83,9 @@ class LiveRun:
         self.view = stale_view(self.view, str(error), silent_s=silent_s, gone_s=gone_s)
 
     def _read(self, *, all_records: bool) -> LiveView:
-        """Read the changes, or all records, and update the incidents. Raises NoSuchRun."""
+        """Read the store, update ``incidents`` and return the new view. Raises ``NoSuchRun`` if the read fails."""
         previous = self._snapshot
-        self._snapshot = None  # after an error all is read again
+        self._snapshot = None  # If this read fails, the next one must be a full read.
         if previous is None or all_records:
             snapshot = self._observer.read()
         else:

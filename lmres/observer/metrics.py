@@ -1,8 +1,8 @@
-"""The metrics of an agent: their definitions, and how their values follow from its events and rounds.
+"""Define an agent's metrics, and compute their values from its events and control cycles.
 
-``exporter.py`` hands them to Prometheus and OpenTelemetry. Labels take only the values that are listed here. So the
-number of series is fixed, and every counter exists from the start: Prometheus does not see the first increase of a
-counter that appears later.
+``exporter`` publishes the values to Prometheus and OpenTelemetry. All label values are enumerated here, so the number
+of series is fixed and every counter can be initialized to zero. This matters because Prometheus misses the first
+increase of a counter that appears later.
 """
 
 from collections.abc import Iterable, Mapping
@@ -20,7 +20,7 @@ from lmres.rendezvous.protocol.records import Recovered, Stepped, Unprotected, V
 from lmres.scout.failures import FAILURE_CLASSES
 
 MetricValues = dict[str, dict[tuple[str, ...], float]]
-"""The values of each metric, by its labels."""
+"""Metric values, keyed by metric name and then by the tuple of label values."""
 
 ACTIONS = tuple(action for action in get_args(Action) if action not in ("start", "stop"))
 ROLES: tuple[str, ...] = get_args(AgentStatus)
@@ -33,7 +33,7 @@ OVERHEAD_SOURCES = ("steps", "captures", "replays", "beside")
 
 @dataclass(frozen=True, slots=True)
 class Metric:
-    """``labels``: the values of each label."""
+    """The definition of a metric. ``labels`` maps each label name to its possible values."""
 
     name: str
     help: str
@@ -48,7 +48,7 @@ class Metric:
 
 COMMON_LABELS = ("run_id", "node_id")
 METRICS = (
-    # the node
+    # Node
     Metric("lmres_mode", "1 for the mode of the run, 0 for the other.", {"mode": MODES}),
     Metric("lmres_role", "1 for this node's current role, 0 for the others.", {"role": ROLES}),
     Metric("lmres_slot", "Slot that this node holds; in quorum mode, the slot of its replica."),
@@ -56,7 +56,7 @@ METRICS = (
     Metric("lmres_restarts_left", "Worker restarts that this agent has left (see --max-restarts)."),
     Metric("lmres_heartbeat_age_seconds", "Time since the store last responded to this agent."),
     Metric("lmres_waiting_for_node", "1 while the run waits for an agent to join."),
-    # training
+    # Training progress
     Metric("lmres_step", "Newest step completed by a worker on this node."),
     Metric("lmres_steps_total", "Completed steps, either new or repeated after a recovery.", {"steps": STEP_KINDS}),
     Metric("lmres_training_seconds_total", "Time spent in new and in repeated steps.", {"steps": STEP_KINDS}),
@@ -65,7 +65,7 @@ METRICS = (
     Metric("lmres_loss", "Loss of the newest step, reported by one node of the run; absent if it is not finite."),
     Metric("lmres_update_size", "Root mean square of the newest step's update, over a sample of the parameters."),
     Metric("lmres_skipped_steps", "Steps whose optimizer updates are skipped, including those of earlier jobs."),
-    # failures
+    # Failures
     Metric(
         "lmres_faults_total",
         "Faults detected in the run.",
@@ -92,7 +92,7 @@ METRICS = (
         "1 for the resume level of this node's last recovery, 0 for the other levels.",
         {"level": tuple(LEVELS)},
     ),
-    # the training state
+    # Snapshots and checkpoints
     Metric("lmres_unprotected", "1 while this node trains without restorable snapshots."),
     Metric(
         "lmres_kept_step",
@@ -119,7 +119,7 @@ METRICS = (
         "Overhead of lmres as a fraction of one rank's time; measured for captures and replays, otherwise estimated.",
         {"source": OVERHEAD_SOURCES},
     ),
-    # quorum mode
+    # Quorum mode
     Metric("lmres_quorum_replicas", "Number of replicas in the quorum."),
     Metric("lmres_quorum_changes_total", "Changes of the quorum's membership."),
     Metric("lmres_quorum_epoch", "Number of the newest membership epoch (the quorum id)."),
@@ -131,7 +131,7 @@ METRICS = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StepDelta:
-    """Steps completed since the last look, and the time they took."""
+    """The steps completed since the previous update, and the time that they took."""
 
     new_steps: int = 0
     repeated_steps: int = 0
@@ -141,9 +141,7 @@ class StepDelta:
 
 @dataclass(slots=True)
 class StepTracker:
-    """Follows the step count of one node. ``reached``: the highest step that the run is known to have completed.
-
-    It separates the time that a node spends in new steps from the time that failures cost.
+    """Classifies a node's steps as new or repeated, to separate useful training time from time lost to failures.
 
     A step is new when it is completed for the first time in the run::
 
@@ -151,7 +149,10 @@ class StepTracker:
         time      |------ new -------|  recovery  |-rep.-|-- new --|
         captured           4
 
-    The time up to the first step after a start belongs to the start or the recovery.
+    The time until the workers complete their first step counts as startup or recovery, not as training.
+
+    Attributes:
+        highest_step: The highest step that the run is known to have completed.
     """
 
     highest_step: int = 0
@@ -160,15 +161,17 @@ class StepTracker:
     _last_step_ms: int | None = None
 
     def resume(self, generation: int, step: int) -> None:
-        """Note the first step that a worker has completed in a generation."""
+        """Start tracking a new generation, given the first step that a worker completed in it."""
         if generation > self._generation:
             self._generation = generation
             self._step = step - 1
             self._last_step_ms = None
 
     def update(self, generation: int, step: int | None, now_ms: int) -> StepDelta:
-        """Return what was trained since the last look. Time without a completed step is not counted yet, because it is
-        lost if the workers fail before they complete it."""
+        """Record the newest completed step and return the progress since the previous update.
+
+        Time spent in an unfinished step is not counted yet, because it is lost if the workers fail during that step.
+        """
         if generation != self._generation or step is None or step <= self._step:
             return StepDelta()
 
@@ -189,7 +192,7 @@ class StepTracker:
 
 
 class MetricsAggregator:
-    """The values of one agent's metrics. A value that is not known is missing."""
+    """Computes the current values of one agent's metrics. Unknown values are omitted."""
 
     def __init__(self) -> None:
         self._counters: MetricValues = {}
@@ -210,9 +213,9 @@ class MetricsAggregator:
         self._had_slot = False
 
     def add_event(self, event: EventFields) -> None:
-        """Count an event of this agent."""
+        """Update the metrics from one of the agent's events."""
         failure_class: str = event.get("failure_class", "")
-        if failure_class not in FAILURE_CLASSES:  # another version of this package may report others
+        if failure_class not in FAILURE_CLASSES:  # Agents of another lmres version may report other classes.
             failure_class = "unknown"
 
         match event["event"]:
@@ -239,7 +242,7 @@ class MetricsAggregator:
                 self._increment("lmres_quorum_changes_total")
 
     def add_round(self, outcome: CycleOutcome, inputs: CycleInputs, slot: int | None) -> None:
-        """Take over what a round of this agent has shown. ``slot``: the one to report."""
+        """Update the metrics from a completed control cycle. ``slot`` is the value to report as ``lmres_slot``."""
         now_ms = inputs.now_ms
         plan = outcome.plan
         lease = inputs.lease
@@ -249,7 +252,8 @@ class MetricsAggregator:
         self._last_cycle_ms = now_ms
         self._had_slot = has_slot
 
-        if plan is not None and plan.cause is not None:  # a standby has not seen the steps of the others
+        # Take the run's progress from the plan, because a former standby has not seen the earlier steps.
+        if plan is not None and plan.cause is not None:
             self._step_tracker.highest_step = max(
                 self._step_tracker.highest_step, plan.cause.step or 0, plan.steps_made
             )
@@ -259,7 +263,8 @@ class MetricsAggregator:
         self._increment("lmres_training_seconds_total", "new", by=progress.new_s)
         self._increment("lmres_training_seconds_total", "repeated", by=progress.repeated_s)
 
-        if lease.keeping is not self._vault_summary:  # the vault was asked just now; only now its steps can be compared
+        # The vault's steps are comparable to the workers' step only right after the vault was queried.
+        if lease.keeping is not self._vault_summary:
             self._vault_summary = lease.keeping
             if lease.keeping is None:
                 self._vault_gauges = {}
@@ -282,7 +287,7 @@ class MetricsAggregator:
         self._gauges = gauges
 
     def values(self, now_ms: int) -> MetricValues:
-        """Return the values at this time."""
+        """Return the values of all metrics as of ``now_ms``."""
         values = {name: dict(series) for name, series in self._counters.items()}
         values |= self._gauges
         values |= self._quorum_gauges
@@ -300,12 +305,12 @@ class MetricsAggregator:
 
 
 def _one_hot(value: str, choices: Iterable[str]) -> dict[tuple[str, ...], float]:
-    """Return 1 for this value of a label, and 0 for the others."""
+    """Return one series per choice of a label, set to 1 for ``value`` and to 0 otherwise."""
     return {(choice,): float(choice == value) for choice in choices}
 
 
 def _unlabeled(**values: float | None) -> MetricValues:
-    """Return the values of metrics without labels, as far as they are known."""
+    """Convert keyword arguments to metrics without labels, omitting those that are None."""
     return {name: {(): float(value)} for name, value in values.items() if value is not None}
 
 
@@ -322,7 +327,7 @@ def _training_gauges(inputs: CycleInputs) -> MetricValues:
 
 
 def _replica_gauges(plan: Plan, inputs: CycleInputs) -> MetricValues:
-    """Return the mode, and the metrics of this node's replica if it has one."""
+    """Return the gauges for the run's mode and, in quorum mode, for this node's replica group."""
     is_quorum = bool(plan.generations) or plan.group is not None
     gauges = _unlabeled(lmres_quorum_starts=plan.starts)
     gauges["lmres_mode"] = _one_hot("quorum" if is_quorum else "restart", MODES)
@@ -339,7 +344,7 @@ def _replica_gauges(plan: Plan, inputs: CycleInputs) -> MetricValues:
 
 
 def _snapshot_gauges(vault: VaultSummary, step: int | None) -> MetricValues:
-    """Return the metrics about the training state that a vault keeps. ``step``: the newest completed one."""
+    """Return the gauges for a vault's snapshots and checkpoints. Lags are relative to the newest completed ``step``."""
     newest_steps = (vault.safe_step, vault.verified_step, vault.durable_step)
     kept_steps: dict[tuple[str, ...], float] = {}
     lag_steps: dict[tuple[str, ...], float] = {}

@@ -1,7 +1,8 @@
-"""The steps to show for a node, also during a recovery.
+"""Determine which steps to display for a node, correcting stale heartbeat data during a recovery.
 
-A heartbeat does not say which generation it is about. After a plan it first has the step of the old workers, then the 0
-of workers that are still starting, and for some seconds what the vault kept before. The plan knows better.
+A heartbeat does not name the generation that it describes. After a new plan, it first carries the step of the old
+workers, and then step 0 while the new workers start. For a few seconds it also carries the vault's previous status. The
+functions here correct these values from the plan.
 """
 
 from dataclasses import replace
@@ -13,7 +14,10 @@ from lmres.rendezvous.protocol.view import StoreView
 
 
 def current_step(view: StoreView, node_id: str, reported: int | None) -> int | None:
-    """Return the step of an active node: until its new workers have made one, the one that they restore."""
+    """Return the step to display for an active node, given the step ``reported`` in its heartbeat.
+
+    Until the restarted workers complete a step, this is the step that they are restoring, or None if it is unknown.
+    """
     plan = view.newest_plan()
     heartbeat_step = reported or 0
     if plan is None:
@@ -21,7 +25,7 @@ def current_step(view: StoreView, node_id: str, reported: int | None) -> int | N
     if plan.action == "stop":
         return max(heartbeat_step, plan.recovery_step) or reported
 
-    if plan.group is not None:  # the plan of a replica does not know the step at which the others give it their state
+    if plan.group is not None:  # A replica's plan cannot predict the step at which the replica will be healed.
         stepped = view.get(Stepped, plan.generation, node_id)
         if stepped is None:
             return None
@@ -38,7 +42,7 @@ def current_step(view: StoreView, node_id: str, reported: int | None) -> int | N
 
 
 def final_checkpoint_failures(view: StoreView) -> list[tuple[str, str]]:
-    """Return the nodes that have failed to write the last state of a run that is over, each with the reason."""
+    """Return ``(node id, reason)`` for each node that failed to write the run's final checkpoint."""
     plan = final_checkpoint_plan(view)
     if plan is None:
         return []
@@ -57,7 +61,7 @@ def final_checkpoint_failures(view: StoreView) -> list[tuple[str, str]]:
 
 
 def final_checkpoint_step(view: StoreView) -> int | None:
-    """Return the step that the end of the run leaves in files, None if it leaves no new one."""
+    """Return the step of the checkpoint written at the end of the run, or None if no new checkpoint is written."""
     plan = final_checkpoint_plan(view)
     if plan is None or final_checkpoint_failures(view):
         return None
@@ -72,13 +76,22 @@ def final_checkpoint_step(view: StoreView) -> int | None:
 
 
 def without_steps(vault: VaultSummary) -> VaultSummary:
+    """Return a copy of the summary that reports no in-memory snapshots."""
     return replace(vault, safe_step=None, verified_step=None, certified_step=None, copies=0)
 
 
 def current_vault_summary(
     view: StoreView, run: RunState, role: RoleName, vault: VaultSummary | None, step: int | None
 ) -> VaultSummary | None:
-    """Return what a vault has reported, without steps that no longer hold. ``step``: that of the run."""
+    """Return a vault's summary with outdated steps removed or corrected from the newest plan.
+
+    Args:
+        view: The records of the node's worker group.
+        run: The state of the run.
+        role: The role of the vault's node.
+        vault: The summary from the node's last heartbeat, if any.
+        step: The current step of the run.
+    """
     plan = view.newest_plan()
     if vault is not None and role == "gone":
         return without_steps(vault)
@@ -86,7 +99,8 @@ def current_vault_summary(
         return vault
 
     is_deciding = run.name == "recovering" and view.formed(plan.generation) is not None
-    if is_deciding or role not in ("active", "standby"):  # the vault of such a node no longer follows the run
+    # In these cases, the vault no longer tracks the run's progress.
+    if is_deciding or role not in ("active", "standby"):
         return replace(vault, safe_step=None, verified_step=None, certified_step=None)
 
     run_step = step or 0

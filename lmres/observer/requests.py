@@ -1,7 +1,7 @@
-"""Ask a run for something: to drain or readmit a node, or to stop.
+"""Submit operator requests to a run: drain a node, readmit a node, or stop the run.
 
-A request is a record in the store, and the agents act on it. The answer also says what they will do, as computed by
-``decide`` from the same records. This is a forecast: another failure may come first.
+A request is a store record that the agents act on. Each result also describes what the agents will do, which is
+computed by running the planner on the same records. This is only a forecast, because a failure may intervene.
 """
 
 import time
@@ -25,14 +25,20 @@ HoldKind = Literal["drain", "readmit"]
 
 
 class NotEnded(LmresError):
-    """The run has not ended in time after the stop request. It may still end."""
+    """The run did not end within the timeout after a stop request. It may still end later."""
 
     exit_code = ExitCode.TRAINING_FAILED
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HoldResult:
-    """What happened to the node. ``replaced_by`` is the standby that will take its slot."""
+    """The result of a request to drain or readmit a node.
+
+    Attributes:
+        changed: Whether the request was written. False if the node was already in the requested state.
+        role: The node's role right after the request.
+        replaced_by: The standby that is expected to take over the node's slot, if any.
+    """
 
     node_id: str
     kind: HoldKind
@@ -45,7 +51,15 @@ class HoldResult:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StopResult:
-    """What happened to the run. ``agents``: those that had not ended when the request was written."""
+    """The result of a request to stop a run.
+
+    Attributes:
+        changed: Whether this call wrote the request.
+        over: Whether the run was already over.
+        agents: The nodes whose agents were still running at the time of the request.
+        ended: Whether all agents have left the run.
+        waited_s: How long the caller waited for the agents to leave, if it waited.
+    """
 
     run_id: str
     changed: bool
@@ -58,7 +72,18 @@ class StopResult:
 
 
 def hold_node(observer: Observer, node_id: str, kind: HoldKind, reason: str) -> HoldResult:
-    """Write the Hold record if it changes anything. Raises ConfigError (no such node) or NoSuchRun (run over)."""
+    """Drain or readmit a node by writing a ``NodeOverride``, unless the node is already in that state.
+
+    Args:
+        observer: The connection to the run.
+        node_id: The node to drain or readmit.
+        kind: The action to request.
+        reason: The operator's reason, shown in the status and in the logs.
+
+    Raises:
+        ConfigError: If the run has no such node.
+        NoSuchRun: If the run is over or unreachable.
+    """
 
     def change(view: StoreView) -> tuple[object, tuple[str, ...]] | None:
         _require_member(view, node_id)  # raises ConfigError for an unknown node
@@ -113,7 +138,10 @@ def _require_member(view: StoreView, node_id: str) -> Member:
 
 
 def _forecast_replacements(view: StoreView) -> dict[int, str]:
-    """Return the standby that takes each slot next. A broken replica is served first, then one that leaves already."""
+    """Predict which standby will take over each slot.
+
+    Replicas with a missing node get standbys first, followed by replicas that were already asked to leave.
+    """
     replacements: dict[int, str] = {}
     standbys = {member.node_id for member in view.standbys()}
     by_urgency = sorted(
@@ -137,13 +165,13 @@ def _forecast_replacements(view: StoreView) -> dict[int, str]:
 
 
 def _is_leaving(view: StoreView, group_records: StoreView) -> bool:
-    """Return whether the replica with the records ``own`` leaves the training after a step."""
+    """Return whether the replica was asked, or is about to be asked, to leave the quorum at a step boundary."""
     decision = forecast_decisions(view).get(group_records.group)
     return has_leave_request(group_records) or (isinstance(decision, Wait) and decision.leave_request is not None)
 
 
 def _describe_drain(view: StoreView, node_id: str, role: Role) -> tuple[str | None, str]:
-    """Return the standby that takes the slot of the drained node, and say what happens."""
+    """Return the standby that will replace a drained node, if any, and a message that explains the effect."""
     policy = run_policy(view.config)
     if policy is not None and policy.recovery.quarantined == "exit":
         outcome = f"the agent of {node_id} exits with code 69 (recovery.quarantined is exit)"
@@ -176,6 +204,14 @@ def _describe_drain(view: StoreView, node_id: str, role: Role) -> tuple[str | No
 
 
 def _describe_readmission(view: StoreView, node_id: str, role: Role, changed: bool) -> str:
+    """Return a message that explains the effect of a readmit request.
+
+    Args:
+        view: The run's records after the request.
+        node_id: The readmitted node.
+        role: The node's role after the request.
+        changed: Whether the request was written.
+    """
     role_texts = {
         "active": f"active in slot {role.slot}",
         "joined": "waiting for the run to start",
@@ -202,7 +238,13 @@ def _describe_readmission(view: StoreView, node_id: str, role: Role, changed: bo
 
 
 def stop_run(observer: Observer, reason: str, *, discard: bool = False) -> StopResult:
-    """Write a stop request, unless there is one already or the run is over. ``discard``: see ``StopRequest``."""
+    """Request that the run stop, unless it is already stopping or over.
+
+    Args:
+        observer: The connection to the run.
+        reason: The operator's reason, shown in the status and in the logs.
+        discard: Whether a run without a durable directory drops its training state instead of setting it aside.
+    """
 
     def change(view: StoreView) -> tuple[object, tuple[str, ...]] | None:
         if view.is_over or view.stop_request() is not None:
@@ -236,7 +278,11 @@ def stop_run(observer: Observer, reason: str, *, discard: bool = False) -> StopR
 
 
 def wait_for_end(observer: Observer, timeout_s: float) -> float:
-    """Wait until the last agent has left, and with it the store. Returns the seconds waited. Raises NotEnded."""
+    """Wait until all agents have left the run or the store is gone, and return the seconds waited.
+
+    Raises:
+        NotEnded: If agents are still running after ``timeout_s``.
+    """
     start_s = time.monotonic()
     while True:
         try:

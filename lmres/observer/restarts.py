@@ -1,7 +1,13 @@
-"""Ask a run for a rehearsal or a rollback (``lmres.rendezvous.protocol.planner.restarts``), and wait for the result.
+"""Request a rehearsal or a rollback, and wait for its result.
 
-Both go the same way: refuse at once if the records show an obstacle, write the request or join an
-open one, follow the run until its workers have reported, and withdraw a request that has not begun in time.
+Both requests follow the same procedure:
+
+1. Fail immediately if the run's records show that the request is impossible.
+2. Write the request, or join one that is already pending.
+3. Poll the run until the restarted workers have reported.
+4. Withdraw the request if it does not start before the timeout.
+
+The agents' side is in ``lmres.rendezvous.protocol.planner.restarts``.
 """
 
 from __future__ import annotations
@@ -30,17 +36,24 @@ from lmres.system.formatting import pluralize
 
 Result = TypeVar("Result")
 ResultReader = Callable[[StoreView, Request, str, str], Result | None]
-"""Returns the result for the records, the request and the run id, or None while it is still to come. The last argument
-says when the wait has ended; with it there is always a result."""
+"""A function of ``(view, request, run_id, cutoff_text)`` that returns a request's result, or None while it is pending.
+
+A non-empty ``cutoff_text``, such as "within 900 s", means that the wait is over and a result must be returned.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RehearsalResult:
-    """What came of a rehearsal.
+    """The outcome of a rehearsal.
 
-    ``level``: the lowest that a node has reported, None if there is no result. ``reason``: why it is not ``exact``.
-    ``step``: where the workers were stopped. ``attempts``: how often they were started. ``total_s``: the time of the
-    last attempt, up to the first new step. ``proved_by``: the way of the resume, if the repeated steps have proved it.
+    Attributes:
+        restarted: Whether the workers were restarted.
+        level: The lowest resume level that a node reported, or None if there is no result.
+        reason: Why the level is not ``exact``.
+        step: The step at which the workers were stopped.
+        attempts: The number of times that the workers were started.
+        total_s: The duration of the last attempt, up to its first new step.
+        proved_by: The resume strategy, if verification confirmed it.
     """
 
     run_id: str
@@ -58,11 +71,15 @@ class RehearsalResult:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RollbackResult:
-    """What came of a rollback.
+    """The outcome of a rollback.
 
-    ``restarted``: a plan has stopped the workers. ``rolled_back``: they have made a step after ``step``.
-    ``from_step``: how far the run had come. ``set_aside_step``: the state that is written to files, None if there is
-    none after ``step``. ``reason``: why the run is not rolled back, or not at the ``level`` exact.
+    Attributes:
+        step: The target step.
+        restarted: Whether a plan stopped the workers for the rollback.
+        rolled_back: Whether the workers resumed from the target step and completed another step.
+        reason: Why the rollback failed, or why ``level`` is not ``exact``.
+        from_step: The step that the run had reached before the rollback.
+        set_aside_step: The step whose state is set aside in files, or None if no state is newer than the target.
     """
 
     run_id: str
@@ -79,7 +96,11 @@ class RollbackResult:
 
 
 def _refusal_reason(view: StoreView, run_id: str, rule: Callable[[StoreView, Plan, Checkpointing], str]) -> str:
-    """Return why the run is not asked at all, or "". Raises NoSuchRun if it is over."""
+    """Return why a request cannot be submitted according to ``rule``, or an empty string if it can.
+
+    Raises:
+        NoSuchRun: If the run is over.
+    """
     if view.is_over:
         raise NoSuchRun(f"the run {format_value(run_id)} is over: {run_state(view).reason}")
     plan = view.newest_plan()
@@ -89,7 +110,11 @@ def _refusal_reason(view: StoreView, run_id: str, rule: Callable[[StoreView, Pla
 
 
 def _submit(observer: Observer, new_request: Request) -> tuple[RunSnapshot, Request]:
-    """Write the request with the next free number, unless one is open. Return the one that is there then."""
+    """Write a request under the next unused number, unless one of the same type is already pending.
+
+    Returns:
+        The run's records and the request that is now in the store.
+    """
     request_type = type(new_request)
 
     def change(view: StoreView) -> tuple[Request, tuple[str, ...]] | None:
@@ -103,7 +128,8 @@ def _submit(observer: Observer, new_request: Request) -> tuple[RunSnapshot, Requ
 
         number = previous.number + 1 if previous else 1
         request = replace(new_request, number=number)
-        while why_declined(view, request) is not None:  # the last request can not be read
+        # If the previous request is unreadable, this number may already have been declined.
+        while why_declined(view, request) is not None:
             request = replace(request, number=request.number + 1)
         return request, ()
 
@@ -114,7 +140,7 @@ def _submit(observer: Observer, new_request: Request) -> tuple[RunSnapshot, Requ
 
 
 def _withdraw(observer: Observer, request: Request, reason: str) -> StoreView:
-    """Decline a request, unless that is done already or a plan has followed it."""
+    """Mark a request as declined, unless it already is or a new plan was committed. Return the updated records."""
     declined = request.declined(reason)
     next_plan_key = observer.keys.key(Plan, request.generation + 1)
 
@@ -135,7 +161,15 @@ def _await_result(
     read_result: ResultReader[Request, Result],
     timeout_s: float,
 ) -> Result:
-    """Follow the run from ``snapshot`` until it shows a result. A request that has not begun in time is withdrawn."""
+    """Poll the run until a request has a result, the run ends, or the timeout expires.
+
+    Args:
+        observer: The connection to the run.
+        snapshot: The run's records right after the request was submitted.
+        request: The pending request.
+        read_result: Derives the result from the records.
+        timeout_s: How long to wait. A request that has not started by then is withdrawn.
+    """
     keys = observer.keys
     run_id = observer.run.run_id
     deadline_s = time.monotonic() + timeout_s
@@ -163,7 +197,7 @@ def _await_result(
 def _completed_attempts(
     view: StoreView, plans: tuple[Plan, ...]
 ) -> Iterator[tuple[int, tuple[Recovered, ...], Recovered]]:
-    """Yield the plans on which all nodes have reported: their number from 1, the reports, and the worst report."""
+    """Yield the 1-based attempt number, the reports and the worst report of each plan that all nodes reported on."""
     for attempt, plan in enumerate(plans, start=1):
         reports = recovery_reports(view, plan.generation)
         worst = least_exact(reports)
@@ -172,13 +206,16 @@ def _completed_attempts(
             yield attempt, reports, worst
 
 
-# -- a rehearsal ------------------------------------------------------------------------------------------------------
+# -- Rehearsals --------------------------------------------------------------------------------------------------------
 
 
 def rehearse(observer: Observer, reason: str, timeout_s: float) -> RehearsalResult:
-    """Ask for a rehearsal and return its result. Raises NoSuchRun.
+    """Restart the workers to test their resume, and wait for the result.
 
-    After ``timeout_s`` a rehearsal that has not begun is withdrawn.
+    The request is withdrawn if the rehearsal has not started within ``timeout_s``.
+
+    Raises:
+        NoSuchRun: If the run is over or unreachable.
     """
     run_id = observer.run.run_id
     view = observer.read().view
@@ -189,7 +226,14 @@ def rehearse(observer: Observer, reason: str, timeout_s: float) -> RehearsalResu
 
 
 def rehearsal_result(view: StoreView, request: Rehearsal, run_id: str, cutoff_text: str = "") -> RehearsalResult | None:
-    """See ``ResultReader``."""
+    """Derive the result of a rehearsal from the run's records, or return None while it is pending.
+
+    Args:
+        view: The run's records.
+        request: The rehearsal request.
+        run_id: The id of the run.
+        cutoff_text: How the wait ended, such as "within 900 s". If non-empty, a result is always returned.
+    """
     decline_reason = why_declined(view, request)
     plans = view.plans_after(request.generation)
     if decline_reason is not None:
@@ -236,6 +280,14 @@ def rehearsal_result(view: StoreView, request: Rehearsal, run_id: str, cutoff_te
 
 
 def _describe_resume(worst: Recovered, total_s: float | None, attempts: int, steps_lost: int | None) -> str:
+    """Describe how the workers resumed, as a clause that starts with "resumed".
+
+    Args:
+        worst: The report with the lowest resume level.
+        total_s: The recovery time of the slowest node, if known.
+        attempts: The number of times that the workers were started.
+        steps_lost: The number of steps that are repeated, if known.
+    """
     if worst.level:
         text = f"resumed at the level {worst.level}"
     else:
@@ -255,6 +307,14 @@ def _describe_resume(worst: Recovered, total_s: float | None, attempts: int, ste
 
 
 def _rehearsal_started(run_id: str, plans: tuple[Plan, ...], reason: str, message: str) -> RehearsalResult:
+    """Build the result of a rehearsal that restarted the workers, leaving the resume level unset.
+
+    Args:
+        run_id: The id of the run.
+        plans: The rehearsal's plan, followed by the plans of any further attempts.
+        reason: Why the resume was not exact, or an empty string.
+        message: The summary to show to the operator.
+    """
     restart_plans = [plan for plan in plans if plan.action != "stop"]
     return RehearsalResult(
         run_id=run_id,
@@ -271,13 +331,22 @@ def _rehearsal_not_started(run_id: str, reason: str) -> RehearsalResult:
     return RehearsalResult(run_id=run_id, reason=reason, message=f"no rehearsal, nothing was restarted: {reason}")
 
 
-# -- a rollback -------------------------------------------------------------------------------------------------------
+# -- Rollbacks ---------------------------------------------------------------------------------------------------------
 
 
 def roll_back(observer: Observer, step: int, reason: str, timeout_s: float, skip: int = 0) -> RollbackResult:
-    """Ask for a rollback after which ``skip`` updates are left out, and return its result. Raises NoSuchRun.
+    """Roll the run back to a saved step, and wait for the result.
 
-    A request that no plan has followed is withdrawn after ``timeout_s``, and if the command is interrupted.
+    Args:
+        observer: The connection to the run.
+        step: The step to restore.
+        reason: The operator's reason, shown in the status and in the logs.
+        timeout_s: How long to wait. On a timeout or a ``KeyboardInterrupt``, the request is withdrawn unless a plan has
+            already been committed.
+        skip: The number of optimizer updates to skip after ``step``.
+
+    Raises:
+        NoSuchRun: If the run is over or unreachable.
     """
     run_id = observer.run.run_id
     view = observer.read().view
@@ -285,7 +354,8 @@ def roll_back(observer: Observer, step: int, reason: str, timeout_s: float, skip
         return _rollback_not_started(run_id, step, obstacle)
 
     with ExitStack() as stack:
-        # A host that can not reach the vaults may still ask: if the step goes before they freeze, the run declines.
+        # Holding the step is best effort, so a host that cannot reach the vaults can still request a rollback. If the
+        # vaults drop the step before they freeze, the run declines the request.
         with suppress(VaultError):
             stack.enter_context(RunVaults.from_view(observer.run, view).hold(step))
 
@@ -303,7 +373,14 @@ def roll_back(observer: Observer, step: int, reason: str, timeout_s: float, skip
 
 
 def rollback_result(view: StoreView, request: Rollback, run_id: str, cutoff_text: str = "") -> RollbackResult | None:
-    """See ``ResultReader``."""
+    """Derive the result of a rollback from the run's records, or return None while it is pending.
+
+    Args:
+        view: The run's records.
+        request: The rollback request.
+        run_id: The id of the run.
+        cutoff_text: How the wait ended, such as "within 900 s". If non-empty, a result is always returned.
+    """
     decline_reason = why_declined(view, request)
     plans = view.plans_after(request.generation)
     if decline_reason is not None:
@@ -359,6 +436,14 @@ def _describe_rollback(request: Rollback, result: RollbackResult) -> str:
 
 
 def _rollback_not_started(run_id: str, step: int, reason: str, *, is_training: bool = True) -> RollbackResult:
+    """Build the result of a rollback that never started.
+
+    Args:
+        run_id: The id of the run.
+        step: The requested step.
+        reason: Why the rollback did not start.
+        is_training: Whether the message should state that training continues.
+    """
     outcome = "no rollback"
     if is_training:
         outcome += ", training continues"
@@ -366,6 +451,7 @@ def _rollback_not_started(run_id: str, step: int, reason: str, *, is_training: b
 
 
 def _rollback_started(run_id: str, plan: Plan, reason: str) -> RollbackResult:
+    """Build the result of a rollback that restarted the workers but is not confirmed to have succeeded."""
     set_aside_step = None
     if plan.set_aside is not None:
         set_aside_step, _origin = plan.set_aside

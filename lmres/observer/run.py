@@ -1,4 +1,4 @@
-"""Derive the state of a run and of its replicas, and the role of each node from the run's records."""
+"""Derive the state of a run, the states of its replicas and the roles of its nodes from the store records."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -27,7 +27,7 @@ RoleName = Literal["active", "standby", "quarantined", "drained", "dismissed", "
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LeaseEntry:
-    """A lease in the store: the record (None if unreadable), and the revision of its last change."""
+    """A node's lease (None if it cannot be decoded) and the store revision at which it last changed."""
 
     lease: Lease | None
     revision: int
@@ -35,9 +35,12 @@ class LeaseEntry:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunSnapshot:
-    """All records of a run at one revision. ``leases`` maps node ids to leases.
+    """A copy of all store records of a run at one revision. This is unrelated to snapshots of the training state.
 
-    ``store_host``: the one host that has the records, None if they are in etcd.
+    Attributes:
+        view: All records except the leases.
+        leases: The leases, by node id.
+        store_host: The host that runs the TCP store, or None for etcd.
     """
 
     view: StoreView
@@ -47,7 +50,7 @@ class RunSnapshot:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Unreadable:
-    """A record or a line that can not be decoded. It is ignored, by the agents too."""
+    """A store record or event line that cannot be decoded and is ignored. Agents ignore such records too."""
 
     key: str
     problem: str
@@ -55,13 +58,15 @@ class Unreadable:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunState:
+    """The lifecycle state of a run, with a human-readable explanation."""
+
     name: RunStateName
     reason: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Role:
-    """What a node is in the run. ``slot`` is set for nodes of the newest plan."""
+    """A node's role in the run. ``slot`` is set if the newest plan assigns the node a slot."""
 
     name: RoleName
     slot: int | None = None
@@ -69,9 +74,9 @@ class Role:
 
 
 def run_policy(config: RunConfig | None) -> Policy | None:
-    """Return the policy of the run, or None if it has none or an unreadable one.
+    """Decode the run's policy, or return None if it is missing or unreadable.
 
-    The agents may have another version of this package: unknown fields are ignored, missing ones have their defaults.
+    The agents may run another version of lmres, so unknown fields are ignored and missing fields get their defaults.
     """
     if config is None or not config.policy:
         return None
@@ -82,7 +87,7 @@ def run_policy(config: RunConfig | None) -> Policy | None:
 
 
 def forecast_decisions(view: StoreView) -> Decisions:
-    """Return what the agents would decide now. What only their clocks and vaults know is missing here."""
+    """Run the planner to predict the agents' next decisions, without the input of their local clocks and vaults."""
 
     def forecast() -> Decisions:
         policy = run_policy(view.config)
@@ -106,7 +111,7 @@ def decision_reason(decision: Decision | None) -> str:
 
 
 def replica_state(view: StoreView, group_records: StoreView) -> ReplicaState:
-    """Return what the replica with the records ``own`` is doing."""
+    """Return the state of a replica, given the records of the whole run and those of the replica's group."""
     plan = group_records.newest_plan()
     epoch = view.get(Epoch) or Epoch(number=0, members=())
     group = group_records.group
@@ -137,7 +142,7 @@ def replica_state(view: StoreView, group_records: StoreView) -> ReplicaState:
 
 
 def run_state(view: StoreView) -> RunState:
-    """Return the state of the run, with the reason."""
+    """Derive the state of the run from its records and from the planner's next decision."""
     finished = view.finished
     plan = view.newest_plan()
     if finished is not None:
@@ -185,7 +190,7 @@ def _terminal_state(view: StoreView, exit_code: int | None, reason: str) -> RunS
 
 
 def _quorum_run_state(view: StoreView, wait: Wait) -> RunState:
-    """Return the state of a run in ``mode: quorum``. It is running as long as enough replicas train."""
+    """Return the state of a run in quorum mode, which counts as running while enough replicas are training."""
     started = []
     replicas_by_state: dict[ReplicaState, list[int | None]] = {}
     for group_records in group_views(view):
@@ -218,7 +223,7 @@ def recovery_reports(view: StoreView, generation: int) -> tuple[Recovered, ...]:
 
 
 def slowest_recovery_s(reports: Iterable[Recovered]) -> float | None:
-    """Return the time of a recovery. Training continues only when all nodes do."""
+    """Return the recovery time of the slowest node, which determines when training continues."""
     totals_s = (report.phases.get("total_s") for report in reports)
     return max((total_s for total_s in totals_s if total_s is not None), default=None)
 
@@ -228,16 +233,16 @@ def max_steps_lost(reports: Iterable[Recovered]) -> int | None:
 
 
 def ended_without_step(view: StoreView, generation: int) -> bool:
-    """Return whether the next plan came before the workers of this generation made a step.
+    """Return whether a new plan superseded the generation before its workers completed a step.
 
-    That is not known for an old generation, whose records are deleted.
+    Returns False for an old generation whose records were deleted, because its outcome is unknown.
     """
     is_over = view.generation > generation
     return is_over and bool(view.by_node(Ready, generation)) and not recovery_reports(view, generation)
 
 
 def node_role(view: StoreView, member: Member) -> Role:
-    """Return what this node is in the run."""
+    """Return a node's current role, with the reason if the node is gone, excluded or about to be replaced."""
     plan = view.newest_plan()
     gone = view.get(Gone, member.node_id)
     if plan is not None:
@@ -284,7 +289,7 @@ def all_members(view: StoreView) -> tuple[Member, ...]:
 
 
 def unreadable_records(snapshot: RunSnapshot) -> tuple[Unreadable, ...]:
-    """Return the records that can not be decoded."""
+    """Return the records and leases that cannot be decoded."""
     view = snapshot.view
     records = [Unreadable(key=key, problem=problem) for key, problem in sorted(view.decode_errors.items())]
     for node_id, entry in sorted(snapshot.leases.items()):

@@ -1,4 +1,7 @@
-"""The status of a run as one value: the run, its nodes, what was found, and what it is not protected from."""
+"""Assemble the ``RunStatus`` that ``lmres status``, ``lmres top`` and the dashboard display.
+
+The status covers the state of the run and its nodes, reported problems, and gaps in the run's fault tolerance.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -37,9 +40,9 @@ Health = Literal["ok", "warning", "stopped", "failed"]
 
 MAX_LOCAL_WORLD_SIZE = 4096
 MAX_SIMILAR_WARNINGS = 3
-"""Nodes often have the same trouble, so only the first few are named."""
+"""Number of warnings of one kind to list before summarizing the rest. Many nodes often share a problem."""
 LATE_HEARTBEAT_INTERVALS = 2.5
-"""A heartbeat is late after this many intervals. After as many the protocol calls a lease silent."""
+"""Number of intervals after which a heartbeat is late. The protocol uses the same threshold for a silent lease."""
 _NO_STANDBY_CONSEQUENCES = {
     "wait": "the run waits for one to join",
     "shrink": "the remaining nodes continue, and keep the training state only if it can be resharded",
@@ -49,9 +52,12 @@ _NO_STANDBY_CONSEQUENCES = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LeaseAge:
-    """The age of a heartbeat. ``moved``: one was seen, ``age_s`` ago. Otherwise the last one is at least that old.
+    """The measured age of a node's last heartbeat.
 
-    ``clock_ahead_s``: how far the host's clock was ahead of this host's, less the time that the heartbeat took.
+    Attributes:
+        moved: Whether a heartbeat arrived while the lease was being watched.
+        age_s: The time since the last heartbeat. Only a lower bound unless ``moved`` is set.
+        clock_ahead_s: How far the node's clock was ahead of the local clock, minus the heartbeat's latency.
     """
 
     moved: bool
@@ -61,11 +67,15 @@ class LeaseAge:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeStatus:
-    """One node. ``state``: what its vault keeps. What is not known is None, 0 or empty.
+    """The status of one node. Unknown values are None, 0 or empty.
 
-    ``taken_out``: it is drained or quarantined, and gets no slot until it is readmitted. ``unprotected``: why its
-    workers train without captures that can be restored. ``differences``: from the packages, the GPU driver and the
-    RDMA ports of most active nodes.
+    Attributes:
+        taken_out: Whether the node is drained or quarantined, and so gets no slot until it is readmitted.
+        heartbeat_moved: See ``LeaseAge.moved``.
+        state: The status of the node's vault.
+        unprotected: Why the node's workers train without restorable snapshots. Empty if they are protected.
+        differences: How the node's packages, GPU driver and RDMA ports differ from those of most active nodes.
+        facts: Details that the node's workers reported about themselves, by name.
     """
 
     node_id: str
@@ -98,13 +108,18 @@ class NodeStatus:
     replica_state: ReplicaState | None = None
     differences: tuple[str, ...] = ()
     facts: dict[str, str] = field(default_factory=dict)
-    """What its workers have reported about themselves, by name."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReplicaStatus:
-    """One replica of ``mode: quorum``. ``reason``: what happens next, if something is wrong. ``starts``: how often its
-    workers were started. ``generation``: its newest plan. ``heals_from``: the replica that gives it its state now."""
+    """The status of one replica group in quorum mode.
+
+    Attributes:
+        reason: What happens next, if the replica is recovering or has a slot to fill.
+        starts: The number of times that its workers were started.
+        generation: The generation of its newest plan.
+        heals_from: The replica that is currently donating the training state to it.
+    """
 
     replica: int
     state: ReplicaState
@@ -118,7 +133,7 @@ class ReplicaStatus:
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """A problem that was found in this generation but needs no recovery."""
+    """A problem that was detected in the current generation but does not trigger a recovery."""
 
     failure_class: str
     node_id: str
@@ -129,22 +144,28 @@ class Finding:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunStatus:
-    """A run. ``plan`` is the newest plan.
+    """The complete status of a run, as printed by ``lmres status --json``.
 
-    ``overhead_budget`` is the allowed cost of protection as a fraction of step time, None if the capture interval is
-    fixed. ``advice`` says how to bring a node that the run waits for, or when a smaller group grows. ``refused`` lists
-    agents that could not join.
-    ``not_covered`` lists the failures that the run is not protected from, with its settings, its standbys and
-    its captures. ``lag``: the worst figures of the active nodes, None until a captured step is safe.
-    ``replayed_share``: how much of the model replay has compared, on the rank where it is least; None if not known.
-
-    ``epoch`` counts the changes of the replicas that take part. ``untrained_batches``: those that were left out while
-    their replica was missing, None if the number of replicas is not fixed. ``untrained_share``: of all batches.
-
-    ``health`` is ``ok`` only if the run has succeeded, or trains and has no ``warnings``: these say what is missing.
-    ``restorable_step``: the newest one in memory; once the run is over, the newest one in files.
-    ``waiting_share``: the measured share of the time in which a rank waits for captures and replays, on the rank where
-    it is highest. Protection costs more than that; the rest can only be measured beside a run without it.
+    Attributes:
+        advice: How to add the node that the run is waiting for, or when a shrunken group will grow again.
+        plan: The newest plan.
+        stop_requested: The reason of the stop request, if there is one.
+        overhead_budget: The allowed protection overhead as a fraction of the step time, or None if the snapshot
+            interval is fixed.
+        refused: The agents that could not join.
+        not_covered: The failures that the run is not protected against, given its settings, standbys and snapshots.
+        way_back: The outcome of the last resume.
+        lag: The worst snapshot lag among the active nodes, or None until a snapshot is safe.
+        epoch: The membership epoch, in quorum mode.
+        untrained_batches: The number of batches that were skipped while their replica was missing, or None if the
+            number of replicas is not fixed.
+        untrained_share: The skipped batches as a fraction of all batches.
+        replayed_share: The fraction of the model that replay has checked (minimum over all ranks), or None if unknown.
+        health: ``ok`` only if the run has succeeded, or is training without warnings.
+        warnings: The problems that need attention, most severe first.
+        waiting_share: The measured fraction of time that a rank is blocked by captures and replays (maximum over all
+            ranks). The total overhead is higher, but can be measured only against an unprotected run.
+        restorable_step: The newest safe step in memory or, once the run is over, the newest step in a checkpoint.
     """
 
     state: RunStateName
@@ -182,7 +203,7 @@ class RunStatus:
 
 
 def build_status(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> RunStatus:
-    """Return the status of the run. ``heartbeats``: by node id, as far as they were watched."""
+    """Build the status of a run from its records and any heartbeat ages that were measured, by node id."""
     view = snapshot.view
     config = view.config
     plan = view.newest_plan()
@@ -196,7 +217,7 @@ def build_status(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> R
         records.group: run.replica_state(view, records) for records in groups if records.group is not None
     }
 
-    # The ranks are listed, so an absurd number counts as unknown.
+    # The status lists every rank, so treat an implausibly large value as unknown.
     local_world_size = None
     if config is not None and 0 < config.local_world_size <= MAX_LOCAL_WORLD_SIZE:
         local_world_size = config.local_world_size
@@ -215,7 +236,7 @@ def build_status(snapshot: RunSnapshot, heartbeats: Mapping[str, LeaseAge]) -> R
 
     is_over = state.name in TERMINAL_STATES
     restorable_step = _restorable_step(view, nodes, is_over=is_over)
-    if is_over:  # the last heartbeats are older than the last plan, and the memory is given up
+    if is_over:  # The last heartbeats predate the final plan, and the vaults have released their memory.
         step = step or restorable_step
         for index, node in enumerate(nodes):
             if node.state is not None:
@@ -328,7 +349,7 @@ def _findings(groups: Sequence[StoreView]) -> tuple[Finding, ...]:
     for group_records in groups:
         for evidence in group_records.evidence(group_records.generation):
             if evidence.reaction != "recover":
-                key = evidence.cause.trouble or evidence  # every node may find the same bad numbers
+                key = evidence.cause.trouble or evidence  # Every node may report the same numerical fault.
                 unique[key] = evidence
 
     findings = []
@@ -339,7 +360,7 @@ def _findings(groups: Sequence[StoreView]) -> tuple[Finding, ...]:
 
 
 def _with_health(status: RunStatus, view: StoreView, policy: Policy | None) -> RunStatus:
-    # Every view takes its colour and its warnings from here.
+    """Fill in ``health`` and ``warnings``. All user interfaces take their color and warnings from these fields."""
     if status.state == "succeeded":
         return replace(status, health="ok")
     if status.state == "failed":
@@ -357,7 +378,10 @@ def _with_health(status: RunStatus, view: StoreView, policy: Policy | None) -> R
 
 
 def _warnings(status: RunStatus, view: StoreView, policy: Policy | None) -> Iterator[str]:
-    """Yield what is missing, the worst first. Files and a store on several hosts are optional, so they are not."""
+    """Yield the warnings for a run, most severe first.
+
+    Checkpoints and a replicated store are optional, so their absence causes no warning.
+    """
     nodes = [node for node in status.nodes if node.role in ("active", "standby")]
     active = [node for node in nodes if node.role == "active"]
     yield from _protection_warnings(nodes)
@@ -432,7 +456,10 @@ def heartbeat_interval_s(view: StoreView) -> float:
 
 
 def _redundancy_problem(vault: VaultSummary | None, other_replicas: int, policy: Policy) -> str:
-    """Say if a node's state has too few copies. Each of the ``others``, the replicas that train, has one too."""
+    """Return a warning if a node's training state has too few in-memory copies, or else an empty string.
+
+    Each of the ``other_replicas`` that are training counts as one additional copy.
+    """
     if vault is None or vault.safe_step is None:
         return "no step can be restored yet"
 
@@ -446,7 +473,7 @@ def _redundancy_problem(vault: VaultSummary | None, other_replicas: int, policy:
 
 
 def _node_problems(node: NodeStatus, late_s: float) -> Iterator[str]:
-    """Yield what is wrong with an active node or a standby."""
+    """Yield the problems of an active node or standby. A heartbeat counts as late from an age of ``late_s``."""
     if node.reason:
         yield node.reason
     if node.heartbeat_age_s is not None and node.heartbeat_age_s >= late_s:
@@ -460,7 +487,7 @@ def _node_problems(node: NodeStatus, late_s: float) -> Iterator[str]:
 
 
 def _group_by_problem(problems: Sequence[tuple[str, str]]) -> list[str]:
-    """Return lines for pairs of a name and its trouble. Names with the same trouble share a line."""
+    """Format ``(name, problem)`` pairs as one line per distinct problem, truncating a long list."""
     names_by_problem: dict[str, list[str]] = {}
     for name, problem in problems:
         names_by_problem.setdefault(problem, []).append(name)
@@ -472,7 +499,11 @@ def _group_by_problem(problems: Sequence[tuple[str, str]]) -> list[str]:
 
 
 def _snapshot_lag(nodes: Sequence[NodeStatus]) -> MeasuredLag | None:
-    """A vault measures up to its last safe step. If more steps have come since, they count, at the usual pace."""
+    """Return the worst lag of the safe snapshots behind training, or None if no active node has measured it.
+
+    A vault's measurement ends at its last safe step. If training has since moved further ahead, the lag is extrapolated
+    from the typical step time.
+    """
     vaults = []
     current_lags = []
     for node in nodes:
@@ -503,7 +534,14 @@ def _replica_statuses(
     nodes: Sequence[NodeStatus],
     participation: Mapping[int | None, Participation],
 ) -> tuple[ReplicaStatus, ...]:
-    """Return the replicas that were ever started."""
+    """Build the status of each replica that has been started at least once.
+
+    Args:
+        view: The run's records.
+        states: The state of each replica.
+        nodes: The statuses of all nodes.
+        participation: Each replica's participation report, which names the donor during a heal.
+    """
     steps = {node.node_id: node.step or 0 for node in nodes}
     replicas = []
     for group, state in states.items():
@@ -538,6 +576,14 @@ def _replica_statuses(
 def _node_status(
     member: Member, snapshot: RunSnapshot, heartbeat: LeaseAge | None, local_world_size: int
 ) -> NodeStatus:
+    """Build the status of one node. The caller adds the replica state and corrects the vault's steps.
+
+    Args:
+        member: The node's registration.
+        snapshot: The run's records.
+        heartbeat: The age of the node's heartbeat, if it was measured.
+        local_world_size: The number of workers per node, or 0 if unknown.
+    """
     view = snapshot.view
     role = run.node_role(view, member)
     entry = snapshot.leases.get(member.node_id)
@@ -595,7 +641,17 @@ def _node_status(
 
 
 def _advice(view: StoreView, state: RunState, nodes: Sequence[NodeStatus], policy: Policy | None) -> str:
-    """Return how to bring the node that the run waits for, or whether and when a group that has shrunk grows again."""
+    """Explain how to add a node that the run is waiting for, or whether and when a shrunken group will grow.
+
+    Args:
+        view: The run's records.
+        state: The state of the run.
+        nodes: The statuses of all nodes.
+        policy: The run's policy, if it has one.
+
+    Returns:
+        The advice, or an empty string if there is none.
+    """
     config = view.config
     plan = view.newest_plan()
     if state.name == "running" and plan is not None and policy is not None and policy.mode != "quorum":
@@ -633,7 +689,7 @@ def _growth_advice(view: StoreView, plan: Plan, policy: Policy) -> str:
 
 
 def _protection_warnings(nodes: Sequence[NodeStatus]) -> list[str]:
-    """Return why nodes train without protection."""
+    """Return warnings for the nodes whose workers train without restorable snapshots."""
     affected = [node for node in nodes if node.unprotected]
     lines = [
         f"the training state is not protected on {node.node_id}: {node.unprotected}"
@@ -646,7 +702,7 @@ def _protection_warnings(nodes: Sequence[NodeStatus]) -> list[str]:
 
 
 def total_loss_risks(policy: Policy | None, store_host: str | None) -> list[str]:
-    """Return the failures that would cost the whole run or its state. ``store_host``: None for etcd."""
+    """Describe the failures that would end the run or lose all training state. ``store_host`` is None for etcd."""
     lines = []
     if policy is not None and Checkpointing.from_policy(policy).enabled and policy.checkpoint.durable.directory is None:
         lines.append(
@@ -661,7 +717,14 @@ def total_loss_risks(policy: Policy | None, store_host: str | None) -> list[str]
 
 
 def _coverage_gaps(policy: Policy | None, nodes: Sequence[NodeStatus], *, warnings_only: bool = False) -> list[str]:
-    """``only_missing``: without single checks that the policy leaves out, and standbys where all nodes train."""
+    """Describe the failures that the run cannot detect or recover from with its policy and standbys.
+
+    Args:
+        policy: The run's policy, if it has one.
+        nodes: The nodes to search for a healthy standby.
+        warnings_only: Omit gaps that deserve no warning: a disabled corruption check, and the lack of a standby in a
+            dynamic world, where all nodes train.
+    """
     lines = []
     keeps_state = Checkpointing.from_policy(policy).enabled
     is_quorum = policy is not None and policy.mode == "quorum"

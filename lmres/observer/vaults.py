@@ -1,4 +1,4 @@
-"""Reach the vaults of a run from outside, by the addresses in its records."""
+"""Connect to a run's vaults from outside the run, using the addresses in its store records."""
 
 from __future__ import annotations
 
@@ -16,9 +16,11 @@ from lmres.system.auth import Secret, read_secret
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunVaults:
-    """The vaults of one group of workers. In ``mode: quorum`` that is the first replica that trains.
+    """The addresses and secret of one worker group's vaults. In quorum mode, the group is the first training replica.
 
-    ``name``: the id under which they keep states. ``nodes``: the node of each slot.
+    Attributes:
+        name: The run id under which the vaults store snapshots.
+        nodes: The id of the node in each slot.
     """
 
     name: str
@@ -29,7 +31,12 @@ class RunVaults:
 
     @staticmethod
     def from_view(run: RunAddress, view: StoreView) -> RunVaults:
-        """Raises VaultAway if the run has no workers, ConfigError if the secret can not be read."""
+        """Look up the vaults in the run's records.
+
+        Raises:
+            VaultAway: If the run has not started yet.
+            ConfigError: If the secret file cannot be read.
+        """
         run_plan = view.newest_plan()
         if run_plan is not None and run_plan.generations:
             group = min(training_groups(view), default=0)
@@ -52,12 +59,20 @@ class RunVaults:
         )
 
     def nodes_of_rank(self, rank: int) -> tuple[str, ...]:
-        """Return the node of this rank, if the group has it."""
+        """Return a tuple with the node that runs ``rank``, or an empty tuple if the group has no such rank."""
         slot = rank // self.local_world_size
         return self.nodes[slot:][:1]
 
     def hold(self, step: int | None, *, in_memory: bool = True) -> StepHold:
-        """Have the vaults keep a step, None for the newest in memory. Raises VaultAway."""
+        """Prevent the vaults from discarding a step until the returned ``StepHold`` is closed.
+
+        Args:
+            step: The step to retain, or None for the newest step in memory.
+            in_memory: Whether to retain the snapshot too, rather than only the checkpoint files.
+
+        Raises:
+            VaultAway: If the coordinator is unavailable.
+        """
         coordinator = next((peer for peer in self.peers if peer.node_id == self.nodes[0]), None)
         if coordinator is None:
             raise VaultAway(f"the node in slot 0 ({self.nodes[0]}) currently has no vault (snapshot process)")

@@ -1,6 +1,10 @@
-"""``observe.webhook``: post incidents, lost protection, the lack of standbys and the end of the run to a URL.
+"""Post notifications to the URL in ``observe.webhook``.
 
-Every agent turns its events into messages (``messages``). Agents that see the same thing give it the same key, and the
-first one that claims the key in the store posts it (``claims``). ``payload`` is the JSON for each chat service,
-``delivery`` the HTTP request, and ``notifier`` has the threads that keep all this away from the agent.
+Notifications cover incidents, loss of protection, a lack of standbys, and the end of the run.
+
+- ``messages`` turns each agent's events into messages. Agents that observe the same occurrence derive the same key.
+- ``claims`` deduplicates them: the first agent to claim a key in the store posts the message.
+- ``payload`` builds the JSON body for each chat service.
+- ``delivery`` sends the HTTP request.
+- ``notifier`` runs all of this on background threads, so that the agent is not blocked.
 """

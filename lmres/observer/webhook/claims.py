@@ -1,10 +1,10 @@
-"""Choose the one agent that posts a message.
+"""Elect the single agent that posts a webhook message.
 
-With the store, it is the first agent that writes the message's key. It writes the key again while it tries to post, and
-a last time when it is done. If these writes stop too early, that agent has died, and another one takes over. The
-agent that has posted a message deletes the keys of all but the newest ``KEPT_KEYS`` messages.
+The first agent to write the message's key to the store owns the message. It refreshes the key during delivery, and
+writes it a final time afterwards. If the refreshes stop before the final write, the owner is presumed dead and another
+agent takes over. After posting, the owner deletes all but the newest ``KEPT_KEYS`` keys.
 
-Without the store, it is the first living agent in an order that all agents know.
+If the store is lost, the sender is the first live agent in an order that all agents know.
 """
 
 import contextlib
@@ -21,13 +21,20 @@ from lmres.store.api import MAX_TXN_OPS, Compare, Delete, Get, Put, Range, Store
 STORE_TIMEOUT_MS = 2_000
 PROBE_TIMEOUT_S = 1.0
 KEPT_KEYS = 2048
-"""An agent that joins reports the plans that the store keeps. Their keys must still be there."""
+"""Number of claim keys to retain. A joining agent reports all plans still in the store, so their keys must exist."""
 _POSTING = "posting"
 
 
 @dataclass(slots=True, kw_only=True)
 class Claim:
-    """One agent's part in one message. ``new``: the store was not asked yet. ``posted``: the others do not know yet."""
+    """One agent's state in the election for one message.
+
+    Attributes:
+        state: ``new`` before the store is queried, ``theirs`` while another agent owns the message, ``mine`` while this
+            agent delivers it, ``posted`` until the delivery is recorded in the store, and finally ``done``.
+        revision: The last observed revision of the key while another agent owns it.
+        changed_s: The monotonic time at which that revision was first observed.
+    """
 
     message: Message
     state: Literal["new", "theirs", "mine", "posted", "done"] = "new"
@@ -35,9 +42,20 @@ class Claim:
     changed_s: float = 0.0
 
     def advance(self, store: Store, prefix: str, now_s: float, takeover_timeout_s: float) -> None:
-        """Make the next request. ``now_s`` is monotonic. Raises StoreError, and may be called again then."""
+        """Run one step of the election: acquire, refresh or complete the claim, or check on its owner.
+
+        Args:
+            store: The run's store.
+            prefix: The prefix of all claim keys.
+            now_s: The current monotonic time.
+            takeover_timeout_s: How long another agent's claim may go without a refresh before this agent takes over.
+
+        Raises:
+            StoreError: If a store request fails. The call is safe to retry.
+        """
         key = prefix + hashlib.sha256(json.dumps(self.message.key).encode()).hexdigest()[:32]
-        # Always read first: the last write may have had effect without an answer, and a run's keys go when it ends.
+        # Always read first: a previous write may have been applied without a response, and the keys are deleted when
+        # the run ends.
         (entries,) = store.transact(Txn(success=(Get(key=key),)), timeout_ms=STORE_TIMEOUT_MS).reads
         entry = next(iter(entries), None)
         revision = entry.mod_revision if entry is not None else 0
@@ -72,14 +90,16 @@ class Claim:
             self.state = "theirs"
 
     def _may_repeat(self, posted_time: str) -> bool:
+        """Return whether the message may be posted again, given the stored timestamp of its previous posting."""
         try:
             age_s = float(self.message.event["time"]) - float(posted_time)
-        except ValueError:  # not written by an agent of this run
+        except ValueError:  # The value was not written by an agent of this run.
             return True
         return self.message.repeat_after_s is not None and age_s >= self.message.repeat_after_s
 
 
 def _prune_claims(store: Store, prefix: str) -> None:
+    """Delete one batch of the claim keys that are older than the newest ``KEPT_KEYS``."""
     (entries,) = store.transact(Txn(success=(Range(prefix=prefix),)), timeout_ms=STORE_TIMEOUT_MS).reads
     oldest_first = sorted(entries, key=lambda entry: entry.mod_revision)
     expired = oldest_first[:-KEPT_KEYS]
@@ -91,15 +111,27 @@ def _prune_claims(store: Store, prefix: str) -> None:
 
 
 def _compare_and_set(store: Store, key: str, revision: int, value: str) -> bool:
+    """Write a key if it is still at the expected revision, and return whether the write succeeded.
+
+    Args:
+        store: The run's store.
+        key: The key to write.
+        revision: The expected modification revision, or 0 if the key must not exist.
+        value: The new value.
+    """
     txn = Txn(compares=(Compare(key=key, mod_revision=revision),), success=(Put(key=key, value=value),))
     return store.transact(txn, timeout_ms=STORE_TIMEOUT_MS).succeeded
 
 
 def is_first_alive(node_id: str, agents: Mapping[str, tuple[str, int]]) -> bool:
-    """Return whether no agent before this one accepts a connection. ``agents``: the host and port of each.
+    """Return whether this agent should post without the store, because no probed predecessor accepts a connection.
 
-    The order is that of the names, backwards, because the first host usually has the store and may be ending with it.
-    Those at the distances 1, 2, 4 and so on are tried, and the first of all.
+    Agents are ordered by descending node id, because the host with the lowest id usually runs the store and may be
+    shutting down with it. Only the predecessors at distances 1, 2, 4 and so on are probed, plus the very first agent.
+
+    Args:
+        node_id: This agent's node id.
+        agents: The host and port of every agent, by node id.
     """
     predecessors = sorted(name for name in agents if name > node_id)
     to_probe = [predecessors[2**power - 1] for power in range(len(predecessors).bit_length())]
@@ -107,7 +139,7 @@ def is_first_alive(node_id: str, agents: Mapping[str, tuple[str, int]]) -> bool:
         to_probe.append(predecessors[-1])
 
     for name in to_probe:
-        with contextlib.suppress(OSError, OverflowError, ValueError):  # the address comes from the store
+        with contextlib.suppress(OSError, OverflowError, ValueError):  # An address from the store may be malformed.
             socket.create_connection(agents[name], timeout=PROBE_TIMEOUT_S).close()
             return False
     return True

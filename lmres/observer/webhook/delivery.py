@@ -1,7 +1,7 @@
-"""Post JSON to a URL, with a time limit and a few tries.
+"""Deliver a webhook message over HTTP, with a timeout and retries.
 
-The URL is a secret, so no error repeats it or the words of the server. Redirects are not followed. The usual variables
-name a proxy (``https_proxy``) and certificates (``SSL_CERT_FILE``).
+The URL is a secret, so error messages never include it or any text from the server. Redirects are not followed. The
+standard environment variables configure a proxy (``https_proxy``) and certificates (``SSL_CERT_FILE``).
 """
 
 import base64
@@ -19,15 +19,25 @@ from lmres import __version__
 
 REQUEST_TIMEOUT_S = 10.0
 RETRY_DELAYS_S = (0.5, 2.0)
-"""Before the second and the third try."""
+"""Minimum delays before the second and third attempts."""
 MAX_RETRY_AFTER_S = 30.0
 
 
 def post(
     url: str, body: Mapping[str, object], *, sleep: Callable[[float], object], timeout_s: float = REQUEST_TIMEOUT_S
 ) -> str:
-    """Return why the body was not delivered, or "" if it was."""
-    opener = OpenerDirector()  # without the handlers of redirects, files and FTP
+    """POST a JSON body, retrying after connection failures and after HTTP status 429 or 5xx.
+
+    Args:
+        url: The target URL. Credentials in it are sent as HTTP basic authentication.
+        body: The object to send as JSON.
+        sleep: Waits for the given number of seconds between attempts.
+        timeout_s: The socket timeout of each attempt.
+
+    Returns:
+        An empty string on success, or else the reason for the failure.
+    """
+    opener = OpenerDirector()  # Deliberately has no handlers for redirects, files or FTP.
     for handler in (ProxyHandler, HTTPHandler, HTTPSHandler, UnknownHandler):
         opener.add_handler(handler())
 
@@ -49,13 +59,13 @@ def post(
                 problem = f"the server answered with HTTP status {response.status}"
                 if response.status != 429 and response.status < 500:
                     break
-                with suppress(ValueError):  # a date counts as no wish
+                with suppress(ValueError):  # Ignore a Retry-After header that is missing or holds a date.
                     requested_s = float(response.headers.get("Retry-After", ""))
                     retry_after_s = min(MAX_RETRY_AFTER_S, max(0.0, requested_s))
-        except urllib.error.URLError as error:  # the request was not sent
+        except urllib.error.URLError as error:  # The request was not sent, so a retry is safe.
             problem = f"the server cannot be reached ({_describe_error(error.reason)})"
         except (OSError, ValueError, http.client.HTTPException) as error:
-            # It may show the message, so there is no second try.
+            # The server may already have accepted the message, so a retry could duplicate it.
             return f"no valid response from the server ({_describe_error(error)})"
 
         if delay_s is not None:
@@ -64,7 +74,7 @@ def post(
 
 
 def _describe_error(error: object) -> str:
-    """Name an error without its text, which may hold the URL."""
+    """Describe an error without using its message, which may contain the URL."""
     if isinstance(error, OSError) and not isinstance(error, ssl.SSLError):
         code = error.errno or 0
         if code > 0:

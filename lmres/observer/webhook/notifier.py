@@ -1,4 +1,8 @@
-"""The webhook of one agent. One thread talks to the store and another to the server, so the agent waits for neither."""
+"""Run an agent's webhook notifications in the background.
+
+One thread claims messages in the store and another delivers them, so neither a slow store nor a slow webhook server
+blocks the agent.
+"""
 
 import atexit
 import contextlib
@@ -21,7 +25,7 @@ log = logging.getLogger("lmres")
 
 MAX_QUEUED = 10_000
 MAX_MESSAGES = 100
-"""Of more messages that wait for the store or the server, the oldest are dropped."""
+"""Maximum number of messages waiting for a claim or for delivery. Beyond it, the oldest are dropped."""
 POLL_INTERVAL_S = 2.0
 TAKEOVER_TIMEOUT_S = 15.0
 SETTLE_TIMEOUT_S = 2.0
@@ -29,9 +33,14 @@ CLOSE_TIMEOUT_S = 5.0
 
 
 class WebhookNotifier:
-    """See ``lmres.rendezvous.agent.context.Notifier`` for the methods.
+    """Posts one agent's notifications to a webhook. Implements ``lmres.rendezvous.agent.context.Notifier``.
 
-    ``store``: a connection of its own. ``folder``: the prefix of its keys, the same on all agents.
+    Args:
+        url: The webhook URL.
+        rules: Turns the agent's events into messages.
+        store: A dedicated store connection, which ``close`` closes.
+        prefix: The prefix of the claim keys. Must be the same on all agents.
+        poll_interval_s: The interval at which open claims are refreshed or checked.
     """
 
     def __init__(
@@ -43,12 +52,12 @@ class WebhookNotifier:
         self._prefix = prefix
         self._poll_interval_s = poll_interval_s
         self._inbox: queue.Queue[Callable[[], None]] = queue.Queue(MAX_QUEUED)
-        self._outbox: queue.Queue[Claim | None] = queue.Queue()  # at most MAX_MESSAGES, see ``_queue_for_delivery``
+        self._outbox: queue.Queue[Claim | None] = queue.Queue()  # _queue_for_delivery limits it to MAX_MESSAGES.
         self._claims: dict[tuple[object, ...], Claim] = {}
         self._agents: Mapping[str, tuple[str, int]] = {}
         self._last_wait = ("", 0)
         self._is_fallback_sender: bool | None = None
-        """Whether this agent speaks for all while the store does not answer. None: the store answers."""
+        """Whether this agent posts for the run while the store is unreachable. None while the store responds."""
         self._has_warned = False
         self._is_closing = False
         self._stopped = threading.Event()
@@ -58,9 +67,9 @@ class WebhookNotifier:
         ]
         for thread in self._threads:
             thread.start()
-        atexit.register(self.close)  # after a signal, torch does not shut its handler down
+        atexit.register(self.close)  # torch does not shut down the rendezvous handler after a signal.
 
-    # -- the agent's threads ------------------------------------------------------------------------------------------
+    # -- Called from the agent's threads -------------------------------------------------------------------------------
 
     def add_event(self, event: EventFields, token: str) -> None:
         if event["event"] in EVENTS:
@@ -75,7 +84,7 @@ class WebhookNotifier:
         self._enqueue(partial(self._rules.add_agents, usable, num_slots, token, time.time()))
 
     def set_peers(self, agents: Mapping[str, tuple[str, int]]) -> None:
-        if self._rules.node_id in agents:  # an agent that has not joined speaks for no run
+        if self._rules.node_id in agents:  # An agent that has not joined the run must not post on its behalf.
             self._agents = agents
 
     def wait_for_claims(self) -> None:
@@ -111,7 +120,7 @@ class WebhookNotifier:
             except queue.Full:
                 self._warn_once("the event queue is full")
 
-    # -- the thread that talks to the store ---------------------------------------------------------------------------
+    # -- Claim thread --------------------------------------------------------------------------------------------------
 
     def _claim_loop(self) -> None:
         next_poll_s = 0.0
@@ -133,7 +142,11 @@ class WebhookNotifier:
         self._outbox.put(None)
 
     def _advance_claims(self, *, poll_all: bool) -> None:
-        """Claim the new messages. ``everything``: also follow the older ones, and see whether the store answers."""
+        """Try to claim the due messages, and queue those that this agent wins for delivery.
+
+        Args:
+            poll_all: Also refresh or check the claims that are in progress, and probe the store if there are none.
+        """
         for message in self._rules.pop_due(time.time()):
             if message.key:
                 self._claims.setdefault(message.key, Claim(message=message))
@@ -156,12 +169,16 @@ class WebhookNotifier:
             if not due_claims:
                 self._store.transact(Txn(success=(Get(key=self._prefix),)), timeout_ms=STORE_TIMEOUT_MS)
             self._is_fallback_sender = None
-        except StoreError:  # the agent reports that
+        except StoreError:  # The agent itself reports store failures.
             self._elect_fallback_sender()
         self._claims = {key: claim for key, claim in self._claims.items() if claim.state != "done"}
 
     def _elect_fallback_sender(self) -> bool:
-        """Decide at the first failure of the store. Later, an agent that has posted and ended looks like a dead one."""
+        """Return whether this agent posts for the run while the store is unreachable.
+
+        The election runs once, at the first store failure. A later election could mistake an agent that has already
+        posted and exited for one that died.
+        """
         if self._is_fallback_sender is None:
             self._is_fallback_sender = bool(self._agents) and is_first_alive(self._rules.node_id, self._agents)
         return self._is_fallback_sender
@@ -177,7 +194,7 @@ class WebhookNotifier:
         if claim is not None:
             claim.state = "posted"
 
-    # -- the thread that talks to the server --------------------------------------------------------------------------
+    # -- Delivery thread -----------------------------------------------------------------------------------------------
 
     def _send_loop(self) -> None:
         while True:
@@ -200,6 +217,7 @@ class WebhookNotifier:
             )
 
     def _run_guarded(self, work: Callable[[], None]) -> None:
+        """Run a thread's main loop. If it raises, disable the webhook and log the error with the URL redacted."""
         try:
             work()
         except Exception as error:

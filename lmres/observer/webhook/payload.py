@@ -1,7 +1,10 @@
-"""The JSON of a message, as the service at a URL wants it.
+"""Format a webhook message as the JSON that the receiving chat service expects.
 
-Slack, Mattermost and most others show ``text`` and ignore other keys, so they get the event's fields too. Google Chat
-refuses unknown keys. Discord shows ``content``, of at most 2,000 characters. Workflows of Teams show Adaptive Cards.
+- Slack, Mattermost and most other services display ``text`` and ignore unknown keys, so they also receive the event's
+  fields.
+- Google Chat rejects unknown keys.
+- Discord displays ``content``, which is limited to 2,000 characters.
+- Microsoft Teams workflows display Adaptive Cards.
 """
 
 import json
@@ -12,16 +15,16 @@ from lmres.observer.webhook.messages import Message
 MAX_DETAIL_CHARS = 1500
 MAX_NAME_CHARS = 100
 MAX_FIELD_CHARS = 2000
-"""A longer field, such as the stacks of all ranks, is left out."""
+"""Maximum JSON length of an event field. Longer fields, such as the stacks of all ranks, are omitted."""
 _DISCORD_DOMAINS = (".discord.com", ".discordapp.com")
 _TEAMS_DOMAINS = (".logic.azure.com", ".api.powerplatform.com", ".webhook.office.com")
-# Code marks switch markup off, but not mentions such as <!channel>, <users/all> and @everyone. The services have no
-# escape in common, so these characters are replaced by ones that look alike.
+# Backticks disable markup, but not mentions such as <!channel>, <users/all> and @everyone. The services have no common
+# escape syntax, so these characters are replaced with lookalikes.
 _MARKUP_REPLACEMENTS = str.maketrans({"`": "'", "<": "‹", ">": "›", "@": "＠"})
 
 
 def build_payload(message: Message, url: str) -> dict[str, object]:
-    """Return the body of the request."""
+    """Build the request body for a message, choosing the format from the URL's host name."""
     run_id = _sanitize(message.event["run_id"], MAX_NAME_CHARS)
     title = _sanitize(message.title, 2 * MAX_NAME_CHARS)
     detail = _sanitize(message.detail, MAX_DETAIL_CHARS)
@@ -47,7 +50,7 @@ def build_payload(message: Message, url: str) -> dict[str, object]:
 
 
 def _sanitize(text: str, max_chars: int) -> str:
-    """Return one line of limited length in which nothing ends a code block or mentions a person."""
+    """Reduce text to one truncated line that cannot close a code block or mention a user."""
     printable = "".join(char if char.isprintable() else " " for char in text[:max_chars])
     line = printable.translate(_MARKUP_REPLACEMENTS)
     if len(text) > max_chars:
