@@ -1,0 +1,1 @@
+"""The ``lmres`` command line: argument parsing and output formatting. ``main`` lists the subcommands."""

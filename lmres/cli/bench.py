@@ -1,8 +1,9 @@
-"""``lmres bench``: start a throw-away run, kill a worker and then a node, and time the recoveries.
+"""``lmres bench``: start a temporary run, kill a worker and then a node, and time the recoveries.
 
-On one host it starts three agents (two active, one standby) with a tiny program. With ``--rdzv-endpoint`` it starts one
-agent, and the same command must be started on the other hosts. Each host prints the phases of its own agents, as in
-``recovery_completed``. All processes are killed at the end, also after an error.
+By default, the command starts three local agents (two active and one standby) with a tiny training program. With
+``--rdzv-endpoint`` it starts a single agent, and the user runs the same command on the other hosts. Each host prints
+the phase durations from its agents' ``recovery_completed`` events. All processes that the benchmark started are killed
+at the end, even after an error.
 """
 
 import argparse
@@ -55,7 +56,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def validate_arguments(arguments: argparse.Namespace) -> None:
-    """Check the arguments, and give those that are missing their defaults. Raises ConfigError."""
+    """Validate the arguments and fill in the default of ``--nnodes``. Raises ``ConfigError`` for invalid values."""
     load_policy(arguments.policy)
     if arguments.rdzv_endpoint is not None:
         parse_endpoint(arguments.rdzv_endpoint, max_nodes=2)
@@ -72,7 +73,7 @@ def validate_arguments(arguments: argparse.Namespace) -> None:
 
 
 def render(results: dict[str, TimedRecovery], *, width: int) -> str:
-    """Format a table with a row for each fault and agent."""
+    """Format the recovery times as a table with one row per fault and agent."""
     rows = []
     for fault, result in results.items():
         for agent in result["agents"]:
@@ -120,7 +121,17 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
 def _measure_recoveries(
     arguments: argparse.Namespace, faults: list[str], folder: Path, deadline_s: float
 ) -> dict[str, TimedRecovery]:
-    """Start the agents of this host, inject the faults in order, and time each recovery."""
+    """Start this host's agents, inject the faults, and time each recovery.
+
+    Args:
+        arguments: The validated command-line arguments.
+        faults: The faults to inject, in order.
+        folder: The directory for logs and events.
+        deadline_s: The monotonic time by which the benchmark must finish.
+
+    Returns:
+        The measurements by fault. Later faults are missing if no local agent survived to observe them.
+    """
     is_multi_host = arguments.rdzv_endpoint is not None
     policy: str | Path = "schema_version: 1\n"
     if arguments.policy is not None:
@@ -141,6 +152,6 @@ def _measure_recoveries(
                 return results
 
         if is_multi_host:
-            time.sleep(SETTLE_S)  # the other hosts may still read the events of the last recovery
+            time.sleep(SETTLE_S)  # Give the other hosts time to read the events of the last recovery.
         bench.stop(len(faults) + 1)
     return results

@@ -1,4 +1,7 @@
-"""``lmres checkpoints``: list the kept steps, verify them, or export one. Only ``export`` imports torch."""
+"""``lmres checkpoints``: list, verify or export the saved steps of a checkpoint directory or a running job.
+
+Only the ``export`` action imports torch.
+"""
 
 import argparse
 import os
@@ -27,7 +30,7 @@ from lmres.system.formatting import join_truncated, pluralize
 
 HELP = "list or verify the saved steps, or export one for plain PyTorch"
 EXIT_DAMAGED = 1
-"""The exit code of ``verify``."""
+"""The exit code of ``verify`` if a step is damaged or no step is complete."""
 _NON_NEGATIVE_INT = number_in_range(int, 0, 1e18)
 _DIRECTORY_HINT = "DIRECTORY is the value of checkpoint.durable.directory, and --rdzv-id selects a run in it"
 
@@ -105,7 +108,7 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
 
     with closing(RunningJob(select_run(arguments), arguments.step)) as job:
         if arguments.action is _export:
-            import_module("lmres.export.write")  # torch takes a while, for which no step need be held
+            import_module("lmres.export.write")  # Importing torch is slow, so do it before the job has to hold a step.
         return _run_action(arguments, replace(output, notes=job.notes), job, job.steps(), run_id=None)
 
 
@@ -116,7 +119,17 @@ def _run_action(
     all_steps: Sequence[SavedStep],
     run_id: str | None,
 ) -> int:
-    step_number = None if arguments.action is _list else arguments.step  # the default is one of all steps
+    """Select the requested steps, run the chosen action on them, and return its exit code.
+
+    Args:
+        arguments: The command-line arguments, including the ``action`` function.
+        output: Prints the result.
+        checkpoints: The directory or running job that holds the steps.
+        all_steps: All steps found there.
+        run_id: The run to select, or None for all runs.
+    """
+    # _list applies --step itself, because it needs all steps to determine the default one.
+    step_number = None if arguments.action is _list else arguments.step
     steps = select_steps(all_steps, where=checkpoints.where, run_id=run_id, number=step_number)
     return int(arguments.action(arguments, output, checkpoints, steps))
 
@@ -124,6 +137,14 @@ def _run_action(
 def _list(
     arguments: argparse.Namespace, output: CommandOutput, checkpoints: StepCatalog, steps: Sequence[SavedStep]
 ) -> int:
+    """Print a table of the saved steps.
+
+    Args:
+        arguments: The command-line arguments.
+        output: Prints the result.
+        checkpoints: The directory or running job that holds the steps.
+        steps: The steps of the selected runs, not yet filtered by ``--step``.
+    """
     default_steps = defaults(steps)
     listed_steps = select_steps(steps, where=checkpoints.where, run_id=None, number=arguments.step)
 
@@ -157,7 +178,13 @@ def _list(
 
 
 def _describe_fallback(steps: Sequence[SavedStep], run_id: str, adjective: str) -> str:
-    """Return which step of this run is left for a new job. ``adjective``: the word for a step that serves."""
+    """Describe which step a new job of this run could resume from.
+
+    Args:
+        steps: The saved steps of any number of runs.
+        run_id: The run to describe.
+        adjective: How the sentence refers to a usable step, such as "complete" or "intact".
+    """
     run_steps = [step for step in steps if step.run_id == run_id]
     if any(damage.kind in ("newer", "forbidden") for step in run_steps for damage in step.damaged):
         return "A new job will refuse to start"
@@ -214,8 +241,19 @@ def _state_labels(entry: dict[str, Any]) -> list[str]:
 def _verify(
     arguments: argparse.Namespace, output: CommandOutput, checkpoints: StepCatalog, steps: Sequence[SavedStep]
 ) -> int:
+    """Verify the checksums of saved steps and print the results.
+
+    Args:
+        arguments: The command-line arguments.
+        output: Prints the result.
+        checkpoints: The directory or running job that holds the steps.
+        steps: The steps to verify.
+
+    Returns:
+        ``EXIT_DAMAGED`` if a step is damaged or no step is complete, and 0 otherwise.
+    """
     results = [(step, verify_step(checkpoints, step)) for step in steps]
-    if any(damaged for _, damaged in results):  # a job that runs removes its old steps
+    if any(damaged for _, damaged in results):  # A running job deletes old steps, which must not count as damage.
         remaining = {(step.run_id, step.key) for step in checkpoints.steps()}
         results = [(step, damaged) for step, damaged in results if not damaged or (step.run_id, step.key) in remaining]
 
@@ -261,6 +299,18 @@ def _verification_lines(results: Sequence[tuple[SavedStep, list[Damage]]], *, co
 def _export(
     arguments: argparse.Namespace, output: CommandOutput, checkpoints: StepCatalog, steps: Sequence[SavedStep]
 ) -> int:
+    """Export one saved step in a format that loads without lmres.
+
+    Args:
+        arguments: The command-line arguments.
+        output: Prints the result.
+        checkpoints: The directory or running job that holds the steps.
+        steps: The candidates from which the step is chosen.
+
+    Raises:
+        ConfigError: If the output path is inside a run's directory.
+        StateError: If the step cannot be read.
+    """
     path = Path(local_path(arguments.to, what="--to")).absolute()
     if isinstance(checkpoints, CheckpointDirectory | RunningJob) and checkpoints.contains(path):
         raise ConfigError(f"--to {path} is in the folder of a run, where only the run may write; choose another path")
@@ -269,7 +319,7 @@ def _export(
 
     from lmres.export.write import export  # imports torch
 
-    # With an exception the unfinished files are removed.
+    # Turn SIGTERM into an exception, so that the export removes its partial files.
     previous_handler = signal.signal(signal.SIGTERM, lambda signum, _: sys.exit(128 + signum))
     try:
         with checkpoints.source(step) as source:

@@ -1,8 +1,13 @@
-"""The parts that all subcommands share: the types of arguments, and the output.
+"""Argument types and output helpers that all subcommands share.
 
-A subcommand is a module with ``HELP``, ``configure`` and ``execute``; ``main`` lists them. It prints its result with
-``CommandOutput.emit``: text, or with ``--json`` exactly one JSON value. It raises errors as ``LmresError``; ``main``
-turns them into a message and an exit code.
+A subcommand is a module that is registered in ``main`` and defines:
+
+- ``HELP``, a one-line description;
+- ``configure(parser)``, which adds the subcommand's arguments;
+- ``execute(arguments, output)``, which runs the subcommand and returns its exit code.
+
+``execute`` prints its result through ``CommandOutput.emit``, either as text or, with ``--json``, as exactly one JSON
+value. It reports errors by raising ``LmresError``, which ``main`` converts to a message and an exit code.
 """
 
 import argparse
@@ -20,7 +25,7 @@ from lmres.policy.values import parse_int, parse_number
 
 
 def positive_duration(maximum: float, unit: str) -> Callable[[str], float]:
-    """Return a type of argument: so many seconds or other units of time, more than 0 and at most ``most``."""
+    """Return an argparse type that parses a duration in ``unit``, greater than 0 and at most ``maximum``."""
 
     def parse(text: str) -> float:
         value = parse_number(text, unit)
@@ -35,7 +40,14 @@ def positive_duration(maximum: float, unit: str) -> Callable[[str], float]:
 def number_in_range(
     number_type: type[float], minimum: float, maximum: float, unit: str | None = None
 ) -> Callable[[str], float]:
-    """Return a type of argument: a number in these limits. With a ``unit`` of time, also a duration such as 2m."""
+    """Return an argparse type that parses a number within inclusive bounds.
+
+    Args:
+        number_type: ``int`` or ``float``.
+        minimum: The smallest allowed value.
+        maximum: The largest allowed value.
+        unit: A time unit. If given, durations such as ``2m`` are also accepted and converted to this unit.
+    """
 
     def parse(text: str) -> float:
         value = parse_int(text, unit) if number_type is int else parse_number(text, unit)
@@ -52,12 +64,12 @@ def number_in_range(
 
 
 def input_path(text: str) -> str:
-    """A type of argument: the path of something that exists. Raises ConfigError."""
+    """Parse an argument that names a local file or directory to read. Raises ``ConfigError`` if it is invalid."""
     return local_path(text, what="path", to_read=True)
 
 
 def create_folder(option: str, raw_path: str) -> Path:
-    """Make the folder that an option names. Raises ConfigError."""
+    """Create a new directory and return its absolute path. Raises a ``ConfigError`` naming ``option`` on failure."""
     path = Path(local_path(raw_path, what=option)).absolute()
     try:
         path.mkdir(parents=True)
@@ -69,7 +81,7 @@ def create_folder(option: str, raw_path: str) -> Path:
 
 
 def write_file(option: str, path: str, text: str) -> None:
-    """Write the file that an option names. Raises ConfigError."""
+    """Write text to a file. Raises a ``ConfigError`` naming the command-line ``option`` on failure."""
     try:
         Path(local_path(path, what=option)).write_text(text, encoding="utf-8")
     except OSError as error:
@@ -78,13 +90,18 @@ def write_file(option: str, path: str, text: str) -> None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CommandOutput:
-    """Prints a command's result, as JSON or as text. ``notes``: those that are there by then are added to it."""
+    """Prints the result of a command as text or JSON.
+
+    Attributes:
+        json: Whether to print JSON.
+        notes: Remarks to append to the result. The sequence may keep growing until ``emit`` is called.
+    """
 
     json: bool
     notes: Sequence[str] | None = None
 
     def emit(self, value: Mapping[str, object], text: str) -> None:
-        """Print the result: ``value`` as JSON, or ``text``. Call it once in a command."""
+        """Print ``value`` in JSON mode, and ``text`` otherwise. A command must call this only once."""
         if self.notes is not None:
             notes = list(dict.fromkeys(self.notes))
             text += "".join(f"\nnote: {sanitize(note)}" for note in notes)
@@ -96,12 +113,12 @@ class CommandOutput:
         if self.json:
             text = json.dumps(value, indent=2, allow_nan=False)
 
-        # A character that the terminal can not show must not end the command with a traceback.
+        # Escape characters that stdout cannot encode, instead of failing with a traceback.
         encoding = sys.stdout.encoding or "utf-8"
         printable = text.rstrip("\n").encode(encoding, "backslashreplace").decode(encoding)
         print(printable, flush=True)
 
 
 def add_json_option(parser: argparse.ArgumentParser) -> None:
-    """Let ``--json`` stand here. ``main`` looks for it in the whole command line."""
+    """Make the parser accept ``--json``. ``main`` detects the flag by scanning the whole command line."""
     parser.add_argument("--json", action="store_true", help="print one JSON value instead of text")

@@ -1,4 +1,4 @@
-"""``lmres dashboard``: a live view of a run as a local web page, on which nodes can be drained and readmitted."""
+"""``lmres dashboard``: serve a web page that shows a run live and lets the operator drain and readmit nodes."""
 
 import argparse
 import contextlib

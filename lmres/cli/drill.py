@@ -1,4 +1,4 @@
-"""``lmres drill``: cause faults in a throw-away run on this host, and check that it deals with them."""
+"""``lmres drill``: inject faults into a temporary run on this host, and check that the run recovers."""
 
 import argparse
 import shutil
@@ -44,7 +44,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def resolve_campaign(arguments: argparse.Namespace) -> Campaign:
-    """Return the campaign with the changes that the options make. Raises ConfigError."""
+    """Load the campaign and apply the command-line overrides. Raises ``ConfigError`` if the result is invalid."""
     campaign = load_campaign(arguments.campaign)
     if arguments.trace is not None and not campaign.replay:
         raise ConfigError(
@@ -69,8 +69,10 @@ def resolve_campaign(arguments: argparse.Namespace) -> Campaign:
 
 
 def override_auto_settings(policy: Policy, campaign_policy: Policy) -> Policy:
-    """Return the user's policy with the campaign's own hang timeout and capture interval where it has ``auto``. With
-    ``auto`` a drill would wait for minutes."""
+    """Replace an ``auto`` hang timeout or snapshot interval in the user's policy with the campaign's value.
+
+    The automatic values would make a drill wait for minutes.
+    """
     detection = policy.detection
     checkpoint = policy.checkpoint
     if detection.hang_timeout_s == AUTO:
@@ -81,7 +83,11 @@ def override_auto_settings(policy: Policy, campaign_policy: Policy) -> Policy:
 
 
 def summary_rows(bursts: Sequence[BurstScore], *, is_quorum: bool = False) -> list[list[str]]:
-    """Return a table with a row for each kind of fault. Times are medians, apart from the longest and the pause."""
+    """Build the summary table, with a header and one row per kind of fault.
+
+    Times are medians, except that the last time column shows the longest recovery or, in quorum mode, the longest
+    pause.
+    """
     bursts_by_kind: dict[str, list[BurstScore]] = {}
     for burst in bursts:
         if len(burst.faults) == 1:
@@ -130,7 +136,7 @@ def _format_median(times_s: Sequence[float]) -> str:
 
 
 def _format_accuracy(values: Sequence[bool | None]) -> str:
-    """Return how many are right. A fault that needs no report does not count."""
+    """Format the correct diagnoses as "N of M". None marks a fault that needs no report, and is not counted."""
     scored = [value for value in values if value is not None]
     if not scored:
         return "-"
@@ -138,7 +144,7 @@ def _format_accuracy(values: Sequence[bool | None]) -> str:
 
 
 def format_totals(result: DrillResult) -> str:
-    """Return what all faults have cost together. A right final state says nothing about that."""
+    """Format the total time and steps lost to faults, a cost that a correct final state does not reveal."""
     steps_lost = [burst.steps_lost for burst in result.bursts]
     num_faults = sum(len(burst.faults) for burst in result.bursts)
     pause_s = sum(burst.pause_s or 0.0 for burst in result.bursts)
@@ -150,7 +156,7 @@ def format_totals(result: DrillResult) -> str:
 
 
 def render(result: DrillResult, effective: Effectiveness | None, *, width: int) -> str:
-    """Format the result as text."""
+    """Format the result of a drill as text, including the goodput estimate if ``effective`` is given."""
     lines = [""]
     if result.bursts:
         lines += format_table(summary_rows(result.bursts, is_quorum=result.is_quorum), width=width)

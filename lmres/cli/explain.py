@@ -1,5 +1,8 @@
-"""``lmres explain``: look up a name in the tables from which the manual's reference is made. An installed package has
-no manual."""
+"""``lmres explain``: look up a setting, environment variable, event, metric or exit code.
+
+The installed package does not include the manual, so this command searches the tables from which the manual's reference
+pages are generated.
+"""
 
 import argparse
 from collections.abc import Iterator
@@ -20,6 +23,7 @@ HELP = f"describe {KINDS}"
 
 
 def _iter_policy_fields(section: Section, prefix: str = "") -> Iterator[tuple[str, str]]:
+    """Yield the dotted name and description of every field in a policy section and its subsections."""
     for field in fields(section):
         if isinstance(field.default, Section):
             yield from _iter_policy_fields(field.default, f"{prefix}{field.name}.")

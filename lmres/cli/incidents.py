@@ -40,13 +40,22 @@ _REMOVED_INCIDENTS_HINT = "the store keeps only the newest incidents; use --even
 
 
 def select_incidents(incidents: Sequence[Incident], incident_id: str | None, num_removed: int = 0) -> list[Incident]:
-    """Return all incidents, the last one, or the one with the wanted id. Raises ConfigError with the valid ids."""
+    """Select the incidents that the ``ID`` argument refers to.
+
+    Args:
+        incidents: All incidents, oldest first.
+        incident_id: An incident id, ``LAST`` for the newest incident, or None for all.
+        num_removed: The number of older incidents that were deleted from the store, for the error message.
+
+    Raises:
+        ConfigError: If no incident matches. The message lists the valid ids.
+    """
     if incident_id is None:
         return list(incidents)
     if incident_id == LAST:
         return list(incidents[-1:])
 
-    plan_number = incident_id.rpartition(".")[2]  # a plan for all replicas is also that of each
+    plan_number = incident_id.rpartition(".")[2]  # REPLICA.ID also matches a plan that applies to all replicas.
     matches = [
         incident
         for incident in incidents
@@ -66,7 +75,7 @@ def select_incidents(incidents: Sequence[Incident], incident_id: str | None, num
 
 
 def render_list(incidents: Sequence[Incident], width: int) -> list[str]:
-    """Format one line for each incident."""
+    """Format the incidents as a table with one row each."""
     rows = [["ID", "CLASS", "ACTION", "TOTAL", "LEVEL", "LOST", "FIRST CAUSE"]]
     for incident in incidents:
         total = "-" if incident.total_s is None else f"{incident.total_s:.2f} s"
@@ -75,7 +84,7 @@ def render_list(incidents: Sequence[Incident], width: int) -> list[str]:
 
 
 def level_cells(incident: Incident) -> tuple[str, str]:
-    """Return the level and the lost steps, for a table."""
+    """Return the table cells for an incident's resume level and lost steps."""
     steps_lost = format_optional(incident.steps_lost)
     if incident.level:
         return incident.level, steps_lost
@@ -193,7 +202,7 @@ def _phase_lines(incident: Incident, width: int) -> list[str]:
 
 
 def _is_secondary_failure(observation: Observation) -> bool:
-    """Return whether another failure has caused this one. Then only --json has its details."""
+    """Return whether the fault is a consequence of another failure. Only ``--json`` shows its full details."""
     return observation.weight == "secondary" and not observation.first
 
 
@@ -291,7 +300,15 @@ def _excluded_node_lines(incident: Incident, width: int) -> list[str]:
 def render(
     run_id: str, incidents: Sequence[Incident], problems: Sequence[Unreadable], *, show_list: bool, width: int
 ) -> str:
-    """Format the timeline of one incident. With ``listed``, format the list and the timeline of the newest."""
+    """Format the text output, which shows the timeline of the newest selected incident.
+
+    Args:
+        run_id: The id of the run.
+        incidents: The selected incidents, oldest first.
+        problems: The records or event lines that could not be decoded.
+        show_list: Whether a table of all the incidents precedes the timeline.
+        width: The output width in columns.
+    """
     if not incidents:
         lines = wrap(f"run {run_id}: no incidents", width=width)
     elif show_list:

@@ -1,4 +1,7 @@
-"""``lmres lighthouse``: serve replicas that run under separate, plain torchruns. The flags are torchft's."""
+"""``lmres lighthouse``: coordinate replicas that are launched as separate jobs with plain torchrun.
+
+The flags follow those of torchft's lighthouse.
+"""
 
 import argparse
 import signal
@@ -57,7 +60,8 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     from lmres.store.tcp.server import MAX_CONNECTIONS
 
     raise_open_file_limit(MAX_CONNECTIONS + 64)
-    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, _SHUTDOWN_SIGNALS)  # the threads inherit that
+    # Block the signals before the server starts, so that its threads inherit the mask and sigwait receives them.
+    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, _SHUTDOWN_SIGNALS)
     try:
         timeouts = {name: getattr(arguments, name) for name, *_ in _TIMING_OPTIONS}
         server = LighthouseServer(arguments.bind, arguments.min_replicas, **timeouts, secret_file=arguments.secret_file)

@@ -1,6 +1,7 @@
-"""The ``lmres`` command: run a subcommand and turn errors into exit codes.
+"""Entry point of the ``lmres`` command: dispatch to a subcommand and convert errors to exit codes.
 
-Exit codes: 0, 64 (usage or configuration), 69 (no such run), and those that a subcommand's help names.
+The exit code is 0 on success, 64 for a usage or configuration error, and 69 if the run is not found. Subcommands
+document any further codes in their help.
 """
 
 import argparse
@@ -36,7 +37,9 @@ from lmres.errors import ConfigError, LmresError
 
 
 class Command(NamedTuple):
-    """One subcommand. ``execute`` returns the exit code or raises LmresError."""
+    """A subcommand. ``configure`` adds its arguments, and ``execute`` returns its exit code or raises
+    ``LmresError``.
+    """
 
     name: str
     help: str
@@ -75,7 +78,7 @@ class Parser(argparse.ArgumentParser):
 
 
 class _VersionRequested(Exception):
-    """Like ``--help``, ``--version`` ends the reading of the arguments."""
+    """Raised by ``--version`` to stop argument parsing early, as ``--help`` does."""
 
 
 class _VersionAction(argparse.Action):
@@ -84,7 +87,7 @@ class _VersionAction(argparse.Action):
 
 
 def build_parser() -> Parser:
-    """Build the parser for all subcommands. It stores the chosen one in ``namespace.command``."""
+    """Build the parser for all subcommands. Parsing stores the selected ``Command`` in ``namespace.command``."""
     parser = Parser("lmres", "Launch, monitor and control fault-tolerant training runs.")
     add_json_option(parser)
     parser.add_argument("-V", "--version", action=_VersionAction, nargs=0, help="print the version of lmres")
@@ -107,7 +110,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     try:
         arguments = build_parser().parse_args(argv)
         command: Command = arguments.command
-        if command.name == "run":  # a --json in its command is not for lmres
+        if command.name == "run":  # A --json inside the wrapped command belongs to that command.
             lmres_argv = argv[: len(argv) - len(arguments.wrapped_command)]
             output = CommandOutput(json="--json" in lmres_argv)
         return command.execute(arguments, output)

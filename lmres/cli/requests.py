@@ -1,4 +1,4 @@
-"""``lmres drain``, ``readmit``, ``rehearse``, ``rollback`` and ``stop``: ask a run for something."""
+"""``lmres drain``, ``readmit``, ``rehearse``, ``rollback`` and ``stop``: submit an operator's request to a run."""
 
 import argparse
 import getpass
@@ -25,7 +25,11 @@ MAX_REASON_CHARS = 300
 
 
 def validate_reason(text: str | None, default: str) -> str:
-    """Return the reason, or the default. Raises ConfigError if it is not one line of limited length."""
+    """Validate and strip the value of ``--reason``, or return ``default`` if it is None.
+
+    Raises:
+        ConfigError: If the text is blank, too long, or not a single printable line.
+    """
     if text is None:
         return default
     if not text.strip() or not text.isprintable() or len(text) > MAX_REASON_CHARS:
@@ -35,7 +39,7 @@ def validate_reason(text: str | None, default: str) -> str:
 
 
 def resolve_reason(text: str | None, command: str) -> str:
-    """Return the reason that was given, or the command with its user and host. Raises ConfigError."""
+    """Apply ``validate_reason`` with a default that names the command, the user and the host."""
     try:
         user = getpass.getuser()
     except (OSError, KeyError, ImportError):

@@ -1,4 +1,4 @@
-"""``lmres run``: protect the training that a command starts (``lmres.prefix``)."""
+"""``lmres run``: run a training command with fault tolerance. ``lmres.prefix`` implements the launch."""
 
 import argparse
 import os
@@ -80,7 +80,8 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
     request = _build_request(arguments)
     launcher, _ = find_launcher(command)
     is_plain_python = Path(command[0]).name.startswith("python") and not launcher
-    if request.is_worker or (is_plain_python and not arguments.alone):  # several torchruns may share a host
+    # Launchers are exempt from this check, because several torchrun processes may share a host.
+    if request.is_worker or (is_plain_python and not arguments.alone):
         check_one_task_per_host(os.environ)
 
     if request.is_worker:
@@ -96,6 +97,14 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
 
 
 def _print_dry_run(request: RunRequest, command: Sequence[str], output: CommandOutput, *, is_alone: bool) -> None:
+    """Print the torchrun command line that would be run.
+
+    Args:
+        request: The options of ``lmres run``.
+        command: The command to launch. Unless it calls torchrun directly, only an example can be printed.
+        output: Prints the result.
+        is_alone: Whether ``--alone`` was given.
+    """
     from lmres.prefix.rewrite import dry_run
 
     launcher, launcher_args = find_launcher(command)
@@ -113,7 +122,10 @@ def _print_dry_run(request: RunRequest, command: Sequence[str], output: CommandO
 
 
 def _build_request(arguments: argparse.Namespace) -> RunRequest:
-    """Check the options before anything starts. Paths become absolute, because a script may change its folder."""
+    """Validate the options before anything is launched, and collect them in a ``RunRequest``.
+
+    Paths are made absolute, because the wrapped command may change its working directory.
+    """
     policy = arguments.policy
     checkpoints = arguments.checkpoints
     for option, value in (("--policy", policy), ("--checkpoints", checkpoints), ("--id", arguments.id)):
@@ -138,7 +150,14 @@ def _build_request(arguments: argparse.Namespace) -> RunRequest:
 
 
 def _wrap_in_torchrun(command: Sequence[str], option: str) -> list[str]:
-    """Return the torchrun command that starts this worker. Workers start warm if it names their Python itself."""
+    """Build a torchrun command line that launches ``command`` as a worker, with the additional torchrun ``option``.
+
+    For a plain Python invocation, this sets ``PYTHON_EXEC`` and lets torchrun start the interpreter, which enables warm
+    starts. Other executables run with ``--no-python``.
+
+    Raises:
+        ConfigError: If the command is itself a launcher, or cannot be found.
+    """
     launcher, _ = find_launcher(command)
     if launcher:
         if launcher.startswith(("torch", "accelerate")):

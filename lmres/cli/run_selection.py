@@ -1,4 +1,8 @@
-"""Select the run that a command is about, by torchrun's options or variables, or among those of ``lmres run``."""
+"""Determine which run a subcommand operates on.
+
+The run is specified by torchrun's ``--rdzv-*`` options or ``PET_RDZV_*`` variables, or is discovered among the runs
+that ``lmres run`` started on this host.
+"""
 
 import argparse
 import os
@@ -25,7 +29,11 @@ def add_run_options(parser: argparse.ArgumentParser) -> None:
 
 
 def select_run(arguments: argparse.Namespace, env: Mapping[str, str] = os.environ) -> RunAddress:
-    """Read the selected run from the arguments and the environment. Raises ConfigError for wrong values."""
+    """Resolve the run's address from the arguments, the environment and the runs on this host.
+
+    Raises:
+        ConfigError: If no run is selected, the selection is ambiguous, or a value is invalid.
+    """
     endpoint = arguments.rdzv_endpoint or env.get("PET_RDZV_ENDPOINT") or None
     run_id = resolve_run_id(arguments, env)
     store_conf = {key: value for key, value in resolve_rdzv_conf(arguments, env).items() if key in STORE_KEYS}
@@ -44,11 +52,15 @@ def select_run(arguments: argparse.Namespace, env: Mapping[str, str] = os.enviro
 
     if arguments.store_type:
         store_conf["store_type"] = arguments.store_type
-    return RunAddress(endpoint, run_id or "none", store_conf)  # torchrun's default
+    return RunAddress(endpoint, run_id or "none", store_conf)  # "none" is torchrun's default run id.
 
 
 def _find_local_run(endpoint: str | None, run_id: str | None) -> LocalRun | None:
-    """Return the run of ``lmres run`` on this host that fits. Of several, it is the one started in this folder."""
+    """Find a matching run that ``lmres run`` started on this host, preferring one from the current directory.
+
+    Raises:
+        ConfigError: If several run ids match equally well.
+    """
     runs = [run for run in local_runs() if run_id in (None, run.run_id)]
     runs = [run for run in runs if endpoint in (None, run.endpoint, *run.endpoint.split(";"))]
     for index, folder in enumerate(context_dirs()):
@@ -65,12 +77,12 @@ def _find_local_run(endpoint: str | None, run_id: str | None) -> LocalRun | None
 
 
 def resolve_rdzv_conf(arguments: argparse.Namespace, environ: Mapping[str, str]) -> Mapping[str, str]:
-    """Return the keys of ``--rdzv-conf``."""
+    """Parse ``--rdzv-conf`` into a mapping, falling back to ``PET_RDZV_CONF``."""
     if arguments.rdzv_conf is not None:
         return split_conf(arguments.rdzv_conf)
     return split_conf(environ.get("PET_RDZV_CONF", ""))
 
 
 def resolve_run_id(arguments: argparse.Namespace, environ: Mapping[str, str]) -> str | None:
-    """Return the run id that was given, or None."""
+    """Return the run id from ``--rdzv-id`` or ``PET_RDZV_ID``, or None if neither is set."""
     return arguments.rdzv_id or environ.get("PET_RDZV_ID") or None

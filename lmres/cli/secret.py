@@ -1,4 +1,4 @@
-"""``lmres secret``: make the file that lets only the agents of a run take part in it."""
+"""``lmres secret``: generate the shared secret file that authenticates the agents of a run."""
 
 import argparse
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""``lmres simulate``: play a planned run, and recommend its number of standbys, its intervals and its mode."""
+"""``lmres simulate``: simulate a planned run, and recommend a standby count, checkpoint intervals and a mode."""
 
 from __future__ import annotations
 
@@ -37,16 +37,19 @@ MAX_NODES = 100_000
 MIN_RUNS = 10
 MAX_RUNS = 200
 TARGET_TOTAL_FAULTS = 10_000
-"""In all random runs together, if their number allows it. Runs with many faults differ less, so fewer are enough."""
+"""Target number of faults across all simulated runs, subject to ``MIN_RUNS`` and ``MAX_RUNS``.
+
+Runs with many faults vary less, so fewer of them are needed.
+"""
 MAX_TOTAL_FAULTS = 2_000_000
 COLORS = ("#bbbbbb", "#0072b2", "#e69f00", "#d55e00", "#cc79a7", "#009e73", "#56b4e9", "#f0e442", "#000000")
-"""Colors that stay apart for color-blind readers (Okabe and Ito)."""
+"""A palette that color-blind readers can distinguish (Okabe and Ito)."""
 PLOT_HEIGHT = 320
 MARGIN_LEFT = 60
 MARGIN_TOP = 50
 BAR_SPACING = 70
 MAX_BAR_RATIO = 3.0
-"""A bar that is more times higher than the lowest one is cut, so that the others can be compared."""
+"""Bars are clipped at this multiple of the shortest bar, so that the shorter bars remain comparable."""
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
@@ -122,7 +125,11 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def parse_rates(specs: Sequence[str]) -> dict[str, float]:
-    """Return the rates by kind. Raises ConfigError."""
+    """Parse the presets and ``KIND=RATE`` values of ``--rates`` into failure rates by kind. Later values win.
+
+    Raises:
+        ConfigError: If a preset or kind is unknown, or a rate is invalid.
+    """
     rates: dict[str, float] = {}
     for spec in specs:
         kind, separator, value = spec.partition("=")
@@ -149,13 +156,17 @@ class _BenchFault(msgspec.Struct):
 
 
 class _BenchReport(msgspec.Struct):
-    """What is needed of the output of ``lmres bench --json``."""
+    """The subset of the output of ``lmres bench --json`` that the simulation uses."""
 
     faults: dict[str, _BenchFault]
 
 
 def _read_bench_restart_s(path: str) -> float | None:
-    """Return the restart time in this file, None if it has none. Raises ConfigError."""
+    """Read the median restart time from saved ``lmres bench --json`` output, or return None if it has none.
+
+    Raises:
+        ConfigError: If the file cannot be read or has another format.
+    """
     try:
         report = msgspec.json.decode(Path(path).read_bytes(), type=_BenchReport)
     except OSError as error:
@@ -170,7 +181,11 @@ def _read_bench_restart_s(path: str) -> float | None:
 def _make_fault_sampler(
     arguments: argparse.Namespace, rates: Mapping[str, float]
 ) -> Callable[[int], list[list[Fault]]]:
-    """Return a function that gives the faults of so many hosts in each of the random runs. Raises ConfigError."""
+    """Return a function that, given a number of hosts, samples a chronological list of faults for each simulated run.
+
+    Raises:
+        ConfigError: If the simulation would exceed ``MAX_TOTAL_FAULTS``.
+    """
     days = arguments.days
     trace = read_trace() if "trace" in arguments.rates else ()
     trace_rate = len(trace) / TRACE_SERVERS / TRACE_DAYS
@@ -197,7 +212,7 @@ def _make_fault_sampler(
 def _build_planned_run(
     arguments: argparse.Namespace, rates: Mapping[str, float], measured_restart_s: float | None
 ) -> PlannedRun:
-    """Describe the run to simulate. Its restart time is the given one, else the measured one, else an estimate."""
+    """Build the run to simulate. Its restart time is ``--restart-s``, else the measured time, else an estimate."""
     startup_s = RESTART_S
     if arguments.bench:
         startup_s = _read_bench_restart_s(arguments.bench) or RESTART_S
@@ -253,12 +268,12 @@ def _format_percent(fraction: float) -> str:
 
 
 def _lost_time_by_cause(row: SimulationResult) -> dict[str, float]:
-    """Return the lost time of the run by source, if it can be seen at all."""
+    """Return the fraction of time lost to each cause, omitting fractions that would be displayed as zero."""
     return {cause: fraction for cause, fraction in row.lost.items() if fraction >= 0.00005}
 
 
 def render(run: PlannedRun, advice: SizingAdvice, *, width: int) -> str:
-    """Format the recommendation, a row for each number of standbys, and where the time goes."""
+    """Format the recommendation, a table with one row per standby count, and a breakdown of the lost time."""
     rows = [["standbys", "mode", "goodput", "bad run", "work of all hosts", "waits for a standby", "run ends"]]
     for row in advice.rows:
         standbys = str(row.standbys)
@@ -307,11 +322,14 @@ def _format_footnotes(run: PlannedRun, advice: SizingAdvice) -> list[str]:
     ]
 
 
-# -- the picture: stacked bars as SVG, which any browser shows --------------------------------------------------------
+# -- Stacked bar chart, in SVG so that any browser can display it ------------------------------------------------------
 
 
 def _render_svg(run: PlannedRun, advice: SizingAdvice) -> str:
-    """Draw a bar for each number of standbys. Above each is its sum in percent, with an arrow if the bar is cut."""
+    """Draw the unused host time as one stacked bar per standby count.
+
+    Each bar is labeled with its total in percent, and with an arrow if it is clipped.
+    """
     bars = [_unused_host_time(run, row) for row in advice.rows]
     causes = list(dict.fromkeys(cause for bar in bars for cause in bar))
     colors = dict(zip(causes, COLORS, strict=False))
@@ -365,5 +383,15 @@ def _unused_host_time(run: PlannedRun, row: SimulationResult) -> dict[str, float
 
 
 def _svg_text(x: float, y: float, text: str, *, size: int = 12, weight: str = "normal", anchor: str = "start") -> str:
+    """Return an SVG ``<text>`` element.
+
+    Args:
+        x: The horizontal position of the anchor.
+        y: The vertical position of the baseline.
+        text: The content, which this function escapes.
+        size: The font size in pixels.
+        weight: The value of ``font-weight``.
+        anchor: The value of ``text-anchor``.
+    """
     style = f'font-size="{size}" font-weight="{weight}" text-anchor="{anchor}"'
     return f'<text x="{x:.1f}" y="{y:.1f}" {style}>{escape(text)}</text>'

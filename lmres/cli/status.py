@@ -35,7 +35,7 @@ MAX_LISTED = 10
 CHART_COLUMNS = 60
 CHART_ROWS = 4
 CHART_GLYPHS = "_-'"
-"""The heights within a row. They are ASCII, so every terminal and every log shows them."""
+"""Glyphs for the three heights within a chart row. They are ASCII, so that any terminal or log can display them."""
 MAX_RECENT_INCIDENTS = 5
 INTERVAL_REASONS: dict[IntervalReason, str] = {
     "unmeasured": "this cost is still being measured",
@@ -156,7 +156,7 @@ def _format_world_size(status: RunStatus, min_nodes: int) -> str:
 
 def _format_replay_coverage(status: RunStatus, coverage: float) -> str:
     if coverage:
-        percent = round(coverage * 10_000) // 10 / 10  # rounded down, so 100% means all
+        percent = round(coverage * 10_000) // 10 / 10  # Round down, so that 100% means full coverage.
         text = f"covers {percent:g}% of the model (by parameters, minimum over all ranks)"
     else:
         text = "covers 0% of the model so far: at least one rank has not checked any layer"
@@ -214,7 +214,7 @@ def replica_lines(status: RunStatus, width: int) -> list[str]:
 
 
 def format_resume(resume: LastResume) -> str:
-    """Say how the last try went."""
+    """Describe the outcome of the last resume attempt in one line."""
     if resume.generation is None:
         if resume.level == "none":
             return "none: the training state is not saved"
@@ -248,7 +248,7 @@ def format_loss(losses: LossHistory) -> str:
 
 
 def format_lag(lag: MeasuredLag) -> str:
-    """Say what a fault would have cost lately, at worst."""
+    """Format the most training time and steps that a fault would recently have cost."""
     return f"up to {lag.lag_s:.1f} s, {pluralize(lag.lag_steps, 'step')}"
 
 
@@ -266,10 +266,10 @@ def _node_lines(status: RunStatus, width: int) -> list[str]:
 
     live_nodes = [node for node in status.nodes if node.role != "gone"]
     distinct_kernels = {node.kernel for node in live_nodes if node.kernel}
-    if len(distinct_kernels) > 1:  # a cause of stragglers and of failing collectives
+    if len(distinct_kernels) > 1:  # Mixed kernel versions can cause stragglers and failing collectives.
         kernels = ", ".join(f"{node.node_id} {node.kernel}" for node in live_nodes if node.kernel)
         lines += ["", *wrap(f"kernels differ: {kernels}", width=width)]
-    if status.state in TERMINAL_STATES:  # no worker starts again, and no vault keeps a state
+    if status.state in TERMINAL_STATES:  # The workers and vaults of a finished run are gone.
         return lines
 
     lines += _worker_pid_lines(live_nodes, width)
@@ -340,7 +340,8 @@ def _vault_lines(nodes: Sequence[NodeStatus], width: int, *, is_recovering: bool
     if not vaults:
         return []
 
-    # A standby has no state of its own to copy, and in a recovery a vault may still count a lost holder.
+    # Hide the copy count for a standby, which has no state to replicate, and during a recovery, when a vault may still
+    # count the copy on a lost node.
     replicated_nodes = {node.node_id for node in nodes if node.role == "active" and not is_recovering}
     rows = [["STATE IN MEMORY", "RESTORABLE", "VERIFIED", "COPIES", "USED", "LIMIT", "DURABLE STEP"]]
     for node_id, vault in vaults:
@@ -392,7 +393,7 @@ def _memory_lines(vaults: Sequence[tuple[str, VaultSummary]], width: int) -> lis
 
 
 def _cost_lines(status: RunStatus, width: int) -> list[str]:
-    """Show the interval of snapshots and its reason, what a failure would cost, and how long the program waits."""
+    """Format the snapshot interval and its reason, the expected cost of a failure, and the measured overhead."""
     vaults = _active_vaults(status)
     choices = [vault.interval_choice for vault in vaults if vault.interval_choice is not None]
     if status.waiting_share is None or not choices:
@@ -467,7 +468,7 @@ def format_heartbeat_age(node: NodeStatus) -> str:
 
 
 def unreadable_lines(records: Sequence[Unreadable], width: int) -> list[str]:
-    """Format the unreadable records, ``MAX_LISTED`` at most."""
+    """Format a list of up to ``MAX_LISTED`` unreadable records."""
     entries = [f"{record.key}: {record.problem}" for record in records[:MAX_LISTED]]
     lines = _bullet_section(f"{len(records)} unreadable (ignored)", entries, width)
     if len(records) > MAX_LISTED:
@@ -476,7 +477,10 @@ def unreadable_lines(records: Sequence[Unreadable], width: int) -> list[str]:
 
 
 def chart_lines(history: StepHistory, width: int) -> list[str]:
-    """Return the chart, the newest incidents and an empty line. Returns nothing before the first step."""
+    """Draw an ASCII chart of steps over time, followed by the recent incidents and a blank line.
+
+    The result is empty until the run has completed a step.
+    """
     points = history.points
     if not points:
         return []

@@ -1,7 +1,8 @@
-"""Format text for a terminal: clean, cut, wrap, and align in columns.
+"""Format text for a terminal: escaping, truncation, wrapping and tables.
 
-Text from a store or a file may contain control characters. ``cut``, ``wrap`` and ``table`` escape them, so every line
-with such text must go through one of these. JSON output does not need this, because it is escaped to ASCII.
+Text from the store or from a file may contain control characters, so it must pass through ``sanitize`` before it is
+printed. ``truncate``, ``wrap`` and ``format_table`` do this themselves. JSON output is exempt, because it is escaped to
+ASCII.
 """
 
 import shutil
@@ -18,7 +19,7 @@ _COLUMN_GAP = "  "
 
 
 def output_width() -> int:
-    """Return the output width: that of the terminal, from 72 to 200 columns, or 100 without a terminal."""
+    """Return the terminal's width clamped to 72-200 columns, or ``DEFAULT_WIDTH`` if stdout is not a terminal."""
     if not sys.stdout.isatty():
         return DEFAULT_WIDTH
     terminal_width = shutil.get_terminal_size(fallback=(DEFAULT_WIDTH, 24)).columns
@@ -37,7 +38,7 @@ def sanitize(value: object) -> str:
 
 
 def truncate(text: str, width: int) -> str:
-    """Clean the text, cut it to the width, and mark the cut with '..'."""
+    """Sanitize the text and shorten it to ``width`` characters, ending with ".." if it was too long."""
     text = sanitize(text)
     if len(text) <= width:
         return text
@@ -45,7 +46,14 @@ def truncate(text: str, width: int) -> str:
 
 
 def wrap(text: str, *, width: int, indent: str = "", hanging: str | None = None) -> list[str]:
-    """Clean the text and wrap it to lines of at most ``width`` columns. A longer word is broken."""
+    """Sanitize the text and wrap it into one or more lines.
+
+    Args:
+        text: The text to wrap.
+        width: The maximum line length, including the indentation. Longer words are broken.
+        indent: The prefix of the first line.
+        hanging: The prefix of the remaining lines. Defaults to ``indent``.
+    """
     if hanging is None:
         hanging = indent
     lines = textwrap.wrap(sanitize(text), width, initial_indent=indent, subsequent_indent=hanging)
@@ -53,19 +61,26 @@ def wrap(text: str, *, width: int, indent: str = "", hanging: str | None = None)
 
 
 def wrap_item(text: str, width: int, depth: int) -> list[str]:
-    """Wrap the text, indented by ``depth``. Its further lines are indented by two more."""
+    """Wrap a list item, indenting its first line by ``depth`` spaces and the remaining lines by two more."""
     return wrap(text, width=width, indent=" " * depth, hanging=" " * (depth + 2))
 
 
 def format_optional(value: object) -> str:
-    """Format a value for a cell: "-" if it is not known."""
+    """Format a value for a table cell, showing None as "-"."""
     return "-" if value is None else str(value)
 
 
 def format_table(
     rows: Sequence[Sequence[str]], *, width: int, shrink: Sequence[int] = (), indent: str = ""
 ) -> list[str]:
-    """Clean the cells and align them in columns. If they are too wide, cut the widest of the columns in ``shrink``."""
+    """Sanitize the cells and align them in columns, returning one line per row.
+
+    Args:
+        rows: The rows, including the header. All must have the same number of cells.
+        width: The target width. The table exceeds it if the columns cannot shrink enough.
+        shrink: The indices of the columns that may be truncated to fit. The widest is truncated first.
+        indent: The prefix of every line.
+    """
     rows = [[truncate(cell, _MAX_CELL_WIDTH) for cell in row] for row in rows]
     num_columns = len(rows[0])
     widths = [max(len(row[column]) for row in rows) for column in range(num_columns)]
@@ -90,7 +105,7 @@ def format_seconds(value: float | None) -> str:
 
 
 def format_duration(seconds: float) -> str:
-    """Format a time in the largest unit of which it has two."""
+    """Format a duration in days, hours, minutes or seconds, using the largest unit that gives at least 2."""
     for unit, length_s in (("days", 86_400), ("hours", 3600), ("minutes", 60)):
         if seconds >= 2 * length_s:
             return f"{seconds / length_s:.0f} {unit}"
@@ -98,7 +113,10 @@ def format_duration(seconds: float) -> str:
 
 
 def format_timestamp(unix_s: float, now_s: float | None = None) -> str:
-    """Format a time in this host's zone. With ``now_s`` it is short: no zone, and a date only for another day."""
+    """Format a Unix time in the local time zone.
+
+    If the current time ``now_s`` is given, use a short form that omits the zone, and also the date if it is today.
+    """
     local_time = time.localtime(unix_s)
     if now_s is None:
         return time.strftime("%Y-%m-%d %H:%M:%S %Z", local_time)

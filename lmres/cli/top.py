@@ -33,26 +33,36 @@ from lmres.system.formatting import format_step_ranges
 HELP = "show a live view of a run in the terminal; press q to quit"
 REFRESH_S = 1.0
 INITIAL_SAMPLING_S = 2.0
-"""After this time the ages of heartbeats and the speed are known."""
+"""How long to observe the run before printing a single frame, so that heartbeat ages and the step rate are known."""
 MAX_INCIDENTS = 5
 MIN_NODE_LINES = 4
-"""Warnings leave so many lines for the nodes."""
+"""Number of lines reserved for the node table when there are many warnings."""
 MIN_DETAIL_WIDTH = 60
-"""A narrower terminal shows no notes, levels and causes."""
+"""Minimum terminal width for showing node notes, resume levels and incident causes."""
 STALE_HEARTBEAT_S = 3.0
-"""A heartbeat that is older stands out."""
+"""Heartbeat age above which a node is highlighted."""
 QUIT_KEYS = (b"q", b"Q", b"\x1b", b"\x04", b"")
-"""q, Escape, Ctrl-D, and a terminal that is gone. Ctrl-C is a signal."""
+"""Inputs that quit: q, Escape, Ctrl-D, and the empty read from a closed terminal. Ctrl-C arrives as a signal."""
 NON_BREAKING_SPACE = "\xa0"
 BARS = "▁▂▃▄▅▆▇█"
 ASCII_BARS = "_.,-~*'^"
 ACTION_MARKERS = {"repeated": "r", "rolled_back": "<", "reported": "?", "left_out": "x", "stopped": "#"}
-"""What was done with steps. In a column with several, the last one shows."""
+"""The loss chart's marker for each ``LossMark.action``. Later entries take precedence within a column."""
 HEALTH_STYLES = {"ok": "bold green", "warning": "bold yellow", "stopped": "bold", "failed": "bold red"}
 
 
 def render(view: LiveView, incidents: Sequence[Incident], width: int, height: int) -> list[tuple[str, str]]:
-    """Return the lines for a terminal of this size, each with its style. All text is cleaned."""
+    """Lay out one frame of the display.
+
+    Args:
+        view: The current view of the run.
+        incidents: The run's incidents, oldest first.
+        width: The terminal's width in columns.
+        height: The terminal's height in lines.
+
+    Returns:
+        The sanitized text and the ``rich`` style of each line.
+    """
     status = view.status
     header = _header_lines(view, width)
     summary = _with_style(_summary_lines(view, width), "")
@@ -118,14 +128,13 @@ def _metric_lines(view: LiveView, width: int) -> list[str]:
 
 
 def _wrap_fields(texts: Iterable[str], width: int) -> list[str]:
-    joined = "   ".join(
-        text.replace(" ", NON_BREAKING_SPACE) for text in texts
-    )  # non-breaking spaces keep each text on one line
+    """Join the texts and wrap the result, using non-breaking spaces to keep each text on one line."""
+    joined = "   ".join(text.replace(" ", NON_BREAKING_SPACE) for text in texts)
     return [line.replace(NON_BREAKING_SPACE, " ") for line in textwrap.wrap(joined, width)]
 
 
 def _loss_lines(losses: LossHistory, width: int) -> list[str]:
-    """Draw the highest loss of the steps in each column, and below it what was done with them."""
+    """Draw a sparkline of the highest loss per column, with a row of ``ACTION_MARKERS`` and a legend below it."""
     num_columns = min(status_format.CHART_COLUMNS, width)
     bars = _loss_bars(losses, num_columns)
 
@@ -190,7 +199,7 @@ def _loss_bars(losses: LossHistory, num_columns: int) -> dict[int, str]:
 
 
 def _node_lines(status: RunStatus, width: int, max_lines: int) -> list[tuple[str, str]]:
-    """Format a line for each node, as far as there is room. Nodes that need attention come first if there is not."""
+    """Format the node table. If it exceeds ``max_lines``, nodes that need attention take priority."""
     visible_nodes: Sequence[NodeStatus] = status.nodes
     if len(status.nodes) >= max_lines:
         by_urgency = sorted(status.nodes, key=needs_attention, reverse=True)
@@ -275,14 +284,18 @@ def _incident_lines(incidents: Sequence[Incident], history: StepHistory, width: 
 
 
 def _fit_table(rows: Sequence[Sequence[str]], width: int) -> list[str]:
-    """Align the columns. In a narrow terminal the last one is cut first."""
+    """Format a table that never exceeds ``width``, truncating the last column first."""
     last_column = len(rows[0]) - 1
     return [truncate(line, width) for line in format_table(rows, width=width, shrink=(last_column,))]
 
 
 @contextlib.contextmanager
 def _keyboard_input() -> Iterator[list[int]]:
-    """Yield the terminal from which single keys can be read, in a list that is empty without one."""
+    """Put stdin into cbreak mode, so that single key presses can be read.
+
+    Yields:
+        A list with stdin's file descriptor, or an empty list if stdin is not a terminal.
+    """
     with contextlib.ExitStack() as stack:
         terminals = []
         if sys.stdin.isatty():
@@ -304,7 +317,7 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
 
 
 def _show(live: LiveRun) -> None:
-    """Show the run until it ends or the user leaves. Without a terminal, print it once."""
+    """Refresh the display until the run ends or the user quits. If stdout is not a terminal, print one frame."""
     try:
         from rich.console import Console
         from rich.live import Live
@@ -316,14 +329,14 @@ def _show(live: LiveRun) -> None:
     def render_frame() -> Text:
         height = console.height if console.is_terminal else sys.maxsize
         lines = render(live.view, live.incidents, console.width, height)
-        return Text("\n").join(Text(line, style) for line, style in lines)  # never read as markup
+        return Text("\n").join(Text(line, style) for line, style in lines)  # Text objects are never parsed as markup.
 
     if not console.is_terminal:
         time.sleep(INITIAL_SAMPLING_S)
         console.print(render_frame())
         return
 
-    for signum in (signal.SIGTERM, signal.SIGHUP):  # like Ctrl-C, so that the terminal gets its screen back
+    for signum in (signal.SIGTERM, signal.SIGHUP):  # Handle these like Ctrl-C, so that the terminal is restored.
         signal.signal(signum, signal.default_int_handler)
 
     with contextlib.suppress(KeyboardInterrupt), _keyboard_input() as terminals:

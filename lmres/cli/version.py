@@ -1,4 +1,4 @@
-"""``lmres version``: print the versions that a problem report needs."""
+"""``lmres version``: print the versions to include in a bug report."""
 
 import argparse
 import platform

@@ -1,5 +1,5 @@
-"""The web page of ``lmres dashboard`` and ``lmres incidents --html``, and recoveries in Chrome's trace format.
+"""The web page of ``lmres dashboard`` and ``lmres incidents --html``, and the export of recoveries as Chrome traces.
 
-Both use the same page: its script builds everything from data. In a file the data are part of the page. From a server
-the script asks for them every second.
+Both commands use the same page, which ``page.js`` renders from JSON data. A static report embeds the data in the HTML
+file, whereas the live dashboard polls its server once per second.
 """

@@ -1,10 +1,10 @@
 "use strict";
-// Builds the page from data: those within the page, or those of its server, which are asked for every second.
-// All text from other hosts becomes text nodes and plain attributes, never markup.
+// Renders the page from JSON data, which is either embedded (static report) or polled every second (live dashboard).
+// Text from other hosts is untrusted. It is inserted only as text nodes and plain attributes, never as markup.
 
 const PHASES = ["detect", "decide", "stop", "rendezvous", "start", "restore", "first_step"];
-const MAX_NODES = 5; // in the timeline of a recovery; the slowest
-const LATE_HEARTBEAT_S = 3; // an older heartbeat stands out
+const MAX_NODES = 5; // A recovery's timeline shows only the slowest nodes.
+const LATE_HEARTBEAT_S = 3; // Older heartbeats are highlighted.
 const ACTION_LABELS = {
   restart: "workers restarted",
   replace: "node replaced",
@@ -13,8 +13,8 @@ const ACTION_LABELS = {
   pending: "no plan yet",
 };
 const HEALTH_ICONS = {ok: "●", warning: "▲", stopped: "■", failed: "✕"};
-const MAX_LEGEND_ITEMS = 6; // below the chart; the newest
-const MARK_LABELS = { // with steps, after bad numbers
+const MAX_LEGEND_ITEMS = 6; // A chart's legend lists only the newest entries.
+const MARK_LABELS = { // Labels for the step ranges that a numerical fault or a rollback affected.
   repeated: "repeated",
   rolled_back: "rolled back",
   left_out: "skipped",
@@ -35,7 +35,7 @@ const pluralize = (count, noun, plural = `${noun}s`) => `${formatNumber(count)} 
 const formatLostSteps = (steps) => isSet(steps) && `${pluralize(steps, "step")} lost`;
 const formatDay = (time) => new Date(time * 1000).toLocaleDateString("en", {month: "short", day: "numeric"});
 
-// In the browser's zone. The date is left out on the day of `now`.
+// Format a Unix time in the browser's time zone, omitting the date if it is the same day as `now`.
 function formatTime(time, now, timeStyle = "medium") {
   const isToday = isSet(now) && Math.abs(now - time) < DAY_S && formatDay(time) === formatDay(now);
   const timeOfDay = new Date(time * 1000).toLocaleTimeString("en-GB", {timeStyle});
@@ -56,9 +56,10 @@ function formatDuration(total) {
   return minorCount ? `${major} ${minorCount} ${minorUnit}` : major;
 }
 
-// -- elements ---------------------------------------------------------------------------------------------------------
+// -- DOM helpers ------------------------------------------------------------------------------------------------------
 
-// h("p.note", {id: "x"}, "text", other) makes <p class="note" id="x">. Children that are null or false are left out.
+// Create an element. For example, h("p.note", {id: "x"}, "text") returns <p class="note" id="x">text</p>. Children that
+// are null or false are skipped.
 function h(selector, attributes, ...children) {
   const [name, ...classes] = selector.split(".");
   const element = SVG_TAGS.includes(name)
@@ -71,7 +72,8 @@ function h(selector, attributes, ...children) {
   return element;
 }
 
-// Make an element equal to a new one, but keep what has not changed. So the focus, selected text and opened parts stay.
+// Update a DOM node to match `desired`. Unchanged nodes are reused, which preserves the focus, the text selection and
+// expanded sections.
 function patchNode(current, desired) {
   if (current.nodeName !== desired.nodeName || current.id !== desired.id) {
     current.replaceWith(desired);
@@ -125,7 +127,8 @@ function render(...parts) {
   if (focused !== document.activeElement && focused.isConnected) focused.focus();
 }
 
-// The page's policy allows no style attributes, only this way. The values are shares of the parent.
+// Set an element's position and size as fractions of its parent. The Content-Security-Policy forbids style attributes,
+// so the values are assigned through element.style.
 function positioned(element, shares) {
   for (const [side, share] of Object.entries(shares)) element.style[side] = `${share * 100}%`;
   return element;
@@ -135,7 +138,7 @@ const tag = (text, kind = "") => h(`span.tag${kind}`, null, text);
 const definition = ([name, ...value]) => h("div", null, h("dt", null, name), h("dd", null, value));
 const definitionList = (pairs) => h("dl.facts", null, pairs.map(definition));
 
-// -- incidents --------------------------------------------------------------------------------------------------------
+// -- Incidents --------------------------------------------------------------------------------------------------------
 
 function incidentList(incidents) {
   const newestFirst = [...incidents].reverse();
@@ -262,7 +265,7 @@ function evidenceItem(item) {
     workerOutput(item));
 }
 
-// The traceback of an exception, or what a crashed worker printed last. It is closed if another failure was the cause.
+// Render a worker's traceback or last output, collapsed if its failure was a consequence of another one.
 function workerOutput(item) {
   const lines = item.exception ? item.exception.last_lines : item.output;
   if (!lines.length) return null;
@@ -278,7 +281,7 @@ function rank0Section(incident) {
 
 const codeBlock = (lines, name) => h("pre", {tabindex: "0", "aria-label": `Lines: ${name}`}, lines.join("\n"));
 
-// What the workers were doing. The stack of a blamed one is open.
+// Render what each worker was doing. Blamed workers come first, with their stacks expanded.
 function activitySection(incident) {
   if (!incident.workers.length) return null;
 
@@ -323,9 +326,9 @@ function planSection(incident) {
   return h("section", null, h("h3", null, "Plan"), definitionList(rows.filter(Boolean)));
 }
 
-// -- the chart --------------------------------------------------------------------------------------------------------
+// -- Charts -----------------------------------------------------------------------------------------------------------
 
-// The first of 1, 2, 5, 10, 20 and so on that is at least so large.
+// Round `target` up to 1, 2 or 5 times a power of ten, for use as a tick interval.
 function niceInterval(target, minimum = 1) {
   const power = 10 ** Math.floor(Math.log10(Math.max(target, minimum)));
   return power * [1, 2, 5, 10].find((factor) => factor * power >= target);
@@ -337,7 +340,7 @@ function multiples(size, low, high) {
   return Array.from({length: last - first + 1}, (_, index) => (first + index) * size);
 }
 
-// Round clock times between start and end, far enough apart for their texts.
+// Return [time, label] ticks at round local times, spaced so that the labels do not overlap.
 function timeTicks(start, end, pixels) {
   const secondsPerPixel = (end - start) / pixels;
   const labelPixels = formatDay(start) === formatDay(end) ? 75 : 100;
@@ -354,7 +357,7 @@ function timeTicks(start, end, pixels) {
     .map((time) => [time, label(time)]);
 }
 
-// The points are shares of the width and the height.
+// Draw a line through [x, y] points, given as fractions of the plot's width and height.
 function svgLine(points) {
   const texts = points.map(([x, y]) => `${(x * 1000).toFixed(1)},${(1000 - y * 1000).toFixed(1)}`);
   return h("svg", {viewBox: "0 0 1000 1000", preserveAspectRatio: "none"}, h("polyline", {points: texts.join(" ")}));
@@ -396,7 +399,7 @@ function stepChart({points, interruptions, removed}) {
 }
 
 function incidentBands(interruptions, x, pixels) {
-  let lastLabelX = Infinity; // an incident's name is left out where that of a newer one is
+  let lastLabelX = Infinity; // An incident's label is omitted if it would overlap the label of a newer incident.
   return [...interruptions].reverse().map((incident) => {
     const left = x(incident.time);
     const right = Math.min(1, x(incident.time + incident.total_s));
@@ -491,9 +494,9 @@ function lossChart({points, abandoned, marks, steps: [start, end], scale: [minLo
       legend));
 }
 
-// -- the run ----------------------------------------------------------------------------------------------------------
+// -- Run status -------------------------------------------------------------------------------------------------------
 
-// Also sets the title of the browser tab.
+// Render the run's state and warnings, and update the title of the browser tab.
 function runHeader(view, fetchError) {
   const run = view.status;
   let health = view.health;
@@ -572,7 +575,7 @@ function listSection(title, texts) {
 
 const note = (text) => isSet(text) && h("div.quiet", null, text);
 
-// Each row is its class, its name and its other cells.
+// Render a table with a heading. Each row is [CSS class, row name, ...remaining cells].
 function table(title, columns, rows) {
   const id = title.toLowerCase();
   const [nameColumn, ...dataColumns] = columns;
@@ -621,7 +624,8 @@ function heartbeatCell(node) {
 
 function copiesCell(vault, runState) {
   if (!vault) return "–";
-  const hasCopies = isSet(vault.safe_step) && runState !== "recovering"; // then a lost holder may still be counted
+  // During a recovery, the count may still include the copy on a lost node.
+  const hasCopies = isSet(vault.safe_step) && runState !== "recovering";
   const copies = hasCopies ? `${vault.copies} of ${vault.copies_wanted}` : "–";
   return [copies, note(vault.problem)];
 }
@@ -647,7 +651,7 @@ function actionButton({node_id: name, taken_out: isExcluded}) {
   return h("button", {type: "button", "data-kind": kind, "data-node": name, "aria-label": `${text} ${name}`}, text);
 }
 
-// -- the server -------------------------------------------------------------------------------------------------------
+// -- Server requests --------------------------------------------------------------------------------------------------
 
 const TOKEN_KEY = "lmres-token";
 const DENIED_TEXT = "This page requires the token that lmres dashboard printed. To enter it later, reload the page.";
@@ -656,7 +660,7 @@ const DRAIN_TEXT = "The node is taken out of use until it is readmitted. A stand
   + "in quorum mode it leaves if enough other replicas are training.";
 const UNREACHABLE_TEXT = "The dashboard server is not responding. "
   + "If it was stopped, run lmres dashboard again and open the new address.";
-let dialogAction = null; // what the dialog is about
+let dialogAction = null; // The action that the dialog asks the user to confirm.
 
 async function request(path, body) {
   const options = {headers: {"X-Lmres-Token": sessionStorage.getItem(TOKEN_KEY) || ""}};
@@ -673,7 +677,7 @@ async function request(path, body) {
   throw error;
 }
 
-// Show the answer to an action for a while.
+// Show the result of an action for 20 seconds.
 function showToast(text) {
   const toast = byId("toast");
   toast.textContent = text;
@@ -745,7 +749,7 @@ async function pollServer() {
         openDialog({kind: "read"});
         hasAsked = true;
       }
-      version = null; // it may come back as a new process
+      version = null; // Refetch the incidents next time, because a restarted server resets its version counter.
       fetchError = error.isDenied ? DENIED_TEXT : UNREACHABLE_TEXT;
     }
 
@@ -775,7 +779,7 @@ function start() {
   const token = new URLSearchParams(location.hash.slice(1)).get("token");
   if (token) {
     sessionStorage.setItem(TOKEN_KEY, token);
-    history.replaceState(null, "", location.pathname); // not in bookmarks and screenshots
+    history.replaceState(null, "", location.pathname); // Keep the token out of bookmarks and screenshots.
   }
   byId("main").addEventListener("click", (event) => {
     const {kind, node} = event.target.dataset;

@@ -1,7 +1,7 @@
-"""Build the page, complete in itself: no other file and no other host is needed.
+"""Build the dashboard as a self-contained HTML page that loads no external resources.
 
-Node names, reasons and exceptions come from other hosts. The script only ever shows them as text, and the page's policy
-allows no other script, no style and no connection to elsewhere.
+Node names, reasons and exceptions come from other hosts and are untrusted. The script inserts them only as text, and
+the Content-Security-Policy blocks all other scripts and styles, as well as connections to other origins.
 """
 
 import base64
@@ -19,6 +19,7 @@ def _read_asset(name: str) -> str:
 
 
 def _hash_source(name: str) -> str:
+    """Return the Content-Security-Policy hash that allows the named asset to be inlined."""
     digest = hashlib.sha256(_read_asset(name).encode()).digest()
     return f"'sha256-{base64.b64encode(digest).decode()}'"
 
@@ -38,8 +39,13 @@ def content_security_policy() -> str:
 
 
 def build_page(title: str, data: object = None) -> str:
-    """Return the page. ``data``: what ``lmres incidents --json`` prints, or None if the page asks its server."""
-    # Within a JSON string, \u003c means "<". So no text can end the element or begin another one.
+    """Return the HTML of the page, with its script and style sheet inlined.
+
+    Args:
+        title: The page title.
+        data: The report of ``lmres incidents --json`` to embed, or None for a live page that polls its server.
+    """
+    # Escape "<" as \u003c, which is equivalent in JSON, so that the data cannot close its element or open another.
     json = msgspec.json.encode(data).decode().replace("<", "\\u003c")
     substitutions = {
         "POLICY": html.escape(content_security_policy()),

@@ -1,14 +1,14 @@
-"""Serve the dashboard of one run with the standard library: a page, its data, and two actions.
+"""The HTTP server of ``lmres dashboard``, built on the standard library.
 
-| request | answer | token |
+| request | response | requires the token |
 | --- | --- | --- |
-| ``GET /`` | the page, without any data of the run | no |
+| ``GET /`` | the page, without the run's status or incidents | no |
 | ``GET /status``, ``GET /incidents`` | the data, as JSON | unless the server listens on loopback |
 | ``POST /hold`` | drains or readmits a node | yes |
 
-The page sends the token in a header of its own. Other sites can not send this header, and there are no cookies, so a
-foreign page in the same browser can not act. Where reading needs no token, a request must name an address or
-``localhost``. So a foreign page can not read either, also if its name is made to lead here (DNS rebinding).
+The page sends the token in a custom header. Other origins cannot set this header and no cookies are used, which
+prevents cross-site request forgery. When reads need no token, the ``Host`` header must be an IP address or
+``localhost``, which prevents other sites from reading the data through DNS rebinding.
 """
 
 import hmac
@@ -36,7 +36,7 @@ MAX_BODY_BYTES = 4096
 MAX_CONNECTIONS = 100
 TIMEOUT_S = 10.0
 _Request = socket.socket | tuple[bytes, socket.socket]
-"""A connection, as ``socketserver`` declares it."""
+"""The type of the ``request`` argument in ``socketserver`` methods."""
 
 
 class HoldRequest(msgspec.Struct, forbid_unknown_fields=True):
@@ -49,14 +49,14 @@ class HoldRequest(msgspec.Struct, forbid_unknown_fields=True):
 
 @dataclass
 class RequestRefused(Exception):
-    """The request is answered with this status and message."""
+    """Raised by a handler to reject the request with an HTTP status and a plain-text message."""
 
     status: HTTPStatus
     message: str
 
 
 def is_address_or_localhost(header: str) -> bool:
-    """Return whether a Host header has an address or ``localhost``."""
+    """Return whether a ``Host`` header names an IP address or ``localhost``."""
     if not header.endswith("]") and ":" in header:
         host, _, _port = header.rpartition(":")
     else:
@@ -69,9 +69,16 @@ def is_address_or_localhost(header: str) -> bool:
 
 
 class Dashboard(ThreadingHTTPServer):
-    """The server. ``hold`` drains or readmits a node: as ``hold_node``, but for this run.
+    """The HTTP server for one run's dashboard. Connections beyond ``MAX_CONNECTIONS`` are closed immediately.
 
-    Raises ConfigError if it can not listen there.
+    Args:
+        host: The address to listen on.
+        port: The port to listen on, or 0 for any free port.
+        run: Provides the current view and incidents.
+        hold: Drains or readmits a node of this run, given the node id, the action and a reason. See ``hold_node``.
+
+    Raises:
+        ConfigError: If the server cannot listen on the address.
     """
 
     def __init__(
@@ -93,12 +100,12 @@ class Dashboard(ThreadingHTTPServer):
         self.allows_anonymous_reads = ipaddress.ip_address(bound_host).is_loopback
 
     def server_bind(self) -> None:
-        """Bind without looking up the name of the host, which may take seconds."""
+        """Bind the socket without the host name lookup of ``HTTPServer``, which can take seconds."""
         TCPServer.server_bind(self)
 
     @property
     def url(self) -> str:
-        """The address with the token. A browser never sends the part after ``#``."""
+        """The URL to open. The token is in the fragment, which browsers never include in requests."""
         host = str(self.server_address[0])
         port = self.server_address[1]
         if ipaddress.ip_address(host).is_unspecified:
@@ -120,13 +127,15 @@ class Dashboard(ThreadingHTTPServer):
             self._connection_slots.release()
 
     def handle_error(self, request: _Request, client_address: tuple[str, int]) -> None:
-        """Print errors, except for browsers that close a connection early or are slow."""
+        """Print a handler's error, unless the client merely disconnected or timed out."""
         _, error, _ = sys.exc_info()
         if not isinstance(error, (ConnectionError, TimeoutError)):
             super().handle_error(request, client_address)
 
 
 class PageHandler(BaseHTTPRequestHandler):
+    """Authorizes and serves one request to the dashboard."""
+
     server: Dashboard
     timeout = TIMEOUT_S
     server_version = "lmres"
@@ -206,4 +215,4 @@ class PageHandler(BaseHTTPRequestHandler):
     do_POST = _respond
 
     def log_message(self, format: str, *args: object) -> None:
-        """Print nothing: a page asks every second."""
+        """Suppress the access log, because every open page polls once per second."""

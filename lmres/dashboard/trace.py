@@ -1,7 +1,7 @@
-"""Turn recoveries into Chrome's trace format, which Perfetto shows.
+"""Export recoveries in Chrome's trace format, for viewing in Perfetto.
 
-Each node is a row. A recovery is a span with its phases inside. All times count from the plan, which all nodes share:
-the failure was noticed before it, and the workers stopped after it.
+Each node gets a row, in which a recovery is a span with its phases nested inside. The rows are aligned on the time of
+the plan, which all nodes share: the failure was detected before it, and the workers were stopped after it.
 
 Source: "Trace Event Format" (Google), complete events (X) and metadata events (M).
 """
@@ -13,9 +13,10 @@ from lmres.rendezvous.phases import PHASES
 
 
 def build_trace(run_id: str, incidents: Sequence[Incident]) -> dict[str, object]:
-    """Return the content of a trace file."""
+    """Build a JSON-serializable trace of the incidents' recoveries."""
     nodes = sorted({node.node_id for incident in incidents for node in incident.phases})
-    rows = {node_id: number for number, node_id in enumerate(nodes, 2)}  # 1 would be called the main thread
+    # Thread ids start at 2, because the viewer would label id 1 as the main thread.
+    rows = {node_id: number for number, node_id in enumerate(nodes, 2)}
 
     events = [_metadata_event("process_name", f"run {run_id}", 0)]
     for node_id, row in rows.items():
@@ -31,7 +32,7 @@ def _metadata_event(kind: str, name: str, row: int) -> dict[str, object]:
 
 
 def _spans(incident: Incident, node: NodePhases, row: int) -> Iterator[dict[str, object]]:
-    """Yield the spans of one node. A phase that the node could not see is left out."""
+    """Yield a span for one node's recovery, followed by a span for each phase that the node measured."""
     durations_s = {name: node.phases.get(name) or 0.0 for name in PHASES if name != "total_s"}
     if incident.run_s is not None:
         plan_time_s = incident.run_s
