@@ -1,4 +1,8 @@
-"""Follow the committed epochs, and connect each beside the training."""
+"""Watch for committed membership epochs, and connect their members in the background while training continues.
+
+``QuorumSession`` decides when to enter an epoch. The ``EpochConnector`` prepares the epoch's connections, evicts
+members that cannot connect, and handles the eviction of this process.
+"""
 
 import contextlib
 import functools
@@ -29,27 +33,27 @@ log = logging.getLogger("lmres")
 
 CONNECT_TIMEOUT_S = 30.0
 GROUP_TIMEOUT_S = CONNECT_TIMEOUT_S
-"""How long a group of the program may take to connect."""
+"""Timeout for connecting one of the program's process groups."""
 POLL_INTERVAL_S = 0.02
 RETRY_DELAY_S = 0.5
 RENEW_AFTER_S = 1.0
-"""A process that waits so long for a newer epoch asks for one."""
+"""How long a process waits for a newer epoch before it commits one itself."""
 FINISH_TIMEOUT_S = 5.0
 """How long the members wait for each other at the end of the training."""
 RESTART_EXIT_CODE = 75
-"""Exit code of a process that must not continue, because its state may differ from that of the others."""
+"""Exit code of a process that must restart, because its state may differ from the quorum's."""
 MAX_REJOIN_ATTEMPTS = 5
-"""How often in a row a replica tries to come back with its state, if the others remove it each time."""
+"""Maximum number of consecutive evictions after which a replica still tries to rejoin with its state."""
 EVICTED_EXIT_DELAY_S = 1.5
-"""The agents get so long to name a frozen rank, before the exit of a healthy one looks like the cause."""
+"""Delay before an evicted rank exits, so that the agents blame the frozen rank and not a healthy rank's exit."""
 
 
 class Outdated(RuntimeError):
-    """The others have gone on without this replica, or another one has a newer state."""
+    """The quorum continued without this replica, or another replica has a newer state."""
 
 
 class LaneMember(Protocol):
-    """What the connector's threads ask of ``QuorumSession``, which documents the methods."""
+    """The part of ``QuorumSession`` that the connector's threads use. See that class for the methods."""
 
     state: ReplicaState
 
@@ -58,8 +62,13 @@ class LaneMember(Protocol):
 
 
 class ReplicaThreads:
-    """The threads of one process that work beside the training. ``changed`` guards what they share with the training,
-    and is notified of each change. Once ``leaving`` is set, no thread starts."""
+    """The background threads of one quorum session.
+
+    Attributes:
+        condition: Guards the state that the threads share with the training thread, and is notified of changes.
+        stopping: Set at shutdown. No thread starts afterwards.
+        started: The threads that may still be running.
+    """
 
     def __init__(self) -> None:
         self.condition = threading.Condition()
@@ -67,7 +76,7 @@ class ReplicaThreads:
         self.started: list[threading.Thread] = []
 
     def start(self, target: Callable[[], None], name: str) -> None:
-        """Run ``work`` in a thread that ends before this process does."""
+        """Run ``target`` in a thread that is joined at shutdown. Does nothing once ``stopping`` is set."""
         with self.condition:
             if not self.stopping.is_set():
                 thread = threading.Thread(target=target, name=name, daemon=True)
@@ -81,8 +90,15 @@ class ReplicaThreads:
 
 
 class WaitDeadline:
-    """The program's own timeout for its waits for other replicas. ``cut`` ends the collectives that wait. Once the time
-    is over, ``reason`` has the text of the TimeoutError; ``changed`` guards it."""
+    """Enforces the program's timeout on waits for other replicas.
+
+    Args:
+        condition: Guards ``reason``, and is notified when the deadline expires.
+        abort: Aborts the pending collectives.
+
+    Attributes:
+        reason: The message for the TimeoutError once the deadline has expired, otherwise empty.
+    """
 
     def __init__(self, condition: threading.Condition, abort: Callable[[], None]) -> None:
         self._condition = condition
@@ -91,12 +107,17 @@ class WaitDeadline:
         self._is_transferring = False
 
     def set_transferring(self, is_transferring: bool) -> None:
-        """Cut nothing while results or a state are on their way, which has time limits of its own."""
+        """Set whether a result or state is in transit. Transfers have their own timeouts, and are not aborted."""
         self._is_transferring = is_transferring
 
     @contextlib.contextmanager
     def within(self, timeout_s: float | None, waiting_for: str) -> Iterator[None]:
-        """Raise TimeoutError if the block still waits for other replicas after this time. ``what``: for whom."""
+        """Make waits for other replicas inside the block raise TimeoutError after a deadline.
+
+        Args:
+            timeout_s: Seconds until the deadline, or None for no deadline.
+            waiting_for: What the block waits for, as the error message names it.
+        """
         if timeout_s is None:
             yield
             return
@@ -122,16 +143,25 @@ class WaitDeadline:
 
 
 class EpochConnector:
-    """The epochs of one process. A committed epoch is connected, then entered, and then used by the program.
+    """Moves the membership epochs of one process through four stages: committed, connected, entered and active.
+
+    Initially ``newest``, ``entered`` and ``active`` are a solo epoch, whose only member is this process.
+
+    Args:
+        member: The session that owns this connector.
+        membership: Reads and commits the membership epochs.
+        config: The settings of the quorum.
+        open_store: Opens a store connection in which all keys have the given prefix.
 
     Attributes:
-        seen: The number of the newest committed epoch.
-        is_last: A replica had finished the training when that epoch was committed.
-        is_out: That epoch does not have this process, which keeps its state and joins again.
-        newest: The newest connected epoch. At first it is one of this process alone, as ``met`` and ``now`` are.
-        met: The epoch that this process has entered last.
-        now: The epoch whose groups the program uses.
-        is_expected: The program will enter the next epoch, so this newcomer passes no more.
+        last_committed: The number of the newest committed epoch.
+        is_last: Whether a replica had finished training when that epoch was committed.
+        is_evicted: Whether that epoch excludes this process, which keeps its state and will rejoin.
+        newest: The newest connected epoch.
+        entered: The epoch that this process entered last.
+        active: The epoch whose process groups the program uses.
+        will_enter_next: Whether the program of this joining replica is about to enter the next epoch, which must
+            therefore not be skipped.
     """
 
     def __init__(
@@ -154,9 +184,9 @@ class EpochConnector:
         self.is_evicted = False
         self.will_enter_next = False
         self._has_left = False
-        """Whether another rank of this replica has ended the program, and the replica is no member any more."""
+        """Whether this replica left the quorum because another of its ranks finished the program."""
         self._skipped_epochs: list[ConnectedEpoch] = []
-        """Epochs in which this process did not take part. Their members need its connections."""
+        """Epochs in which this process did not participate. Their members need its connections to stay open."""
         self._stores: list[RunStore] = []
         self._stopped_replica_limit: TimeLimit | None = None
 
@@ -173,12 +203,12 @@ class EpochConnector:
         return self.config.min_replicas
 
     def start(self, after: int) -> None:
-        """Follow the epochs that are newer than ``after``."""
+        """Start the thread that watches for epochs newer than ``after``."""
         self.last_committed = after
         threading.Thread(target=self._watch_epochs, name="lmres-enter", daemon=True).start()
 
     def stop(self) -> None:
-        """End the threads, and wait for them a little longer than a connection may take."""
+        """Stop the background threads, waiting for them slightly longer than the connection timeout at most."""
         self.threads.request_stop()
         gloo.abort_pending_connects(self.threads.started)
         for store in self._stores:
@@ -190,15 +220,15 @@ class EpochConnector:
                 thread.join(limit.next_tick_s())
 
     def close(self) -> None:
-        """Free all groups. Call ``stop`` before."""
+        """Abort and free the process groups of all epochs. Call ``stop`` first."""
         for connected in (*self._skipped_epochs, self.active, self.entered, self.newest):
             connected.abort_and_wait()
             connected.free()
 
-    # -- from one epoch to the next ------------------------------------------------------------------------------------
+    # -- epoch transitions ---------------------------------------------------------------------------------------------
 
     def wait_for_agreement(self, timeout_s: float) -> None:
-        """Wait, at most so long, until the ranks have agreed on the step at which they enter the newest epoch."""
+        """Wait up to ``timeout_s`` for the ranks to agree on the step after which they enter the newest epoch."""
 
         def is_settled() -> bool:
             newest = self.newest
@@ -217,12 +247,16 @@ class EpochConnector:
                 self._last_awaited = self.last_committed
 
     def enter_newer(self, after: int, on_poll: Callable[[], None]) -> None:
-        """Leave ``met``, wait until a newer epoch than ``after`` is connected, and make that ``met``.
+        """Leave the entered epoch, wait until a newer one is connected, and enter it.
+
+        Args:
+            after: Only an epoch with a higher number is entered.
+            on_poll: Called periodically while waiting.
 
         Raises:
-            TimeoutError: The program's deadline is over, or it has ended and the others have too.
-            Outdated: The others have removed this process, which has the training state.
-            SystemExit: The others have finished the training without this newcomer.
+            TimeoutError: The program's deadline expired, or the program has finished and need not wait any longer.
+            Outdated: This process was evicted while it had the training state.
+            SystemExit: The quorum finished training before this replica could join.
         """
         if self.entered.is_participating:
             self._leave(self.entered)
@@ -258,7 +292,7 @@ class EpochConnector:
             on_poll()
 
     def skip_newest(self) -> bool:
-        """Enter the newest epoch without taking part. Return False instead if its members wait for this newcomer."""
+        """Enter the newest epoch without participating. Return False instead if the program is about to enter it."""
         with self.threads.condition:
             if self.will_enter_next:
                 return False
@@ -268,20 +302,23 @@ class EpochConnector:
         return True
 
     def activate_entered(self) -> None:
-        """Let the program use the groups of the epoch that was entered last."""
+        """Switch the program to the process groups of the entered epoch, and release the skipped epochs."""
         self.active = self.entered
         while self._skipped_epochs:
             self._leave(self._skipped_epochs.pop())
 
     def switch_to_solo_epoch(self) -> None:
-        """Leave the other members, and let the program use the groups of an epoch of this process alone."""
+        """Leave the entered epoch, and switch the program to process groups that contain only this process."""
         self._leave(self.entered)
         self.entered.is_participating = False
         self.active = _solo_epoch(replace(self.membership.local_member, slot=self.slot))
         self._skipped_epochs.append(self.active)
 
     def record_participation(self, step: int) -> None:
-        """Note that the members of ``met`` train on from this step. The first of them writes that to the store."""
+        """Record that the participants of the entered epoch continue training from ``step``.
+
+        This resets the rejoin attempts. The first participant also writes the state holders to the store.
+        """
         self._rejoins_left = MAX_REJOIN_ATTEMPTS if self.config.can_rejoin else 0
         self._stopped_replica_limit = None
         if self.entered.control.rank == self.entered.participants[0]:
@@ -293,8 +330,10 @@ class EpochConnector:
             )
 
     def should_wait_for_stopped(self, step: int) -> bool:
-        """Return whether the training must not begin again at this step yet, because a replica that was removed may
-        return with a later one. Meanwhile the program would overwrite its checkpoints with older ones."""
+        """Return whether to delay restarting from ``step``, because an evicted replica may return with a later step.
+
+        If training restarted now, the program would overwrite its checkpoints with older ones.
+        """
         if not self.config.can_rejoin or not self.membership.has_evicted_state_holder(step, self.entered.epoch):
             return False
         if self._stopped_replica_limit is None:
@@ -306,8 +345,10 @@ class EpochConnector:
         return not self._stopped_replica_limit.is_expired()
 
     def exit_if_finished(self) -> None:
-        """Raise SystemExit if the others have really finished. One that has failed with an exit code looks like that
-        until its agent starts it again."""
+        """Raise SystemExit if the training is still marked as finished after ``FINISH_TIMEOUT_S``.
+
+        The wait is needed because a replica that failed with an exit code looks finished until its agent restarts it.
+        """
         wait_for_restart = functools.partial(self.threads.condition.wait_for, lambda: not self.is_last)
         with self.threads.condition:
             if TimeLimit(FINISH_TIMEOUT_S).wait(wait_for_restart):
@@ -325,9 +366,19 @@ class EpochConnector:
         members: Sequence[int],
         group_factory: Callable[..., GlooGroup] = GlooGroup,
     ) -> GlooGroup:
-        """Return a new group of these members of an epoch, which are given by their index. Raises GroupBroken.
+        """Connect a new process group among members of an epoch.
 
-        A thread connects it, because that blocks if a member dies meanwhile."""
+        The group is created in a background thread, because creating it blocks if a member dies meanwhile.
+
+        Args:
+            connected: The epoch whose store is used for the rendezvous.
+            name: The group's key prefix, which must be unique within the epoch.
+            members: The indices of the group's members in the epoch, including this process.
+            group_factory: Creates the group from a store, a rank, a size and a connection timeout.
+
+        Raises:
+            GroupBroken: A member left the quorum, or connecting failed.
+        """
         rank = members.index(connected.control.rank)
         size = len(members)
         results: list[GlooGroup | Exception] = []
@@ -338,12 +389,12 @@ class EpochConnector:
                     dist.PrefixStore(name, connected.store), rank, size, GROUP_TIMEOUT_S
                 )
             except RuntimeError as error:
-                result = GroupBroken(str(error))  # its frames would keep the parts of the group
+                result = GroupBroken(str(error))  # the original traceback would keep parts of the group alive
             with self.threads.condition:
                 results.append(result)
                 self.threads.condition.notify_all()
 
-        def wait_for_group() -> None:  # a member comes only when its program needs the group
+        def wait_for_group() -> None:  # a member connects only when its program first needs the group
             while not results and not self.is_broken(connected):
                 with self.threads.condition:
                     self.threads.condition.wait_for(lambda: results, POLL_INTERVAL_S)
@@ -365,10 +416,12 @@ class EpochConnector:
         return connected.control.is_broken or has_lost_member(connected.epoch, self.newest.epoch)
 
     def _leave(self, connected: ConnectedEpoch) -> None:
+        """Abort the collectives of an epoch, and free its process groups in the background."""
         connected.abort_and_wait()
         self.threads.start(connected.free, "lmres-free")
 
     def _watch_epochs(self) -> None:
+        """Connect each newly committed epoch that has enough members, and detect this replica's eviction."""
         while True:
             epoch = self.membership.wait_for_epoch(self.last_committed)
             is_last = epoch.is_training_finished
@@ -411,7 +464,10 @@ class EpochConnector:
         os._exit(RESTART_EXIT_CODE)
 
     def _connect_epoch(self, epoch: Epoch) -> None:
-        """Connect an epoch beside the training. If a member was lost, end the collectives that wait for it."""
+        """Connect the control group of an epoch, and agree on the step after which to enter it.
+
+        Runs in a background thread. If the epoch has lost a member, the collectives that wait for it are aborted.
+        """
         index = epoch.index(self.membership.local_member.life)
         assert index is not None
         with self.threads.condition:
@@ -427,13 +483,14 @@ class EpochConnector:
         with TimeLimit(math.inf).running() as timer:
             try:
                 control = GlooGroup(dist.PrefixStore("control", store), index, len(epoch.members), CONNECT_TIMEOUT_S)
-            except RuntimeError as error:  # gloo's own timeouts go on while the job is stopped
+            except RuntimeError as error:  # gloo's timeouts keep running while the job is suspended
                 was_stopped = timer.suspended_s() > CONNECT_TIMEOUT_S / 10
                 self._on_connect_failure(epoch, store, error, was_stopped=was_stopped)
                 store.close()
                 agreement_store.close()
                 return
-        store.set_timeout(gloo.FOREVER)  # a member may still compute when another one needs a group of the program
+        # One member may wait to connect a process group of the program while another member is still computing.
+        store.set_timeout(gloo.FOREVER)
 
         num_ranks = sum(len(member.pulses) for member in epoch.members)
         agreement = StepAgreement(
@@ -450,7 +507,7 @@ class EpochConnector:
             self.newest = connected
             self.threads.condition.notify_all()
 
-        if superseded is not entered:  # so the program will never enter it
+        if superseded is not entered:  # the program will never enter the superseded epoch
             self._leave(superseded)
         if has_lost_member(entered.epoch, epoch):
             entered.abort()
@@ -462,11 +519,13 @@ class EpochConnector:
             self._on_connect_failure(epoch, store, error)
 
     def _evict_unreachable(self, epoch: Epoch, store: RunStore) -> None:
-        """Go on without the members that do not answer, if an epoch could not be entered. If all do, go on without a
-        newcomer: the others were connected before.
+        """Evict the members that do not respond, after an epoch failed to connect.
 
-        Of two replicas that do not reach each other, the first that asks here stays. One that reaches few others needs
-        longer for that."""
+        If all members respond, one joining member is evicted, because the other members were connected before.
+
+        If two replicas cannot reach each other, the first to commit the eviction stays. A replica that reaches few
+        members takes longer to probe them, so it tends to be the one that is evicted.
+        """
         if isinstance(self._member.state, JoiningQuorum) or self.newest.epoch.number > epoch.number:
             return
 
@@ -489,10 +548,17 @@ class EpochConnector:
     def _on_connect_failure(
         self, epoch: Epoch, store: RunStore, error: RuntimeError, *, was_stopped: bool = False
     ) -> None:
-        """Ask for a new epoch, because this one could not be entered."""
+        """Evict unreachable members and request a new epoch, after connecting or the step agreement failed.
+
+        Args:
+            epoch: The epoch that could not be entered.
+            store: The epoch's store, in which the members publish their addresses.
+            error: The failure. No member is evicted if it is a network error of the store.
+            was_stopped: Whether this process was suspended while connecting. If so, no member is evicted.
+        """
         if self.threads.stopping.is_set():
             return
-        if not (was_stopped or isinstance(error, dist.DistNetworkError)):  # else no member is to blame
+        if not (was_stopped or isinstance(error, dist.DistNetworkError)):  # in those cases no member is to blame
             self._evict_unreachable(epoch, store)
         time.sleep(RETRY_DELAY_S)
         if epoch.number == self.last_committed:
@@ -501,6 +567,7 @@ class EpochConnector:
 
 
 def _solo_epoch(member: EpochMember) -> ConnectedEpoch:
+    """Create a local epoch with only ``member``, for use while this process does not participate in the quorum."""
     store = dist.HashStore()
     return ConnectedEpoch(
         Epoch(number=0, members=(member,)), store, GlooGroup(store, 0, 1), (0,), is_participating=False

@@ -1,15 +1,16 @@
-"""End a replica whose program calls other collectives than the rest, so that they do not wait for each other for ever.
+"""Detect mismatched collectives between replicas, and stop the deviating worker instead of deadlocking.
 
-A wait for other replicas raises no alarm, so the workers must find this themselves. The members of a lane begin the
-same units in the same order. One may be ahead of another, but never ahead in one process group and behind in another,
-and the same unit is the same collective. A member that has waited for a while writes its position to the store. If that
-does not fit the position of most members, it ends. Without a majority the lowest slot counts.
+Waiting for other replicas does not trigger the agent's hang detection, so the workers must detect a mismatch
+themselves. The members of a lane start the same collective units in the same order. A member may be ahead of another,
+but never ahead in one process group and behind in another, and the same unit must be the same collective.
 
-A member reads all positions only if its neighbour's does not fit its own.
+A member that has waited for a while publishes its position in the store. It exits if that position is inconsistent with
+the most common one; the lowest slot breaks a tie. It reads all positions only if it disagrees with its ring successor.
 
-If sizes differ in a collective, gloo aborts the members with the smaller tensors, which may be the right ones. So a
-barrier comes before a size that has not followed the last one yet. If that is new to one member only, all wait instead.
-A loop that repeats its collectives needs no such barrier.
+If tensor sizes differ in a collective, gloo aborts the members with the smaller tensors, which may be the correct
+members. A barrier is therefore inserted whenever a pair of consecutive sizes occurs for the first time. If the pair is
+new to only one member, all members block instead of crashing, and their positions are compared. A loop that repeats the
+same collectives needs no barriers.
 """
 
 from __future__ import annotations
@@ -37,24 +38,24 @@ from lmres.scout.evidence import NO_MAJORITY
 from lmres.scout.hangs.wait_graph import rank_ranges
 
 CHECK_INTERVAL_S = 3.0
-"""A member writes its position after this time, and compares after each further one, when the others have written."""
+"""A waiting member publishes its position after one interval, and compares positions after each further interval."""
 _COLLECTIVES = ("allreduce", "allgather", "broadcast", "barrier", "monitored_barrier")
 _GRADIENT_REDUCTION = "the reduction of gradients"
 _UNCHECKED_UNITS = 16
-"""So many units of a new group get no barrier, which would delay the step after a death."""
+"""The number of initial units of a new group that get no barrier, which would slow down the step after a failure."""
 _MAX_PAIRS = 4096
 
 
 @dataclass(slots=True)
 class SizeHistory:
-    """The sizes of the units in one group, which are the same on all its members."""
+    """The pairs of consecutive unit sizes seen in one process group. They are the same on all its members."""
 
     _num_units: int = 0
     _last_size: int = 0
     _seen_pairs: set[tuple[int, int]] = field(default_factory=set)
 
     def is_unusual(self, size: int) -> bool:
-        """Note the size of the next unit, and return whether it needs a barrier."""
+        """Record the size of the next unit, and return whether the unit needs a barrier first."""
         pair = (self._last_size, size)
         self._last_size = size
         self._num_units += 1
@@ -65,13 +66,18 @@ class SizeHistory:
 
 
 class LanePosition(msgspec.Struct, frozen=True):
-    """``begun``: the units of each process group. ``waits_in``: the unfinished collective, empty without one."""
+    """How far one member has advanced in its sequence of collectives.
+
+    Attributes:
+        begun: The number of started units, by group id.
+        waits_in: A description of the unfinished collective, or empty if there is none.
+    """
 
     begun: tuple[int, ...]
     waits_in: str
 
     def is_consistent_with(self, other: LanePosition) -> bool:
-        """Return whether one program can come to both positions."""
+        """Return whether both positions can occur in the same sequence of collectives."""
         counts = list(zip_longest(self.begun, other.begun, fillvalue=0))
         is_ahead = any(count > other_count for count, other_count in counts)
         is_behind = any(count < other_count for count, other_count in counts)
@@ -86,7 +92,12 @@ _DECODER = msgspec.json.Decoder(LanePosition)
 
 
 def describe_mismatch(positions: Mapping[int, LanePosition], rank: int) -> str:
-    """Return why this rank must end, or an empty string. ``positions``: those of its lane, by rank."""
+    """Return an error message if a rank deviates from the most common position in its lane, else an empty string.
+
+    Args:
+        positions: The position of each member of the lane, by global rank.
+        rank: The global rank to check.
+    """
     counts = Counter(positions[peer] for peer in sorted(positions))
     expected, num_agreeing = counts.most_common(1)[0]
     if positions[rank].is_consistent_with(expected):
@@ -109,8 +120,13 @@ def describe_mismatch(positions: Mapping[int, LanePosition], rank: int) -> str:
 
 
 class DesyncDetector:
-    """Compares the position of this process with those of its lane while it waits. ``store``: the folder of the epochs'
-    groups. ``end`` ends this process with a reason."""
+    """Checks during long waits that this process calls the same collectives as the rest of its lane.
+
+    Args:
+        replicas: This process's quorum session.
+        store: The store that holds the per-epoch keys of the process groups. Positions are published there.
+        exit_worker: Fails this worker with the given reason.
+    """
 
     def __init__(self, replicas: QuorumSession, store: RunStore, exit_worker: Callable[[str], None]) -> None:
         self._replicas = replicas
@@ -130,7 +146,7 @@ class DesyncDetector:
             group.run("barrier")
 
     def poll(self) -> None:
-        """Compare the positions if the wait for other replicas is long. Call it again and again during that wait."""
+        """Check for a mismatch if no unit has progressed for a while. Call this repeatedly while waiting for peers."""
         replicas = self._replicas
         now_s = time.monotonic()
         is_training_thread = threading.current_thread() is threading.main_thread() or is_in_backward()
@@ -144,15 +160,16 @@ class DesyncDetector:
             self._is_published = False
         elif now_s >= self._due_s:
             self._due_s = now_s + CHECK_INTERVAL_S
-            with contextlib.suppress(RuntimeError):  # a member does not wait, or the store is lost
+            with contextlib.suppress(RuntimeError):  # a member has published no position, or the store is lost
                 self._compare_positions()
 
     def _compare_positions(self) -> None:
+        """Publish this member's position on the first call of a wait. On later calls, exit if it deviates."""
         replicas = self._replicas
         store = self._store
         position = self._local_position()
         if position.waits_in.startswith("monitored_barrier"):
-            return  # its timeout ends the wait, and the program may rely on that
+            return  # the barrier's timeout ends the wait, and the program may rely on that
 
         ranks_per_replica = replicas.ranks.size
         lane_ranks = [slot * ranks_per_replica + replicas.rank for slot in replicas.slots]

@@ -1,16 +1,16 @@
-"""The tensors of a GPU: work beside the program's streams, copies in the host's memory, and a group that takes them.
+"""GPU support for abortable collectives: side streams, host copies, and a gloo group that accepts CUDA tensors.
 
-A program may use all of its GPU's memory, so what must be kept for a repetition is kept on the host. To copy does not
-make the host wait, except in ``HostCopy.values``. For tensors on the CPU it is an ordinary copy, or nothing.
+A program may use all its GPU memory, so the data needed for a retry is kept on the host. These copies are asynchronous,
+and only ``HostCopy.values`` blocks the host. For CPU tensors, the helpers make an ordinary copy or do nothing.
 
-A collective is launched only when this process's GPU has computed its inputs. For gloo a thread waits for that, so the
-backward goes on meanwhile. Three things follow:
+A collective is launched only after the local GPU has computed its inputs. With gloo, a background thread waits for the
+inputs, so the backward pass continues meanwhile. This has three consequences:
 
-* *Each wait has a known cause.* To wait for other replicas counts as progress (``gloo.on_wait``), to wait for the own
-  GPU does not. So a GPU that hangs raises the alarm of its own agent, and of no other.
-* *A cut ends every wait.* Neither gloo nor NCCL can end a collective that still waits for a stream.
-* *gloo sees only the host's memory.* Its own copies would run on streams that nothing waits for after a cut. Here a
-  result reaches the GPU only in ``wait``, on the caller's stream.
+* *Every wait has a known cause.* Waiting for other replicas counts as progress (``gloo.on_wait``), but waiting for the
+  local GPU does not. A hung GPU therefore triggers hang detection only in its own agent.
+* *An abort ends every wait.* Neither gloo nor NCCL could abort a collective that is still waiting for a stream.
+* *gloo sees only host memory.* gloo's own device copies would run on streams that nothing waits for after an abort.
+  Here a result is copied to the GPU only in ``wait``, on the caller's stream.
 """
 
 from __future__ import annotations
@@ -37,14 +37,16 @@ _LAUNCH_POLL_S = 0.02
 
 @contextlib.contextmanager
 def writable(tensor: torch.Tensor) -> Iterator[torch.Tensor]:
-    """Yield the tensor's memory. Autograd does not see what is written there, as in torch's own collectives."""
+    """Yield an alias of the tensor for in-place writes that bypass autograd, as in torch's own collectives."""
     with torch.inference_mode(tensor.is_inference()), torch.no_grad():
         yield tensor if tensor.is_sparse else tensor.data
 
 
 def overwrite(tensor: torch.Tensor, values: torch.Tensor, *, blocking: bool = True) -> None:
-    """Copy values into a tensor, which may require a gradient or come from ``inference_mode``. Without ``waits`` a copy
-    between a GPU and pinned memory is only enqueued."""
+    """Copy values into a tensor, even if it requires a gradient or was created in ``inference_mode``.
+
+    With ``blocking=False``, a copy between a GPU and pinned memory is only enqueued.
+    """
     with writable(tensor) as memory:
         memory.copy_(values, non_blocking=not blocking and not tensor.is_sparse)
 
@@ -56,7 +58,10 @@ def _get_stream(device: torch.device, purpose: Literal["copies", "free"]) -> tor
 
 @contextlib.contextmanager
 def independent_stream(device: torch.device) -> Iterator[None]:
-    """Use a stream that never waits for the program's streams. Any thread may do that: a new one is on GPU 0."""
+    """Switch to a CUDA stream that never waits for the program's streams. Does nothing for other devices.
+
+    Any thread may use this. It also selects the device, because a new thread defaults to GPU 0.
+    """
     if device.type != "cuda":
         yield
         return
@@ -66,7 +71,7 @@ def independent_stream(device: torch.device) -> Iterator[None]:
 
 @contextlib.contextmanager
 def copy_stream(device: torch.device) -> Iterator[torch.cuda.Stream]:
-    """Use a stream that continues where the current one is now, and does not hold that one up. Yields the stream."""
+    """Switch to a side stream and yield it. It waits for the current stream's queued work, but does not delay it."""
     stream = _get_stream(device, "copies")
     stream.wait_stream(torch.cuda.current_stream(device))
     with torch.cuda.device(device), torch.cuda.stream(stream):
@@ -74,14 +79,19 @@ def copy_stream(device: torch.device) -> Iterator[torch.cuda.Stream]:
 
 
 def host_buffer_like(tensor: torch.Tensor) -> torch.Tensor:
-    """Return memory for the values of a tensor. That for a GPU is pinned, and comes from torch's cache."""
+    """Allocate a CPU tensor like ``tensor``. For a dense CUDA tensor, it is pinned memory from torch's cache."""
     if not tensor.is_cuda or tensor.is_sparse:
         return torch.empty_like(tensor, device="cpu")
     return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=True)
 
 
 class HostCopy:
-    """The values that a tensor has at this place of the current stream. ``memory``: where to keep them."""
+    """An asynchronous copy of a tensor to host memory, ordered on the current stream.
+
+    Args:
+        tensor: The tensor to copy.
+        buffer: The host tensor to copy into. By default, a new one is allocated.
+    """
 
     def __init__(self, tensor: torch.Tensor, buffer: torch.Tensor | None = None) -> None:
         self.buffer = host_buffer_like(tensor) if buffer is None else buffer
@@ -104,8 +114,11 @@ class HostCopy:
 
 
 def make_restore_fn(tensor: torch.Tensor) -> functools.partial[None]:
-    """Return a function that gives a tensor its present values again. Until then only a ``DeviceGroup`` may write to
-    it: that waits for the copy, and the program's stream does not."""
+    """Back up a tensor to the host, and return a function that restores its values.
+
+    Until the restore, only a ``DeviceGroup`` may write to the tensor. The group waits for the backup to complete, but
+    the program's stream does not.
+    """
     stream_context = copy_stream(tensor.device) if tensor.is_cuda else contextlib.nullcontext()
     with stream_context:
         return functools.partial(HostCopy(tensor).restore, tensor)
@@ -113,8 +126,17 @@ def make_restore_fn(tensor: torch.Tensor) -> functools.partial[None]:
 
 @dataclass(slots=True, eq=False)
 class DeferredCollective:
-    """A collective that is launched after ``inputs``, an event of ``device``. ``results``: each tensor of the GPU
-    that it writes, with the memory on the host that gloo writes instead."""
+    """The handle of a collective whose launch is queued until its inputs are ready.
+
+    Attributes:
+        launch: Starts the collective. Cleared after the call.
+        device: The device of the tensors.
+        inputs_ready: The CUDA event to wait for before launching, or None for CPU tensors.
+        results: Pairs of a GPU output tensor and the host buffer that gloo writes in its place.
+        work: The backend's handle, once launched.
+        error: The exception that the launch raised, if any.
+        launched: Set once the launch has succeeded or failed.
+    """
 
     launch: Callable[[], dist.Work] | None
     device: torch.device
@@ -129,7 +151,16 @@ class DeferredCollective:
 
 
 class DeviceGroup(GlooGroup):
-    """A ``GlooGroup`` that also takes the tensors of a GPU. A collective writes the tensors of its first argument."""
+    """A ``GlooGroup`` that also accepts CUDA tensors, by staging them in host memory.
+
+    The tensors in the first argument of a collective are treated as its outputs.
+
+    Args:
+        store: The rendezvous store. No other group may have used its keys.
+        rank: The rank of this process in the group.
+        size: The number of members.
+        connect_timeout_s: How long to wait for all members to connect.
+    """
 
     def __init__(self, store: dist.Store, rank: int, size: int, connect_timeout_s: float = 30.0) -> None:
         super().__init__(store, rank, size, connect_timeout_s)
@@ -144,7 +175,8 @@ class DeviceGroup(GlooGroup):
             if not self._deferred:
                 return super().start(collective, *args)
             launch = functools.partial(self._launch, collective, *args)
-            return self._defer(DeferredCollective(launch, torch.device("cpu")))  # all members launch in the same order
+            # Queue behind the deferred collectives, because all members must launch in the same order.
+            return self._defer(DeferredCollective(launch, torch.device("cpu")))
 
         outputs = args[0]
         to_host = host_buffer_like if collective == "allgather" else _copy_to_host
@@ -170,6 +202,7 @@ class DeviceGroup(GlooGroup):
         super().abort_and_wait()
 
     def _defer(self, deferred: DeferredCollective) -> DeferredCollective:
+        """Queue a collective, and start the launcher thread if the queue was empty."""
         if self._aborted.is_set():
             raise GroupBroken("the process group was aborted")
         with self._deferred_lock:
@@ -185,17 +218,17 @@ class DeviceGroup(GlooGroup):
         while not is_drained:
             deferred = self._deferred[0]
             try:
-                with independent_stream(deferred.device):  # else NCCL would wait for the default stream
+                with independent_stream(deferred.device):  # otherwise NCCL would wait for the default stream
                     while deferred.inputs_ready is not None and not deferred.inputs_ready.query():
                         if self._aborted.wait(_EVENT_POLL_S):
                             break
                     assert deferred.launch is not None
                     deferred.work = deferred.launch()
             except GroupBroken as error:
-                deferred.error = GroupBroken(str(error))  # its frames would keep the tensors
+                deferred.error = GroupBroken(str(error))  # the original traceback would keep the tensors alive
             except Exception as error:
                 deferred.error = error
-            deferred.launch = None  # it holds tensors
+            deferred.launch = None  # release the tensors that the callable holds
 
             with self._deferred_lock:
                 self._deferred.popleft()
@@ -209,13 +242,13 @@ class DeviceGroup(GlooGroup):
         while not work.launched.wait(_LAUNCH_POLL_S):
             self._on_wait_tick(limit, on_poll)
         if isinstance(work.error, GroupBroken):
-            raise RuntimeError(str(work.error))  # as gloo reports it
+            raise RuntimeError(str(work.error))  # ``wait`` expects gloo's error type
         if work.error is not None:
             raise work.error
         self._wait(work.work, limit, on_poll)
 
     def _on_wait_tick(self, limit: TimeLimit, on_poll: Callable[[], None] | None) -> None:
-        if self._deferred:  # the own GPU is late, so this is no wait for other replicas
+        if self._deferred:  # this is a wait for the local GPU, which must not be reported as progress
             self._last_wait_report_s = time.monotonic()
         super()._on_wait_tick(limit, on_poll)
 

@@ -1,15 +1,16 @@
-"""A gloo group that can be cut, so that every collective in it ends at once.
+"""An abortable gloo process group, on which all communication between replicas is built.
 
-gloo has no abort, and only the neighbours of a dead rank notice its death. So each member watches the group's
-connections while it waits. If one of them is closed, the member closes all of its own, and so on: the whole group ends.
+gloo has no abort, and only the neighbours of a dead rank notice the failure. Each member therefore watches the group's
+sockets while it waits. When one socket is closed, the member closes all its sockets, so the abort spreads through the
+whole group.
 
-That is still not enough, because gloo loses errors: when a connection fails, ``Pair::signalException``
-(``gloo/transport/tcp/pair.cc``) informs the buffers that wait for their turn, but neither the one that is being
-received (``rx_``) nor those that are being sent (``tx_``). Such a collective waits for its timeout.
+Closing the sockets is not enough, because gloo loses errors. When a connection fails, ``Pair::signalException``
+(``gloo/transport/tcp/pair.cc``) notifies the queued buffers, but neither the buffer being received (``rx_``) nor the
+buffers being sent (``tx_``). The affected collective blocks until its timeout.
 
-It can be left behind instead. All connections are closed, so no data can arrive, and gloo's threads write to a tensor
-only after data has arrived. Once these threads sleep, the tensors belong to the caller again. The group itself must
-then live as long as the process, because its destructor would wait for the collective.
+Such a collective is abandoned. No data can arrive on the closed sockets, and gloo's threads write to a tensor only
+after data has arrived. Once these threads sleep, the caller can safely reuse the tensors. The backend must then be
+leaked, because its destructor would wait for the collective.
 """
 
 import contextlib
@@ -37,26 +38,28 @@ _POLL_INTERVAL = timedelta(milliseconds=20)
 _SETTLE_S = 0.002
 _ABORT_TIMEOUT_S = 5.0
 _LINK_TIMEOUT_S = 40.0
-"""A connection ends if the other host has not confirmed data for so long. Longer than ``transport.CHUNK_TIMEOUT_S``, so that a
-sender knows first whom it can not reach."""
+"""How long sent data may stay unacknowledged before a connection is closed.
+
+It exceeds ``transport.CHUNK_TIMEOUT_S``, so that a sender identifies an unreachable receiver first.
+"""
 _WAIT_S = 1.0
 _FD_DIR = Path("/proc/self/fd")
 _TASK_DIR = Path("/proc/self/task")
 
 os.register_at_fork(after_in_child=gc.freeze)
-"""Workers of a data loader are forked. They must not collect the groups of this process, whose threads they lack: that
-ends with a segmentation fault."""
+"""Forked DataLoader workers must not garbage-collect the inherited process groups. The groups' threads do not exist in
+the child, so that would cause a segmentation fault."""
 
 _T = TypeVar("_T")
 _PAIR_ID_BYTES = 8
 _connecting: dict[threading.Thread, tuple[dist.Store, int, int]] = {}
-"""Store, rank and size of the group that a thread connects now."""
+"""The store, rank and size of each group that is being connected, by connecting thread."""
 
 local_address: str | None = None
-"""Where the groups of this process listen, unless GLOO_SOCKET_IFNAME is set. None: gloo chooses by the host's name."""
+"""The address on which groups listen, unless GLOO_SOCKET_IFNAME is set. If None, gloo resolves the hostname."""
 
 on_wait: Callable[[], None] | None = None
-"""Called now and then while a collective waits for other replicas, so that this process does not seem to hang."""
+"""Called periodically while a collective waits for other replicas, so that the wait is not mistaken for a hang."""
 
 
 def set_wait_callback(callback: Callable[[], None]) -> None:
@@ -66,7 +69,7 @@ def set_wait_callback(callback: Callable[[], None]) -> None:
 
 
 def call_as_peer_wait(wait: Callable[..., _T], *args: object) -> _T:
-    """Call a function that waits for other ranks. The agent does not take that time for work of this one."""
+    """Call ``wait(*args)``, and have the agent count the time as waiting for other ranks instead of computing."""
     session = agent_link.current()
     if session is None or session.watch is None:
         return wait(*args)
@@ -75,12 +78,14 @@ def call_as_peer_wait(wait: Callable[..., _T], *args: object) -> _T:
 
 
 class GroupBroken(Exception):
-    """A collective was interrupted, because a member has left or the group was cut. Nothing writes to its tensors any
-    more."""
+    """A collective was interrupted, because a member left or the group was aborted.
+
+    The collective no longer writes to its tensors, so they can be reused for a retry.
+    """
 
 
 def allreduce_options(op: object = None) -> dist.AllreduceOptions:
-    """Return the options of an all-reduce. ``given``: a ``ReduceOp``, torch's options with one, or None for a sum."""
+    """Build ``AllreduceOptions`` from a ``ReduceOp``, from torch options that hold one, or from None for a sum."""
     options = dist.AllreduceOptions()
     if op is None:
         options.reduceOp = dist.ReduceOp.SUM
@@ -90,7 +95,10 @@ def allreduce_options(op: object = None) -> dist.AllreduceOptions:
 
 
 class _ThreadedWork:
-    """A ``send`` or ``recv``. gloo closes all connections if one is not over within the time of ``wait``."""
+    """Makes a ``send`` or ``recv`` pollable, by waiting for it in a thread.
+
+    Polling it directly is not possible, because gloo closes all connections when such a ``wait`` times out.
+    """
 
     def __init__(self, work: dist.Work) -> None:
         self._completed = threading.Event()
@@ -98,9 +106,10 @@ class _ThreadedWork:
 
         def run() -> None:
             try:
-                work.wait(FOREVER)  # its own limit is that for connecting
+                work.wait(FOREVER)  # the default would be the short timeout for connecting
             except RuntimeError as error:
-                self._error = str(error)  # a kept exception would keep the frames, and the tensors, of who raises it
+                # Store only the message. A stored exception would keep the frames and tensors of its raiser alive.
+                self._error = str(error)
             self._completed.set()
 
         threading.Thread(target=run, name="lmres-transfer", daemon=True).start()
@@ -117,13 +126,19 @@ class _ThreadedWork:
 
 
 class GlooGroup:
-    """One gloo process group. ``store`` must be new to this group; ``rank`` and ``size`` are those within the group.
+    """A gloo process group whose collectives can be aborted from any thread.
 
-    Connecting waits for all members, at most ``connect_s`` seconds, and raises RuntimeError if one does not come.
+    The constructor blocks until all members have connected, and raises RuntimeError on timeout.
+
+    Args:
+        store: The rendezvous store. No other group may have used its keys.
+        rank: The rank of this process in the group.
+        size: The number of members.
+        connect_timeout_s: How long to wait for all members to connect.
     """
 
     abort_on_peer_loss = True
-    """Whether the group is cut as soon as a member has left. If not, only when that makes a collective fail."""
+    """Whether to abort as soon as a member leaves. If False, the group aborts only once a collective fails."""
 
     def __init__(self, store: dist.Store, rank: int, size: int, connect_timeout_s: float = 30.0) -> None:
         self.rank = rank
@@ -157,32 +172,40 @@ class GlooGroup:
 
     @property
     def is_broken(self) -> bool:
-        """Whether a member has closed its connections."""
-        with self._poll_lock:  # Python refuses two polls at a time
+        """Whether the group was aborted, or a member has closed its connections."""
+        with self._poll_lock:  # a poll object does not allow concurrent calls
             return self._is_aborting or bool(self._hangup_poller.poll(0))
 
     def tolerate_stopped_peers(self) -> None:
-        """Let ``wait`` find a failed link, instead of the kernel. The kernel also ends the connection to a stopped
-        process whose buffer is full. That does no harm only in a group that can be connected again."""
+        """Keep connections to suspended peers open, by detecting link failures in ``wait`` instead of the kernel.
+
+        The kernel's timeout also closes the connection to a suspended process whose receive buffer is full. That is
+        acceptable only for a group that can be reconnected.
+        """
         self._unacked_limit = TimeLimit(_LINK_TIMEOUT_S)
         for connection in self._connections:
-            with contextlib.suppress(OSError):  # the group is cut already
+            with contextlib.suppress(OSError):  # the group is already aborted
                 connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0)
 
     def start(self, collective: str, *args: object) -> dist.Work:
-        """Start a collective, such as ``allreduce``. Raises GroupBroken if the group can not start any more, and gloo's
-        own RuntimeError if it refuses the arguments."""
+        """Start a collective by name, such as ``allreduce``, and return a handle for ``wait``.
+
+        Raises:
+            GroupBroken: The group was aborted, or a member has left.
+            RuntimeError: gloo rejected the arguments.
+        """
         work = self._launch(collective, *args)
         self._pending_works.append(work)
         return work
 
     def run(self, collective: str, *args: object, limit: TimeLimit = NO_LIMIT) -> None:
-        """Start a collective and wait for it. Raises what ``start`` and ``wait`` do."""
+        """Start a collective and wait for it. Raises the same errors as ``start`` and ``wait``."""
         self.wait([self.start(collective, *args)], limit)
 
     def allgather_rows(self, row: Sequence[int], on_poll: Callable[[], None] | None = None) -> list[list[int]]:
-        """Return the rows of all members, which have the same length. Raises GroupBroken."""
-        local_row = torch.tensor(row, dtype=torch.int64, device="cpu")  # the program may have made a GPU the default
+        """Gather one equally long row of integers from each member, in rank order. Raises GroupBroken."""
+        # Name the device, because the program may have made a GPU the default.
+        local_row = torch.tensor(row, dtype=torch.int64, device="cpu")
         rows = [torch.zeros_like(local_row) for _ in range(self.size)]
         self.wait([self.start("allgather", [rows], [local_row])], on_poll=on_poll)
         return [gathered.tolist() for gathered in rows]
@@ -201,13 +224,16 @@ class GlooGroup:
         return work
 
     def abort_and_wait(self) -> None:
-        """End the group. Afterwards nothing writes to the tensors of its collectives."""
+        """Abort the group, and wait until its collectives no longer write to their tensors."""
         self.abort()
         with contextlib.suppress(GroupBroken):
             self.wait(self._pending_works)
 
     def close_gracefully(self) -> None:
-        """End the group in which no collective runs. The members may finish theirs, unless that ends it anyway."""
+        """Close an idle group, letting the other members finish their collectives.
+
+        The group is aborted instead if it has pending collectives, or if ``abort_on_peer_loss`` is set.
+        """
         if self.abort_on_peer_loss or self._pending_works:
             self.abort_and_wait()
         for connection in self._connections:
@@ -219,17 +245,23 @@ class GlooGroup:
         self.free()
 
     def free(self) -> None:
-        """Free what the group needed. Takes 10 ms or more. Call ``leave`` before."""
+        """Destroy the gloo backend, which takes 10 ms or more. Call ``abort_and_wait`` first."""
         if not self._is_leaked:
             self._group = None
 
     def wait(
         self, works: Sequence[dist.Work], limit: TimeLimit = NO_LIMIT, on_poll: Callable[[], None] | None = None
     ) -> None:
-        """Wait until all works have ended, also after one has failed. Raises GroupBroken if one was interrupted.
+        """Wait for all the given collectives to end, even if one of them fails.
 
-        Raises gloo's RuntimeError if gloo refuses a collective, for example because of a tensor's type: it would refuse
-        it again. At the end of ``limit`` the group is cut. ``meanwhile`` is called again and again.
+        Args:
+            works: Handles that ``start`` returned.
+            limit: The group is aborted when this limit expires.
+            on_poll: Called periodically while waiting.
+
+        Raises:
+            GroupBroken: A collective was interrupted.
+            RuntimeError: gloo rejected a collective, for example because of a dtype. A retry would fail too.
         """
         abort_error: Exception | None = None
         usage_error: Exception | None = None
@@ -255,23 +287,25 @@ class GlooGroup:
             if abort_error is not None:
                 raise GroupBroken(str(abort_error)) from abort_error
         finally:
-            del abort_error, usage_error  # else a cycle keeps the frames of all callers, with their tensors
+            # Break the reference cycle that would keep all callers' frames and tensors alive.
+            del abort_error, usage_error
 
     def _wait(self, work: dist.Work, limit: TimeLimit, on_poll: Callable[[], None] | None) -> None:
         call_as_peer_wait(self._poll, work, limit, on_poll)
 
     def _poll(self, work: dist.Work, limit: TimeLimit, on_poll: Callable[[], None] | None) -> None:
+        """Poll a collective until it ends. After an abort, abandon it once gloo is idle, and raise RuntimeError."""
         while not self._aborted.is_set():
             try:
                 work.wait(_POLL_INTERVAL)
                 return
             except RuntimeError:
-                if work.is_completed():  # perhaps just after the time was over
+                if work.is_completed():  # it failed, or completed just after the poll timed out
                     break
                 self._on_wait_tick(limit, on_poll)
 
         idle_limit = TimeLimit(_ABORT_TIMEOUT_S)
-        while not work.is_completed():  # until gloo has closed the connections, and its threads have slept for a moment
+        while not work.is_completed():  # wait until gloo has closed its sockets and its threads are idle
             context_switches = _gloo_context_switches()
             time.sleep(_SETTLE_S)
             has_open_socket = any(inode in self._inodes for _, inode in _list_sockets())
@@ -284,6 +318,7 @@ class GlooGroup:
         work.wait()
 
     def _on_wait_tick(self, limit: TimeLimit, on_poll: Callable[[], None] | None) -> None:
+        """Abort the group if a peer is lost or a limit has expired, and run the callbacks of a wait."""
         if self._unacked_limit is not NO_LIMIT and not any(map(_has_unacked_data, self._connections)):
             self._unacked_limit.restart()
         has_lost_peer = self.abort_on_peer_loss and self.is_broken
@@ -297,22 +332,30 @@ class GlooGroup:
             on_poll()
 
     def _leak_backend(self) -> None:
-        """Keep the group for ever."""
+        """Keep the gloo backend alive forever, because its destructor would block on an abandoned collective."""
         if not self._is_leaked:
             self._is_leaked = True
             ctypes.pythonapi.Py_IncRef(ctypes.py_object(self._group))
 
     def abort(self) -> None:
-        """End all collectives of this group on all its ranks. Any thread may call it, more than once."""
+        """Abort all collectives of this group on all its ranks. Any thread may call this, also repeatedly."""
         if not self._aborted.is_set():
-            self._is_aborting = True  # the next lines cause errors in other threads
+            self._is_aborting = True  # set first, because closing the sockets causes errors in other threads
             for connection in self._connections:
-                with connection, contextlib.suppress(OSError):  # the other end was faster
+                with connection, contextlib.suppress(OSError):  # the peer already closed the connection
                     connection.shutdown(socket.SHUT_RDWR)
             self._aborted.set()
 
 
 def _create_backend(store: dist.Store, rank: int, size: int, timeout: timedelta) -> dist.ProcessGroupGloo:
+    """Create a ``ProcessGroupGloo``, bound to ``local_address`` if that is set and GLOO_SOCKET_IFNAME is not.
+
+    Args:
+        store: The rendezvous store.
+        rank: The rank of this process in the group.
+        size: The number of members.
+        timeout: The timeout to pass to gloo.
+    """
     if local_address is None or os.environ.get("GLOO_SOCKET_IFNAME"):
         return dist.ProcessGroupGloo(store, rank, size, timeout=timeout)
     options = dist.ProcessGroupGloo._Options()
@@ -321,14 +364,14 @@ def _create_backend(store: dist.Store, rank: int, size: int, timeout: timedelta)
     try:
         return dist.ProcessGroupGloo(store, rank, size, options)
     finally:
-        del options  # else an error would keep the device, whose thread polls
+        del options  # otherwise a traceback would keep the gloo device and its polling thread alive
 
 
 def abort_pending_connects(threads: Iterable[threading.Thread]) -> None:
-    """Let these threads no longer wait for members that have published their address, but will never connect. This
-    process must end then.
+    """Unblock threads that wait for members which published their address but will never connect.
 
-    gloo has no abort for that either, so the missing connections are made from here."""
+    gloo cannot abort this wait, so the function opens the missing connections itself. The process must exit afterwards.
+    """
     for thread in threads:
         pending = _connecting.get(thread)
         if pending is None:
@@ -336,9 +379,9 @@ def abort_pending_connects(threads: Iterable[threading.Thread]) -> None:
         store, rank, size = pending
         with contextlib.suppress(RuntimeError, OSError):  # the store is lost, or the wait has just ended
             if not store.check([f"0/{i}" for i in range(size)]):
-                continue  # it ends when the store is closed
+                continue  # the thread is waiting for the store, and closing the store unblocks it
             address_record = store.get(f"0/{rank}")
-            pair_ids = address_record[-_PAIR_ID_BYTES * size :]  # by which its connections with each rank are known
+            pair_ids = address_record[-_PAIR_ID_BYTES * size :]  # gloo's id for the connection with each rank
             for peer in range(size):
                 if peer == rank:
                     continue
@@ -348,8 +391,10 @@ def abort_pending_connects(threads: Iterable[threading.Thread]) -> None:
 
 
 def _parse_address(address_record: bytes) -> tuple[str, int]:
-    """Return host and port from what gloo publishes for a rank: a host name and a ``sockaddr_storage``, each after its
-    length."""
+    """Parse the host and port from the record that gloo publishes for a rank.
+
+    The record holds a hostname and a ``sockaddr_storage``, each prefixed with its length.
+    """
     (hostname_length,) = struct.unpack_from("<Q", address_record)
     sockaddr = address_record[hostname_length + 16 :]  # after the host name and the two 8-byte lengths
     (family,) = struct.unpack_from("<H", sockaddr)
@@ -362,11 +407,13 @@ def _parse_address(address_record: bytes) -> tuple[str, int]:
 
 
 def _has_unacked_data(connection: socket.socket) -> bool:
-    """Return whether the kernel repeats packets that the other host does not confirm. The kernel of a stopped process
-    confirms them."""
+    """Return whether the kernel is retransmitting packets that the peer's host has not acknowledged.
+
+    This indicates a link failure, because the kernel of a suspended peer still sends acknowledgements.
+    """
     try:
         _, _, retransmits, probes = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 4)
-    except OSError:  # another thread has cut the group
+    except OSError:  # another thread aborted the group
         return False
     return retransmits > 0 or probes > 1
 
@@ -393,12 +440,12 @@ def _duplicate_connections(endpoints: set[tuple[str, int]]) -> list[socket.socke
         try:
             duplicate_fd = os.dup(fd)
             candidate = socket.socket(fileno=duplicate_fd)
-        except OSError:  # closed meanwhile, and its number may be that of another file now
+        except OSError:  # the descriptor was closed meanwhile, and may have been reused for another file
             if duplicate_fd is not None:
                 os.close(duplicate_fd)
             continue
 
-        with contextlib.suppress(OSError):  # it is not connected
+        with contextlib.suppress(OSError):  # the socket is not connected
             is_inet = candidate.family in (socket.AF_INET, socket.AF_INET6)
             if is_inet and (candidate.getpeername()[:2] in endpoints or candidate.getsockname()[:2] in endpoints):
                 connections.append(candidate)
@@ -408,7 +455,7 @@ def _duplicate_connections(endpoints: set[tuple[str, int]]) -> list[socket.socke
 
 
 def _gloo_context_switches() -> dict[str, str] | None:
-    """Return the context switches of gloo's working threads, or None if one of them is running."""
+    """Return the context switch counters of gloo's worker threads, or None unless all of them are sleeping."""
     switches_by_thread = {}
     for task in _TASK_DIR.iterdir():
         try:

@@ -1,15 +1,15 @@
-"""DDP's gradients as one unit for each backward.
+"""Reduce all DDP gradient buckets of one backward pass as a single collective unit.
 
-DDP's reducer starts a collective for each bucket of gradients while the backward still computes. The program's group
-passes them on at once, but answers all of them together, in a callback at the end of the backward that runs before the
-reducer's own. Until then each parameter's ``grad`` still holds the local gradient. So if a replica dies, the buckets
-are filled again from there, without having kept a copy.
+DDP's reducer starts an all-reduce for each bucket while the backward pass is still running. ``GradientGroup`` launches
+each one immediately, but completes them together, in an autograd callback that runs before the reducer's own callback.
+Until then, each parameter's ``grad`` still holds the local gradient. If a replica dies, the buckets are refilled from
+``grad``, so no backup is needed.
 
-With ``gradient_as_bucket_view=True``, ``grad`` lies in the bucket. On the CPU that setting is turned off. On a GPU that
-would take memory for a second set of gradients, so each bucket is copied to the host instead.
+With ``gradient_as_bucket_view=True``, ``grad`` aliases the bucket. On the CPU, that option is turned off. On a GPU,
+turning it off would cost memory for a second set of gradients, so each bucket is backed up to the host instead.
 
-Reentrant activation checkpointing runs backwards within the backward, each with its own callbacks. The reducer queues
-its callback with the last bucket, so the group does that too.
+Reentrant activation checkpointing runs nested backward passes, each with its own callbacks. The reducer queues its
+callback with the last bucket, so the group does the same.
 """
 
 import contextlib
@@ -36,7 +36,7 @@ _BROADCAST_BYTES = 1 << 24
 
 
 class GradientGroup(ProgramGroup):
-    """The process group of one DDP module."""
+    """The process group of one DDP module, which averages gradients over the live replicas."""
 
     has_equal_values = True
 
@@ -48,13 +48,16 @@ class GradientGroup(ProgramGroup):
         self._bucket_params: list[list[torch.Tensor]] = []
         self._first_backward_id: int | None = None
         self._total_elements = 0
-        """The size of all buckets. 0 if ``_refill_bucket`` can not fill them: then each is a unit, and is copied first."""
+        """The number of elements in all buckets.
+
+        0 if ``_refill_bucket`` cannot refill them. Each bucket is then a separate unit, and is backed up first.
+        """
         self._elements_left = 0
         self._last_weight = 1.0
         self._pinned_weight = 1.0
 
     def bind_module(self, ddp: DistributedDataParallel) -> None:
-        """Reduce the gradients of this module, which is complete now."""
+        """Attach the fully constructed DDP module whose gradients this group reduces."""
         self.ddp = ddp
         self.keeps_local_values = self.replicas.config.uses_local_steps
         parameters, expect_sparse = ddp._build_params_for_reducer()
@@ -64,15 +67,15 @@ class GradientGroup(ProgramGroup):
             self._total_elements = sum(parameter.numel() for parameter in parameters)
 
     def allreduce(self, tensors: list[torch.Tensor], opts: dist.AllreduceOptions = None) -> Work:
+        """Add a bucket to the backward pass's unit, or run a blocking all-reduce if batching is not possible."""
         is_unit_per_bucket = not self._total_elements or self.ddp._comm_hooks or self.replicas.config.uses_local_steps
-        # Once ``join()`` has been used, a rank without data answers each bucket by itself.
+        # Once ``join()`` has been used, a rank that is out of data shadows each bucket with a separate all-reduce.
         if not is_in_backward() or is_unit_per_bucket or self.ddp._join_config.enable:
             return super().allreduce(tensors, opts)
         if self.ddp.static_graph and self._first_backward_id is None:
             self._first_backward_id = torch._C._current_graph_task_id()
-        if (
-            self._first_backward_id == torch._C._current_graph_task_id()
-        ):  # there the reducer waits for each bucket at once
+        # In the first backward pass of a static graph, the reducer waits for each bucket immediately.
+        if self._first_backward_id == torch._C._current_graph_task_id():
             return super().allreduce(tensors, opts)
 
         is_first_bucket = not self._reductions
@@ -102,7 +105,10 @@ class GradientGroup(ProgramGroup):
         )
 
     def pin_weight(self) -> None:
-        """Count this member in the next backward as in the last sum, because the reducer divides by that sum."""
+        """Reuse this member's weight from the last sum for the gradients of the next backward pass.
+
+        Under ``join()``, that sum counts the active ranks, and the reducer divides the gradients by it.
+        """
         self._pinned_weight = self._last_weight
 
     def _sum_weight(self, group: GlooGroup, tensor: torch.Tensor) -> float:
@@ -112,11 +118,11 @@ class GradientGroup(ProgramGroup):
         return self._last_weight
 
     def _gradient_scale(self, num_replicas: int) -> float:
-        """Return what makes a mean over the living replicas of a sum that was divided by the number of all."""
+        """Return the factor that turns DDP's division by all replicas into a mean over the live replicas."""
         return self._num_slots / num_replicas
 
     def _refill_bucket(self, flat: torch.Tensor, index: int) -> None:
-        """Fill a bucket as the reducer did."""
+        """Refill ``flat``, the buffer of bucket ``index``, from the local gradients, as the reducer filled it."""
         if not self._bucket_params:
             dispatch_mode = _SkipZerosLikeMode() if flat.is_cuda else contextlib.nullcontext()
             with dispatch_mode:
@@ -135,7 +141,10 @@ class GradientGroup(ProgramGroup):
 
 
 class _SkipZerosLikeMode(TorchDispatchMode):  # type: ignore[misc]
-    """The reducer shows its buckets only with new zeros for all gradients. In this mode it allocates none."""
+    """A dispatch mode in which ``zeros_like`` allocates nothing.
+
+    The reducer exposes its bucket layout only through a method that would allocate zeros for all gradients.
+    """
 
     def __torch_dispatch__(
         self,
@@ -144,6 +153,14 @@ class _SkipZerosLikeMode(TorchDispatchMode):  # type: ignore[misc]
         args: tuple[object, ...] = (),
         kwargs: dict[str, object] | None = None,
     ) -> object:
+        """Return the input tensor for ``zeros_like``, and run any other operator unchanged.
+
+        Args:
+            function: The dispatched operator.
+            types: Unused.
+            args: The operator's positional arguments.
+            kwargs: The operator's keyword arguments.
+        """
         if function is torch.ops.aten.zeros_like.default:
             return args[0]
         return function(*args, **(kwargs or {}))
@@ -156,27 +173,33 @@ def _has_bucket_layout(parameter: torch.Tensor) -> bool:
 
 
 def make_refillable(module: torch.nn.Module, ddp_kwargs: dict[str, object]) -> None:
-    """Change the arguments of a DDP module, so that its buckets can be filled again after a death."""
+    """Adjust DDP's constructor arguments in place, so that its buckets can be refilled after a replica fails."""
     if not any(parameter.is_cuda for parameter in module.parameters()):
         ddp_kwargs["gradient_as_bucket_view"] = False
-    ddp_kwargs.pop("skip_all_reduce_unused_params", None)  # buckets are known by their order
-    ddp_kwargs.pop("lazy_bucket_allocation", None)  # they must stay until the others have the result
+    ddp_kwargs.pop("skip_all_reduce_unused_params", None)  # buckets are identified by their order
+    ddp_kwargs.pop("lazy_bucket_allocation", None)  # buckets must stay allocated until all replicas have the result
 
 
 def ddp_modules() -> dict[int, DistributedDataParallel]:
-    """Return the DDP modules that join replicas, by the number of their group. The program may never call them:
-    ``replicate()`` hides its one."""
+    """Return the DDP modules that span replicas, by group id.
+
+    They are found through their process groups, because the program may never call them: ``replicate()`` hides its DDP
+    module.
+    """
     groups = (group for group in distributed_c10d._world.pg_map if isinstance(group, GradientGroup))
     return {group.tracker.group_id: group.ddp for group in groups if group.ddp is not None}
 
 
 def sync_replicated_dtensors(tensors: Iterable[torch.Tensor]) -> None:
-    """Broadcast the DTensors among these along each dimension of their mesh that replicates them within this replica.
-    That uses the program's own process groups. All ranks of a mesh must call this.
+    """Make replicated DTensors identical on the ranks of this replica. Other tensors are ignored.
 
-    With tensor parallelism several ranks of a replica have the same parameter, such as the weight of a norm. Each
-    reduces its gradient by itself. A replica that dies meanwhile may be in the mean of one rank and not in that of
-    another, and the copies would differ for the rest of the run. To ask the others would make the host wait.
+    Each DTensor is broadcast along every mesh dimension that replicates it within the replica, using the program's own
+    process groups. All ranks of the mesh must call this.
+
+    With tensor parallelism, several ranks of a replica hold the same parameter, such as the weight of a norm, and each
+    reduces the gradient in its own lane. A dying replica may be included in one lane's mean but not in another's, and
+    the copies would then differ for the rest of the run. The broadcast is unconditional, because asking the other ranks
+    whether it is needed would block the host.
     """
     by_layout = defaultdict(list)
     for tensor in tensors:
@@ -190,7 +213,7 @@ def sync_replicated_dtensors(tensors: Iterable[torch.Tensor]) -> None:
             group = mesh.get_group(mesh_dim)
             if isinstance(group, ProgramGroup):
                 continue
-            device_types = {device.type for device in group._device_types}  # NCCL cannot send what is on the host
+            device_types = {device.type for device in group._device_types}  # NCCL cannot send CPU tensors
             shards = map(local_shard, dtensors)
             sendable = [shard for shard in shards if shard.numel() and shard.device.type in device_types]
             dist._broadcast_coalesced(group, sendable, _BROADCAST_BYTES, 0)

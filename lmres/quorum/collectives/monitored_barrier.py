@@ -1,17 +1,17 @@
-"""Give ``monitored_barrier`` its timeout in quorum mode.
+"""Implement the timeout of ``monitored_barrier`` in quorum mode.
 
-Programs use that timeout to notice that another rank has run out of batches. The rules are those of gloo:
+Programs use that timeout to notice that another rank has run out of batches. The semantics match gloo's:
 
-- Only rank 0 enforces the timeout of the call. The other ranks wait as long as the timeout of the process group.
-- After a timeout, the barrier raises RuntimeError on all ranks, also on those that arrive later. So do the following
+- Only rank 0 enforces the timeout of the call. The other ranks use the timeout of the process group.
+- After a timeout, the barrier raises RuntimeError on all ranks, including those that arrive later. So do all later
   monitored barriers of the group.
 
-gloo closes its connections at a timeout, which the other replicas would take for a death. So the ranks report their
-arrival in the run's store, and start a collective only when all have arrived. They do that first within their replica,
-and then within their lane. A rank that sees a timeout at one of these levels publishes it at both.
+gloo closes its connections on a timeout, which the other replicas would mistake for a failure. The ranks therefore
+report their arrival in the run's store, and start a collective only when all have arrived. They do that first within
+their replica, and then within their lane. A rank that sees a timeout at one of these levels publishes it at both.
 
-A lost replica causes no timeout: when the members change, the wait starts again for the new members. A new epoch with
-the same members changes nothing. Such epochs follow each other while the late rank tries to connect another group.
+A lost replica causes no timeout, because the timer restarts when the members change. A new epoch with the same members
+does not restart it: such epochs are committed repeatedly while the late rank tries to connect another group.
 """
 
 import contextlib
@@ -43,13 +43,14 @@ class BarrierTimeout(RuntimeError):
 
 @dataclass(slots=True)
 class _StoreBarrier:
-    """The state of one barrier in the store. All barriers of a group reuse the same keys.
+    """One rank's view of a barrier in the store. All barriers of a process group reuse the same keys.
 
     Attributes:
-        number: Identifies the barrier among those of its group.
-        ranks: The ranks that must arrive. The first one publishes the result.
-        membership: Identifies the living replicas. Values that were written for others are ignored.
-        missing: On that first rank, the ranks that it has not seen yet.
+        barrier_id: Distinguishes this barrier from the other barriers of its group.
+        ranks: The ranks that must arrive. The first rank collects the arrivals and publishes the result.
+        rank: The rank of this process.
+        membership_hash: Identifies the set of live replicas. Values written for a different set are ignored.
+        missing: On the first rank, the ranks that have not arrived yet.
     """
 
     store: dist.Store
@@ -71,7 +72,10 @@ class _StoreBarrier:
     def poll(self, *, give_up: bool) -> Literal["passed", "timed_out", "pending"]:
         """Report this rank's arrival, and return the status of the barrier.
 
-        The result is written with a compare-and-set, so all ranks see the same one.
+        The result is written with a compare-and-set, so all ranks see the same result.
+
+        Args:
+            give_up: Whether to declare a timeout if the barrier has not passed yet.
         """
         passed_value = f"{self.membership_hash} {self.barrier_id}"
         if self.rank == self.ranks[0]:
@@ -107,10 +111,12 @@ class BarrierMonitor:
     """Waits until the other ranks of one process group have reached a monitored barrier.
 
     Args:
-        store: The store that torch has given to the group.
+        replicas: This process's quorum session.
+        tracker: The unit tracker of the group.
+        store: The store that torch passed to the group.
         rank: The rank of this process in the group.
         ranks_per_replica: How many ranks of each replica are in the group.
-        group_timeout: The timeout with which the program has created the group.
+        group_timeout: The timeout with which the program created the group.
     """
 
     def __init__(
@@ -132,7 +138,7 @@ class BarrierMonitor:
         self._timeout = group_timeout
         self._wait_all_ranks = False
         self._num_calls = 0
-        self._limits: dict[tuple[str, ...], TimeLimit] = {}  # of the present barrier, by level and members
+        self._limits: dict[tuple[str, ...], TimeLimit] = {}  # timers of the current barrier, by level and members
         self._replica_prefix: str | None = None
         if ranks_per_replica > 1 and store is not None:
             prefix = f"{replicas.membership.local_member.life}/monitored/"
@@ -160,7 +166,7 @@ class BarrierMonitor:
             raise GroupBroken("the quorum changed during a monitored barrier")
 
     def timeout_error(self, missing: Sequence[int] = ()) -> BarrierTimeout:
-        """Return the error for the program. It begins like that of gloo, since programs search it for these words."""
+        """Build the timeout error. Its message begins like gloo's, because programs match on that text."""
         if not missing:
             return BarrierTimeout(
                 f"Rank {self._rank} successfully reached monitoredBarrier, but a rank of the group was too late"
@@ -193,7 +199,15 @@ class BarrierMonitor:
         )
 
     def _wait(self, barrier: _StoreBarrier, other_barrier: _StoreBarrier | None) -> bool:
-        """Return True when all ranks have arrived, and False if the epoch ends before. Raises BarrierTimeout."""
+        """Poll a barrier until all ranks have arrived. Return False if the membership epoch ends first.
+
+        Args:
+            barrier: The barrier to wait for, at the level of the replica or of the lane.
+            other_barrier: The barrier at the other level, if any. A timeout in either barrier fails both.
+
+        Raises:
+            BarrierTimeout: A rank did not arrive in time.
+        """
         connector = self._replicas.connector
         epoch = connector.active
         is_first_rank = self._rank == min(epoch.slots, default=0) * self._ranks_per_replica
@@ -220,7 +234,7 @@ class BarrierMonitor:
                 return True
             if status == "timed_out":
                 if other_barrier is not None:
-                    with contextlib.suppress(RuntimeError):  # those ranks have timeouts of their own
+                    with contextlib.suppress(RuntimeError):  # best effort: the ranks there have their own timeouts
                         other_barrier.publish_timeout()
                 raise self.timeout_error(barrier.missing if is_first_rank else ())
             if has_epoch_ended:

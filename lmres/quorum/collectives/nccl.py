@@ -1,17 +1,19 @@
-"""A group of replicas that reduces the tensors of its GPUs with NCCL.
+"""An abortable process group that all-reduces CUDA tensors with NCCL.
 
-NCCL may not notice a death, and an aborted collective ends as if it had succeeded. Its wrong values may even reach a
-member that has not aborted yet. So a gloo group of the same members carries everything else:
+NCCL may not notice a dead peer, and an aborted collective completes as if it had succeeded. Its invalid values may even
+reach a member that has not aborted yet. A gloo group with the same members therefore handles everything but the
+all-reduce itself:
 
-* *Order.* NCCL may deadlock unless all ranks launch on their communicators in the same order. So the thread that calls
-  launches, once its GPU has computed the input (``device.py`` says why not before).
-* *Abort.* When the gloo group is cut, a thread aborts the communicator, and its kernels end. NCCL allows that at any
-  time only if the communicator does not block.
-* *Confirm.* The host waits until the kernels have ended, then for a barrier of gloo. A member aborts only after it has
-  cut its connections. So if the barrier ends, no member had aborted, and the optimizer may use the result.
-* *Stuck.* A GPU may hang within a kernel of NCCL. Then all members wait alike. So if all have launched a kernel and it
-  does not end, they abort it and repeat the unit. A member whose kernel does not end even then has the faulty GPU.
-* *New start.* Each epoch has new communicators. If one member can not create its own, all members use gloo.
+* *Launch order.* NCCL may deadlock unless all ranks launch on their communicators in the same order. The calling thread
+  therefore launches each kernel itself, once the GPU has computed the input (``device.py`` explains why not earlier).
+* *Abort.* When the gloo group is aborted, a thread aborts the communicator, which ends its kernels. NCCL allows that at
+  any time only for a non-blocking communicator.
+* *Confirmation.* The host waits for the kernels, and then for a gloo barrier. A member aborts NCCL only after closing
+  its gloo connections. So if the barrier succeeds, no member had aborted, and the optimizer may use the result.
+* *Hung kernels.* If a GPU hangs inside an NCCL kernel, all members appear to wait alike. When a kernel that all members
+  have launched times out, they abort it and retry the unit. The member whose kernel survives the abort has the faulty
+  GPU.
+* *Initialization.* Each epoch has new communicators. If any member cannot create one, all members fall back to gloo.
 """
 
 import contextlib
@@ -38,7 +40,10 @@ INIT_TIMEOUT_S = 120.0
 ABORT_TIMEOUT_S = 60.0
 KERNEL_TIMEOUT_S = 60.0
 MIN_BYTES_PER_S = 1e7
-"""A kernel that all members have launched is stuck after ``KERNEL_TIMEOUT_S`` more than a very slow network needs for it."""
+"""The bandwidth of a very slow network.
+
+Once all members have launched a kernel, its timeout is ``KERNEL_TIMEOUT_S`` plus the transfer time at this rate.
+"""
 _LAUNCH_TIMEOUT_S = 1.0
 _ABORT_POLL_S = 0.1
 _KERNEL_POLL_S = 0.0001
@@ -55,8 +60,7 @@ _WATCHDOG_SETTINGS = (
 
 @contextlib.contextmanager
 def _passive_watchdog() -> Iterator[None]:
-    """Let torch's watchdog only report the errors of a group that is created now, and neither sleep nor end the
-    process."""
+    """Make torch's watchdog only report errors, never sleep or exit, for NCCL groups created inside the block."""
     names = [f"TORCH_NCCL_{name}" for name in _WATCHDOG_SETTINGS]
     saved_env = {name: os.environ[name] for name in names if name in os.environ}
     os.environ.update(dict.fromkeys(names, "0"))
@@ -72,7 +76,14 @@ def _passive_watchdog() -> Iterator[None]:
 
 
 class Communicator:
-    """All calls of NCCL and CUDA, for one GPU. The first all-reduce connects, and waits for all members."""
+    """A non-blocking NCCL communicator for one GPU. The first all-reduce connects it, and waits for all members.
+
+    Args:
+        store: The rendezvous store.
+        rank: The rank of this process in the group.
+        size: The number of members.
+        device: The GPU that holds the tensors.
+    """
 
     def __init__(self, store: dist.Store, rank: int, size: int, device: torch.device) -> None:
         options = dist.ProcessGroupNCCL.Options()
@@ -84,13 +95,14 @@ class Communicator:
 
     @staticmethod
     def accepts(tensor: torch.Tensor) -> bool:
+        """Return whether the tensor qualifies for an NCCL all-reduce."""
         return bool(tensor.is_cuda and tensor.is_floating_point() and not tensor.is_sparse and tensor.is_contiguous())
 
     def all_reduce(self, tensor: torch.Tensor, operation: dist.ReduceOp) -> Callable[[], bool]:
-        """Start an all-reduce. Return a function that says whether its kernel has ended."""
+        """Launch an in-place all-reduce, and return a function that polls whether its kernel has completed."""
         with torch.cuda.device(tensor.device):
             work = self._group.allreduce([tensor], allreduce_options(operation))
-            with torch.cuda.stream(self._stream):  # the program's stream must not wait, because it still computes
+            with torch.cuda.stream(self._stream):  # wait on a side stream, so that the program keeps computing
                 work.wait()
         is_completed: Callable[[], bool] = self._stream.record_event().query
         return is_completed
@@ -104,18 +116,21 @@ class Communicator:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _KernelWork:
+    """The handle of a launched NCCL all-reduce of ``nbytes`` bytes."""
+
     is_completed: Callable[[], bool]
     nbytes: int
 
 
 class NcclAvailability:
-    """What all groups of one process share. Create it before the program uses NCCL."""
+    """Remembers across groups whether NCCL can be initialized. Create it before the program uses NCCL."""
 
     def __init__(self) -> None:
         self.is_available = True
-        """False after a start of NCCL has failed. Each further one could delay the training for ``INIT_TIMEOUT_S``."""
+        """False once an initialization has failed. Every further attempt could stall for ``INIT_TIMEOUT_S``."""
         if dist.is_nccl_available():
-            # Else torch lets the program's first group end the process, minutes after an error of a group here.
+            # Otherwise the program's first NCCL group would kill the process, minutes after an error in an
+            # ``NcclGroup``.
             os.environ.setdefault("TORCH_NCCL_DUMP_ON_TIMEOUT", "0")
 
 
@@ -124,8 +139,16 @@ def _start_daemon_thread(target: Callable[[], None], name: str) -> None:
 
 
 class NcclGroup(DeviceGroup):
-    """A ``DeviceGroup`` whose all-reduces on a GPU use NCCL. ``in_thread`` runs a function in a thread with the given
-    name."""
+    """A ``DeviceGroup`` that uses NCCL for all-reduces of CUDA tensors, and gloo for everything else.
+
+    Args:
+        store: The rendezvous store. No other group may have used its keys.
+        rank: The rank of this process in the group.
+        size: The number of members.
+        connect_timeout_s: How long to wait for all members to connect with gloo.
+        availability: Records a failed NCCL initialization, so that later groups use gloo right away.
+        start_thread: Runs a function in a new thread with the given name.
+    """
 
     def __init__(
         self,
@@ -145,9 +168,9 @@ class NcclGroup(DeviceGroup):
         self._communicator: Communicator | None = None
         self._launch_lock = threading.Lock()
         self._pending_kernels: list[_KernelWork] = []
-        """The works of kernels that no ``wait`` has had yet."""
+        """The launched kernels that have not been passed to ``wait`` yet."""
         self._launch_barrier: dist.Work = None
-        """A barrier that ends when all members have launched the kernels of the present ``wait``."""
+        """A barrier that completes once all members have launched the kernels of the current ``wait``."""
 
     def start(self, collective: str, *args: Any) -> dist.Work:
         communicator = None
@@ -161,15 +184,15 @@ class NcclGroup(DeviceGroup):
             with copy_stream(tensor.device) as stream:
                 input_ready = stream.record_event()
             while not input_ready.query() and not self._aborted.wait(_KERNEL_POLL_S):
-                self._last_wait_report_s = (
-                    time.monotonic()
-                )  # the own GPU is late, so this is no wait for other replicas
+                # This is a wait for the local GPU, which must not be reported as progress.
+                self._last_wait_report_s = time.monotonic()
                 self._on_wait_tick(NO_LIMIT, None)
 
+        # On the program's stream, NCCL would also wait for work that other threads enqueue.
         with (
             independent_stream(tensor.device),
             self._launch_lock,
-        ):  # else NCCL would wait for what other threads add to the stream
+        ):
             if self._aborted.is_set():
                 raise GroupBroken("the process group was aborted")
             try:
@@ -194,7 +217,7 @@ class NcclGroup(DeviceGroup):
         try:
             self._launch_barrier = self.start("barrier")
         except GroupBroken:
-            self.abort()  # the kernels must end nevertheless
+            self.abort()  # do not raise yet: the kernels must end first
         super().wait(works, limit, on_poll)
         super().wait([self._launch_barrier, self.start("barrier")], limit, on_poll)
 
@@ -220,7 +243,7 @@ class NcclGroup(DeviceGroup):
             self._on_wait_tick(limit, on_poll)
 
         abort_limit = TimeLimit(ABORT_TIMEOUT_S)
-        while not work.is_completed():  # it could overwrite the tensor after that is filled again
+        while not work.is_completed():  # a running kernel could overwrite the tensor after it is restored for the retry
             if abort_limit.is_expired():
                 raise LmresError(
                     f"an NCCL kernel is still running {ABORT_TIMEOUT_S:g} s after it was aborted. Check the GPU {self._device}"
@@ -228,7 +251,7 @@ class NcclGroup(DeviceGroup):
             time.sleep(_KERNEL_POLL_S)
 
     def _communicator_for(self, tensors: list[torch.Tensor]) -> Communicator | None:
-        """Return the communicator that reduces these tensors, None if gloo must. The first use connects it."""
+        """Return the communicator for these tensors, connecting it on first use, or None if gloo must reduce them."""
         if len(tensors) != 1 or not Communicator.accepts(tensors[0]):
             return None
         if self._device is None:
@@ -239,7 +262,11 @@ class NcclGroup(DeviceGroup):
         return None
 
     def _init_communicator(self, device: torch.device) -> Communicator | None:
-        """Return a connected communicator, None if a member can not create one. Raises GroupBroken."""
+        """Create and connect a communicator. Return None if NCCL is already known to be unavailable on a member.
+
+        Raises:
+            GroupBroken: A member left, or the initialization failed on a member. In the latter case, a retry uses gloo.
+        """
         if not self._is_true_for_all(self._availability.is_available):
             return None
 
@@ -247,7 +274,11 @@ class NcclGroup(DeviceGroup):
         errors: list[Exception] = []
 
         def run_communicator(communicator: Communicator) -> None:
-            """Connect, which waits if a member dies. Abort here too: one abort may wait for that of another group."""
+            """Connect the communicator, and abort it once the group is aborted.
+
+            Both need a dedicated thread: connecting blocks if a member dies, and an abort may wait for the abort of
+            another group.
+            """
             nonlocal is_connected
             try:
                 with independent_stream(device):
@@ -256,10 +287,12 @@ class NcclGroup(DeviceGroup):
                 errors.append(error)
 
             while not self._aborted.wait(_ABORT_POLL_S):
-                if self._launch_lock.locked() and self.is_broken:  # a launch may connect, and wait for the dead member
+                # A launch may be blocked connecting to the dead member.
+                if self._launch_lock.locked() and self.is_broken:
                     self.abort()
 
-            if self._launch_lock.acquire(timeout=_LAUNCH_TIMEOUT_S):  # a launch that is stuck needs the abort
+            # Let a running launch return first, but time out, because only the abort can unblock a stuck launch.
+            if self._launch_lock.acquire(timeout=_LAUNCH_TIMEOUT_S):
                 self._launch_lock.release()
             with independent_stream(device):
                 communicator.abort()
@@ -282,7 +315,8 @@ class NcclGroup(DeviceGroup):
         if self._is_true_for_all(not errors):
             return communicator
 
-        reason = str(errors[0]) if errors else "it failed on another replica"  # the error would keep the group alive
+        # Log a string, because the exception would keep the group alive.
+        reason = str(errors[0]) if errors else "it failed on another replica"
         log.warning(
             "failed to initialize NCCL between the replicas (%s); falling back to gloo, which is slower. Set"
             " NCCL_DEBUG=WARN for details",

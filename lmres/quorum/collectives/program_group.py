@@ -1,24 +1,24 @@
-"""What an unchanged program holds as its gloo process group: it outlives the replicas in it.
+"""The fault-tolerant process group that replaces torch's backends in an unchanged program.
 
-For the program, ranks and sizes never change. While a slot is missing, the next living replica *plays* it, so every
-answer is one that a complete group could have given:
+The program's ranks and world size never change. While a slot is missing, the next live replica acts as its
+*substitute*, so every result is one that a complete group could have produced:
 
 ==================  ==================================================================
-``all_reduce``      a sum counts the player twice; minimum, maximum and product: the living
-``all_gather``      the player's entry stands in the missing place
-``broadcast``       a value that only the missing source has can not be played: all replicas
-                    begin again from their newest stored state, with a new source
-``scatter``         as ``broadcast``; the part of a missing rank is dropped
-``barrier``         the living; ``monitored_barrier.py`` adds a timeout
-gradients of DDP    the mean over the living members (``gradients.py``)
+``all_reduce``      a sum counts the substitute twice; min, max and product use the live replicas
+``all_gather``      the substitute's entry fills the missing rank's position
+``broadcast``       a value that only the missing source has cannot be substituted, so all
+                    replicas restart from their newest stored state, with a new source
+``scatter``         like ``broadcast``; the part for a missing rank is dropped
+``barrier``         waits for the live replicas; ``monitored_barrier.py`` adds a timeout
+DDP gradients       the mean over the live replicas (``gradients.py``)
 ==================  ==================================================================
 
-Each collective is one unit (``units.py``). It is complete when the call returns, also with ``async_op=True``.
+Each collective is one unit (``units.py``). It is complete when the call returns, even with ``async_op=True``.
 
-A group has the same places of each replica: one, some or all. With more than one, it combines these ranks of this
-replica in a second collective, with the program's backend. That needs no repetition: if one of them dies, so does the
-replica. It must come last. If another replica dies, its part may be in the result of one place and not in that of
-another, and all ranks here must get the same.
+A group spans one, several or all lanes. With more than one lane, a second collective combines the group's ranks within
+this replica, using the backend that the program requested. That collective needs no retry, because the whole replica
+fails if one of its ranks does. It must come last: a dying replica may contribute to the result of one lane but not of
+another, and all ranks of this replica must end up with the same values.
 """
 
 import itertools
@@ -49,23 +49,29 @@ from lmres.quorum.epoch import members_by_slot
 
 _UNWEIGHTED_OPS = (dist.ReduceOp.MIN, dist.ReduceOp.MAX, dist.ReduceOp.PRODUCT, dist.ReduceOp.BAND, dist.ReduceOp.BOR)
 _CONNECT_TIMEOUT_S = 5 * dist.default_pg_timeout.total_seconds()
-"""gloo waits a fifth of this for a rank that is late in its set-up: as long as in a group of torch's own."""
+"""gloo gets a fifth of this as its timeout, so it waits for a slow rank's setup as long as a native group does."""
 
 
 Tensors = list[torch.Tensor]
 BeforeUnitHook = Callable[[GlooGroup, Tensors], None]
 CHUNK_BYTES = 1 << 18
 MAX_TENSOR_BYTES = 1 << 18
-"""Larger tensors, such as the model's first parameters, are not needed: they are replaced by the others' state."""
+"""Size limit for a cached setup result. Larger results, such as initial parameters, are replaced by healing."""
 MAX_OBJECT_BYTES = 1 << 24
-"""For pickled objects, such as a list of files. torch sends them as bytes."""
+"""Size limit for a cached pickled object, such as a list of files. torch sends objects as ``uint8`` tensors."""
 
 
 class SetupResultCache:
-    """What the program's collectives have returned before its first step, such as the name of the run.
+    """Caches the results of the collectives in the program's setup, such as a broadcast run name.
 
-    A replica that ``is_new`` runs its set-up alone, so it reads these results from the store, where the first replica
-    has written them. ``rank`` is the program's, and a replica has so many ``ranks``.
+    A joining replica runs its setup alone, so it reads these results from the store. The replica in slot 0 writes them
+    when all replicas start together.
+
+    Args:
+        store: The store that holds the results.
+        rank: The global rank of this process.
+        ranks_per_replica: The number of ranks in each replica.
+        is_joining: Whether this replica joins a quorum that has already started.
     """
 
     def __init__(self, store: RunStore, rank: int, ranks_per_replica: int, *, is_joining: bool) -> None:
@@ -75,12 +81,12 @@ class SetupResultCache:
         self._is_writer = rank < ranks_per_replica and not is_joining
 
     def disable(self) -> None:
-        """Neither read nor write from now on, because the set-up is over."""
+        """Stop reading and writing results, because the setup has ended."""
         self._is_reader = False
         self._is_writer = False
 
     def load(self, group: int, unit: int, tensors: Sequence[torch.Tensor]) -> bool:
-        """Fill the tensors with the result that the others got. Return False if it is not known."""
+        """Fill ``tensors`` with the cached result of a group's unit, and return whether one was available."""
         if not self._is_reader or not _is_cacheable(tensors):
             return False
 
@@ -89,7 +95,7 @@ class SetupResultCache:
         if not self._store.check(chunk_keys[-1:]):
             return False
         data = torch.frombuffer(bytearray().join(self._store.multi_get(chunk_keys)), dtype=torch.uint8)
-        if len(data) != size:  # the program does something else than before
+        if len(data) != size:  # the program calls a different collective than the cached one
             return False
 
         parts = data.split([tensor.nbytes for tensor in tensors])
@@ -99,6 +105,7 @@ class SetupResultCache:
         return True
 
     def save(self, group: int, unit: int, tensors: Sequence[torch.Tensor]) -> None:
+        """Store the result of a group's unit, if this rank is a writer and the result is cacheable."""
         if self._is_writer and _is_cacheable(tensors):
             data = as_bytes(torch.cat([as_byte_tensor(tensor.detach()).cpu() for tensor in tensors if tensor.nbytes]))
             for offset in range(0, len(data), CHUNK_BYTES):
@@ -117,22 +124,32 @@ def _is_cacheable(tensors: Sequence[torch.Tensor]) -> bool:
 
 
 class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
-    """Takes the place of ``ProcessGroupGloo`` and ``ProcessGroupNCCL``, with the arguments that any version of torch
-    gives them; of those after the size, only ``timeout`` has an effect, and only on ``monitored_barrier``.
-    ``replicas``: by default those given to ``set_defaults``."""
+    """A replacement for ``ProcessGroupGloo`` and ``ProcessGroupNCCL`` that survives the loss of replicas.
+
+    It accepts the constructor arguments that any torch version passes to those backends.
+
+    Args:
+        store: The store that torch created for the group. Only the ranks within a replica use it.
+        rank: The rank of this process in the group.
+        size: The size of the group when no replica is missing.
+        *options: Ignored.
+        replicas: This process's quorum session. Defaults to the session passed to ``set_defaults``.
+        timeout: The group's timeout, which applies only to ``monitored_barrier``.
+        **kwargs: Ignored.
+    """
 
     replicas: QuorumSession
     Options: object = None
-    """Those of ``ProcessGroupNCCL``, which torch makes. They have no effect."""
+    """The options class of ``ProcessGroupNCCL``, which torch instantiates. The options have no effect."""
     has_equal_values = False
-    """Whether any replica can take the place of a missing source."""
+    """Whether all replicas hold the same values, so that any of them can replace a missing broadcast source."""
     keeps_local_values = False
     """Whether each replica keeps its own values in a broadcast."""
     _wants_nccl: ClassVar[bool] = False
     _setup_results: ClassVar[SetupResultCache | None] = None
     _before_unit: ClassVar[BeforeUnitHook | None] = None
     _local_subgroups: ClassVar[list[GlooGroup]] = []
-    """They outlive ``destroy_process_group``: a rank that still waits would take closed connections for a death."""
+    """Keeps subgroups alive after ``destroy_process_group``. A waiting rank would mistake closing for a failure."""
 
     def __init__(
         self,
@@ -163,7 +180,7 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
             group_timeout=timeout,
         )
 
-        # torch asks which backend serves a device. No collective reaches this one.
+        # torch looks up a backend for each device type. No collective reaches this placeholder.
         placeholder = dist.ProcessGroupGloo(dist.HashStore(), 0, 1, timeout=timedelta(days=1))
         device_types = ["cpu"]
         if torch.cuda.is_available():
@@ -178,21 +195,26 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
     def set_defaults(
         replicas: QuorumSession, setup_results: SetupResultCache, before_unit: BeforeUnitHook | None
     ) -> None:
-        """Prepare the groups that torch creates from now on. ``before_unit`` is called with the group and the written
-        tensors before a collective starts (``desync.py``)."""
+        """Configure the groups that torch creates from now on.
+
+        Args:
+            replicas: This process's quorum session.
+            setup_results: The cache for the results of collectives during setup.
+            before_unit: Called with the backend group and the output tensors before each collective (``desync.py``).
+        """
         ProgramGroup.replicas = replicas
         ProgramGroup._setup_results = setup_results
         ProgramGroup._before_unit = before_unit
 
     @staticmethod
     def prepare_next_group(*, wants_nccl: bool) -> None:
-        """Note whether the program has asked for NCCL in the group that torch creates next."""
+        """Record whether the program requested NCCL for the group that torch creates next."""
         ProgramGroup._wants_nccl = wants_nccl
         nccl_backend = getattr(dist.distributed_c10d, "ProcessGroupNCCL", None)
         ProgramGroup.Options = getattr(nccl_backend, "Options", None)
 
     def _connect_local_group(self, store: dist.Store | None) -> GlooGroup | None:
-        """Return a group of the ranks that this one has in this replica, None if it has only one."""
+        """Return a subgroup of this group's ranks within this replica, or None if there is only one such rank."""
         replica_group = self.replicas.ranks.group
         ranks_per_replica = self._size // self._num_slots
         if replica_group is None or ranks_per_replica == 1:
@@ -208,7 +230,7 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         self._local_subgroups.append(subgroup)
         return subgroup
 
-    # Since 2.14 torch would ask the placeholder.
+    # Without these overrides, torch 2.14 and later would query the placeholder backend.
     def getRank(self) -> int:
         return self._rank
 
@@ -223,7 +245,11 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
 
     @contextmanager
     def require_all_slots(self, reason: str) -> Iterator[None]:
-        """Play no missing slot within this block: all replicas begin again instead."""
+        """Make collectives inside the block restart all replicas if a slot is missing, instead of substituting it.
+
+        Args:
+            reason: What the program is doing, for the log line or error message.
+        """
         outer_reason = self._all_slots_reason
         self._all_slots_reason = reason
         try:
@@ -234,12 +260,12 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
     # -- collectives --------------------------------------------------------------------------------------------------
 
     def allreduce(self, tensors: Tensors, opts: dist.AllreduceOptions = None) -> Work:
-        if isinstance(tensors, torch.Tensor):  # torch's own method accepts both
+        if isinstance(tensors, torch.Tensor):  # torch also accepts a single tensor
             tensors = [tensors]
         if not isinstance(opts, dist.AllreduceOptions):
             opts = allreduce_options(opts)
 
-        if opts.reduceOp == dist.ReduceOp.AVG:  # gloo does not have it
+        if opts.reduceOp == dist.ReduceOp.AVG:  # gloo does not support AVG
             self.allreduce(tensors)
             for tensor in tensors:
                 with writable(tensor) as memory:
@@ -257,7 +283,7 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         attempts = itertools.count()
 
         def attempt(group: GlooGroup) -> None:
-            is_unweighted = any(opts.reduceOp == op for op in _UNWEIGHTED_OPS)  # ``in`` never finds a reduceOp
+            is_unweighted = any(opts.reduceOp == op for op in _UNWEIGHTED_OPS)  # ``in`` never matches a reduceOp
             is_retry = next(attempts) > 0
             for tensor, backup in zip(tensors, backups, strict=True):
                 if is_retry:
@@ -304,7 +330,7 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         return self.allgather([outputs], [local_input])
 
     def all_gather_single_coalesced(self, outputs: Tensors, inputs: Tensors, opts: object = None) -> Work:
-        """Gather for the functional collectives, and so for DTensor."""
+        """All-gather each input into its output. The functional collectives, and thus DTensor, call this."""
         for output, local_input in zip(outputs, inputs, strict=True):
             self._allgather_base(output, local_input)
         return completed_work(outputs)
@@ -324,7 +350,7 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
                 self._restart_all(group, f"the program broadcasts from rank {opts.rootRank}, which is missing")
             options.rootRank = self._members_by_slot()[root_slot]
             group.run("broadcast", tensors, options)
-            group.run("barrier")  # else the source could run ahead by more than one unit
+            group.run("barrier")  # otherwise the source could run ahead by more than one unit
 
         is_in_root_lane = self._local_group is None or self._local_group.rank == root_lane
         if not self.keeps_local_values and is_in_root_lane:
@@ -334,7 +360,7 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         return completed_work(tensors)
 
     def scatter(self, outputs: Tensors, inputs: list[Tensors], opts: dist.ScatterOptions) -> Work:
-        """Send all parts to all ranks, so that any replica can hand on the result."""
+        """Scatter by broadcasting all parts, so that any replica can supply the result after a failure."""
         (output,) = outputs
         if inputs:
             parts = torch.stack(inputs[0])
@@ -347,7 +373,7 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         return completed_work(outputs)
 
     def reduce(self, tensors: Tensors, opts: dist.ReduceOptions) -> Work:
-        """Send the result to all ranks, so that any replica can hand it on."""
+        """Reduce with an all-reduce, so that any replica can supply the result after a failure."""
         if opts.rootRank == self.rank():
             buffers = tensors
         else:
@@ -373,7 +399,7 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
         return completed_work([])
 
     def monitored_barrier(self, timeout: timedelta | None = None, wait_all_ranks: bool = False) -> None:
-        """Wait for the ranks of all living replicas. Raises RuntimeError on all of them if one is too late."""
+        """Wait for the ranks of all live replicas. Raises RuntimeError on every rank if one arrives too late."""
         monitor = self._monitor
         monitor.begin(timeout, wait_all_ranks=wait_all_ranks)
         monitor.wait_for_replica()
@@ -387,34 +413,44 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
             raise monitor.timeout_error()
 
     def _any_in_replica(self, flag: bool) -> bool:
-        """Combine a flag over the group's ranks in this replica. All of them must call this."""
+        """Return whether ``flag`` is set on any of the group's ranks in this replica. All of them must call this."""
         count = torch.tensor([int(flag)], device="cpu")
         self._run_in_replica("allreduce", [count], allreduce_options())
         return bool(count)
 
     def _run_in_replica(self, collective: str, *args: object) -> None:
-        """Run a collective of the ranks of this replica, if the group has them."""
+        """Run a collective among the group's ranks in this replica. Does nothing if there is only one such rank."""
         if self._local_group is not None:
             self.replicas.ranks.run(collective, args, group=self._local_group)
 
     def _sum_weight(self, group: GlooGroup, tensor: torch.Tensor) -> float:
-        """Return how often this member counts in a sum. Sums within a backward are means of gradients: there all
-        members count alike."""
+        """Return the factor for this member's contribution to a sum, which compensates for missing replicas.
+
+        A member normally counts once for each slot that it represents. A floating-point sum during a backward pass
+        averages gradients, so all members get the same weight there.
+        """
         if is_in_backward() and (tensor.is_floating_point() or tensor.is_complex()):
             return self._num_slots / group.size
-        return max(1, self._members_by_slot().count(group.rank))  # with the API, most members have no slot to play
+        # With the ``Manager`` API, most members represent no slot, but must still count once.
+        return max(1, self._members_by_slot().count(group.rank))
 
     def _members_by_slot(self) -> tuple[int, ...]:
         return members_by_slot(self.replicas.slots, self._num_slots)
 
     def _restart_all(self, group: GlooGroup, reason: str) -> None:
-        group.run("barrier")  # end together, so that none gets the state of another one
+        group.run("barrier")  # exit together, so that no restarted replica is healed by one that has yet to exit
         self.replicas.restart_all(reason)
 
     def _run_unit(
         self, attempt: Callable[[GlooGroup], None], outputs: Tensors, before_attempt: Callable[[], None] | None = None
     ) -> None:
-        """Run one unit. ``before_attempt`` is called before anything that waits for another replica."""
+        """Run a collective across replicas as one unit, or take its result from the setup cache.
+
+        Args:
+            attempt: Runs the collective in the given backend group. It is called again for each retry.
+            outputs: The tensors that the collective writes.
+            before_attempt: Called at the start of each attempt, before anything waits for another replica.
+        """
         tracker = self.tracker
         setup_results = self._setup_results
         tracker.begin(outputs)
@@ -443,7 +479,12 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
 
 
 def reject_unsupported_collectives(group_class: type, message: str) -> None:
-    """Let each collective of this version of torch raise that the class does not define. ``message`` gets its name."""
+    """Make every ``ProcessGroup`` collective that a subclass does not define raise ProgramError.
+
+    Args:
+        group_class: The subclass to modify.
+        message: A format string for the error, which receives the name of the collective.
+    """
 
     def raise_unsupported(name: str, /, *args: object, **kwargs: object) -> None:
         raise ProgramError(message.format(name))
@@ -455,7 +496,7 @@ def reject_unsupported_collectives(group_class: type, message: str) -> None:
             setattr(group_class, name, staticmethod(partial(raise_unsupported, name)))
 
 
-# Else torch would run them in the placeholder.
+# Otherwise torch would run these collectives on the placeholder backend.
 reject_unsupported_collectives(
     ProgramGroup,
     "mode: quorum does not support the collective {!r} between replicas. Each replica must hold the whole model: make"

@@ -1,4 +1,4 @@
-"""A connected epoch: the step after which its members enter it, and the groups that they share."""
+"""The process groups of a connected membership epoch, and the agreement on the step after which to enter it."""
 
 import itertools
 import math
@@ -17,18 +17,18 @@ _MAX_POLL_S = 0.05
 
 
 class StepAgreement:
-    """The agreement of all ranks on the step after which they enter one epoch.
+    """Lets all ranks agree on the step after which they enter a new membership epoch.
 
-    The ranks of a replica depend on each other, so a newcomer must get the state of the same step from all of them.
-    While the training goes on, the ranks agree on a step a little ahead, through the run's store. A rank that reaches
-    this step before all have answered waits there.
+    The ranks of a replica depend on each other, so a joining replica must receive the state of the same step in every
+    lane. While training continues, the ranks use the run's store to agree on a step in the near future. A rank that
+    reaches the proposed step before all ranks have answered waits there.
 
     Args:
-        store: Must be new to this epoch.
-        ranks: The number of processes in all its replicas.
-        changed: Is held whenever the result of ``step`` changes.
-        step: Returns how many steps this process has made, None if it does not train now.
-        every: The agreed step is a multiple of this.
+        store: A store whose keys no other epoch has used.
+        num_ranks: The total number of ranks in all replicas of the epoch.
+        condition: Held whenever the result of ``get_step`` changes.
+        get_step: Returns the number of completed steps, or None while this process is not training.
+        step_multiple: The agreed step is a multiple of this.
     """
 
     def __init__(
@@ -48,13 +48,16 @@ class StepAgreement:
         self._is_agreed = False
 
     def agree(self) -> None:
-        """Agree on a step with the others. Returns also when ``close`` is called before that. Raises RuntimeError if
-        the store fails. Then all ranks need a new epoch, because this one did not answer."""
+        """Block until all ranks have agreed on a step, or until ``close`` is called.
+
+        Raises:
+            RuntimeError: The store failed. All ranks then need a new epoch, because this rank's answer is missing.
+        """
         store = self._store
         try:
             if store.add("connected", 1) == self._num_ranks:
                 store.set("all", "1")
-            store.get("all")  # a rank that can not connect must not delay the training
+            store.get("all")  # promise no step yet, so that a rank that cannot connect does not stall training
             for attempt in itertools.count():
                 if self._try_agree(f"{attempt}/", steps_ahead=2**attempt):
                     return
@@ -64,6 +67,7 @@ class StepAgreement:
                 raise
 
     def _try_agree(self, prefix: str, steps_ahead: int) -> bool:
+        """Vote on one proposed step, and return whether all ranks accepted it. A rank rejects a step it has reached."""
         store = self._store
         proposed_step = self._propose_step(f"{prefix}step", steps_ahead)
         with self._condition:
@@ -87,8 +91,11 @@ class StepAgreement:
         return is_agreed
 
     def _propose_step(self, key: str, steps_ahead: int) -> int:
-        """Return the step that the first training rank has proposed. At first perhaps none trains, because all meet."""
-        poll_interval_s = _MIN_POLL_S  # the others may stand still until this rank has answered
+        """Propose a step, and return the first proposal that any rank wrote to ``key``.
+
+        Only a training rank can propose. If all ranks are reconfiguring, this waits until one resumes training.
+        """
+        poll_interval_s = _MIN_POLL_S  # start fast, because other ranks may be stalled until this rank answers
         while (step := self._get_step()) is None:
             proposed = self._store.find(key)
             if proposed is not None:
@@ -106,14 +113,16 @@ class StepAgreement:
         return self._is_agreed or self._store.is_closed
 
     def is_agreed_step(self, step: int) -> bool:
-        """Return whether all ranks enter after this step, which this process has just completed."""
+        """Return whether all ranks enter the epoch after ``step``. Blocks while the vote on that step is open."""
         with self._condition:
             self._condition.wait_for(lambda: self._is_agreed or self._promised_step != step)
             return self._promised_step == step
 
     def discard_if_missed(self, step: int) -> bool:
-        """Forget the agreed step if it is before this one, and return whether it was. A rank that was in a
-        meeting has agreed to any step."""
+        """Discard the agreed step if ``step`` is already past it, and return whether it was discarded.
+
+        This can happen because a rank accepts any proposal while it is reconfiguring.
+        """
         with self._condition:
             is_missed = self._is_agreed and self._promised_step is not None and self._promised_step < step
             if is_missed:
@@ -121,7 +130,7 @@ class StepAgreement:
             return is_missed
 
     def close(self) -> None:
-        """End the agreement. No rank waits for it any more."""
+        """Stop negotiating, and wake the threads that wait for the result."""
         self._store.close()
         with self._condition:
             if not self._is_agreed:
@@ -131,16 +140,19 @@ class StepAgreement:
 
 @dataclass(slots=True)
 class ConnectedEpoch:
-    """An epoch whose members are connected. Members are given by their index.
+    """A membership epoch whose control group is connected.
 
     Attributes:
-        store: New to this epoch. Python must keep it alive, because gloo holds only its C++ part.
-        control: The group of all members, in which they meet.
-        present: The members that take part in collectives.
-        groups: Those of the program, by their number. Each is connected when it is first used.
-        takes_part: Whether this process is present. If not, the others need its connections nevertheless.
-        entry: The step after which all ranks enter. None in the epoch of a process alone.
-        refusal: Why this process gives its state to no newcomer in this epoch.
+        epoch: The committed record.
+        store: The rendezvous store of this epoch. This reference keeps the Python object alive, because gloo holds only
+            its C++ part.
+        control: The process group of all members, which is used for reconciliation.
+        participants: The indices of the members that take part in the program's collectives.
+        groups: The backend of each process group of the program, by group id. Each is connected on first use.
+        is_participating: Whether this process is a participant. Even if not, its connections must stay open for the
+            other members.
+        agreement: Determines the step after which all ranks enter this epoch. None for a solo epoch.
+        refusal: Why this process cannot heal joining replicas in this epoch, or empty.
     """
 
     epoch: Epoch
@@ -154,16 +166,16 @@ class ConnectedEpoch:
 
     @property
     def slots(self) -> tuple[int, ...]:
-        """The slots of the present members."""
+        """The slots of the participants."""
         return tuple(self.epoch.members[i].slot for i in self.participants)
 
     @property
     def incarnations(self) -> tuple[str, ...]:
-        """The ``life`` of each present member. It differs between a replica and the next one in the same slot."""
+        """The incarnation ids of the participants, which distinguish a replica from its replacement in a slot."""
         return tuple(self.epoch.members[i].life for i in self.participants)
 
     def set_participants(self, participants: tuple[int, ...]) -> None:
-        """Note which members take part, as all have agreed."""
+        """Set the participants, by member index, as the reconciliation determined them."""
         self.participants = participants
         self.is_participating = self.control.rank in participants
 
@@ -172,19 +184,19 @@ class ConnectedEpoch:
             self.agreement.close()
 
     def abort(self) -> None:
-        """End all collectives of all members. Any thread may call it."""
+        """Abort the collectives of this epoch on all members. Any thread may call this."""
         self.close_agreement()
         for group in [self.control, *self.groups.values()]:
             group.abort()
 
     def abort_and_wait(self) -> None:
-        """Cut the groups, and wait until nothing writes to the tensors of their collectives."""
+        """Abort all groups, and wait until their collectives no longer write to any tensor."""
         self.abort()
         for group in [self.control, *self.groups.values()]:
             group.abort_and_wait()
 
     def free(self) -> None:
-        """Free the groups and the store, which takes 10 ms or more. Call ``leave`` before."""
+        """Free the groups and close the store, which takes 10 ms or more. Call ``abort_and_wait`` first."""
         for group in [self.control, *self.groups.values()]:
             group.free()
         if isinstance(self.store, RunStore):

@@ -1,7 +1,7 @@
-"""All-reduces that are started one by one, and finished together as one unit.
+"""Batches of all-reduces that start one by one and finish together as a single collective unit.
 
-If a replica dies meanwhile, all tensors are restored from the local values and sent again. The results are scaled by
-the number of living replicas at the end. So all of them get the same, whenever a replica dies.
+If a replica dies during a batch, all tensors are restored to their local values and reduced again. Results are scaled
+for the number of live replicas only at the end, so all survivors get the same values no matter when a replica dies.
 """
 
 import contextlib
@@ -24,14 +24,14 @@ _INT8_MAX = 127
 
 
 def local_shard(parameter: torch.Tensor) -> torch.Tensor:
-    """Return the memory of a parameter, of the local shard if it is a DTensor."""
+    """Return a detached view of a tensor, or of its local shard if it is a DTensor."""
     if hasattr(parameter, "to_local"):
         return parameter.to_local().detach()
     return parameter.detach()
 
 
 def sharded_like(parameter: torch.Tensor, shard: torch.Tensor) -> torch.Tensor:
-    """Return a local gradient as a DTensor, if its parameter is one."""
+    """Wrap ``shard`` as a DTensor with the layout of ``parameter``, or return it as is for a plain parameter."""
     if not hasattr(parameter, "to_local"):
         return shard
     with plain_tensor_ops():
@@ -41,13 +41,15 @@ def sharded_like(parameter: torch.Tensor, shard: torch.Tensor) -> torch.Tensor:
 
 
 class QuantizedSum:
-    """A sum over the replicas that sends one byte for each number. Its first exchange starts at once. The tensor stays
-    as it is until ``write``. All calls raise GroupBroken.
+    """An int8-quantized sum over the replicas, implemented as an all-to-all followed by an all-gather.
 
-    Each member gets one share of all tensors, adds those in float32, and sends the sum to all. Both ways each block of
-    numbers has its own scale. So a number is rounded twice, each time by at most 1/254 of the largest one in its block.
-    All members read the same bytes at the end, and so have the same result. A block with a number that is not finite
-    has none that is.
+    The constructor starts the all-to-all, and the tensor is unchanged until ``write_result``. Starting either
+    collective may raise GroupBroken.
+
+    Each member receives one shard of every member's tensor, sums the shards in float32, and sends the sum to all
+    members. In both phases, each block of ``BLOCK_SIZE`` values has its own scale. A value is thus rounded twice, each
+    time by at most 1/254 of the largest magnitude in its block. All members dequantize the same bytes, so their results
+    are identical. A non-finite value makes its whole block non-finite.
     """
 
     def __init__(self, tensor: torch.Tensor, group: GlooGroup) -> None:
@@ -60,20 +62,20 @@ class QuantizedSum:
         self.alltoall_work = group.start("alltoall_base", self._blocks, send_buffer, [], [], dist.AllToAllOptions())
 
     def start_allgather(self) -> dist.Work:
-        """Start the second exchange, once the first one is over."""
+        """Sum the received shards and start the all-gather. The all-to-all must have completed."""
         size = self._group.size
         shard_sum = _quantize(_dequantize(self._blocks).view(size, -1, BLOCK_SIZE).sum(0))
         outputs = list(self._blocks.view(size, *shard_sum.shape))
         return self._group.start("allgather", [outputs], [shard_sum])
 
     def write_result(self) -> None:
-        """Put the sum into the tensor, once the second exchange is over."""
+        """Dequantize the sum into the tensor. The all-gather must have completed."""
         padded_sum = _dequantize(self._blocks).view(-1)
         overwrite(self._tensor, padded_sum[: self._tensor.numel()].view(self._tensor.shape))
 
 
 def _quantize(blocks: torch.Tensor) -> torch.Tensor:
-    """Return a row of bytes for each block: its numbers, then the four of its scale."""
+    """Quantize each block to a row of int8 values, followed by the four bytes of its float32 scale."""
     scales = blocks.abs().amax(1, keepdim=True).float() / _INT8_MAX
     rounded = (blocks / scales).nan_to_num_(0.0).round_().clamp_(-_INT8_MAX, _INT8_MAX).to(torch.int8)
     return torch.cat([rounded, scales.view(torch.int8)], 1)
@@ -85,21 +87,24 @@ def _dequantize(rows: torch.Tensor) -> torch.Tensor:
 
 
 def no_scaling(num_replicas: int) -> float:
-    """The ``Reduction.scale`` that leaves the result as it is."""
+    """Return 1 for any number of replicas. This is the default ``Reduction.scale``."""
     return 1.0
 
 
 @dataclass(slots=True, kw_only=True)
 class Reduction:
-    """One all-reduce in place.
+    """One in-place all-reduce in a ``ReductionBatch``.
 
     Attributes:
-        tensor: Has the local value first, and the result at the end.
-        restore: Puts the local value into the tensor again.
-        options: A sum by default.
-        scale: Returns the factor for the result, given the number of living replicas.
-        answer: Is complete when the unit is finished, with ``value`` as its result.
-        is_quantized: Only for a sum.
+        tensor: Holds the local values at first, and the result at the end.
+        restore: Writes the local values back into ``tensor`` before a retry.
+        options: The reduce operation. Defaults to a sum.
+        scale: Returns the factor for the result, given the number of live replicas.
+        result_work: The caller's handle, which completes when the unit finishes.
+        value: The result with which ``result_work`` completes.
+        is_quantized: Whether to use ``QuantizedSum``. Valid only for a sum.
+        quantized_sum: The state of the current attempt, if it is quantized.
+        backend_work: The backend's handle for the current attempt.
     """
 
     tensor: torch.Tensor
@@ -111,13 +116,18 @@ class Reduction:
     is_quantized: bool = False
     quantized_sum: QuantizedSum | None = None
     group: GlooGroup | None = None
-    """In which group it was started, None if it must be started again."""
+    """The group in which the all-reduce was last launched, or None if it still has to be launched."""
     backend_work: dist.Work = None
 
 
 class ReductionBatch:
-    """The all-reduces of one process group that are not finished yet. ``within``: the ranks of this replica that
-    they join too."""
+    """The pending all-reduces of one process group, which form one collective unit. An empty batch is falsy.
+
+    Args:
+        replicas: This process's quorum session.
+        tracker: The unit tracker of the process group.
+        local_group: If set, the results are also reduced over these ranks of this replica.
+    """
 
     def __init__(self, replicas: QuorumSession, tracker: UnitTracker, *, local_group: GlooGroup | None = None) -> None:
         self._replicas = replicas
@@ -129,15 +139,17 @@ class ReductionBatch:
         return bool(self._pending)
 
     def start(self, reduction: Reduction) -> LaterWork:
+        """Add an all-reduce to the batch, and launch it if possible. The returned work completes in ``finish``."""
         if not self._pending:
             self.tracker.begin([])
         self.tracker.outputs.append(reduction.tensor)
         previous = self._pending[-1] if self._pending else None
         self._pending.append(reduction)
 
-        with self._replicas.gate, contextlib.suppress(GroupBroken):  # done again in ``finish``
+        with self._replicas.gate, contextlib.suppress(GroupBroken):  # ``finish`` retries a failed launch
             group = self._replicas.get_group(self.tracker)
-            if previous is None or previous.group is group:  # else the order would not be that of the other replicas
+            # Never overtake an all-reduce that needs a retry, because all replicas must launch in the same order.
+            if previous is None or previous.group is group:
                 self._launch(reduction, group)
         return reduction.result_work
 
@@ -177,7 +189,7 @@ class ReductionBatch:
 
         if reductions:
             self.tracker.finish(attempt)
-        if self._local_group is not None:  # last, see ``program_group.py``
+        if self._local_group is not None:  # must come last, see ``program_group.py``
             calls = (([reduction.tensor], reduction.options) for reduction in reductions)
             self._replicas.ranks.run("allreduce", *calls, group=self._local_group)
         for reduction in reductions:

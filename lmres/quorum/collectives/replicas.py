@@ -1,7 +1,9 @@
-"""This process among its replicas: it follows the committed epochs and carries each unit through a change of them.
+"""Track quorum membership for one process, and retry in-flight collectives after a reconfiguration.
 
-The ``EpochConnector`` prepares each new epoch. Members enter it when a step is over, or at once if a member was lost, and
-meet there. If the program waits elsewhere, a thread meets the others in its place.
+``QuorumSession`` is the core of quorum mode, both for unchanged programs and for the ``Manager`` API. Its
+``EpochConnector`` connects each new membership epoch in the background. The members enter the epoch at a step boundary,
+or immediately if a member was lost, and reconcile their progress. If the program is blocked elsewhere, a background
+thread reconfigures on its behalf.
 """
 
 import contextlib
@@ -66,7 +68,7 @@ from lmres.system.time_limit import TimeLimit
 log = logging.getLogger("lmres")
 
 TAKEOVER_DELAY_S = 1.0
-"""How long the program may take to enter a new epoch by itself, once the last one is over."""
+"""How long the program has to leave a broken epoch before a background thread reconfigures on its behalf."""
 WARN_AFTER_S = 5.0
 WARN_INTERVAL_S = 60.0
 _REFUSAL_KEY = "refusal"
@@ -74,8 +76,13 @@ _MAX_OPTIONS = allreduce_options(dist.ReduceOp.MAX)
 
 
 class ReplicaRanks:
-    """The ranks of this process's replica. ``group`` joins them, unless this process is the only one. ``meet_if_over``
-    enters a newer epoch if a member has left the current one."""
+    """Runs collectives among the ranks of this process's replica group.
+
+    Args:
+        group: The process group of these ranks, or None if the replica has a single rank.
+        gate: The session's gate, which ``run`` holds while it waits.
+        reconfigure_if_broken: Enters a newer epoch if a member has left the active epoch.
+    """
 
     def __init__(
         self, group: GlooGroup | None, gate: CollectiveGate, reconfigure_if_broken: Callable[[], None]
@@ -86,19 +93,30 @@ class ReplicaRanks:
         self._reconfigure_if_broken = reconfigure_if_broken
 
     def run(self, collective: str, *calls: tuple[object, ...], group: GlooGroup | None = None) -> None:
-        """Run collectives of the ranks of this replica, or those in ``group``, one for each of ``calls``, which are the
-        arguments. Another rank may come late because it needs a result from its partner in another replica, whose own
-        ranks wait for a result from here. So meet the others meanwhile."""
+        """Run collectives within this replica, and keep serving reconfigurations while waiting for them.
+
+        Blocking without reconfiguring could deadlock: a rank of this replica may be late because it needs a result from
+        its lane peer in another replica, whose ranks in turn wait for a result from this process.
+
+        Args:
+            collective: The name of the collective, such as ``allreduce``.
+            *calls: One tuple of arguments for each collective to start.
+            group: A subgroup of this replica's ranks. Defaults to all its ranks.
+        """
         group = group or self.group
         assert group is not None
-        works = [group.start(collective, *arguments) for arguments in calls]  # NCCL may connect: a thread stands in
+        # Start outside the gate: NCCL may block to connect, and the background thread must be able to reconfigure.
+        works = [group.start(collective, *arguments) for arguments in calls]
         with self._gate:
             group.wait(works, on_poll=self._reconfigure_if_broken)
 
     def allreduce_max(self, *values: int, allow_reconfigure: bool = True) -> list[int]:
-        """Return the maximum of each value over the ranks of this replica. All must call this.
+        """Return the maximum of each value over the ranks of this replica. All its ranks must call this.
 
-        ``meets``: meet the other replicas meanwhile, as ``run`` does; a newcomer must not.
+        Args:
+            *values: This rank's values.
+            allow_reconfigure: Whether to serve reconfigurations while waiting, as ``run`` does. A joining replica must
+                pass False.
         """
         if self.group is None:
             return list(values)
@@ -110,7 +128,7 @@ class ReplicaRanks:
         return list(maxima.tolist())
 
     def exit_barrier(self, limit: TimeLimit) -> None:
-        """Wait until all ranks are ready to leave, because the replica leaves as soon as one of them does."""
+        """Wait until all ranks of this replica are ready to leave; the first rank to leave removes the replica."""
         if self.group is not None:
             with contextlib.suppress(GroupBroken):
                 self.group.run("barrier", limit=limit)
@@ -118,8 +136,14 @@ class ReplicaRanks:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _ReconciliationOutcome:
-    """How a meeting has ended for this process. ``has_joined``: it takes part, or has received the variables that it
-    has asked for. ``source``: the member whose state it continues from. ``any_skipping``: a member was skipping."""
+    """The result of one reconciliation for this process.
+
+    Attributes:
+        has_joined: Whether this process now participates, or has received the variables that it requested.
+        received: The state or variables that the donor sent, if any.
+        source: The progress of the member whose state this process must load, or None if it loads no state.
+        any_skipping: Whether any member was skipping its step.
+    """
 
     has_joined: bool = False
     received: object = None
@@ -128,21 +152,27 @@ class _ReconciliationOutcome:
 
 
 class QuorumSession:
-    """One rank's part in the training of all replicas. Its collectives join the ranks of its lane.
+    """One rank's participation in the quorum: joining, reconfiguring, healing and leaving.
+
+    The session provides the process groups of the rank's lane, and replaces them whenever the membership changes. It
+    also drives the state machine of ``states.py``.
 
     Args:
-        open_store: Returns a store for the groups of an epoch, in which all keys begin with the given prefix.
-        local: The group of this replica's ranks, None if it has only one.
-        heartbeat: That of this process, which ``close`` ends.
+        membership: Reads and commits the membership epochs.
+        open_store: Opens a store connection for process groups, in which all keys have the given prefix.
+        config: The settings of the quorum.
+        local_group: The process group of this replica's ranks, or None if the replica has a single rank.
+        secret: The run's secret, which authenticates transferred states and results.
+        heartbeat: This process's heartbeat, which ``close`` stops.
 
     Attributes:
-        rank: The place of this process within its replica.
-        step: The number of steps at the last boundary.
-        can_give: The training state is still that of the boundary at which all enter the newest epoch, so newcomers
-            can start from it.
-        is_late: This process has got its state from one that trained already.
-        compares_every: The interval of the search for corruption. A newcomer gets it with the state.
-        units: Those of each process group of the program, by its number.
+        rank: The rank of this process within its replica.
+        step: The number of completed steps at the last step boundary.
+        can_donate: Whether the training state is unchanged since the step boundary at which all members enter the
+            newest epoch, so that a joining replica can be healed from it.
+        was_healed: Whether this process received its state from a member that was already training.
+        compare_interval: The interval between corruption checks. A joining replica adopts its donor's value.
+        trackers: The unit tracker of each process group of the program, indexed by group id.
     """
 
     def __init__(
@@ -179,7 +209,7 @@ class QuorumSession:
         self._last_unit_incarnations: tuple[str, ...] = ()
 
     def set_program(self, program: ReplicatedProgram) -> None:
-        """Ask this program for its state from now on, and report to it. Call it before ``enter``."""
+        """Set the program that provides the training state and receives callbacks. Call this before ``join``."""
         self._program = program
 
     def _set_state(self, state: ReplicaState) -> None:
@@ -188,7 +218,7 @@ class QuorumSession:
 
     @property
     def is_joining(self) -> bool:
-        """Whether this process is a member without the training state."""
+        """Whether this process is a member that does not participate yet, or that is skipping its step."""
         return isinstance(self.state, JoiningQuorum)
 
     @property
@@ -197,38 +227,39 @@ class QuorumSession:
 
     @property
     def slots(self) -> tuple[int, ...]:
-        """The slots of the replicas that take part now."""
+        """The slots of the currently participating replicas."""
         return self.connector.active.slots
 
     @property
     def epoch(self) -> int:
-        """The number of the epoch whose groups the program uses."""
+        """The number of the active membership epoch, whose process groups the program uses."""
         return self.connector.active.epoch.number
 
     def is_missing(self, slot: int) -> bool:
-        """Return whether the others train without a replica in this slot. For a newcomer no slot is missing yet."""
+        """Return whether the quorum trains without a replica in ``slot``. Always False while this replica joins."""
         return self.connector.active.is_participating and slot not in self.slots
 
     def set_compare_interval(self, boundaries: int) -> None:
-        """All members of the lane must set the same."""
+        """Set the interval between corruption checks. All members of the lane must set the same value."""
         self.compare_interval = boundaries
 
     # -- joining -------------------------------------------------------------------------------------------------------
 
     def join(self, request: JoiningQuorum, step: int = 0, *, allow_fresh_start: bool = False) -> object:
-        """Become a member, and meet the others as soon as there are enough.
+        """Join the quorum, and reconcile with the other members as soon as there are enough of them.
 
         Args:
-            step: The step of the state that it has.
-            may_begin_anew: The end of an earlier training does not count if none of its members lives.
+            request: Which state this process holds, and what it requests from a donor.
+            step: The step of the state that this process holds.
+            allow_fresh_start: Whether to ignore that an earlier training has finished, if none of its members is alive.
 
         Returns:
-            What another member sends, None if this process has the newest state already.
+            The state that the donor sent, or None if this process already has the newest state.
 
         Raises:
-            StateLost: No member has a state.
-            TimeoutError: The program's deadline is over. Call ``rejoin`` to wait on.
-            SystemExit: The others have finished the training.
+            StateLost: No member has a training state.
+            TimeoutError: The program's deadline expired. Call ``rejoin`` to keep waiting.
+            SystemExit: The other replicas have finished training.
         """
         first_epoch = self.membership.join(allow_fresh_start=allow_fresh_start).number
         self._set_state(request)
@@ -237,7 +268,11 @@ class QuorumSession:
             return self.rejoin(step)
 
     def rejoin(self, step: int) -> object:
-        """Meet the others as ``enter`` does, after ``skip_step`` or a TimeoutError. ``step``: of the state here."""
+        """Reconcile with the quorum as ``join`` does, after ``skip_step`` or a TimeoutError.
+
+        Args:
+            step: The step of the state that this process holds.
+        """
         with self.gate:
             self.step = step
             self.can_donate = True
@@ -251,8 +286,15 @@ class QuorumSession:
         return received
 
     def catch_up(self, request: JoiningQuorum, step: int) -> object:
-        """Meet the others once more as a newcomer that has the variables of ``step``. Return what they send. All ranks
-        of this replica must call this."""
+        """Request a newer state from the quorum while joining. All ranks of this replica must call this.
+
+        Args:
+            request: What this process requests from the donor.
+            step: The step of the variables that this process already has.
+
+        Returns:
+            The state or variables that the donor sent.
+        """
         with self.gate:
             self.step = step
             self._set_state(request)
@@ -260,7 +302,7 @@ class QuorumSession:
                 last_epoch = self.connector.entered.epoch.number
                 self.connector.will_enter_next = True
 
-            # Some ranks have passed an epoch that others have not seen.
+            # Some ranks of this replica may have skipped an epoch that its other ranks have not seen yet.
             (last_epoch,) = self.ranks.allreduce_max(last_epoch, allow_reconfigure=False)
             self.membership.renew(last_epoch)
             received = self.reconfigure(last_epoch)
@@ -268,7 +310,7 @@ class QuorumSession:
             return received
 
     def start_participating(self) -> None:
-        """Use the groups of the others from now on, because the program has loaded their state."""
+        """Switch to the quorum's process groups. Call this once the program has loaded the training state."""
         if isinstance(self.state, Restoring):
             source = self.state.source
             self.connector.activate_entered()
@@ -278,8 +320,10 @@ class QuorumSession:
             self._set_state(Training())
 
     def skip_step(self) -> None:
-        """Let the others finish this step without this process, until ``rejoin``. The program must not be in a
-        collective now."""
+        """Let the quorum finish the current step without this process, which stays out until ``rejoin``.
+
+        The program must not be inside a collective.
+        """
         with self.threads.condition:
             if self.is_joining:
                 return
@@ -287,17 +331,19 @@ class QuorumSession:
         self.connector.switch_to_solo_epoch()
         self.threads.start(lambda: self.membership.renew(self.connector.last_committed), "lmres-renew")
 
-    # -- the end -------------------------------------------------------------------------------------------------------
+    # -- shutdown ------------------------------------------------------------------------------------------------------
 
     def restart_all(self, reason: str) -> NoReturn:
-        """End this process. All replicas must do that at the same collective. They come back when all slots are
-        filled."""
+        """Exit this process as part of a restart of all replicas.
+
+        All replicas must call this at the same collective. Training resumes once all slots are filled.
+        """
         log.error("%s. All replicas restart from their newest state once all slots are filled", reason)
         self._program.before_restart_all()
         os._exit(RESTART_EXIT_CODE)
 
     def finish(self) -> None:
-        """Wait until the other members have ended too, at most ``FINISH_TIMEOUT_S``: they may need a result from here."""
+        """Wait up to ``FINISH_TIMEOUT_S`` for the other members to finish, since they may still need a result."""
         if self.threads.stopping.is_set():
             return
 
@@ -311,21 +357,24 @@ class QuorumSession:
                 try:
                     self.connector.entered.control.run("barrier", limit=limit)
                     break
-                except GroupBroken:  # a member has died, and others may repeat their last unit
+                except GroupBroken:  # a member died, so the survivors may have to retry their last unit
                     if limit.is_expired() or self.is_joining:
                         break
                     self.reconfigure()
         self.ranks.exit_barrier(limit)
 
     def stop(self) -> None:
-        """Wait until no thread is in C++ code: Python's exit aborts a process in which one returns from there. One may
-        still connect to a member that has died."""
+        """Abort all collectives, and wait for the background threads to exit.
+
+        The process aborts if a thread returns from C++ code during interpreter shutdown, and a thread may still be
+        connecting to a dead member.
+        """
         self.threads.request_stop()
         self.connector.entered.abort()
         self.connector.stop()
 
     def close(self) -> None:
-        """End the groups and the heartbeat, which otherwise last as long as this process. Call ``stop`` before."""
+        """Close the process groups and the heartbeat, which otherwise last until exit. Call ``stop`` first."""
         self.connector.close()
         if self._barrier_store is not None:
             self._barrier_store.close()
@@ -334,10 +383,10 @@ class QuorumSession:
         if self._heartbeat is not None:
             self._heartbeat.close()
 
-    # -- groups of the program -----------------------------------------------------------------------------------------
+    # -- the program's process groups ----------------------------------------------------------------------------------
 
     def new_tracker(self) -> UnitTracker:
-        """Count the units of one more process group. All replicas must create their groups in the same order."""
+        """Create the unit tracker for a new process group. All replicas must create groups in the same order."""
         if len(self.trackers) == MAX_GROUPS:
             raise ProgramError(
                 f"quorum mode supports {MAX_GROUPS} process groups that span replicas, but the program creates more;"
@@ -347,13 +396,17 @@ class QuorumSession:
         return self.trackers[-1]
 
     def renumber_groups(self, trackers: Sequence[UnitTracker]) -> None:
-        """Give the process groups the numbers that they have in this list."""
+        """Replace the unit trackers, and set each tracker's group id to its index in ``trackers``."""
         self.trackers = list(trackers)
         for number, tracker in enumerate(trackers):
             tracker.renumber(number)
 
     def get_group(self, tracker: UnitTracker) -> GlooGroup:
-        """Return the group in which the collectives of ``units`` run now. Raises GroupBroken if the epoch has ended."""
+        """Return the backend group for a tracker's collectives in the active epoch, connecting it on first use.
+
+        Raises:
+            GroupBroken: The group could not be connected, for example because a member left.
+        """
         active_epoch = self.connector.active
         if tracker.group_id not in active_epoch.groups:
             group_factory: Callable[..., GlooGroup] = DeviceGroup
@@ -366,20 +419,26 @@ class QuorumSession:
             )
 
             with self.threads.condition:
-                if self.connector.is_broken(active_epoch):  # its groups have been cut, this one too late
+                if self.connector.is_broken(active_epoch):  # the abort of the epoch's groups missed this new group
                     group.abort()
                     raise GroupBroken("a replica left the quorum while the process group was connecting")
                 active_epoch.groups[tracker.group_id] = group
         return active_epoch.groups[tracker.group_id]
 
     def barrier_store(self) -> RunStore:
-        """Return the connection for monitored barriers. That of the epoch may be blocked by a thread that connects."""
+        """Return the store connection for monitored barriers.
+
+        They need a separate connection, because a thread that connects a group may block the epoch's connection.
+        """
         if self._barrier_store is None:
             self._barrier_store = self.connector.open_store("")
         return self._barrier_store
 
     def on_unit_finished(self) -> None:
-        """Note that a unit is finished. A newcomer would begin with an earlier one than the others from now on."""
+        """Record which replicas contributed to the collective unit that just finished.
+
+        This also disallows donation, because a replica healed now would start at an earlier unit than the quorum.
+        """
         self.can_donate = False
         self.contributors.record(self.slots)
         self._last_unit_incarnations = self.connector.active.incarnations
@@ -392,8 +451,11 @@ class QuorumSession:
     # -- between two steps ---------------------------------------------------------------------------------------------
 
     def on_step_boundary(self, step: int) -> None:
-        """Enter a new epoch if all do that now. Call it when ``step`` steps are over, before anything changes the
-        state."""
+        """Enter the newest epoch if the members agreed to do so after this step.
+
+        This also leaves the quorum if the agent requested that, and waits while too few replicas participate. Call it
+        after ``step`` completed steps, before anything changes the training state.
+        """
         with self.threads.condition:
             self.step = step
             entered = self.connector.entered
@@ -403,11 +465,12 @@ class QuorumSession:
         is_due = False
         if agreement is not None:
             is_due = agreement.is_agreed_step(step)
-            if agreement.discard_if_missed(step):  # else a newcomer would wait there for ever
+            if agreement.discard_if_missed(step):  # without a new epoch, a joining replica would wait forever
                 self.threads.start(lambda: self.membership.renew(newest.epoch.number), "lmres-renew")
 
         with self.gate:
-            if self._is_reconfiguring or self.connector.is_evicted:  # the first: the last call has raised TimeoutError
+            # ``_is_reconfiguring`` is still set if the last reconfiguration raised TimeoutError.
+            if self._is_reconfiguring or self.connector.is_evicted:
                 self._reconfigure_unless_skipping()
             self.can_donate = is_due and self.connector.entered is entered and not isinstance(self.state, Skipping)
             if self.can_donate:
@@ -419,7 +482,7 @@ class QuorumSession:
             self.wait_for_min_replicas(step)
 
     def wait_for_min_replicas(self, step: int) -> None:
-        """Wait between two steps while fewer than ``QuorumConfig.min_replicas`` replicas take part."""
+        """Block at a step boundary while fewer than ``QuorumConfig.min_replicas`` replicas participate."""
         with self.gate:
             while self.config.min_replicas > 1 and step % self.config.sync_every == 0:
                 connector = self.connector
@@ -431,7 +494,7 @@ class QuorumSession:
                 )
                 has_lost_replica = has_too_few and not self._saw_skipping_member
 
-                # One rank may know of a death before another.
+                # The ranks of this replica may notice a lost replica at different times, so they decide together.
                 any_too_few, any_skipping, any_enough, any_lost_replica = self.ranks.allreduce_max(
                     has_too_few, is_skipping, not has_too_few, has_lost_replica
                 )
@@ -447,20 +510,23 @@ class QuorumSession:
             self.contributors.expect(self.slots)
 
     def allow_mid_step_donation(self) -> None:
-        """Let newcomers start from the present state until a unit is finished, so that they can take part in a step
-        for which too few replicas are left. The ranks of a larger replica could not agree on that."""
+        """Allow healing from the current state until the next collective unit finishes.
+
+        A joining replica can then take part in a step for which too few replicas are left. This applies only to
+        single-rank replicas, because several ranks could not agree on it in the middle of a step.
+        """
         self.can_donate = self.ranks.size == 1
 
     def disallow_donation(self) -> None:
-        """Note that the training state is not that of the last boundary any more."""
+        """Stop offering the training state for healing, because it no longer matches the last step boundary."""
         self.can_donate = False
 
     def refuse_donation(self, reason: str) -> None:
-        """Report to newcomers that this process can not give them its state. Call it in place of ``on_step_boundary``."""
+        """Tell joining replicas why this process cannot heal them. Call this instead of ``on_step_boundary``."""
         newest = self.connector.newest
 
         def publish() -> None:
-            with contextlib.suppress(RuntimeError):  # the epoch is over; the next one gets its own report
+            with contextlib.suppress(RuntimeError):  # the epoch has ended; the next one gets a new refusal
                 newest.store.set(_REFUSAL_KEY, newest.refusal)
 
         if not newest.refusal and joining_members(newest.epoch, self.connector.entered.epoch):
@@ -469,10 +535,12 @@ class QuorumSession:
             self.threads.start(publish, "lmres-refuse")
 
     def _leave_if_requested(self, *, just_reconfigured: bool) -> None:
-        """Leave the training if this replica's agent has asked for that. The agent then stops this process.
+        """Leave the quorum if this replica's agent requested that, and block until the agent stops this process.
 
-        ``have_met``: all replicas have just met after the same step, so none needs a result from here. Otherwise they
-        meet once more before."""
+        Args:
+            just_reconfigured: Whether all replicas just reconciled at the same step, so that none needs a result from
+                this process. If False, this call only requests another reconfiguration.
+        """
         entered = self.connector.entered
         if self.connector.active is not entered or entered.control.rank not in leaving_members(
             entered.epoch, entered.participants
@@ -488,25 +556,32 @@ class QuorumSession:
         self.membership.leave(has_finished=False)
         threading.Event().wait()
 
-    # -- for the connector's threads -----------------------------------------------------------------------------------
+    # -- called by the connector's threads -----------------------------------------------------------------------------
 
     def training_step(self) -> int | None:
-        """Return the number of steps, None if this process does not train now."""
+        """Return the number of completed steps, or None while this process is joining or reconfiguring."""
         if self._is_reconfiguring or self.is_joining:
             return None
         return self.step
 
     def on_connected(self, entered: ConnectedEpoch) -> None:
-        """Handle a newly connected epoch. ``met``: the one that this process has entered last."""
+        """Start the background reconfiguration thread, if needed, after a new epoch was connected.
+
+        Args:
+            entered: The epoch that this process entered last, which precedes the new one.
+        """
         if self.ranks.size > 1 or self.is_joining:
             self.threads.start(functools.partial(self._reconfigure_in_background, entered), "lmres-stand-in")
 
     def _reconfigure_in_background(self, entered: ConnectedEpoch) -> None:
-        """Leave ``met`` for the program if it is over and the program does not come. It may wait in a group of torch's
-        own for another rank of this replica, which needs a result from its partner in another replica, whose own ranks
-        wait for a result from here.
+        """Move on from the epoch ``entered`` on behalf of a program that is busy or blocked elsewhere.
 
-        The program of a newcomer may move its loaders for minutes, so it stays away."""
+        A training process reconfigures if the epoch is broken. This prevents a deadlock: the program may wait in a
+        native torch process group for another rank of this replica. That rank may need a result from its lane peer in
+        another replica, whose ranks in turn wait for a result from this process.
+
+        A joining process skips the new epoch instead, because its program may spend minutes advancing its data loaders.
+        """
         while self.connector.entered is entered:
             delay_s = POLL_INTERVAL_S if self.is_joining else TAKEOVER_DELAY_S
             if self.threads.stopping.wait(delay_s):
@@ -516,10 +591,10 @@ class QuorumSession:
                 if not has_taken_over or self.connector.entered is not entered:
                     continue
                 if self.is_joining:
-                    if self.connector.skip_newest():  # the others enter that epoch without this newcomer
+                    if self.connector.skip_newest():  # the quorum enters that epoch without this replica
                         self._report_absence()
                 elif isinstance(self.state, Training) and self.ranks.size > 1:
-                    with contextlib.suppress(TimeoutError):  # the program has ended meanwhile, or waits no longer
+                    with contextlib.suppress(TimeoutError):  # the program finished, or its deadline expired
                         if self.connector.active is entered:
                             self._reconfigure_if_broken()
 
@@ -533,22 +608,32 @@ class QuorumSession:
         with contextlib.suppress(GroupBroken):
             self.connector.entered.control.allgather_rows(progress.to_row())
 
-    # -- a meeting -----------------------------------------------------------------------------------------------------
+    # -- reconfiguration and reconciliation ----------------------------------------------------------------------------
 
     def reconfigure(self, after: int = 0) -> object:
-        """Enter the newest epoch, send the results that other members lack, and receive those that this process lacks.
-        Return what another member sends to this newcomer. ``after``: an epoch that is too old."""
+        """Enter the newest membership epoch, and exchange missing results and states with its members.
+
+        If the quorum has moved on without this process, the current step is skipped instead.
+
+        Args:
+            after: Only an epoch with a higher number is entered.
+
+        Returns:
+            The state or variables that a donor sent to this process, or None.
+        """
         self._is_reconfiguring = True
         try:
             outcome = self._reconcile_until_joined(max(after, self.connector.entered.epoch.number))
         except Outdated as error:
             self._is_reconfiguring = False
             self.skip_step()
-            self._program.on_step_skipped(Outdated(str(error)))  # its frames and its context would keep the old groups
+            # Pass a copy, because the traceback and context of the error would keep the old process groups alive.
+            self._program.on_step_skipped(Outdated(str(error)))
             return None
 
         self._saw_skipping_member = outcome.any_skipping
-        # A loss brings all lanes here. After a skipped step, another lane may wait for this rank to agree on a step.
+        # After a replica is lost, all lanes reconfigure. After a skipped step, another lane may still need this rank's
+        # answer in the step agreement, so the agreement stays open.
         if self.ranks.size == 1 or not outcome.any_skipping:
             self.connector.entered.close_agreement()
         if self.connector.entered.is_participating:
@@ -557,8 +642,10 @@ class QuorumSession:
         return outcome.received
 
     def reconfigure_mid_step(self) -> None:
-        """Enter a newer epoch, because the last one is over. Newcomers that need the state of several ranks must wait:
-        other ranks of this replica may be at another step."""
+        """Enter a newer epoch in the middle of a step, because the active epoch is broken.
+
+        A replica with several ranks does not donate its state here, because its ranks may be at different steps.
+        """
         self.can_donate = self.can_donate and self.ranks.size == 1
         self.reconfigure()
 
@@ -571,7 +658,10 @@ class QuorumSession:
             self.reconfigure()
 
     def _reconcile_until_joined(self, after: int) -> _ReconciliationOutcome:
-        """Meet in one epoch after the other, until a meeting succeeds on all ranks of this replica."""
+        """Reconcile in successive epochs newer than ``after``, until this process has joined one.
+
+        The ranks of a joining replica retry until all of them succeed in the same epoch and with the same step.
+        """
         while True:
             self._enter_newer(after)
             if isinstance(self.state, JoiningQuorum) and not self.state.is_in_loop:
@@ -584,7 +674,8 @@ class QuorumSession:
                 log.debug("reconfiguration to membership epoch %d was interrupted; retrying: %s", after, error)
                 outcome = _ReconciliationOutcome()
             else:
-                # This newcomer must wait until all are at the same step. Its other ranks may still wait in this epoch.
+                # This replica cannot be healed until all members are at the same step. Request a new epoch now, because
+                # the replica's other ranks may still be waiting in this one.
                 if not outcome.has_joined:
                     self.membership.renew(after)
 
@@ -598,8 +689,10 @@ class QuorumSession:
                 return outcome
 
     def _enter_with_all_ranks(self) -> None:
-        """Move on until all ranks of this new replica are in one epoch. A sender may need all of its own ranks to
-        gather its state, and each of these waits for its partner here."""
+        """Enter newer epochs until all ranks of this joining replica are in the same epoch.
+
+        A donor may need all its ranks to gather its state, and each of them waits for its lane peer in this replica.
+        """
         while True:
             epoch_number = self.connector.entered.epoch.number
             newest, negated_oldest = self.ranks.allreduce_max(epoch_number, -epoch_number, allow_reconfigure=False)
@@ -616,7 +709,7 @@ class QuorumSession:
         gloo.call_as_peer_wait(self.connector.enter_newer, after, warn)
 
     def _reconcile(self, connected: ConnectedEpoch) -> _ReconciliationOutcome:
-        """Exchange the progress of all members, and do what follows from it. Raises GroupBroken."""
+        """Gather the progress of all members, and transfer missing results and states. Raises GroupBroken."""
         state = self.state
         rank = connected.control.rank
         warn = None
@@ -649,6 +742,7 @@ class QuorumSession:
         )
 
     def _local_progress(self) -> MemberProgress:
+        """Build the progress that this process reports in a reconciliation."""
         state = self.state
         batches, missed = self._participation.batch_counts_at(self.step)
         progress = MemberProgress(
@@ -688,8 +782,10 @@ class QuorumSession:
             raise GroupBroken("a stopped replica may have a newer state")
 
     def _renew_if_stalled(self, connected: ConnectedEpoch, step: int) -> None:
-        """Ask for a new epoch if the training stands still after this meeting has begun. A process whose threads all
-        hang still has its heartbeat, but it can not connect again, and is removed for that."""
+        """Request a new epoch if training stays at ``step`` for too long after a replica joined in ``connected``.
+
+        A process whose threads all hang still sends heartbeats. It cannot connect to the new epoch, so it gets evicted.
+        """
         limit = TimeLimit(2 * CONNECT_TIMEOUT_S)
         while not self.threads.stopping.wait(limit.next_tick_s()):
             if self.connector.entered is not connected or self.step != step:
@@ -699,7 +795,7 @@ class QuorumSession:
                 return
 
     def _continue_from(self, source: MemberProgress | None) -> None:
-        """Take part in the epoch that was met, with the state of ``source``, or else with the one here."""
+        """Resume training in the entered epoch, from the state of ``source``, or from the live state if None."""
         entered = self.connector.entered
         previous_state = self.state
         if source is not None:
@@ -730,6 +826,7 @@ class QuorumSession:
         self.connector.record_participation(self.step)
 
     def _report_participation(self, **changes: int) -> None:
+        """Update the given fields of the ``Participation`` record, and send it to the agent if there is one."""
         participation = replace(self._participation, **changes)
         self._participation = participation
         session = agent_link.current()
@@ -738,7 +835,7 @@ class QuorumSession:
 
 
 class _PeriodicWarning:
-    """Logs a warning when it is still called after ``WARN_AFTER_S``, and again after each ``WARN_INTERVAL_S``."""
+    """A poll callback that warns about a long wait: after ``WARN_AFTER_S``, then every ``WARN_INTERVAL_S``."""
 
     def __init__(self, get_message: Callable[[], str]) -> None:
         self._get_message = get_message

@@ -1,7 +1,7 @@
-"""What members send each other when they meet: results that some lack, and the state for newcomers.
+"""Run the transfers of a reconciliation: missing collective results, and the training state for joining replicas.
 
-All members wait meanwhile, so each wait has a limit. A sender removes a receiver that does not take its parts. A member
-whose program does not return from a call removes itself, if another one has the state.
+All members wait during these transfers, so every wait has a timeout. A sender evicts a receiver that does not accept
+its chunks. A member whose program hangs in a callback evicts itself, provided that another member has the state.
 """
 
 import contextlib
@@ -22,48 +22,53 @@ from lmres.system.time_limit import DEFAULT_TICK_S, TimeLimit
 
 
 class StateTransport(Protocol):
-    """Takes a state to a newcomer on another way than the members' own connections."""
+    """Transfers the training state to a joining replica over a channel other than the epoch's control group."""
 
-    def send(self, connected: ConnectedEpoch, receiver: int, state: object) -> None: ...
-    def fetch(self, connected: ConnectedEpoch, donor: int, offer: object) -> object: ...
+    def send(self, connected: ConnectedEpoch, receiver: int, state: object) -> None:
+        """Send an offer to member ``receiver`` over the control group, and then deliver ``state``."""
+
+    def fetch(self, connected: ConnectedEpoch, donor: int, offer: object) -> object:
+        """Fetch and return the state that member ``donor`` announced in ``offer``."""
 
 
 class ReplicatedProgram:
-    """What the replicas ask of the program that they train. This base is a program without any state.
+    """The callbacks through which a ``QuorumSession`` accesses the training program.
+
+    The default implementations describe a program without state.
 
     Attributes:
-        carrier: Sends and fetches the state, in place of the members' own connections.
+        custom_transport: If set, transfers the state instead of the epoch's control group.
     """
 
     custom_transport: StateTransport | None = None
 
     def get_state(self, *, variables_only: bool) -> object:
-        """Return the state for a newcomer. One that ``is_far`` from entering gets only the variables."""
+        """Return the state to send to a joining replica: the complete state, or only the program's variables."""
         return None
 
     def completed_steps(self) -> int:
-        """Return the number of optimizer steps, 0 if it is not known. It is ahead of the last boundary's."""
+        """Return the number of optimizer steps, or 0 if unknown. It may be ahead of the last step boundary."""
         return 0
 
     def call_site(self) -> str:
-        """Return where the program is now, as a text that is the same on all replicas."""
+        """Return the program's current code location, as a string that is the same on all replicas."""
         return ""
 
     def before_donation(self, step: int) -> None:
-        """Prepare to meet a newcomer, at the boundary after this step."""
+        """Prepare to heal a joining replica at the boundary after ``step``."""
 
     def before_restart_all(self) -> None:
-        """Prepare the end of this process, after which all replicas begin together again."""
+        """Prepare for the exit of this process, after which all replicas restart together."""
 
     def on_step_skipped(self, error: Exception) -> None:
-        """Note that this process has given up its step, because the others have a newer state."""
+        """Handle a step that this process skipped because the quorum has a newer state."""
 
 
 class StateTransfer:
-    """Both ends of the transfers in a meeting.
+    """Sends and receives collective results and training states during a reconciliation.
 
     Attributes:
-        patience_s: The time that this process wants the next sender to get (``sender_patience_s``).
+        requested_timeout_s: The timeout that this process proposes for the next donor (see ``donor_timeout_s``).
     """
 
     def __init__(self, connector: EpochConnector, secret: Secret | None) -> None:
@@ -75,7 +80,7 @@ class StateTransfer:
         self._min_timeout_s = connector.config.state_dict_timeout_s
         self._timeout_s = connector.config.state_dict_timeout_s
         self._other_donors: set[str] = set()
-        """The other incarnations that have the state, in the present meeting."""
+        """The incarnations of the other members that have the state in the current reconciliation."""
 
     def execute(
         self,
@@ -86,8 +91,22 @@ class StateTransfer:
         program: ReplicatedProgram,
         request: JoiningQuorum | None,
     ) -> object:
-        """Send and receive what the members have agreed on. Return what this newcomer gets, which has asked with
-        ``request``. ``units``: those of this process, by the number of their group. Raises GroupBroken."""
+        """Perform this member's sends and receives in a reconciliation plan.
+
+        Args:
+            connected: The epoch being entered. Its participants are set from the plan.
+            plan: The transfers, which all members have computed identically.
+            progress: The progress of each member, by member index.
+            trackers: This process's unit trackers, by group id.
+            program: Provides the training state and the optional custom transport.
+            request: This process's heal request, or None if it is not joining.
+
+        Returns:
+            The state or variables that this process received from the donor, or None.
+
+        Raises:
+            GroupBroken: A transfer was interrupted or failed.
+        """
         rank = connected.control.rank
         self._timeout_s = donor_timeout_s(progress, self._min_timeout_s)
         other_holders = set(plan.participants) - {*plan.receivers, rank}
@@ -121,13 +140,21 @@ class StateTransfer:
         custom_transport: StateTransport | None,
         request: JoiningQuorum,
     ) -> object:
+        """Receive and return the donor's state or variables.
+
+        Args:
+            connected: The epoch being entered.
+            plan: Names the donor and the order of the receivers.
+            custom_transport: If set, fetches the state after the donor's offer has arrived.
+            request: This process's heal request, which provides the receive buffer.
+        """
         assert plan.donor is not None
         control = connected.control
         deadline = self._connector.deadline
         log_label = "" if control.rank in plan.variable_receivers else "the state"
         self.requested_timeout_s = 2 * self._timeout_s
 
-        # The program's own timeout may end the wait for the sender, but not a transfer to another newcomer.
+        # The program's deadline may abort the wait for the donor, but not a transfer to another joining replica.
         first_receiver = (*plan.receivers, *plan.variable_receivers)[0]
         deadline.set_transferring(control.rank != first_receiver)
         received: object = transport.receive(
@@ -150,7 +177,15 @@ class StateTransfer:
         program: ReplicatedProgram,
         request: JoiningQuorum | None,
     ) -> None:
-        """Send the newcomers what they need, the complete states first."""
+        """Send each joining replica what it requested, starting with those that need the complete state.
+
+        Args:
+            connected: The epoch being entered.
+            plan: Names the receivers.
+            program: Provides the live state and the optional custom transport.
+            request: The donor's own request if it is joining too. Its stored snapshot, if any, is sent instead of the
+                live state.
+        """
         control = connected.control
         load_snapshot = request.load_snapshot if request is not None else None
         for receiver in (*plan.receivers, *plan.variable_receivers):
@@ -170,14 +205,22 @@ class StateTransfer:
                 else:
                     program.custom_transport.send(connected, receiver, state)
                 self.requested_timeout_s = 2 * elapsed_s
-                del state  # before the next one is made
+                del state  # free the memory before capturing the state for the next receiver
 
     @contextlib.contextmanager
     def leave_on_timeout(
         self, connected: ConnectedEpoch, call_name: str, extra_timeout_s: float = 0.0
     ) -> Iterator[TimeLimit]:
-        """Let the others go on without this member if the block, which calls the program, does not end in time.
-        ``more_s``: for a transfer, as long as no member has left the meeting."""
+        """Evict this member if a call into the program hangs inside the block, and another member has the state.
+
+        Args:
+            connected: The epoch being entered.
+            call_name: The name of the program's callback, for the eviction reason.
+            extra_timeout_s: Additional time for a transfer. It applies only while no member has left the epoch.
+
+        Yields:
+            The time limit of the block.
+        """
         limit = TimeLimit(self._timeout_s + extra_timeout_s)
         limit_after_abort = TimeLimit(self._timeout_s)
         returned = threading.Event()
@@ -200,12 +243,12 @@ class StateTransfer:
 
     @contextlib.contextmanager
     def _evict_on_failure(self, connected: ConnectedEpoch, receiver: int) -> Iterator[None]:
-        """Continue without this member if the block, which sends it something, fails."""
+        """Evict member ``receiver`` and raise GroupBroken if the send inside the block fails or times out."""
         try:
             yield
-        except Exception as error:  # for example, the program has something that can not be pickled
+        except Exception as error:  # for example, the state contains an object that cannot be pickled
             if isinstance(error, GroupBroken) and not isinstance(error, transport.TooSlow):
-                raise  # a member has died
+                raise  # a member died, and it need not be the receiver
             self._membership.remove(
                 connected.epoch.members[receiver], f"failed to send it its recovery data: {error!r}"
             )

@@ -1,6 +1,6 @@
-"""The states of a process among its replicas, and the rules that hold in all of them.
+"""The settings of a quorum, and the states that a process passes through as a member.
 
-The README of the package has the table of transitions. Only ``QuorumSession`` changes the state.
+Only ``QuorumSession`` changes the state. The README of ``lmres.quorum`` lists the transitions.
 """
 
 from collections.abc import Callable
@@ -16,17 +16,18 @@ from lmres.system.time_limit import TimeLimit
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class QuorumConfig:
-    """How the replicas of a run train together.
+    """Settings for how the replicas of a run train together.
 
     Attributes:
-        size: The number of slots.
-        least: Training waits while fewer replicas take part.
-        enters_every: Newcomers enter only after each so many steps.
-        trains_alone: Gradients are not averaged, so the replicas are equal only when newcomers may enter.
-        nccl: Set if the tensors of GPUs are reduced with NCCL.
-        may_return: A process that the others have removed keeps its state and joins again. Otherwise it ends, and its
-            agent restarts it.
-        state_s: The least time that the program gets to return its state for a newcomer.
+        num_slots: The number of replicas in a complete quorum.
+        min_replicas: Training waits while fewer replicas participate.
+        sync_every: Replicas join only at steps that are a multiple of this.
+        uses_local_steps: Whether replicas train without averaging gradients, so that they are equal only every
+            ``sync_every`` steps.
+        nccl: Set if GPU tensors are reduced with NCCL instead of gloo.
+        can_rejoin: Whether an evicted process keeps its state and rejoins. Otherwise it exits, and its agent restarts
+            it.
+        state_dict_timeout_s: The minimum time that a donor's program gets to return its state.
     """
 
     num_slots: int = 1
@@ -39,20 +40,21 @@ class QuorumConfig:
 
 
 class NotJoined:
-    """The process has not joined. Its program runs in an epoch of its own."""
+    """The process is not a member yet. Its collectives run in a solo epoch, and reach no other replica."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JoiningQuorum:
-    """The process is a member that does not take part yet. It asks the others for the training state.
+    """The process is a member that does not participate yet. The fields describe its request to be healed.
 
     Attributes:
-        holds: The state that it brings.
-        least: It waits for so many members, in place of ``QuorumConfig.min_replicas``.
-        is_in_loop: Its program has run its set-up alone, and takes part only after ``QuorumSession.start_participating``.
-        is_far: It asks only for the program's variables.
-        memory: Where it receives the state, if that fits there.
-        stored: Returns what it sends to the others if its stored state is the newest.
+        held_state: The kind of training state that the process already has.
+        min_replicas: The number of members to wait for. Overrides ``QuorumConfig.min_replicas``.
+        is_in_loop: Whether the program has run its setup alone. If so, the process participates only after
+            ``QuorumSession.start_participating``.
+        variables_only: Whether to request only the program's variables instead of the complete state.
+        recv_buffer: A preallocated buffer that receives the state, if it is large enough.
+        load_snapshot: Returns the state to donate if this process's stored snapshot is the newest in the quorum.
     """
 
     held_state: HeldState = HeldState.NOTHING
@@ -64,7 +66,7 @@ class JoiningQuorum:
 
 
 class Skipping(JoiningQuorum):
-    """The process has given up its step, and joins again at the next one. Its collectives reach no other replica."""
+    """The process is skipping its step, and rejoins at the next one. Its collectives reach no other replica."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,12 +77,12 @@ class Restoring:
 
 
 class Training:
-    """The process takes part in the collectives."""
+    """The process participates in the quorum's collectives."""
 
 
 @dataclass(frozen=True, slots=True)
 class Finishing:
-    """The program has ended. Until ``limit`` is over, the process still sends results to members that lack them."""
+    """The program has finished. Until ``limit`` expires, the process still sends results to members that lack them."""
 
     limit: TimeLimit
 

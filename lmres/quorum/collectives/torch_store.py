@@ -1,4 +1,4 @@
-"""The run's store as a ``torch.distributed.Store``, so that gloo groups need no store process of their own."""
+"""Adapt the run's store to ``torch.distributed.Store``, so that process groups need no separate store server."""
 
 import time
 from collections.abc import Callable, Sequence
@@ -15,13 +15,20 @@ from lmres.system.time_limit import TimeLimit
 _REQUEST_TIMEOUT_MS = 10_000
 _MIN_WAIT_MS = 250
 _MIN_POLLS = 8
-"""A long wait has at least so many requests, to notice when this process was stopped."""
+"""Minimum number of requests into which a long wait is split, to notice when this process was suspended."""
 _T = TypeVar("_T")
 
 
 class RunStore(dist.Store):  # type: ignore[misc]
-    """The keys of the run's store that begin with ``prefix``. It raises RuntimeError where torch's own stores do, and
-    also if the store is lost."""
+    """A ``torch.distributed.Store`` backed by the run's store.
+
+    It raises RuntimeError where torch's stores do, and also if the run's store is lost.
+
+    Args:
+        store: A connection to the run's store. ``close`` closes it.
+        prefix: Prepended to every key.
+        timeout_s: How long ``get`` and ``wait`` wait for missing keys.
+    """
 
     def __init__(self, store: Store, prefix: str, timeout_s: float = 300.0) -> None:
         super().__init__()
@@ -76,7 +83,7 @@ class RunStore(dist.Store):  # type: ignore[misc]
             if entries and entries[0].value:
                 current = int(entries[0].value)
             total = current + amount
-            if self._put_if_unchanged(key, entries, str(total), can_retry=False):  # it would add twice
+            if self._put_if_unchanged(key, entries, str(total), can_retry=False):  # a retry could add twice
                 return total
 
     def compare_set(self, key: str, expected: bytes | str, desired: bytes | str) -> bytes:
@@ -92,7 +99,7 @@ class RunStore(dist.Store):  # type: ignore[misc]
                 return desired_text.encode("latin-1")
 
     def _read(self, keys: Sequence[str]) -> tuple[list[StoreEntry], int]:
-        """Return the entries of those keys that exist, and a revision of the store that is not newer than these."""
+        """Return the entries of the keys that exist, and the store's revision at the first of the reads."""
         results = []
         for start in range(0, max(1, len(keys)), MAX_TXN_OPS):
             reads = tuple(Get(key=self._prefix + key) for key in keys[start : start + MAX_TXN_OPS])
@@ -105,7 +112,14 @@ class RunStore(dist.Store):  # type: ignore[misc]
         return entries, results[0].revision
 
     def _put_if_unchanged(self, key: str, entries: Sequence[StoreEntry], value: str, *, can_retry: bool) -> bool:
-        """Write the value unless the key has changed since it was ``found``, and return whether it was written."""
+        """Write a value unless the key has changed since it was read, and return whether it was written.
+
+        Args:
+            key: The key, without the prefix.
+            entries: The entries that ``_read`` returned for the key; empty if the key did not exist.
+            value: The new value.
+            can_retry: Whether the request may be resent after a timeout.
+        """
         revision = entries[0].mod_revision if entries else 0
         unchanged = Compare(key=self._prefix + key, mod_revision=revision)
         txn = Txn(compares=(unchanged,), success=(Put(key=self._prefix + key, value=value),))
@@ -116,6 +130,7 @@ class RunStore(dist.Store):  # type: ignore[misc]
         self._wait_for_entries(keys, timeout_s)
 
     def _wait_for_entries(self, keys: list[str], timeout_s: float) -> list[StoreEntry]:
+        """Wait until all keys exist, and return their entries. Raises DistStoreError on timeout."""
         poll_interval_s = min(max(1.0, timeout_s / _MIN_POLLS), _REQUEST_TIMEOUT_MS / 1000)
         limit = TimeLimit(timeout_s, tick_s=poll_interval_s)
         while True:
@@ -126,15 +141,18 @@ class RunStore(dist.Store):  # type: ignore[misc]
             if limit.is_expired():
                 raise dist.DistStoreError(f"no process set these store keys in time: {', '.join(missing)}")
 
-            # All keys are needed, so a change of some missing ones must come first.
+            # All keys are needed, so it is enough to watch a subset of the missing keys.
             wait = partial(self._store.wait, tuple(missing[:MAX_WAIT_PREFIXES]), after_revision=revision)
             wait_ms = max(_MIN_WAIT_MS, round(limit.next_tick_s() * 1000))
             _send_request(wait, wait_ms)
 
 
 def _send_request(request: Callable[..., _T], timeout_ms: int, *, can_retry: bool = True) -> _T:
-    """Return the store's answer. A request that has used up its time is sent once more, because this process may have
-    been stopped meanwhile, and the store with it."""
+    """Send a request to the store and return the response. Raises DistNetworkError if it fails.
+
+    If ``can_retry`` is set, a request that timed out is resent once, because this process and the store may both have
+    been suspended meanwhile.
+    """
     start_s = time.monotonic()
     try:
         return request(timeout_ms=timeout_ms)
@@ -146,7 +164,7 @@ def _send_request(request: Callable[..., _T], timeout_ms: int, *, can_retry: boo
 
 
 def _to_text(value: bytes | str) -> str:
-    """Return a value as the run's store keeps it: each byte is one character."""
+    """Convert a value to the text that the run's store holds, with one character per byte."""
     if isinstance(value, str):
         return value
     return bytes(value).decode("latin-1")

@@ -1,7 +1,7 @@
-"""Send a Python object from one member of a group to another.
+"""Send a Python object with tensors, such as a training state, from one member of a process group to another.
 
-Its tensors are not pickled. Their bytes follow one another, large ones directly from the memory that they have.
-The rest is loaded by ``unpickling``, which runs no code from it.
+Tensors are not pickled. Their bytes are sent as one sequence of chunks, large tensors directly from their own memory.
+The rest of the object is pickled, and loaded by ``unpickling``, which runs no code chosen by the data.
 """
 
 from __future__ import annotations
@@ -33,40 +33,46 @@ log = logging.getLogger("lmres")
 
 ALIGNMENT = 64
 SMALL_TENSOR_BYTES = 1 << 20
-"""Smaller tensors are joined: each transfer costs about as much as so many bytes."""
+"""Smaller tensors are coalesced, because the overhead of one send costs about as much as this many bytes."""
 MAX_CHUNK_BYTES = 1 << 26
-"""Larger tensors are sent in parts, each with its own time limit."""
+"""Larger tensors are split into chunks, each with its own timeout."""
 CHUNK_TIMEOUT_S = 30.0
-"""How long one part may take."""
+"""Timeout for sending one chunk."""
 START_TIMEOUT_S = 1800.0
-"""How long the sender may take to begin. It may serve others before."""
+"""How long a receiver waits for a transfer to start. The sender may serve other receivers first."""
 _PLAIN_TENSOR_TYPES = (torch.Tensor, torch.nn.Parameter)
 
 _TensorLayout: TypeAlias = tuple[int, Sequence[int], torch.dtype]
-"""Where a tensor begins, its shape and its type."""
+"""A tensor's byte offset in the transferred data, its shape and its dtype."""
 
 
 class ByteLink(Protocol):
-    """What carries the bytes: a ``GlooGroup``, or anything else with its ``send`` and ``recv``."""
+    """A point-to-point channel: a ``GlooGroup``, or any object that runs ``send`` and ``recv`` in the same way."""
 
     def start(self, collective: str, *args: Any) -> dist.Work: ...
     def wait(self, works: Sequence[dist.Work], limit: TimeLimit) -> None: ...
 
 
 class TooSlow(GroupBroken):
-    """The receiver does not get what is sent, although its process is alive. Some links lose only large packets."""
+    """A transfer timed out although the peer is alive, for example on a link that drops only large packets."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ConcatenatedTensors:
-    """Tensors whose bytes arrive as one tensor."""
+    """Tensors that the receiver gets as a single ``uint8`` tensor of their concatenated bytes."""
 
     tensors: Sequence[torch.Tensor]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class PackedObject:
-    """An object that is ready to be sent. ``pieces``: the bytes of its tensors, in the memory that they have."""
+    """A serialized object that is ready for ``send``.
+
+    Attributes:
+        body: The pickle of the object, in which each tensor is an index into ``layouts``.
+        layouts: The offset, shape and dtype of each tensor.
+        pieces: The bytes of the tensors, with padding between them. They share the tensors' memory where possible.
+    """
 
     body: bytes
     layouts: Sequence[_TensorLayout]
@@ -74,7 +80,7 @@ class PackedObject:
 
 
 class _TensorPickler(pickle.Pickler):
-    """Pickles an object without its tensors, whose bytes it collects."""
+    """A pickler that replaces each tensor with an index, and collects the tensor's bytes separately."""
 
     def __init__(self, file: io.BytesIO) -> None:
         super().__init__(file, pickle.HIGHEST_PROTOCOL)
@@ -100,7 +106,7 @@ class _TensorPickler(pickle.Pickler):
             self.layouts.append((self.size, shape, dtype))
             for tensor in tensors:
                 data = tensor.detach()
-                if tensor.is_cuda and not tensor.is_contiguous():  # a GPU may have no room for copies of those
+                if tensor.is_cuda and not tensor.is_contiguous():  # the GPU may have no room for a contiguous copy
                     data = data.cpu()
                 self._append(as_byte_tensor(data))
             padding = -self.size % ALIGNMENT
@@ -127,7 +133,7 @@ class _TensorPickler(pickle.Pickler):
 
 
 def _group_into_chunks(pieces: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
-    """Group small pieces that follow one another, and divide large ones."""
+    """Yield the pieces of each chunk, coalescing consecutive small pieces and splitting large ones."""
     small_pieces: list[torch.Tensor] = []
     for piece in pieces:
         if piece.numel() < SMALL_TENSOR_BYTES:
@@ -143,22 +149,24 @@ def _group_into_chunks(pieces: Sequence[torch.Tensor]) -> Iterator[list[torch.Te
 
 
 def _digest(secret: Secret | None, header: bytes) -> bytes:
+    """Return the signature of a header, or no bytes if the run has no secret."""
     if secret is None:
         return b""
     return secret.digest(b"parcel", header)
 
 
 def allocate_prefaulted(size: int) -> torch.Tensor:
-    """Return so many bytes. Their pages exist already, because to create them takes longer than to fill them."""
+    """Allocate ``size`` bytes and touch every page, because page faults would take longer than filling the buffer."""
     memory = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE)
-    with contextlib.suppress(OSError):  # not every kernel has them
+    with contextlib.suppress(OSError):  # not every kernel supports huge pages
         memory.madvise(mmap.MADV_HUGEPAGE)  # faster to fill and to free
     tensor = torch.frombuffer(memory, dtype=torch.uint8)
-    ctypes.memset(tensor.data_ptr(), 0, size)  # ``populate`` would make other threads wait when they allocate memory
+    ctypes.memset(tensor.data_ptr(), 0, size)  # ``populate`` would block memory allocations in other threads
     return tensor
 
 
 def _wait(group: ByteLink, work: dist.Work, timeout_s: float) -> None:
+    """Wait for a send or receive. Raises TooSlow on timeout, and GroupBroken if it was interrupted."""
     limit = TimeLimit(timeout_s)
     try:
         group.wait([work], limit)
@@ -169,6 +177,7 @@ def _wait(group: ByteLink, work: dist.Work, timeout_s: float) -> None:
 
 
 def pack(payload: object) -> PackedObject:
+    """Serialize an object for ``send``. Its tensors must not change until it has been sent."""
     file = io.BytesIO()
     packer = _TensorPickler(file)
     with plain_tensor_ops():
@@ -177,8 +186,18 @@ def pack(payload: object) -> PackedObject:
 
 
 def send(group: ByteLink, receiver: int, payload: object, secret: Secret | None = None) -> None:
-    """Send ``payload`` to the member with index ``receiver``, and wait until it is there. ``secret``: that of the run.
-    Raises GroupBroken, and TooSlow if a part takes longer than ``CHUNK_TIMEOUT_S``. The group is cut then."""
+    """Send an object to another member, and wait for the acknowledgement.
+
+    Args:
+        group: The group that connects both members.
+        receiver: The receiver's rank in ``group``.
+        payload: A picklable object, or the result of ``pack``.
+        secret: The run's secret, which signs the pickled header.
+
+    Raises:
+        GroupBroken: The transfer was interrupted.
+        TooSlow: A chunk took longer than ``CHUNK_TIMEOUT_S``. The group is aborted.
+    """
     packed = payload if isinstance(payload, PackedObject) else pack(payload)
     with plain_tensor_ops():
         blocks = list(_group_into_chunks(packed.pieces))
@@ -195,7 +214,7 @@ def send(group: ByteLink, receiver: int, payload: object, secret: Secret | None 
                 chunk = torch.cat([piece.cpu() for piece in block])
             _wait(group, group.start("send", [chunk.cpu()], receiver, 0), CHUNK_TIMEOUT_S)
 
-        ack = torch.zeros(1, device="cpu")  # sent data may still be on its way
+        ack = torch.zeros(1, device="cpu")  # the data of a completed send may still be in transit
         _wait(group, group.start("recv", [ack], receiver, 0), CHUNK_TIMEOUT_S)
 
 
@@ -209,14 +228,28 @@ def receive(
     log_label: str = "",
     on_begin: Callable[[], None] = lambda: None,
 ) -> Any:
-    """Return what the member with index ``sender`` sends. Its tensors are on the CPU, in ``memory`` if they fit there.
-    ``within_s``: the limit for each part, also the first. ``what`` names it in the log.
+    """Receive an object that another member sends with ``send``.
 
-    Raises GroupBroken, TooSlow if a part does not come, and NotLoadable. Raises NotTrusted if the sender does not know
-    the secret: gloo accepts any connection."""
-    chunk_timeout_s = min(
-        timeout_s, 2 * CHUNK_TIMEOUT_S
-    )  # longer than the sender, so that it finds out whom it can not reach
+    Args:
+        group: The group that connects both members.
+        sender: The sender's rank in ``group``.
+        secret: The run's secret. The sender must prove that it knows the secret, because gloo accepts any connection.
+        buffer: A preallocated byte tensor that receives the tensor data, if it is large enough.
+        timeout_s: Timeout for the start of the transfer. It also caps the timeout of each chunk.
+        log_label: The name of the object in a debug log line. If empty, nothing is logged.
+        on_begin: Called after the header is verified, before the tensor data is received.
+
+    Returns:
+        The object, with its tensors on the CPU. Large tensors are views of the receive buffer.
+
+    Raises:
+        GroupBroken: The transfer was interrupted.
+        TooSlow: A chunk did not arrive in time.
+        NotLoadable: Unpickling the object would run code.
+        NotTrusted: The sender does not know the secret.
+    """
+    # Wait longer than the sender, so that the sender times out first and identifies the unreachable receiver.
+    chunk_timeout_s = min(timeout_s, 2 * CHUNK_TIMEOUT_S)
 
     def transfer(direction: str, tensor: torch.Tensor, limit_s: float = chunk_timeout_s) -> torch.Tensor:
         _wait(group, group.start(direction, [tensor], sender, 0), limit_s)
@@ -249,7 +282,8 @@ def receive(
     for offset, shape, dtype in layouts:
         nbytes = math.prod(shape) * dtype.itemsize
         tensor = buffer[offset : offset + nbytes].view(dtype).view(shape)
-        if tensor.nbytes < SMALL_TENSOR_BYTES:  # programs keep small tensors, but not all the memory
+        # Programs keep small tensors, and a view would keep the whole buffer alive.
+        if tensor.nbytes < SMALL_TENSOR_BYTES:
             tensor = tensor.clone()
         tensors.append(tensor)
     return unpickling.loads(body, tensors)

@@ -1,4 +1,8 @@
-"""The units of one process group of the program: each is finished by all living replicas, or repeated."""
+"""Track collective units, so that an interrupted collective can be completed after a replica is lost.
+
+If any surviving replica has finished a unit, it sends its result to the replicas that have not. Otherwise all survivors
+retry the unit.
+"""
 
 import logging
 import threading
@@ -15,13 +19,13 @@ log = logging.getLogger("lmres")
 
 
 class Contributors:
-    """The replicas that have taken part in the units of a step.
+    """Records which replicas contributed to the collective units of the current step.
 
-    All replicas note the same ones for a unit, although they notice a death at different places of their program.
+    All replicas record the same slots for a unit, even if they notice a failure at different points in the program.
 
     Attributes:
-        slots: Those of the last unit, or those with which the step has begun.
-        changes: Since which unit of the step which slots have taken part.
+        slots: The slots that contributed to the last unit, or the slots with which the step began.
+        changes: Pairs of a unit's index in the step and its slots, for the first unit and for each change of the slots.
     """
 
     def __init__(self) -> None:
@@ -35,11 +39,11 @@ class Contributors:
         self._num_units = 0
 
     def expect(self, slots: tuple[int, ...]) -> None:
-        """Note the slots with which a step begins."""
+        """Set the slots with which a step begins."""
         self.slots = slots
 
     def record(self, slots: tuple[int, ...]) -> None:
-        """Note the slots that have taken part in a unit that is finished now."""
+        """Record the slots that contributed to the unit that just finished."""
         if not self.changes or slots != self.slots:
             self.changes.append((self._num_units, slots))
         self.slots = slots
@@ -47,9 +51,11 @@ class Contributors:
 
 
 class CollectiveGate:
-    """Knows whether the program is inside a call that may need the other replicas. Several of its threads may be.
+    """A shared lock that prevents background reconfiguration while the program communicates with other replicas.
 
-    The program enters it with ``with``, and waits there while another thread stands in for it."""
+    The program holds the gate (``with gate:``) during each call that may need other replicas, and several of its
+    threads may do so at once. Entering blocks while a background thread holds the gate exclusively.
+    """
 
     def __init__(self) -> None:
         self._condition = threading.Condition()
@@ -67,7 +73,7 @@ class CollectiveGate:
 
     @contextmanager
     def try_exclusive(self) -> Iterator[bool]:
-        """Keep the program outside. Gives False if that is not possible now."""
+        """Try to hold the gate exclusively, without blocking. Yields whether that succeeded."""
         with self._condition:
             acquired = not self._num_callers and not self._is_exclusive
             if acquired:
@@ -82,7 +88,7 @@ class CollectiveGate:
 
 
 class UnitOwner(Protocol):
-    """What units need of ``QuorumSession``, which documents the methods."""
+    """The part of ``QuorumSession`` that a ``UnitTracker`` uses. See that class for the methods."""
 
     gate: CollectiveGate
 
@@ -91,12 +97,12 @@ class UnitOwner(Protocol):
 
 
 class UnitTracker:
-    """Counts the units of one process group of the program, and keeps the result of the last one.
+    """Counts and retries the collective units of one process group, and keeps the result of the last unit.
 
     Attributes:
-        group: The number of the process group, which is the same on all replicas.
-        call_site: Where the program has created it.
-        writes: The tensors that the present unit fills.
+        group_id: The number of the process group, which is the same on all replicas.
+        call_site: Where the program created the process group.
+        outputs: The tensors that the current unit writes.
     """
 
     def __init__(self, replicas: UnitOwner, group_id: int, call_site: str = "") -> None:
@@ -117,12 +123,17 @@ class UnitTracker:
         self.num_finished = unit
 
     def begin(self, outputs: list[torch.Tensor]) -> None:
+        """Start a new unit that writes its result to ``outputs``."""
         self.num_started += 1
         self.outputs = outputs
 
     def finish(self, attempt: Callable[[], None]) -> None:
-        """Finish the unit that has begun. ``attempt`` computes it, and raises GroupBroken if it was interrupted. It may
-        be called again, so it must restore its inputs. It is not called if another replica has handed on the result."""
+        """Complete the current unit, reconfiguring the quorum and retrying whenever it is interrupted.
+
+        Args:
+            attempt: Runs the unit's collectives, and raises GroupBroken if they are interrupted. It must restore its
+                inputs when it is called again. It is not called once another replica has supplied the result.
+        """
         with self._replicas.gate:
             while self.num_finished < self.num_started:
                 try:
@@ -136,23 +147,27 @@ class UnitTracker:
                         error,
                     )
                     self._replicas.reconfigure_mid_step()
-                except Exception:  # gloo refuses the collective or a monitored barrier times out, on all replicas alike
+                except Exception:
+                    # gloo rejected the collective, or a monitored barrier timed out. Both happen on all replicas.
                     self.num_started = self.num_finished
                     raise
             self._save_result()
-            self.outputs = []  # the program may free them
+            self.outputs = []  # let the program free the tensors
 
     def _mark_finished(self) -> None:
         self.num_finished += 1
         self._replicas.on_unit_finished()
 
     def result(self) -> list[torch.Tensor]:
-        """Return the result of the last finished unit, in the host's memory."""
+        """Return the result of the last finished unit, in host memory."""
         return [host_copy.values() for host_copy in self._saved_result]
 
     def adopt_result(self, results: Sequence[torch.Tensor]) -> None:
-        """Finish the unit that has begun with the result of another replica. Any thread may call it. The GPU has
-        computed the inputs, or the other replica could not have finished. Later work may wait for another rank."""
+        """Finish the current unit with the result from another replica. Any thread may call this.
+
+        The copy uses an independent stream, because later work on the program's stream may be waiting for another rank.
+        That is safe: the GPU has already computed the unit's inputs, or the other replica could not have finished.
+        """
         stream_context = independent_stream(self.outputs[0].device) if self.outputs else nullcontext()
         with stream_context:
             for output, result in zip(self.outputs, results, strict=True):
@@ -162,9 +177,11 @@ class UnitTracker:
             self.result()
 
     def _save_result(self) -> None:
-        """Copy the result: a replica that lacks it may ask for it until the next unit is finished.
+        """Save a copy of the outputs, which a lagging replica may request until the next unit finishes.
 
-        The copy is in the host's memory. A GPU may wait for another rank of this replica, which waits for that one."""
+        The copy is in host memory. Reading from the GPU later could deadlock, because the GPU may be waiting for
+        another rank of this replica, which in turn waits for the lagging replica.
+        """
         buffers: Sequence[torch.Tensor | None] = self.result()
         self._saved_result = []
         if _tensor_specs(buffers) != _tensor_specs(self.outputs):

@@ -1,16 +1,20 @@
-"""Load a pickle from another replica without running code that the data chooses.
+"""Unpickle a state from another replica without running code that the data chooses.
 
-A pickle names classes and functions, and calls them. Here each name is one of these:
+A pickle refers to classes and functions (*globals*) by name, and calls them. Each global is handled in one of three
+ways:
 
-- **Allowed**: in ``_ALLOWED_GLOBALS``, or given to ``torch.serialization.add_safe_globals``. It works as in any pickle.
-- **A plain class** of a module that is imported already: a dataclass, a NamedTuple, an enum, or any class whose objects
-  are only their attributes. None of its methods runs. The object is allocated and its attributes are set.
-- Anything else is refused.
+- An **allowed global** is listed in ``_ALLOWED_GLOBALS``, or registered with ``torch.serialization.add_safe_globals``.
+  It works as in any pickle.
+- A **plain class** is a dataclass, a NamedTuple, an enum, or any class whose instances consist only of their
+  attributes. Its module must already be imported. The instance is allocated and its attributes are set, without running
+  any of its methods.
+- Anything else is rejected.
 
-Two rules keep the data from joining harmless parts to a call. A class or function that is not allowed never becomes a
-value: only a ``_BlockedGlobal`` stands for it. And the code of torch, NumPy and Python never gets an object of a plain class.
+Two rules prevent the data from chaining harmless pieces into a call. First, a global that is not allowed never becomes
+a value; a ``_BlockedGlobal`` placeholder represents it. Second, instances of plain classes are never passed to code of
+torch, NumPy or Python.
 
-It uses the unpickler that is written in Python, because only there the single instructions can be replaced.
+The implementation extends the pure-Python unpickler, because only that one allows overriding individual opcodes.
 """
 
 import collections
@@ -58,24 +62,27 @@ _ALLOWED_GLOBALS = {
     " _rebuild_sparse_tensor _rebuild_tensor_v2 _rebuild_tensor_v3 _rebuild_wrapper_subclass",
 }
 _IMPORTABLE_MODULES = (*_ALLOWED_GLOBALS, "torch.distributed.tensor")
-"""These modules are imported when the data names them. The last one allows ``DTensor`` and its parts itself."""
+"""Modules that are imported on demand. Importing the last one registers ``DTensor`` and its parts as safe globals."""
 _CONSTANT_TYPES = (torch.dtype, torch.layout, torch.memory_format, torch.qscheme)
 _IMMUTABLE_BASES = (tuple, frozenset, int, float, str, bytes)
 _PLAIN_BASES = (*_IMMUTABLE_BASES, collections.OrderedDict, dict, list, types.SimpleNamespace, object)
-"""What a plain class may inherit its memory from."""
+"""The built-in types from which a plain class may inherit its memory layout."""
 _NO_ARG_REDUCERS: tuple[Any, ...] = (collections.OrderedDict.__reduce__, types.SimpleNamespace.__reduce__)
-"""These pickle an object as a call of its class without arguments, and its contents."""
+"""``__reduce__`` methods that pickle an object as a call of its class without arguments, followed by its contents."""
 _CODE_TYPES = (type, types.ModuleType, types.FunctionType, types.BuiltinFunctionType)
 _DATACLASS_SETSTATE = getattr(dataclasses, "_dataclass_setstate", None)
 """The ``__setstate__`` of frozen dataclasses with slots. Their state is the list of their fields."""
 
 
 class NotLoadable(ProgramError):
-    """A state from another replica holds something whose loading would run code. Allow it, or leave it out."""
+    """A state from another replica contains an object that cannot be unpickled without running code.
+
+    Allow its class with ``torch.serialization.add_safe_globals``, or remove the object from the state.
+    """
 
 
 def loads(data: bytes, tensors: Sequence[torch.Tensor] = ()) -> Any:
-    """Return the object. A persistent id is an index into ``tensors``. Raises NotLoadable."""
+    """Unpickle ``data`` with restrictions, resolving persistent ids as indices into ``tensors``. Raises NotLoadable."""
     return _RestrictedUnpickler(data, tensors).load_checked()
 
 
@@ -98,14 +105,17 @@ def _qualified_name(obj: Any) -> str:
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
 class _BlockedGlobal:
-    """Stands for a class or function that is not allowed."""
+    """A placeholder on the unpickler's stack for ``target``, a class or function that is not allowed."""
 
     qualified_name: str
     target: Any
 
 
 class _Memo(dict[int, Any]):
-    """Counts the names on the stack. One that no instruction has taken is a value in the data."""
+    """The unpickler's memo, extended to count the ``_BlockedGlobal`` placeholders pushed onto the stack.
+
+    A placeholder that no opcode consumes is used as a value in the data, and must be rejected.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -118,11 +128,14 @@ class _Memo(dict[int, Any]):
         return value
 
     def consume(self, name: _BlockedGlobal) -> Any:
+        """Mark one occurrence of a placeholder as consumed, and return the global that it represents."""
         self.unconsumed[name] -= 1
         return name.target
 
 
 class _RestrictedUnpickler(pickle._Unpickler):
+    """An unpickler that calls only allowed globals, and builds instances of plain classes without their methods."""
+
     dispatch: ClassVar[dict[int, Any]] = dict(pickle._Unpickler.dispatch)
     stack: list[Any]
     pop_mark: Any
@@ -133,10 +146,13 @@ class _RestrictedUnpickler(pickle._Unpickler):
         self._tensors = tensors
         self._user_allowed_ids = {id(obj) for obj in _safe_globals() if not _qualified_name(obj).startswith("torch.")}
         self._allowed_ids: set[int] = set()
-        self._created: dict[int, Any] = {}  # only these objects may get a state; all others belong to the process
+        # The objects that this pickle created, by id. BUILD may modify only these, never existing objects of the
+        # process.
+        self._created: dict[int, Any] = {}
         self._plain_ids: set[int] = set()
 
     def load_checked(self) -> Any:
+        """Load the object, and raise NotLoadable if it contains a blocked global as a value."""
         loaded = self.load()
         for name, count in self.memo.unconsumed.items():
             if count > 0:
@@ -149,6 +165,7 @@ class _RestrictedUnpickler(pickle._Unpickler):
         return self._tensors[index]
 
     def find_class(self, module: str, name: str) -> Any:
+        """Resolve a global, or return a ``_BlockedGlobal`` placeholder if it is not allowed."""
         if (module, name) == ("torch.storage", "_load_from_bytes"):
             resolved: Any = _load_storage
         else:
@@ -171,7 +188,7 @@ class _RestrictedUnpickler(pickle._Unpickler):
             self.stack.append(self._emulate_reduce(function, args))
             return
 
-        if function is torch._tensor._rebuild_from_type_v2:  # it calls its first argument
+        if function is torch._tensor._rebuild_from_type_v2:  # this function calls its first argument
             rebuild = args[0]
             self._check_call(rebuild, args)
             if rebuild is function or not isinstance(rebuild, types.FunctionType):
@@ -181,12 +198,14 @@ class _RestrictedUnpickler(pickle._Unpickler):
             and type(args[0]) is _BlockedGlobal
             and _is_numpy(args[0].target, "ndarray")
         ):
+            # ``ndarray`` is allowed only here, never as a value: calling it with a buffer could forge pointers.
             args = (
                 self.memo.consume(args[0]),
                 *args[1:],
-            )  # never a value: called with a buffer, it would forge pointers
+            )
         elif _is_numpy(function, "dtype"):
-            args = (args[0], False, True)  # a copy, or its state would change the dtype for the whole process
+            # Request a copy, or setting its state would change the shared dtype for the whole process.
+            args = (args[0], False, True)
 
         self._check_call(function, args)
         self._push(function(*args))
@@ -216,23 +235,25 @@ class _RestrictedUnpickler(pickle._Unpickler):
         return args
 
     def _push(self, instance: Any) -> None:
+        """Push the result of a call onto the stack, and allow BUILD on it unless it is code or an enum member."""
         if not isinstance(instance, (*_CODE_TYPES, enum.Enum)):
             self._created[id(instance)] = instance
         self.stack.append(instance)
 
     def _check_call(self, function: Any, args: tuple[Any, ...]) -> None:
+        """Raise NotLoadable unless ``function`` is allowed and may be called with ``args``."""
         if id(function) not in self._allowed_ids:
             raise _not_loadable(_qualified_name(function), "it would be called")
         for arg in args:
             if type(arg) is _BlockedGlobal:
                 raise _not_loadable(arg.qualified_name, f"{_qualified_name(function)} would use it")
         if function is collections.Counter and [type(arg) for arg in args] == [dict]:
-            return  # it only copies the items
+            return  # ``Counter`` only copies the items
         if id(function) not in self._user_allowed_ids:
             self._check_arguments(args)
 
     def _check_arguments(self, args: Any) -> None:
-        """Refuse objects of plain classes at any depth, because the receiver might call their methods."""
+        """Reject instances of plain classes at any depth of ``args``, because the callee might call their methods."""
         pending = [args]
         seen = set()
         while pending and self._plain_ids:
@@ -246,7 +267,10 @@ class _RestrictedUnpickler(pickle._Unpickler):
     # -- plain classes -------------------------------------------------------------------------------------------------
 
     def _emulate_reduce(self, name: _BlockedGlobal, args: tuple[Any, ...]) -> Any:
-        """Return the result of a call that is not allowed, if it is known without the call."""
+        """Produce the result of calling a blocked global, without calling it.
+
+        This works for enum members and for allocations of plain classes. Any other call raises NotLoadable.
+        """
         target = name.target
         first_arg = args[0] if args else None
         if (
@@ -270,6 +294,7 @@ class _RestrictedUnpickler(pickle._Unpickler):
         raise _not_loadable(name.qualified_name, "it would be called")
 
     def _allocate(self, name: _BlockedGlobal, args: tuple[Any, ...], *, has_keywords: bool = False) -> Any:
+        """Allocate an instance of a plain class with the ``__new__`` of its built-in base. Raises NotLoadable."""
         cls = self.memo.consume(name)
         if not isinstance(cls, type) or cls is _BlockedGlobal:
             raise _not_loadable(name.qualified_name, "it is not a plain class")
@@ -290,7 +315,7 @@ class _RestrictedUnpickler(pickle._Unpickler):
                 return instance
         raise _not_loadable(name.qualified_name, "its __new__ would run")
 
-    # -- contents ------------------------------------------------------------------------------------------------------
+    # -- object state and container items ------------------------------------------------------------------------------
 
     def load_build(self) -> None:
         state = self.stack.pop()
@@ -360,7 +385,7 @@ for _opname in ("INST", "OBJ", "EXT1", "EXT2", "EXT4", "READONLY_BUFFER"):
 
 
 def _resolve_global(module: str, name: str) -> Any:
-    """Return what has this name. No ``__getattr__`` is asked, since it might import a module."""
+    """Look up a global by module and name, bypassing any ``__getattr__``, which might import a module."""
     for importable in _IMPORTABLE_MODULES:
         if module not in sys.modules and f"{module}.".startswith(f"{importable}."):
             importlib.import_module(importable)
@@ -390,12 +415,13 @@ def _safe_globals() -> list[Any]:
 
 
 def _is_numpy(obj: Any, name: str) -> bool:
+    """Return whether ``obj`` is the attribute ``name`` of NumPy's ``multiarray`` module."""
     modules = (sys.modules.get(f"numpy.{core}.multiarray") for core in ("_core", "core"))
     return any(vars(module).get(name) is obj for module in modules if module is not None)
 
 
 def _is_dtensor_spec_type(cls: type) -> bool:
-    """Return whether it is part of the spec of a ``DTensor``. Not every version of torch allows all these itself."""
+    """Return whether a class is part of a ``DTensor`` spec. Not every torch version registers all of them as safe."""
     is_record = dataclasses.is_dataclass(cls) or issubclass(cls, tuple)
     return is_record and cls.__module__.startswith(("torch.distributed.tensor.", "torch.distributed._mesh_layout"))
 
@@ -418,7 +444,7 @@ def _builtin_base(cls: type) -> type:
 
 
 def _find_implicit_method(cls: type) -> str:
-    """Return a method that Python calls by itself, or that loading needs; empty if the class is plain."""
+    """Return the name of a custom method that Python or unpickling would call implicitly, or "" for a plain class."""
     attributes: dict[str, Any] = {}
     for base in reversed(cls.__mro__):
         if base not in _PLAIN_BASES:
@@ -428,7 +454,7 @@ def _find_implicit_method(cls: type) -> str:
     for name in ("__hash__", "__eq__"):
         code = getattr(attributes.get(name), "__code__", None)
         source_files.add(getattr(code, "co_filename", ""))
-    if dataclasses.is_dataclass(cls) and source_files == {"<string>"}:  # ``dataclass`` has written both
+    if dataclasses.is_dataclass(cls) and source_files == {"<string>"}:  # ``dataclass`` generated both methods
         del attributes["__hash__"]
     if attributes.get("__setstate__") is _DATACLASS_SETSTATE:
         attributes.pop("__setstate__", None)
@@ -440,7 +466,7 @@ def _find_implicit_method(cls: type) -> str:
 
 
 def _set_attributes(instance: Any, state: Any) -> None:
-    """Write into slots and ``__dict__``, past properties and ``__setattr__``."""
+    """Write pickled attributes to an instance's slots and ``__dict__``, bypassing properties and ``__setattr__``."""
     attribute_dicts = state if type(state) is tuple else (state,)
     for attributes in attribute_dicts:
         if attributes is None:
@@ -456,7 +482,13 @@ def _set_attributes(instance: Any, state: Any) -> None:
 
 
 def _is_object_dtype(instance: Any, state: Any) -> bool:
-    """Return whether it is NumPy's dtype ``object``, which needs no state. A state could hide that it has pointers."""
+    """Return whether ``instance`` is NumPy's ``object`` dtype, whose pickled state must be ignored.
+
+    That dtype needs no state, and a forged state could hide that its elements are pointers.
+
+    Raises:
+        NotLoadable: ``instance`` is a structured dtype that contains objects, or ``state`` would make it one.
+    """
     numpy = sys.modules.get("numpy")
     if numpy is None or not isinstance(instance, numpy.dtype):
         return False

@@ -1,4 +1,4 @@
-"""The works that our process groups return. Each ends with a future."""
+"""Future-based ``Work`` handles, which the process groups of quorum mode return from their collectives."""
 
 import threading
 from collections.abc import Callable, Iterable
@@ -10,7 +10,13 @@ from torch._C._distributed_c10d import Work
 
 
 class FutureWork(Work):
-    """A work that is complete when its future is. ``on_timeout`` is called if a ``wait`` with a limit is in vain."""
+    """A ``Work`` that completes when a future does.
+
+    Args:
+        future: Provides the result or the error.
+        on_timeout: Called with the timeout in seconds when a ``wait`` times out. The wait then continues until the
+            future completes.
+    """
 
     def __init__(self, future: torch.futures.Future[object], on_timeout: Callable[[float], None] | None = None) -> None:
         super().__init__()
@@ -18,7 +24,7 @@ class FutureWork(Work):
         self._on_timeout = on_timeout
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        if timeout and self._on_timeout is not None and not self.future.done():  # for torch, 0 is no limit
+        if timeout and self._on_timeout is not None and not self.future.done():  # in torch, 0 means no timeout
             completed = threading.Event()
             self.future.add_done_callback(lambda _: completed.set())
             if not completed.wait(timeout.total_seconds()):
@@ -37,8 +43,12 @@ class FutureWork(Work):
 
 
 class LaterWork(FutureWork):
-    """A work that is complete when its unit is finished. ``result``: the tensors that its future will have. ``finish``
-    finishes the unit, None if another call does."""
+    """A ``Work`` that completes when its collective unit finishes.
+
+    Args:
+        result: The tensors that the future will hold. They determine the future's CUDA devices.
+        finish: Called by ``wait`` to finish the unit. None if other code finishes the unit.
+    """
 
     def __init__(self, result: Iterable[torch.Tensor] = (), finish: Callable[[], None] | None = None) -> None:
         devices = {tensor.device for tensor in result if tensor.is_cuda}
@@ -52,7 +62,12 @@ class LaterWork(FutureWork):
 
 
 def completed_work(result: Any, tensors: Iterable[torch.Tensor] | None = None) -> FutureWork:
-    """Return a finished work. ``tensors``: those in its result, if that is not a list of them."""
+    """Return a ``Work`` that has already completed.
+
+    Args:
+        result: The value of the work's future.
+        tensors: The tensors inside ``result``, if that is not a flat list of tensors.
+    """
     work = LaterWork(result if tensors is None else tensors)
     work.future.set_result(result)
     return work

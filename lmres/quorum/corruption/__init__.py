@@ -1,1 +1,1 @@
-"""Find silent corruption: the replicas of an unchanged program compare their states and their replays."""
+"""Detect silent data corruption in quorum mode, by comparing state digests and replay results between replicas."""

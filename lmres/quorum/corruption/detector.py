@@ -1,8 +1,9 @@
-"""Compare this rank with the others of its lane now and then, and leave the training if it is wrong.
+"""Detect silent data corruption by periodically comparing this rank with the other ranks of its lane.
 
-Each rank digests its parameters and optimizer state, and adds the result of its last replay. All ranks of the lane get
-all digests and come to the same result (``vote.py``). A wrong rank reports itself to its agent and leaves, which the
-others handle like a death. The replicas also compare their states before one of them gives its own to a newcomer.
+Each rank sends a digest of its parameters and optimizer state, and the result of its last replay. All ranks of the lane
+receive all digests and reach the same verdict (``vote.py``). An outvoted rank reports itself to its agent and leaves
+the quorum, which the other replicas handle like any failure. The replicas also compare their states before they heal a
+joining replica.
 """
 
 import contextlib
@@ -52,16 +53,24 @@ from lmres.system.torch_support import explain_error
 log = logging.getLogger("lmres")
 
 STATE_SUBJECT = "the state"
-"""The subject that is no part of the model."""
+"""The subject of a check of the whole training state. All other subjects are replayed parts of the model."""
 EXCHANGE_TIMEOUT_S = 2.0
-"""How long a rank waits for the digests of the others. If they come later, it reads them at a later boundary."""
+"""How long a rank waits for its peers' digests. Digests that arrive later are evaluated at a later step boundary."""
 MAX_STATE_DIGESTS = 4
 _POLL_INTERVAL = timedelta(milliseconds=20)
 _RowsBySlot = dict[int, list[int]]
 
 
 class _RowHeader(NamedTuple):
-    """What a rank sends besides its two ballots. ``every``, ``replays``: the intervals that it asks for, 0 for none."""
+    """The fields that precede the state ballot and the replay ballot in a rank's row of an exchange.
+
+    Attributes:
+        step: The step at which the row was sent.
+        compare_interval: The proposed interval between comparisons, or 0 for no proposal.
+        replay_interval: The proposed interval between replays, or 0 for no proposal.
+        can_roll_back: Whether the rank has a snapshot, and its newest one is not past the last step at which the
+            replicas agreed.
+    """
 
     step: int
     compare_interval: int
@@ -71,8 +80,15 @@ class _RowHeader(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _Check:
-    """One digest of this rank. ``what``: the replayed part as ``ReplayResult`` names it, empty for the state.
-    ``changes``: see ``ReplicaEngine``."""
+    """One digest that this rank submits for comparison. The default instance means that there is nothing to compare.
+
+    Attributes:
+        step: The step at which the digest was computed.
+        what: The replayed part, as ``ReplayResult`` names it. Empty for a check of the training state.
+        kind: The comparison key. Only checks with equal keys are compared.
+        digest: The hash of the state or of the replay's result.
+        changes: The value of ``ReplicaEngine.changes`` at this step, if it applies to the check.
+    """
 
     step: int = 0
     what: str = ""
@@ -90,15 +106,16 @@ class _Check:
 
 
 class LaneExchange:
-    """Gathers one row of numbers from each rank of a lane, in a thread and over a group of its own in each epoch.
+    """All-gathers one row of integers from each rank of a lane, in a background thread.
 
-    It is no unit, and its caller waits only for a limited time. One rank may reach a boundary alone, for example to
-    evaluate the model while the others wait in a barrier: a collective that must finish would then wait for ever. After
-    a death some ranks may have the rows and others not, which only costs one comparison.
+    The exchange uses a dedicated process group in each epoch. It is not a collective unit, and the caller waits only
+    for a limited time. A blocking collective could deadlock, because one rank may reach a step boundary alone, for
+    example to evaluate the model while the other ranks wait in a barrier. If a replica dies, only some ranks may
+    receive the rows, which merely costs one comparison.
 
     Attributes:
-        over: Is set when the last gathering has ended. Only then the next one may start.
-        rows: Its result by slot. Empty if the epoch has ended before.
+        done: Set when the last exchange has ended. Only then may the next one start.
+        rows: The rows of the last exchange, by slot. Empty if it was interrupted.
     """
 
     def __init__(self, replicas: QuorumSession) -> None:
@@ -108,6 +125,7 @@ class LaneExchange:
         self.rows: _RowsBySlot = {}
 
     def start(self, row: Sequence[int]) -> None:
+        """Start an exchange with this rank's row, and return without waiting."""
         self.done = threading.Event()
         self.rows = {}
         active_epoch = self._replicas.connector.active
@@ -118,6 +136,14 @@ class LaneExchange:
     def _gather(
         self, connected: ConnectedEpoch, local_row: torch.Tensor, done: threading.Event, rows_by_slot: _RowsBySlot
     ) -> None:
+        """Run one exchange, connecting a new process group first if the epoch has changed.
+
+        Args:
+            connected: The epoch whose participants exchange rows.
+            local_row: This rank's row.
+            done: Set when the exchange has ended, even if it failed.
+            rows_by_slot: Filled with the gathered rows on success.
+        """
         connector = self._replicas.connector
         is_leaving = self._replicas.threads.stopping.is_set
         try:
@@ -131,14 +157,14 @@ class LaneExchange:
 
             rows = [torch.zeros_like(local_row) for _ in range(group.size)]
             work = group.start("allgather", [rows], [local_row])
-            while not work.is_completed():  # ``wait`` would count as progress, and could hide a hang
+            while not work.is_completed():  # poll here, because ``group.wait`` reports progress and could hide a hang
                 has_epoch_ended = connector.active is not connected or has_lost_member(
                     connected.epoch, connector.newest.epoch
                 )
                 if group.is_broken or has_epoch_ended or is_leaving():
                     group.abort()
                     break
-                with contextlib.suppress(RuntimeError):  # not over yet; ``wait`` below raises a real error
+                with contextlib.suppress(RuntimeError):  # the poll timed out; ``group.wait`` raises real errors
                     work.wait(_POLL_INTERVAL)
             group.wait([work])
             rows_by_slot.update({slot: row.tolist() for slot, row in zip(connected.slots, rows, strict=True)})
@@ -158,8 +184,15 @@ class LaneExchange:
 
 
 class _CheckSchedule:
-    """Chooses the intervals of comparisons and replays from their costs. Both count the boundaries at which the
-    replicas are equal. ``fixed``: the policy's interval of snapshots, if that counts instead, else 0."""
+    """Chooses the intervals of comparisons and replays, so that their cost stays within the overhead budget.
+
+    Both intervals count the step boundaries at which the replicas are equal, which occur every ``sync_every`` steps.
+
+    Args:
+        policy: Provides the overhead budget and the configured check interval.
+        replicas: This process's quorum session, which holds the current comparison interval.
+        fixed_interval: The policy's fixed snapshot interval, to use instead of the measured costs, or 0.
+    """
 
     def __init__(self, policy: Policy, replicas: QuorumSession, fixed_interval: int) -> None:
         self._budget = policy.checkpoint.overhead_budget
@@ -181,6 +214,7 @@ class _CheckSchedule:
         self._replayer = engine.start_replays(interval * self._sync_every, on_result)
 
     def is_due(self, step: int) -> bool:
+        """Return whether the replicas compare their states after ``step``."""
         if self._last_timing is None:
             self._last_timing = step, time.perf_counter()
         if self._fixed_interval > 0 and step % self._min_interval == 0:
@@ -196,7 +230,7 @@ class _CheckSchedule:
         self._last_timing = step, now_s
         if previous_step == step:
             return 0, 0
-        if self._replayer is not None:  # most spans have no replay
+        if self._replayer is not None:  # keep a decaying maximum, because most intervals contain no replay
             self._replay_s = max(self._replayer.take_elapsed_s(), REPLAY_COST_DECAY * self._replay_s)
         step_s = (now_s - previous_s) / (step - previous_step)
         sync_period_s = step_s * self._sync_every
@@ -214,7 +248,7 @@ class _CheckSchedule:
         return compare_interval, replay_interval
 
     def adopt_intervals(self, headers: Collection[_RowHeader]) -> None:
-        """Take the shortest intervals that a rank asks for: the costs of the others include their wait for it."""
+        """Adopt the shortest intervals that any rank proposed. The other ranks' costs include waiting for that rank."""
         compare_interval = min(
             (row.compare_interval for row in headers if row.compare_interval), default=self._replicas.compare_interval
         )
@@ -225,7 +259,7 @@ class _CheckSchedule:
 
 
 class _EvictionHistory:
-    """The subjects for which earlier workers of this rank were removed. The store keeps them under ``key``."""
+    """The subjects for which earlier workers of this rank were evicted, persisted in the store under ``key``."""
 
     def __init__(self, store: RunStore, key: str) -> None:
         self._store = store
@@ -235,15 +269,17 @@ class _EvictionHistory:
         self._evictions = {subject: RankEviction(*removal) for subject, removal in stored.items()}
 
     def is_exempt(self, check: _Check) -> bool:
+        """Return whether another mismatch in the check's subject would be attributed to the program."""
         return check.subject in self._evictions and self._evictions[check.subject].exempts(self._node_id)
 
     def add(self, check: _Check, *, is_accused: bool) -> None:
+        """Persist an eviction for the check's subject, with this node as the suspect if ``is_accused`` is set."""
         accused_node = self._node_id if is_accused else ""
         self._evictions[check.subject] = RankEviction(check.step, accused_node)
         self.save()
 
     def clear(self, check: _Check) -> bool:
-        """Forget a removal, because the replicas have agreed since. Return whether there was one."""
+        """Forget an eviction that this matching check supersedes, and return whether there was one."""
         is_cleared = check.subject in self._evictions and check.step >= self._evictions[check.subject].step
         if is_cleared:
             del self._evictions[check.subject]
@@ -261,12 +297,15 @@ class _EvictionHistory:
 
 
 class LaneCorruptionDetector:
-    """One rank's part in the comparisons of its lane.
+    """Compares this rank's state and replays with those of its lane, and acts on a mismatch.
 
     Args:
-        program: The store for what concerns the program of all replicas.
-        leave: Ends this replica.
-        averaged: Returns the models that were averaged last, if the replicas are equal only then.
+        engine: Provides the program's models, optimizers and replays.
+        replicas: This process's quorum session.
+        store: The store that keeps the eviction history across worker restarts.
+        policy: Provides the check interval, the overhead budget and the action on a mismatch.
+        leave: Removes this replica from the quorum, and exits the worker.
+        averaged_models: For LocalSGD and DiLoCo, returns the models that were just averaged. Only these are compared.
     """
 
     def __init__(
@@ -293,7 +332,7 @@ class LaneCorruptionDetector:
         self._evictions = _EvictionHistory(store, f"removed/{self._global_rank(replicas.membership.local_member.slot)}")
         self._exchange = LaneExchange(replicas)
         self._pending_checks: tuple[_Check, _Check] | None = None
-        """The checks in the exchange that is not over yet."""
+        """The state check and the replay check of the exchange in progress."""
         self._compared_step = 0
         """The newest step for which any rank of the lane has sent its digests."""
         self._agreed_step: int | None = None
@@ -303,23 +342,23 @@ class LaneCorruptionDetector:
         self._last_replay: ReplayResult | None = None
         self._matched_subjects: set[str] = set()
         self._reported: set[tuple[str, str]] = set()
-        """What was reported of a subject. Differences are forgotten when the replicas agree on it."""
+        """The reported pairs of subject and finding. A mismatch is removed once the replicas agree on the subject."""
         if policy.detection.corruption.replay and engine.is_protected:
             self._schedule.start_replays(engine, self._on_replay_result)
 
     def _global_rank(self, slot: int) -> int:
-        """Return the program's rank of the process that this lane has in a slot."""
+        """Return the global rank of this lane's process in ``slot``."""
         return slot * self._replicas.ranks.size + self._replicas.rank
 
     def _mark_reported(self, subject: str, finding: str) -> bool:
-        """Note a finding as reported, and return whether it was not before."""
+        """Mark a finding as reported, and return whether it is new."""
         is_new = (subject, finding) not in self._reported
         self._reported.add((subject, finding))
         return is_new
 
     def on_step_boundary(self, step: int) -> None:
-        """Compare if that is due. ``step`` steps are over."""
-        if self._agreed_step is None:  # the state with which this process began is that of the others
+        """Evaluate digests that arrived late, and run a comparison if one is due after ``step``."""
+        if self._agreed_step is None:  # this process started with the same state as the other replicas
             self._agreed_step = max(0, step - 1)
         if self._pending_checks is not None:
             self._finish_exchange(0.0)
@@ -327,17 +366,18 @@ class LaneCorruptionDetector:
             self._compare(step, self._exchange_timeout_s)
 
     def before_donation(self, step: int) -> None:
-        """Compare before a newcomer gets the state, so that it does not get a wrong one."""
+        """Compare the replicas before healing, so that a joining replica does not receive a corrupted state."""
         if self._policy.detection.corruption.action == "replace":
             self._compare(step, self._policy.heartbeat.timeout_s)
 
     def _compare(self, step: int, timeout_s: float) -> None:
+        """Send this rank's digests for ``step``, and evaluate the lane's digests if they arrive within the timeout."""
         engine = self._engine
         if self._pending_checks is not None or step <= self._compared_step or not engine.has_stepped:
             return
 
         start_s = time.perf_counter()
-        # Without protection this replica could heal no other one, and its steps may not be those of the others.
+        # An unprotected replica cannot heal another replica, and its step count may differ from the quorum's.
         can_compare = engine.is_protected and len(self._replicas.slots) > 1
         if can_compare:
             checks = (self._make_state_check(step), self._take_replay_check())
@@ -355,8 +395,10 @@ class LaneCorruptionDetector:
         if self._finish_exchange(timeout_s):
             self._exchange_timeout_s = EXCHANGE_TIMEOUT_S
         else:
-            self._exchange_timeout_s /= 2  # the program may keep its ranks apart each time
-        if can_compare and len(self._state_checks) > 1:  # the first one also loads code and connects
+            # Wait less next time, because the program's ranks may never reach this boundary together.
+            self._exchange_timeout_s /= 2
+        # Do not time the first comparison, which also loads code and connects the group.
+        if can_compare and len(self._state_checks) > 1:
             self._schedule.compare_times_s.append(time.perf_counter() - start_s)
 
     def _make_ballot(self, check: _Check) -> Ballot:
@@ -368,6 +410,7 @@ class LaneCorruptionDetector:
         return Ballot(check.kind, check.digest, was_equal, self._evictions.is_exempt(check), *astuple(changes))
 
     def _make_state_check(self, step: int) -> _Check:
+        """Digest the training state. Return an empty check if that fails, or if the replicas may differ by design."""
         if self._engine.may_differ and self._averaged_models is None:
             return _Check()
         try:
@@ -375,7 +418,7 @@ class LaneCorruptionDetector:
                 layout, digest = digest_state(self._averaged_models(), ())
             else:
                 layout, digest = digest_state(self._engine.roots, self._engine.optimizers)
-        except Exception as error:  # the training goes on without this comparison
+        except Exception as error:  # training continues without this comparison
             reraise_if_from_signal(error)
             if self._mark_reported(STATE_SUBJECT, "failed"):
                 self._report.report_comparison_status(
@@ -383,20 +426,22 @@ class LaneCorruptionDetector:
                 )
             return _Check()
 
-        # Ranks that have finished other collectives are at another place of the program.
+        # Ranks with different unit counts are at different points in the program, and must not be compared.
         comparison_key = step, [tracker.num_finished for tracker in self._replicas.trackers], layout
-        changes = self._engine.changes if self._averaged_models is None else None  # an average removes all differences
+        # Averaging removes any difference that the program's changes have caused.
+        changes = self._engine.changes if self._averaged_models is None else None
         self._state_checks.append(_Check(step, "", _hash_int64(comparison_key), _hash_int64(digest), changes))
         return self._state_checks[-1]
 
     def _on_replay_result(self, **fields: Any) -> None:
+        """Keep a replay's result for the next comparison, and report it if it was not reproducible on this rank."""
         replayed = ReplayResult(**fields)
         self._last_replay = replayed
         if not replayed.steady:
             self._report_difference(_Check(replayed.step, replayed.what), (), leaves=False)
 
     def _take_replay_check(self) -> _Check:
-        """Return the newest replay. It is compared only between ranks whose states were equal at its step."""
+        """Consume the newest replay result. It is compared only between ranks whose states were equal at its step."""
         replayed, self._last_replay = self._last_replay, None
         if replayed is None or not replayed.what or not replayed.steady:
             return _Check()
@@ -408,7 +453,7 @@ class LaneCorruptionDetector:
         )
 
     def _finish_exchange(self, timeout_s: float) -> bool:
-        """Act on the digests of the others, if they come within this time. Return whether the exchange is over."""
+        """Wait up to ``timeout_s`` for the pending exchange, and evaluate it. Return whether it has ended."""
         assert self._pending_checks is not None
         exchange = self._exchange
         checks = self._pending_checks
@@ -416,7 +461,7 @@ class LaneCorruptionDetector:
             return False
         self._pending_checks = None
 
-        rows = exchange.rows  # a judgement may start the next exchange
+        rows = exchange.rows  # keep a reference, because handling a mismatch may start another exchange
         if not rows:
             return True
         header_size = len(_RowHeader._fields)
@@ -466,14 +511,15 @@ class LaneCorruptionDetector:
         voters = [voter for group in outcome.groups for voter in group]
         if check.is_replay:
             if outcome.result == "tie" and len(voters) < len(headers):
-                return  # a new replica can decide at the next turn of this part
+                return  # a replica that has just joined can break the tie when this part is replayed again
             evicted = outcome.outvoted
         else:
             can_roll_back = all(headers[voter].can_roll_back for voter in voters)
             evicted = slots_to_evict(outcome, can_roll_back=can_roll_back)
 
         if evicted and self._policy.detection.corruption.action == "replace":
-            # All ranks must have the digests before one leaves, because that ends the exchange.
+            # Use an empty exchange as a barrier. All ranks must have the digests before one leaves and breaks the
+            # group.
             row_size = len(_RowHeader._fields) + 2 * len(Ballot._fields)
             self._exchange.start([0] * row_size)
             self._pending_checks = _Check(), _Check()
@@ -487,7 +533,8 @@ class LaneCorruptionDetector:
 
     def _evict_self(self, check: _Check, outcome: Tally) -> None:
         """Withdraw this replica's suspect snapshots, report the mismatch, and leave the quorum."""
-        self._engine.invalidate_snapshots(after=self._agreed_step or 0)  # no later process may restore those
+        # A restarted worker must not restore these snapshots.
+        self._engine.invalidate_snapshots(after=self._agreed_step or 0)
         self._evictions.add(check, is_accused=bool(outcome.outvoted) and outcome.was_equal)
         self._report_difference(check, outcome.groups, leaves=True)
         log.error(
@@ -498,7 +545,13 @@ class LaneCorruptionDetector:
         self._leave()
 
     def _report_difference(self, check: _Check, groups: tuple[tuple[int, ...], ...], *, leaves: bool) -> None:
-        """Report a difference. Without ``groups``, two replays of this rank have differed from each other."""
+        """Report a mismatch to the agent.
+
+        Args:
+            check: The check that did not match.
+            groups: The slots, grouped by equal digests. Empty if two replays on this rank differed from each other.
+            leaves: Whether this replica leaves the quorum because of the mismatch.
+        """
         kind: Literal["state", "replay", "once"]
         if not groups:
             kind = "once"

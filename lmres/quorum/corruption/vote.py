@@ -1,12 +1,12 @@
-"""Decide what the digests of a lane mean, and how often its ranks compare them. Pure.
+"""Pure functions that vote on the digests of a lane, and choose how often its ranks compare them.
 
-A check has a *subject*: the state, or one part of the model that is replayed. A difference is taken for the program's
-own, and has no effect, if
+Each check has a *subject*: the training state, or one replayed part of the model. A mismatch is attributed to the
+program instead of corruption, and evicts no replica, if any of these holds:
 
-- what the program has done since the replicas were last equal explains it (``ProgramChanges``);
-- three or more replicas all differ from each other;
-- no majority exists, and the replicas have never agreed on the subject;
-- a rank differs again although it was removed for that, and its node cannot be the cause (``RankEviction``).
+- The program's changes since the replicas were last equal explain it (``ProgramChanges``).
+- Three or more replicas all differ from each other.
+- There is no majority, and the replicas have never agreed on the subject.
+- A rank differs again after it was evicted for that subject, and its node cannot be the cause (``RankEviction``).
 """
 
 import math
@@ -18,14 +18,22 @@ from lmres.gemini.protocol.program_changes import ProgramChanges, explain_differ
 from lmres.scout.consensus import majority_vote
 
 STATE_BUDGET_SHARE = 0.5
+"""The fraction of the overhead budget for state digests."""
 REPLAY_BUDGET_SHARE = 0.25
-"""The parts of the overhead budget for digests and for replays. Snapshots take a tenth."""
+"""The fraction of the overhead budget for replays. Snapshots take another tenth."""
 
 
 class Ballot(NamedTuple):
-    """What one rank has found. Only ballots of the same ``kind`` are compared; 0: this rank has nothing to compare.
-    ``was_equal``: this process has seen the replicas agree on the subject.
-    ``is_exempt``: see ``RankEviction``. The other fields are the ``ProgramChanges`` since they last agreed."""
+    """One rank's vote on one subject.
+
+    The last five fields are the rank's ``ProgramChanges`` since the replicas last agreed.
+
+    Attributes:
+        comparison_key: Only ballots with equal keys are compared. 0 if the rank has nothing to compare.
+        digest: The rank's digest of the subject.
+        was_equal: Whether this process has seen the replicas agree on the subject.
+        is_exempt: Whether a mismatch of this rank is attributed to the program (see ``RankEviction``).
+    """
 
     comparison_key: int = 0
     digest: int = 0
@@ -44,9 +52,15 @@ class Ballot(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Tally:
-    """The result for one replica. ``alone``: no other one is comparable. ``program``: the program makes the difference.
+    """The outcome of a vote, from the point of view of one replica.
 
-    ``groups``: the slots that agree with each other. ``wrong``: those outside of the majority."""
+    Attributes:
+        result: ``alone`` if no other ballot is comparable, ``equal`` if the digests match, and ``program`` if the
+            mismatch is attributed to the program. ``majority`` and ``tie`` are unexplained mismatches.
+        groups: The slots, grouped by equal digests.
+        outvoted: The slots outside the majority.
+        was_equal: For an unexplained mismatch, whether the replicas have agreed on the subject before.
+    """
 
     result: Literal["alone", "equal", "program", "majority", "tie"]
     groups: tuple[tuple[int, ...], ...] = ()
@@ -55,7 +69,7 @@ class Tally:
 
 
 def tally(ballots: Mapping[int, Ballot], slot: int) -> Tally:
-    """Return what the ballots of a lane, by slot, mean for the replica in ``slot``."""
+    """Count the ballots of a lane, keyed by slot, and return the outcome for the replica in ``slot``."""
     local_ballot = ballots[slot]
     if not local_ballot.comparison_key:
         return Tally(result="alone")
@@ -91,10 +105,15 @@ def tally(ballots: Mapping[int, Ballot], slot: int) -> Tally:
 
 
 def slots_to_evict(outcome: Tally, *, can_roll_back: bool) -> tuple[int, ...]:
-    """Return the slots that give up their state, so that the run has one result again.
+    """Return the slots that must discard their state, so that all remaining replicas agree.
 
-    In a tie all do, if each has stored a state on which they agreed. Otherwise the largest group keeps its state: to
-    begin the program again would lose all work."""
+    If there is a majority, these are the outvoted slots. A tie evicts all voters if they can roll back. Otherwise the
+    largest group keeps its state, because restarting the program from the beginning would lose all work.
+
+    Args:
+        outcome: The result of the vote.
+        can_roll_back: Whether every voter has stored a state on which the replicas agreed.
+    """
     if outcome.result != "tie":
         return outcome.outvoted
     survivors = () if can_roll_back else max(outcome.groups, key=len)
@@ -103,20 +122,32 @@ def slots_to_evict(outcome: Tally, *, can_roll_back: bool) -> tuple[int, ...]:
 
 
 class RankEviction(NamedTuple):
-    """A rank was removed for a difference after ``step``, and has not agreed at a later step since. ``node_id``: the
-    node that was accused; empty in a tie, and if the replicas had never agreed."""
+    """Records that a rank was evicted for a mismatch, and has not matched its lane at that step or later.
+
+    Attributes:
+        step: The step of the mismatch.
+        node_id: The node that was blamed. Empty after a tie, or if the replicas had never agreed.
+    """
 
     step: int
     node_id: str
 
     def exempts(self, node_id: str) -> bool:
-        """Return whether the program is the cause if the rank differs again on this node."""
+        """Return whether another mismatch of this rank, now on ``node_id``, is attributed to the program."""
         return self.node_id != node_id
 
 
 def interval_within_budget(cost_s: float, step_s: float, budget: float, min_interval: int) -> int:
-    """Return the shortest interval of at least ``least`` steps in which work of ``cost_s`` takes at most ``share`` of
-    the time. It is a power of two, as that of the snapshots, so each snapshot is compared."""
+    """Return the shortest interval, in steps, at which a periodic check stays within its budget.
+
+    The interval is a power of two, like the snapshot interval, so that comparisons coincide with snapshots.
+
+    Args:
+        cost_s: The duration of one check.
+        step_s: The duration of one step.
+        budget: The fraction of the training time that the checks may take.
+        min_interval: The lower bound for the result.
+    """
     affordable_interval = cost_s / (budget * step_s)
     interval = max(affordable_interval, min_interval, 1)
     return 1 << math.ceil(math.log2(interval))

@@ -1,1 +1,1 @@
-"""Bring a new replica to the state of the others."""
+"""Heal a joining replica of an unchanged program with the live training state of a donor."""

@@ -1,7 +1,8 @@
-"""Ask the other replicas for their state, in rounds, until this one takes part.
+"""The joining replica's side of healing: request the donor's state repeatedly until this replica has caught up.
 
-The newcomer moves its loaders by each answer but the last, which may take long, while the others train. Once that is
-fast, it asks for the complete state, and the others wait until it is in place.
+The first responses contain only the program's variables. The joining replica uses them to advance its data loaders,
+which can be slow, while the quorum keeps training. Once a catch-up is fast, the replica requests the complete state,
+and the quorum waits until that state is restored. ``sender.py`` is the donor's side.
 """
 
 import logging
@@ -31,16 +32,25 @@ log = logging.getLogger("lmres")
 
 HEADROOM_BYTES = 1 << 20
 CAUGHT_UP_S = 0.2
+"""The complete state is requested once a catch-up takes less time than this."""
 PLATEAU_RATIO = 0.8
+"""The complete state is also requested once a catch-up takes more than this fraction of the previous one's time."""
 MAX_CATCH_UPS = 16
-"""A newcomer asks for the complete state after a round that is so fast, or that has taken this share of the time of the
-one before, or after so many rounds."""
+"""Maximum number of catch-ups before the complete state is requested."""
 
 
 class HealReceiver:
-    """The other replicas as the ``Donors`` of a new process. That protocol documents the methods.
+    """Joins the quorum for a starting worker, and fetches the training state from a donor.
 
-    The snapshot in this process's vault is used if no replica has the training state any more, and it is the newest."""
+    It implements the ``Donors`` protocol, which documents most of the methods. The snapshot in this process's vault is
+    used instead if no replica has a live training state and no other snapshot is newer.
+
+    Args:
+        engine: Provides the stored snapshot, and restores a state into the program.
+        replicas: This process's quorum session.
+        records: The store records that say whether and in which loop the quorum is training.
+        setup_results: The cache of setup collectives, which is disabled when the setup ends.
+    """
 
     propagated_errors: tuple[type[BaseException], ...] = (SystemExit, StateLost)
 
@@ -59,8 +69,10 @@ class HealReceiver:
         self._is_caught_up = False
 
     def join_initial_quorum(self) -> None:
-        """Join the others before the program of any replica has begun. If a vault has a snapshot of an earlier run, all
-        continue from the newest one."""
+        """Form a quorum of all slots before any replica starts its program.
+
+        If the vaults hold snapshots, all replicas resume from the newest one.
+        """
         received = self._join(
             JoiningQuorum(held_state=HeldState.IDENTICAL, min_replicas=self._replicas.config.num_slots)
         )
@@ -72,7 +84,7 @@ class HealReceiver:
         self._engine.resume_together(self, received)
 
     def join_running_quorum(self) -> None:
-        """Let the program run its set-up alone, and then join the others, which have begun."""
+        """Arrange for the program to run its setup alone, and then to join a quorum that has already started."""
         try:
             self._engine.catch_up(self)
         except StateLost as error:
@@ -88,11 +100,12 @@ class HealReceiver:
         os._exit(RESTART_EXIT_CODE)
 
     def fetch_first_state(self) -> DonorState | None:
-        if not self._records.has_started():  # the others wait for this replica to begin together
+        if not self._records.has_started():  # the other replicas are waiting to form an initial quorum
             raise StateLost("the training state was lost while this replica was starting; all replicas must restart")
         received = self._join(JoiningQuorum(is_in_loop=True, variables_only=True))
         if received is None:
-            self._records.set_started(True)  # a replica that waits to begin together must come back instead
+            # A replica that waits for an initial quorum must now join the running one instead.
+            self._records.set_started(True)
         return received
 
     def end_setup(self) -> None:
@@ -122,14 +135,17 @@ class HealReceiver:
         return ddp_modules()
 
     def adopt_groups(self) -> None:
-        """Groups are numbered in the order in which the program creates them. A new replica leaves out the earlier
-        rounds of its loops, such as the folds of a cross-validation, and so the groups of those rounds. Its own groups
-        then stand for the newest ones that the others have created at the same places of the program."""
+        """Adopt the donor's process group ids and DDP bucket orders. Raises ResumeError.
+
+        Groups are numbered in creation order. A joining replica skips the earlier iterations of outer loops, such as
+        the folds of a cross-validation, and never creates their groups. Its groups therefore correspond to the newest
+        groups that the donor created at the same call sites.
+        """
         if self._last_state is None or self._last_state.orders is None:
             return
         donor_groups = self._last_state.groups
         if len(self._replicas.trackers) < len(donor_groups):
-            # Otherwise no round was left out, and the script may have been edited.
+            # Match by call site only if iterations were skipped, because editing the script changes the call sites.
             self._renumber_groups(donor_groups)
         buckets.apply_bucket_orders(ddp_modules(), self._last_state.orders)
 
@@ -165,7 +181,7 @@ class HealReceiver:
         self._replicas.start_participating()
 
     def _join(self, request: JoiningQuorum) -> DonorState | None:
-        """Join the others with the stored snapshot. ``request``: for the case that there is none."""
+        """Join the quorum, offering the stored snapshot if there is one. Return the donor's state, if any."""
         snapshot = self._snapshot
         if snapshot is None:
             return self._request_state(lambda: self._replicas.join(request))
@@ -183,6 +199,7 @@ class HealReceiver:
         return self._request_state(lambda: self._replicas.join(request, snapshot.step))
 
     def _request_state(self, send_request: Callable[[], object]) -> DonorState | None:
+        """Run a heal request and remember the response. On StateLost, mark the training as not started and re-raise."""
         try:
             received = send_request()
         except StateLost:

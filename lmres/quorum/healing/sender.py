@@ -1,4 +1,7 @@
-"""Hand the state of an unchanged program to new replicas (``receiver.py``), at the head of its loop."""
+"""The donor's side of healing: capture an unchanged program's state at its loop head for joining replicas.
+
+``receiver.py`` is the joining replica's side.
+"""
 
 import json
 import logging
@@ -23,12 +26,19 @@ from lmres.store.api import Store
 log = logging.getLogger("lmres")
 
 BUCKET_REBUILD_STEPS = 2
-"""DDP orders its buckets in the forward after its first step, with ``static_graph`` after its second."""
+"""DDP rebuilds its buckets in the forward pass after the first step, or after the second with ``static_graph``."""
 
 
 class TrainingRecords:
-    """What a new process must know before its program begins: whether the others have begun, and in which loops they
-    train. ``rank``: its place within its replica. All calls raise RuntimeError if the store fails."""
+    """Store records that tell a starting worker whether the quorum has started, and in which loop it trains.
+
+    All methods raise RuntimeError if the store fails.
+
+    Args:
+        store: The run's store.
+        keys: The layout of the run's keys.
+        rank: The rank of this process within its replica. Each lane has its own call path.
+    """
 
     def __init__(self, store: Store, keys: RunKeys, rank: int) -> None:
         self._started_store = RunStore(store.clone(), "")
@@ -45,7 +55,7 @@ class TrainingRecords:
             self._started_store.set(self._started_key, encode(TrainingStarted(has_begun=has_started)))
 
     def read_call_path(self) -> object:
-        """Return the route as JSON has it, None if no replica has made a step yet."""
+        """Return the training loop's call path as decoded JSON, or None if no replica has completed a step."""
         return json.loads(self._call_path_store.find(self._rank) or "null")
 
     def write_call_path(self, call_path: object) -> None:
@@ -53,11 +63,17 @@ class TrainingRecords:
 
 
 class HealSender(ReplicatedProgram):
-    """An unchanged program as the replicas see it. It meets them between its steps, from its creation on.
+    """The ``ReplicatedProgram`` of an unchanged program: reports its step boundaries, and donates its state.
+
+    The constructor registers the instance with both the engine and the session.
 
     Args:
-        at_boundary: Called with the step at each boundary, before the replicas meet.
-        before_giving: Called with the step before a newcomer may get the state.
+        engine: Tracks the program and captures its state.
+        replicas: This process's quorum session.
+        records: Where the training loop's call path is published.
+        setup_results: The cache of setup collectives, which is disabled once training begins.
+        boundary_hooks: Called with the step at each step boundary, before any reconfiguration.
+        donation_hooks: Called with the step before the state may be sent to a joining replica.
     """
 
     def __init__(
@@ -85,6 +101,7 @@ class HealSender(ReplicatedProgram):
     # -- called by the engine ------------------------------------------------------------------------------------------
 
     def on_step_boundary(self, step: int, boundary: StepBoundary) -> None:
+        """Run the boundary hooks, and let replicas join if they can be healed at this boundary."""
         self._setup_results.disable()
         for hook in self._boundary_hooks:
             hook(step)
@@ -101,14 +118,16 @@ class HealSender(ReplicatedProgram):
                 self._replicas.disallow_donation()
 
     def _reconfigure_if_due(self, step: int, boundary: StepBoundary) -> None:
+        """Publish the call path, and pass the boundary to the session unless DDP has yet to rebuild its buckets."""
         call_path = boundary.call_path()
-        if call_path not in self._published_paths:  # two loops may take turns
+        if call_path not in self._published_paths:  # the program may alternate between two loops
             self._publish_call_path(call_path)
 
         if self._first_step is None:
             self._first_step = step
         is_past_bucket_rebuild = step >= self._first_step + BUCKET_REBUILD_STEPS
-        # A newcomer as the first rank would give all a slow order. That is better than a step of too few replicas.
+        # If a replica joins as the first rank before the rebuild, all replicas get a slow bucket order. That is still
+        # better than running a step with too few replicas.
         may_order_later = self._replicas.config.min_replicas > 1
         if is_past_bucket_rebuild or buckets.are_ordered(ddp_modules(), allow_pending=may_order_later):
             self._replicas.on_step_boundary(step)
@@ -117,13 +136,14 @@ class HealSender(ReplicatedProgram):
         def write() -> None:
             try:
                 self._records.write_call_path(call_path)
-            except RuntimeError as error:  # a newcomer learns it from its first answer
+            except RuntimeError as error:  # a joining replica also learns the call path from the first response
                 log.debug("failed to store the training loop's location; joining replicas get it later: %s", error)
 
         self._published_paths.add(call_path)
         self._replicas.threads.start(write, "lmres-route")
 
     def before_state_change(self, optimizer: torch.optim.Optimizer | None) -> None:
+        """Disallow donation and synchronize replicated DTensor gradients, before the parameters are updated."""
         self._replicas.disallow_donation()
         self._setup_results.disable()
         if self._replicas.ranks.size > 1 and optimizer is not None:
@@ -131,7 +151,7 @@ class HealSender(ReplicatedProgram):
                 parameter.grad for group in optimizer.param_groups for parameter in group["params"]
             )
 
-    # -- called by the replicas ----------------------------------------------------------------------------------------
+    # -- called by the quorum session ----------------------------------------------------------------------------------
 
     def completed_steps(self) -> int:
         return self._engine.steps
@@ -156,7 +176,8 @@ class HealSender(ReplicatedProgram):
             self._publish_call_path(self._boundary.call_path())
             return donor_state._replace(is_complete=False, state_bytes=snapshot.nbytes)
 
-        # A program destroys its own groups, but only drops an earlier DDP module.
+        # A program destroys the groups that it no longer needs, but the group of a discarded DDP module stays
+        # registered. So only the newest DDP group is required.
         live_groups = (group for group in distributed_c10d._world.pg_map if isinstance(group, ProgramGroup))
         required = {group.tracker.group_id for group in live_groups if not isinstance(group, GradientGroup)}
         newest_ddp_group = max(ddp_modules(), default=None)

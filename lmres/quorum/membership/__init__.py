@@ -1,1 +1,1 @@
-"""Commit the epochs, and notice dead replicas."""
+"""Quorum membership: commit membership epochs to the store, and detect dead replicas by their heartbeats."""

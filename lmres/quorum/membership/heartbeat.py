@@ -1,7 +1,7 @@
-"""Notice at once that another process has ended, and within a time limit that it is frozen.
+"""Detect failed replicas by their heartbeats: an exited process immediately, a stopped process after a timeout.
 
-Each process has a small one beside it (``heartbeat_main.py``) that sends a byte to those that watch it, several times a
-second. If a process ends, this one ends too, and the kernel closes its connections.
+Each worker has a small helper process (``heartbeat_main.py``) that sends a byte to every connected monitor several
+times a second. The helper exits with the worker, and the kernel then closes its connections.
 """
 
 import contextlib
@@ -28,7 +28,11 @@ _SCRIPT_PATH = Path(__file__).with_name("heartbeat_main.py")
 
 
 class Heartbeat:
-    """Shows to others that this process is alive. ``address`` is where they connect: ``host port``."""
+    """Owns the helper process that sends heartbeats on behalf of this process.
+
+    Attributes:
+        address: Where monitors connect, in the format ``host port``.
+    """
 
     def __init__(self, host: str, ports: PortRange = ANY_PORT) -> None:
         with listen_on(host, ports, backlog=LISTEN_BACKLOG) as listener, signals_blocked():
@@ -55,7 +59,7 @@ def _connect(address: str, timeout_s: float = 4 * INTERVAL_S) -> socket.socket:
 
 
 def is_alive(address: str) -> bool:
-    """Return whether the process with this heartbeat runs now."""
+    """Return whether the process with this heartbeat address is currently sending heartbeats."""
     try:
         with _connect(address) as connection:
             return set(connection.recv(64)) == set(HEARTBEAT_BYTE)  # another service may have the port by now
@@ -64,7 +68,7 @@ def is_alive(address: str) -> bool:
 
 
 def process_exists(address: str) -> bool:
-    """Return whether the process with this heartbeat runs or is stopped. The kernel takes the connection for both."""
+    """Return whether the process with this heartbeat address exists. A stopped one still accepts connections."""
     try:
         with _connect(address):
             return True
@@ -73,9 +77,17 @@ def process_exists(address: str) -> bool:
 
 
 class HeartbeatMonitor:
-    """Watches one process and calls ``on_death`` with the reason if it ends, and each time that it has been silent for
-    ``timeout_s``, or longer if ``patience_s`` returns more. Errors of this host, such as too many open files, are no
-    sign of its death, and time in which this process was stopped does not count."""
+    """Watches the heartbeats of one process in a background thread.
+
+    Local errors, such as too many open files, do not count as missed heartbeats. Neither does time during which the
+    monitoring process was suspended.
+
+    Args:
+        address: The heartbeat address of the process to watch.
+        timeout_s: How long the process may send no heartbeat.
+        on_death: Called with a reason when the process exits, and each time the timeout expires.
+        extended_timeout_s: Returns a timeout that applies instead of ``timeout_s`` if it is longer.
+    """
 
     def __init__(
         self,
@@ -101,7 +113,7 @@ class HeartbeatMonitor:
     def _watch(self) -> None:
         silence = TimeLimit(self._timeout_s)
         exit_reason = ""
-        silent_s = 0.0  # of the limits that have ended since the last sign
+        silent_s = 0.0  # the sum of the timeouts that expired since the last heartbeat
         while not exit_reason and not self._is_closed:
             try:
                 with silence.running():
@@ -127,7 +139,8 @@ class HeartbeatMonitor:
             if not exit_reason and silence.is_expired():
                 silent_s += self._timeout_s
                 if silent_s >= self._extended_timeout_s() and not self._is_closed:
-                    self._on_death(f"its process sent no heartbeat for {silent_s:.1f} s")  # it may come back
+                    # Keep watching afterwards, because the process may resume.
+                    self._on_death(f"its process sent no heartbeat for {silent_s:.1f} s")
                 silence.restart()
 
         if not self._is_closed:

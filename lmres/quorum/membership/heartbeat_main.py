@@ -1,11 +1,11 @@
-"""Show to others that a process is alive: the process of a ``Heartbeat``.
+"""The helper process of a ``Heartbeat``, which sends heartbeats on behalf of its parent.
 
-It sends a byte to each watcher, several times a second, except while the watched process is stopped. It ends with that
-process, which closes the connections. A thread of the watched process could not do this: a call that holds Python's
-interpreter lock, such as ``pickle.load`` of a large file, would make the process look dead. Nor
-is a process dead while gdb or py-spy holds it: the other replicas wait, as they would without lmres.
+It sends a byte to each watcher several times a second, except while the parent is stopped. It exits with the parent,
+which closes the connections. A thread in the parent would not work: a long call that holds the GIL, such as
+``pickle.load`` of a large file, would make the parent look dead. Heartbeats also continue while gdb or py-spy holds the
+parent, so the other replicas wait, as they would without lmres.
 
-It is started by path with ``python -I -S`` and imports only ``linux``, so it starts in a hundredth of a second.
+The script is run by path with ``python -I -S`` and imports only ``linux`` from lmres, so it starts in about 10 ms.
 """
 
 import os
@@ -26,6 +26,7 @@ _PARENT_POLL_S = 0.02
 
 
 def main(listener: socket.socket, pid: int) -> None:
+    """Accept watchers on ``listener`` and send them heartbeats, until the parent process ``pid`` exits."""
     for signum in linux.JOB_SIGNALS:
         signal.signal(signum, signal.SIG_IGN)
 
@@ -36,7 +37,7 @@ def main(listener: socket.socket, pid: int) -> None:
         pidfd = linux.pidfd_open(pid)
         poll_interval_s = INTERVAL_S
         poller.register(pidfd, select.POLLIN)
-    except OSError:  # the kernel has no pidfds: only a new parent shows the end
+    except OSError:  # the kernel has no pidfds, so detect the exit by polling the parent pid
         pidfd = None
         poll_interval_s = _PARENT_POLL_S
 
@@ -53,8 +54,8 @@ def main(listener: socket.socket, pid: int) -> None:
                 watcher, _ = listener.accept()
                 watcher.setblocking(False)
                 watchers.append(watcher)
-                next_beat_s = 0.0  # it may only want to know whether the process runs
-            except OSError:  # the watcher has left, or no descriptor is free
+                next_beat_s = 0.0  # answer immediately, since this may be a one-off liveness probe
+            except OSError:  # the watcher disconnected, or no file descriptor is free
                 time.sleep(INTERVAL_S / 10)
 
         if time.monotonic() >= next_beat_s:
@@ -64,10 +65,10 @@ def main(listener: socket.socket, pid: int) -> None:
 
 
 def _send_heartbeat(watcher: socket.socket) -> bool:
-    """Return False if the watcher has left. Its connection is then closed."""
+    """Send one heartbeat. If the watcher has disconnected, close its socket and return False."""
     try:
         watcher.send(HEARTBEAT_BYTE)
-    except BlockingIOError:  # it does not read, but may be alive
+    except BlockingIOError:  # the watcher is not reading, but may be alive
         pass
     except OSError:
         watcher.close()
@@ -76,12 +77,12 @@ def _send_heartbeat(watcher: socket.socket) -> bool:
 
 
 def _is_stopped(pid: int) -> bool:
-    """Return whether a signal has stopped the process. One that a debugger holds (state ``t``) counts as running."""
+    """Return whether a signal has stopped the process. A debugger's stop (state ``t``) counts as running."""
     try:
         with open(f"/proc/{pid}/stat", "rb") as stat:
             _, _, fields_after_name = stat.read().rpartition(b") ")
             return fields_after_name.startswith(b"T")
-    except (FileNotFoundError, ProcessLookupError):  # it has just ended
+    except (FileNotFoundError, ProcessLookupError):  # the process just exited
         return True
 
 

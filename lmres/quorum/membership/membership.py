@@ -1,10 +1,10 @@
-"""The epochs in the run's store. The replicas commit them themselves: no process leads.
+"""Maintain the quorum's membership epochs in the run's store, without a leader.
 
-One key holds the newest epoch, and every change is a compare-and-set. A replica joins by committing an epoch that has
-it. Each member watches the next one in the ring, and commits an epoch without it when it has ended.
+One key holds the newest epoch, and every change is a compare-and-set. A replica joins by committing an epoch that
+includes it. Each member monitors its successor in a ring, and commits an epoch without the successor if it fails.
 
-Another key for each lane has the *holders*: the heartbeats of the processes that have had the training state, each with
-a step that it has reached. So a replica without the state knows for which ones it must wait.
+Another key per lane lists the *state holders*: the heartbeat address of each process that has had the training state,
+with a step that the process reached. A replica without the state uses the list to decide which processes to wait for.
 """
 
 from __future__ import annotations
@@ -43,22 +43,26 @@ _REQUEST_TIMEOUT_MS = 5_000
 _WATCH_TIMEOUT_MS = 10_000
 _RETRY_DELAY_S = 0.5
 KEPT_EPOCHS = 16
-"""A member may still connect in an older epoch than the newest."""
+"""The number of recent epochs whose store keys are kept, because a member may still be connecting in an old epoch."""
 
 
 class Membership:
-    """One rank's view of the epochs. While the store does not answer, training continues with the same members.
+    """Reads, watches and commits the membership epochs for one rank.
+
+    While the store is unavailable, training continues with the same members.
 
     Args:
         store: The run's store. ``leave`` and ``close`` close it.
-        key: Where the newest epoch is.
-        rank: The place of this process within it.
-        timeout_s: How long the watched replica may be silent.
-        takes_over: A replica that still runs in this slot is replaced.
-        deletes: A folder of records that the last member deletes when it leaves. Needed if the store outlives the run.
-        groups: A folder with one folder for each epoch, of which only the newest are kept.
-        lost_after_s: How long a change of the members waits for the store before that counts as lost. Needed if no
-            agent ends this process then.
+        key: The key of the newest epoch.
+        local_member: The entry that represents this replica in an epoch.
+        rank: The rank of this process within its replica.
+        timeout_s: How long the monitored replica may send no heartbeat before it is evicted.
+        takes_over: Whether to replace a replica that is still running in the same slot, instead of failing.
+        cleanup_prefix: A key prefix that the last member deletes when it leaves. Needed if the store outlives the run.
+        groups_prefix: The key prefix below which each epoch has the keys of its process groups. Only the keys of the
+            last ``KEPT_EPOCHS`` epochs are kept.
+        store_timeout_s: How long a membership change waits before the store counts as lost. Needed if there is no agent
+            to stop this process in that case.
     """
 
     def __init__(
@@ -90,19 +94,27 @@ class Membership:
         self._condition = threading.Condition()
         self._newest: Epoch | None = None
         self._last_known: Epoch | None = None
-        """The newest epoch that was read or committed here, to restore it if others write there."""
+        """The newest epoch that this process read or committed, to restore it if another client overwrites the key."""
         self._closed = threading.Event()
         self._watch_store = store.clone()
         threading.Thread(target=self._watch_epochs, name="lmres-epochs", daemon=True).start()
 
     def join(self, *, allow_fresh_start: bool = False) -> Epoch:
-        """Take part from the next epoch on. Return that epoch. Raises StoreLost, and ConfigError if another living
-        replica has the slot, or has another number of processes. ``may_begin_anew``: if no member lives, the end of an
-        earlier training does not count. The store of a lighthouse outlives it."""
+        """Commit an epoch that includes this replica, and return it.
+
+        Args:
+            allow_fresh_start: Whether to ignore that an earlier training has finished, if none of its members is alive.
+                Needed with a lighthouse, whose store outlives a training.
+
+        Raises:
+            StoreLost: The store is lost.
+            ConfigError: A live replica holds the same slot, or has a different number of ranks.
+        """
 
         def add_self(newest: Epoch | None) -> Epoch | None:
             members = newest.members if newest is not None else ()
-            if any(member.life == self.local_member.life for member in members):  # by another rank of this replica
+            # Another rank of this replica may have added it already.
+            if any(member.life == self.local_member.life for member in members):
                 return None
             self._check_can_join(members)
             if (
@@ -137,12 +149,18 @@ class Membership:
                 )
 
     def set_participating(self, is_participating: bool) -> None:
-        """Note whether this replica has the training state. Without it, it waits longer for a silent member."""
+        """Set whether this replica has the training state. Without it, silent members get a longer timeout."""
         self._is_joining = not is_participating
 
     def record_state_holders(self, heartbeats: Collection[str], step: int) -> None:
-        """Note that these processes train on from this step, and all others are behind. An entry stays while its
-        process exists. This takes a second for each host that has vanished."""
+        """Record in the store which processes continue training from ``step``, and that all other holders are behind.
+
+        An entry is kept as long as its process exists. Checking that takes a second for each unreachable host.
+
+        Args:
+            heartbeats: The heartbeat addresses of the participating processes in this lane.
+            step: The step from which they continue.
+        """
         try:
             while True:
                 holders, revision = self._read_state_holders()
@@ -155,11 +173,11 @@ class Membership:
                 text = msgspec.json.encode(step_by_address).decode()
                 if self._write_if_unchanged(self._holders_key, revision, Put(key=self._holders_key, value=text)):
                     return
-        except StoreError as error:  # the next epoch writes them again
+        except StoreError as error:  # the list is written again in the next epoch
             log.debug("failed to record which replicas hold the state; retrying at the next quorum change: %s", error)
 
     def has_no_live_peers(self) -> bool:
-        """Return whether no replica of another slot lives. False if the store does not answer."""
+        """Return whether no replica in another slot is alive. Returns False if the store is unavailable."""
         try:
             epoch, _ = self._read_epoch()
         except StoreError:
@@ -169,8 +187,10 @@ class Membership:
         return not any(self._is_alive(member) for member in epoch.members if member.slot != self.local_member.slot)
 
     def has_evicted_state_holder(self, step: int, epoch: Epoch) -> bool:
-        """Return whether a process exists that is not in this epoch, and has reached this step. It comes back when it
-        runs again. True if the store does not answer."""
+        """Return whether a process outside ``epoch`` still exists and has reached ``step``.
+
+        Such a process rejoins when it resumes. Returns True if the store is unavailable.
+        """
         member_addresses = {member.heartbeat_address(self.rank) for member in epoch.members}
         try:
             holders, _ = self._read_state_holders()
@@ -185,8 +205,12 @@ class Membership:
         return is_alive(member.heartbeat_address(self.rank))
 
     def leave(self, *, has_finished: bool) -> None:
-        """End this replica's part. ``has_finished``: it has completed the training, and newcomers have nothing to do.
-        Else the others continue without it."""
+        """Remove this replica from the quorum, and close the store.
+
+        Args:
+            has_finished: Whether the replica completed the training, so that joining replicas have nothing left to do.
+                If False, the quorum continues without it.
+        """
 
         def remove_self(newest: Epoch | None) -> Epoch | None:
             if newest is None:
@@ -203,7 +227,7 @@ class Membership:
         self.close()
 
     def close(self) -> None:
-        """Stop following the epochs, without a word to the members."""
+        """Stop watching the epochs and close the store, without notifying the other members."""
         self._stop_watching()
         self._watch_store.close()
         self._store.close()
@@ -221,7 +245,7 @@ class Membership:
             return self._newest
 
     def renew(self, number: int) -> None:
-        """Commit a new epoch with the same members, unless there is one already. Waits for the store."""
+        """Commit a new epoch with the same members, if epoch ``number`` is still the newest. Waits for the store."""
 
         def increment(newest: Epoch | None) -> Epoch | None:
             if newest is None:
@@ -231,13 +255,12 @@ class Membership:
         self._commit_or_exit(increment)
 
     def remove(self, replica: EpochMember, reason: str) -> None:
-        """Continue without a replica. Waits for the store."""
+        """Evict a replica from the quorum, and log the reason. Waits for the store."""
         log.warning("replica %d is lost: %s; removing it from the quorum", replica.slot, reason)
 
         def remove_replica(newest: Epoch | None) -> Epoch | None:
-            if (
-                newest is None or newest.index(self.local_member.life) is None
-            ):  # a removed replica must not remove the others
+            # An evicted replica must not evict the remaining members.
+            if newest is None or newest.index(self.local_member.life) is None:
                 return None
             return remove_member(newest, replica.life, has_finished=False)
 
@@ -246,7 +269,11 @@ class Membership:
     # -- the store -----------------------------------------------------------------------------------------------------
 
     def _commit(self, change: Callable[[Epoch | None], Epoch | None]) -> Epoch | None:
-        """Commit what ``change`` makes of the newest epoch, None for no change. Try again if another was faster."""
+        """Update the epoch with a compare-and-set, retrying on conflicts, and return the newest epoch.
+
+        Args:
+            change: Computes the next epoch from the newest one, or returns None to commit nothing.
+        """
         while True:
             epoch, revision = self._read_epoch()
             next_epoch = change(epoch)
@@ -267,8 +294,11 @@ class Membership:
                 self._last_known = epoch
 
     def _read_epoch(self) -> tuple[Epoch | None, int]:
-        """Return the newest epoch, and the revision of its key. If others have written there, or a member has restored
-        an older epoch, return the newest one that is known here, so that the next change restores it."""
+        """Return the newest epoch and the revision of its key.
+
+        If another client overwrote the key, or a member restored an older epoch, this returns the newest epoch known to
+        this process, so that the next commit repairs the key.
+        """
         text, revision, _ = _read_key(self._store, self._key)
         if text is None:
             return None, revision
@@ -287,7 +317,7 @@ class Membership:
         return stored, revision
 
     def _read_state_holders(self) -> tuple[dict[str, int], int]:
-        """Return the steps by heartbeat, and the revision of their key. Raises StoreError."""
+        """Return each state holder's step by heartbeat address, and the revision of the key. Raises StoreError."""
         text, revision, _ = _read_key(self._store, self._holders_key)
         try:
             return msgspec.json.decode(text or "{}", type=dict[str, int]), revision
@@ -299,17 +329,17 @@ class Membership:
             return {}, revision
 
     def _write_if_unchanged(self, key: str, revision: int, *changes: Put | DeletePrefix) -> bool:
-        """Make the changes if the key still has this revision, and return whether it has."""
+        """Apply the changes atomically if ``key`` is still at ``revision``, and return whether they were applied."""
         txn = Txn(compares=(Compare(key=key, mod_revision=revision),), success=changes)
         return self._store.transact(txn, timeout_ms=_REQUEST_TIMEOUT_MS).succeeded
 
     def _watch_epochs(self) -> None:
+        """Watch the store for new epochs until closed, and repair the key if it was overwritten."""
         store = self._watch_store
         while not self._closed.is_set():
             try:
-                known = (
-                    self._last_known
-                )  # before the read: a commit of another thread must not make the answer look old
+                # Take this before the read, or a concurrent commit could make the stored epoch look outdated.
+                known = self._last_known
                 text, _, store_revision = _read_key(store, self._key)
                 epoch = None if text is None else decode(Epoch, text)
                 if self._closed.is_set():
@@ -319,7 +349,8 @@ class Membership:
                     continue
                 if epoch is not None and (self._newest is None or epoch.number > self._newest.number):
                     self._on_new_epoch(epoch)
-                # A wait from the revision of the key would end at once when the store has forgotten the changes since.
+                # Use the store's revision. A wait from the key's older revision would return immediately once the store
+                # has discarded that part of its history.
                 store.wait((self._key,), after_revision=store_revision, timeout_ms=_WATCH_TIMEOUT_MS)
             except RecordError as error:
                 log.warning("another client overwrote the quorum membership in the store; retrying: %s", error)
@@ -328,11 +359,13 @@ class Membership:
                 time.sleep(_RETRY_DELAY_S)
             except StoreError as error:
                 if isinstance(error, StoreLost) and self._store_timeout_s < math.inf:
-                    self._exit_store_lost(error)  # no agent does that, and newcomers would begin a second training
+                    # No agent will stop this process, and joining replicas would start a second, separate training.
+                    self._exit_store_lost(error)
                 log.debug("failed to read the quorum membership from the store; retrying: %s", error)
                 time.sleep(_RETRY_DELAY_S)
 
     def _on_new_epoch(self, epoch: Epoch) -> None:
+        """Wake the threads that wait for an epoch, and monitor this replica's successor in the new ring."""
         self._update_last_known(epoch)
         with self._condition:
             self._newest = epoch
@@ -351,16 +384,17 @@ class Membership:
             self._monitor = HeartbeatMonitor(
                 address, self._heartbeat_timeout_s, on_death, partial(self._eviction_timeout_s, address)
             )
-            if self._closed.is_set():  # ``leave`` has not seen this watch
+            if self._closed.is_set():  # a concurrent ``leave`` may have missed the new monitor
                 self._monitor.close()
 
     def _eviction_timeout_s(self, silent_address: str) -> float:
+        """Return the extended heartbeat timeout for a silent member, or 0 if the normal timeout applies."""
         if not self._is_joining:
             return 0.0
         assert self._newest is not None
         try:
             holders, _ = self._read_state_holders()
-        except StoreError:  # nor could the members change
+        except StoreError:  # without the store, no eviction could be committed anyway
             return STOPPED_MEMBER_TIMEOUT_S
 
         addresses = (
@@ -376,8 +410,7 @@ class Membership:
         )
 
     def _commit_or_exit(self, change: Callable[[Epoch | None], Epoch | None]) -> None:
-        """Commit a change as soon as the store answers. If it is lost, this process ends, because its replicas can not
-        agree any more."""
+        """Commit a change, or exit the process if the store is lost and the replicas can no longer agree."""
         try:
             self._commit_with_retry(change)
         except StoreLost as error:
@@ -406,7 +439,7 @@ class Membership:
 
 
 def _read_key(store: Store, key: str) -> tuple[str | None, int, int]:
-    """Return the value of a key, its revision, and that of the store."""
+    """Return a key's value, the key's revision and the store's revision. A missing key has None and revision 0."""
     result = store.transact(Txn(success=(Get(key=key),)), timeout_ms=_REQUEST_TIMEOUT_MS)
     (entries,) = result.reads
     if not entries:

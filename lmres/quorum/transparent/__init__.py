@@ -1,1 +1,1 @@
-"""Quorum mode for unchanged programs."""
+"""Quorum mode for unchanged programs: attach a worker to the quorum, and patch torch to use its process groups."""

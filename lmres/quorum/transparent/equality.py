@@ -1,7 +1,7 @@
-"""Check that all replicas hold the same state after the first step.
+"""Check after the first step that all replicas hold the same training state.
 
-ZeRO and similar methods divide the optimizer's state among all ranks. If one of them is lost, no other can continue
-without its part, and the parameters would silently be wrong.
+ZeRO and similar methods shard the optimizer state across all ranks. No replica could then continue without the shard of
+a lost replica, and the parameters would silently be wrong. This check rejects such programs early.
 """
 
 import math
@@ -18,12 +18,12 @@ from lmres.quorum.collectives.torch_store import RunStore
 
 MAX_SAMPLES = 100
 RELATIVE_TOLERANCE = 0.01
-"""Relative. Different processors round differently."""
+"""Tolerance for comparing samples, because different processors round differently."""
 EXCHANGE_TIMEOUT_S = 5.0
 
 
 class EqualityCheck:
-    """Compares samples of the replicas' states through ``program``, the store for what concerns all of them."""
+    """Compares samples of the parameters and optimizer state within a lane, by exchanging them through the store."""
 
     def __init__(self, engine: ReplicaEngine, replicas: QuorumSession, program_store: RunStore) -> None:
         self._engine = engine
@@ -32,7 +32,7 @@ class EqualityCheck:
         self._is_checked = False
 
     def on_step_boundary(self, step: int) -> None:
-        """Compare the optimizers and their parameters once. Raises ConfigError if they differ."""
+        """Run the check once, after the first optimizer step. Raises ConfigError if the replicas differ."""
         if self._is_checked or not self._engine.has_stepped:
             return
         self._is_checked = True
@@ -55,7 +55,7 @@ class EqualityCheck:
             )
 
     def _sample_state(self) -> list[float]:
-        """Return the size and the middle element of some of the optimizers' tensors."""
+        """Return the sizes and middle elements of up to ``MAX_SAMPLES`` parameters and optimizer state tensors."""
         tensors = []
         for optimizer in self._engine.optimizers:
             for group in optimizer.param_groups:

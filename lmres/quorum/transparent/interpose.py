@@ -1,4 +1,8 @@
-"""Give an unchanged program groups that outlive their replicas, and adapt the parts of torch that use them."""
+"""Patch torch so that an unchanged program gets process groups that survive the loss of a replica.
+
+The patches cover group creation and the features that depend on the groups: DDP, ``join()``, object collectives and
+``torch.distributed.checkpoint``.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,8 @@ from lmres.quorum.collectives.reductions import ReductionBatch
 from lmres.quorum.collectives.replicas import QuorumSession
 from lmres.quorum.collectives.works import FutureWork, LaterWork
 
-rendezvous = importlib.import_module("torch.distributed.rendezvous")  # torch.distributed hides it behind a function
+# In ``torch.distributed``, a function of the same name shadows this module.
+rendezvous = importlib.import_module("torch.distributed.rendezvous")
 _ZIP_END_SIGNATURE = b"PK\x05\x06\0\0\0\0"
 _ZIP_END_RECORD_BYTES = 22
 _BACKENDS = ("ProcessGroupGloo", "ProcessGroupNCCL", "ProcessGroupNCCL2", "ProcessGroupNCCLLazy")
@@ -42,15 +47,16 @@ _DCP_SAVE_REASON = "the program saves a distributed checkpoint"
 
 
 def _patch_ddp() -> None:
+    """Make pickling and the built-in communication hooks of DDP work with a ``GradientGroup``."""
     original_check = DistributedDataParallel._check_default_group
 
     def check_default_group(self: DistributedDataParallel) -> None:
-        """Let the program copy or pickle a DDP module of all ranks. torch gives the copy the default group."""
+        """Allow copying or pickling a DDP module that spans all ranks. torch gives the copy the default group."""
         if not isinstance(self.process_group, GradientGroup) or self.process_group.size() != dist.get_world_size():
             original_check(self)
 
     def register_builtin_hook(self: DistributedDataParallel, kind: dist.BuiltinCommHookType) -> None:
-        """Use Python for the built-in hooks. Those in C++ can not read the result of a work in Python."""
+        """Register the Python version of a built-in hook. C++ hooks cannot read the result of a Python ``Work``."""
         from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 
         if kind == dist.BuiltinCommHookType.FP16_COMPRESS:
@@ -66,7 +72,10 @@ def _patch_ddp() -> None:
 
 
 def _patch_rendezvous(store: dist.Store, rank: int, world_size: int) -> None:
-    """Lead each ``init_method`` for all ranks to this store. In another one a new replica would wait for the others."""
+    """Redirect every ``init_method`` that spans all ranks to ``store``.
+
+    With any other store, a joining replica would wait for ranks that are already training.
+    """
     handlers = rendezvous._rendezvous_handlers
 
     def connect(original: Callable[..., object], url: str, **kwargs: object) -> object:
@@ -85,9 +94,12 @@ def _patch_rendezvous(store: dist.Store, rank: int, world_size: int) -> None:
 def _unpickle_ignoring_size(
     unpickle: Callable[..., object], data: torch.Tensor, size: torch.Tensor, *args: object, **kwargs: object
 ) -> object:
-    """Ignore the size of a gathered object. torch gathers the sizes first. If a replica dies then, its size comes with
-    the bytes of its player, which may be more. A pickle marks its own end. With ``weights_only`` the object is an
-    archive, which is read from its end."""
+    """Unpickle a gathered object without relying on its gathered size.
+
+    torch gathers the sizes before the data. If a replica dies in between, its size is paired with the bytes of its
+    substitute, which may be longer. A pickle marks its own end, so the whole buffer is passed on. With
+    ``weights_only``, the object is a zip archive, which is read from the end, so its end record must be located.
+    """
     weights_only = any(arg is True for arg in (*args, *kwargs.values()))
     if weights_only:
         payload = data.numpy().tobytes()
@@ -100,9 +112,17 @@ def _unpickle_ignoring_size(
 
 
 def install(engine: ReplicaEngine, store: dist.Store, rank: int, size: int) -> None:
-    """From now on the program gets groups that outlive their replicas. ``store``: what ``init_method`` leads to.
+    """Install the patches, so that every new process group that spans replicas is a ``ProgramGroup``.
 
-    Their backend is that of the policy. Groups within a replica are what the program wants."""
+    These groups use the policy's backend. Groups within one replica keep the backend that the program requests. Call
+    ``ProgramGroup.set_defaults`` first.
+
+    Args:
+        engine: Tracks the program. Its protection is disabled if ranks run uneven steps under ``join()``.
+        store: The store to which ``init_method`` is redirected.
+        rank: The global rank of this process.
+        size: The world size.
+    """
     _patch_rendezvous(store, rank, size)
     original_new_group = distributed_c10d._new_process_group_helper
     original_ddp_init = DistributedDataParallel.__init__
@@ -131,7 +151,7 @@ def install(engine: ReplicaEngine, store: dist.Store, rank: int, size: int) -> N
             requested_group = mesh.get_group(0)
         else:
             requested_group = call.arguments.get("process_group") or dist.group.WORLD
-        if not isinstance(requested_group, ProgramGroup):  # its ranks are all in this replica
+        if not isinstance(requested_group, ProgramGroup):  # all ranks of the group are in this replica
             original_ddp_init(self, *args, **ddp_kwargs)
             return
 
@@ -145,7 +165,7 @@ def install(engine: ReplicaEngine, store: dist.Store, rank: int, size: int) -> N
         if mesh is None:
             call.arguments["process_group"] = group
         else:
-            mesh.get_group = lambda mesh_dim=None: group  # DDP accepts no group beside a mesh
+            mesh.get_group = lambda mesh_dim=None: group  # DDP does not accept both a group and a mesh
         try:
             original_ddp_init(*call.args, **call.kwargs)
         finally:
@@ -159,7 +179,8 @@ def install(engine: ReplicaEngine, store: dist.Store, rank: int, size: int) -> N
     patches.set_attribute(table.ELASTIC_GROUPS, distributed_c10d, "_tensor_to_object", unpickle)
     _patch_ddp()
 
-    for cls in (ProgramGroup, GradientGroup, ReductionBatch, FutureWork, LaterWork):  # a compiled DDP module calls them
+    # A compiled DDP module calls these classes, and ``torch.compile`` must not trace them.
+    for cls in (ProgramGroup, GradientGroup, ReductionBatch, FutureWork, LaterWork):
         for method in filter(inspect.isfunction, vars(cls).values()):
             skip_compilation(inspect.unwrap(method).__code__, recursive=True)
 
@@ -169,9 +190,10 @@ def install(engine: ReplicaEngine, store: dist.Store, rank: int, size: int) -> N
 
 
 def is_within_replica(ranks: list[int], replicas: QuorumSession) -> bool:
-    """Return whether a process group joins only ranks of one replica, given the program's ranks; none means all.
+    """Return whether the given global ranks all belong to one replica. False for the world group (an empty list).
 
-    Raises ProgramError if it joins several replicas, but not the same places of each.
+    Raises:
+        ProgramError: The ranks span replicas, but do not cover the same lanes of every replica in order.
     """
     size = replicas.ranks.size
     num_slots = replicas.config.num_slots
@@ -191,21 +213,21 @@ def is_within_replica(ranks: list[int], replicas: QuorumSession) -> bool:
 
 
 def _patch_join(engine: ReplicaEngine, replicas: QuorumSession) -> None:
-    """Adapt ``join()``, in which ranks that have used their data answer the collectives of those that still train.
+    """Patch DDP's ``join()``, in which ranks that are out of data shadow the collectives of the remaining ranks.
 
-    The living replicas always continue. A new replica can join them only while all ranks have made the same steps,
-    because the step of another rank does not show where its own loop would be.
+    The live replicas always continue after a failure. A replica can be healed only while all ranks have run the same
+    number of steps, because otherwise the donor's step does not determine the joining replica's position in its loop.
     """
     original_enter = Join.__enter__
     original_notify = Join.notify_join_context
     original_main_hook = _DDPJoinHook.main_hook
     original_find_rank = DistributedDataParallel._find_common_rank
-    idle_steps = 0  # how many forwards of other ranks this one has only answered, in the present block
+    idle_steps = 0  # the number of forward passes that this rank only shadowed in the current ``join()`` block
 
     def enter_join(self: Join) -> object:
         nonlocal idle_steps
         if self._enable and isinstance(self._process_group, GradientGroup):
-            # Idle ranks do not answer the collectives between two steps.
+            # Ranks that are out of data do not shadow the collectives that these settings run at step boundaries.
             if replicas.config.uses_local_steps or (replicas.ranks.size > 1 and replicas.config.min_replicas > 1):
                 raise ProgramError(
                     "join() needs quorum.algorithm: ddp, and quorum.min_replicas: 1 if a replica has several ranks. Or"
@@ -223,7 +245,7 @@ def _patch_join(engine: ReplicaEngine, replicas: QuorumSession) -> None:
         original_main_hook(self)
 
     def find_common_rank(self: DistributedDataParallel, rank: int, is_candidate: bool) -> object:
-        """Return the living rank that has trained longest. torch's own choice fails if the last one has died."""
+        """Return the live rank that ran the most steps. torch's choice fails if the last rank to finish has died."""
         group = self.process_group
         if not isinstance(group, GradientGroup):
             return original_find_rank(self, rank, is_candidate)
@@ -241,7 +263,7 @@ def _patch_join(engine: ReplicaEngine, replicas: QuorumSession) -> None:
             num_active_ranks = int(work.result()[0])
             if num_active_ranks < joinable.join_process_group.size():
                 engine.disable_protection(UNEVEN_STEPS_REASON)
-        # The reducer can not read the result of a work that is written in Python.
+        # The reducer cannot read the result of a ``Work`` that is implemented in Python.
         return torch._C._distributed_c10d._create_work_from_future(work.get_future())
 
     patches.set_attribute(table.ELASTIC_DDP, Join, "__enter__", enter_join)
@@ -251,8 +273,11 @@ def _patch_join(engine: ReplicaEngine, replicas: QuorumSession) -> None:
 
 
 def _patch_dcp_save(saver: ModuleType) -> None:
-    """Let ``torch.distributed.checkpoint`` save only with all slots. It divides the tensors among all ranks, and no
-    replica can play a missing one there: the checkpoint would look complete, but lack that rank's files."""
+    """Patch ``torch.distributed.checkpoint`` to save only while no slot is missing.
+
+    A save distributes the tensors over all ranks, and no replica can substitute for a missing rank. The checkpoint
+    would look complete, but lack that rank's files.
+    """
     original = saver._save_state_dict
 
     @functools.wraps(original)
@@ -262,11 +287,13 @@ def _patch_dcp_save(saver: ModuleType) -> None:
         if arguments.get("no_dist") or not isinstance(group, ProgramGroup):
             return original(*args, **kwargs)
         with group.require_all_slots(_DCP_SAVE_REASON):
-            group.barrier()  # before the folder is created, which a program may take for its newest checkpoint
+            # Detect a missing slot before the directory exists, or the program may mistake it for its newest
+            # checkpoint.
+            group.barrier()
             return original(*args, **kwargs)
 
     class BlockingExecutor:
-        """Runs ``async_save`` at once, because only one thread at a time may meet the other replicas."""
+        """Runs ``async_save`` synchronously, because only one thread at a time may reconfigure the quorum."""
 
         def execute_save(self, staged: object, **kwargs: object) -> Future[object]:
             future: Future[object] = Future()
@@ -297,13 +324,13 @@ def _patch_dcp_save(saver: ModuleType) -> None:
 
 
 def _patch_dcp_load(loader: ModuleType) -> None:
-    """Let each rank read a distributed checkpoint by itself, because a new replica does that while the others train."""
+    """Patch ``torch.distributed.checkpoint`` to load without collectives, because a joining replica loads alone."""
     original = loader._DistWrapper
 
     def without_collectives(*args: object, **kwargs: object) -> object:
         dist_wrapper = original(*args, **kwargs)
         if isinstance(dist_wrapper.group or dist.group.WORLD, ProgramGroup):
-            # Its rank stays: files may be named by it.
+            # Keep the wrapper's rank, because file names may depend on it.
             dist_wrapper.use_dist = False
             dist_wrapper.is_coordinator = True
         return dist_wrapper

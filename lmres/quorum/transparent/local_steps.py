@@ -1,9 +1,10 @@
-"""``quorum.algorithm`` for unchanged programs: replicas train by themselves, and average now and then.
+"""LocalSGD and DiLoCo for unchanged programs, as selected by ``quorum.algorithm``.
 
-DDP gets its own gradients back as if those of all replicas were equal. After every ``every`` steps, before the next
-step, all replicas get the same parameters: the mean (LocalSGD), or a step of an outer optimizer along the mean of
-how far they have moved (DiLoCo, with the settings of its authors). In between they differ, so new ones enter only then.
-The first average of a model is the mean also with DiLoCo.
+Each replica trains independently: DDP's all-reduce behaves as if all replicas had the local gradients. Every
+``sync_every`` steps, the replicas synchronize their parameters at the step boundary. LocalSGD takes the mean. DiLoCo
+applies an outer optimizer, with its authors' settings, to the mean change since the last synchronization; only a
+model's first synchronization takes the plain mean. The replicas differ in between, so new replicas join only at these
+boundaries.
 
 Sources: LocalSGD, arXiv 1805.09767. DiLoCo, arXiv 2311.08105.
 """
@@ -26,13 +27,16 @@ from lmres.quorum.collectives.replicas import QuorumSession
 OUTER_LR = 0.7
 OUTER_MOMENTUM = 0.9
 MAX_MODELS = 32
-"""Older ones are not averaged any more."""
+"""Only this many of the program's newest models are averaged."""
 OUTER_STATE_KEY = "lmres.outer"
-"""The name of DiLoCo's state in that of the program."""
+"""The key of DiLoCo's outer state in a snapshot."""
 
 
 class ModelAverager:
-    """Averages the models of a program. DiLoCo's own state is the last common parameters and the outer momentum."""
+    """Periodically averages the program's models across replicas, with LocalSGD or DiLoCo.
+
+    Its ``state_dict`` is DiLoCo's outer state: the last synchronized parameters and the outer momentum.
+    """
 
     def __init__(self, engine: ReplicaEngine, replicas: QuorumSession, *, is_diloco: bool) -> None:
         self._engine = engine
@@ -40,7 +44,7 @@ class ModelAverager:
         self._reductions = ReductionBatch(replicas, replicas.new_tracker())
         self._is_diloco = is_diloco
         self._outer_state = WeakTensorKeyDictionary()
-        """For each parameter its last common value, and its momentum. They are on the host: a GPU may have no room."""
+        """Each parameter's last synchronized value and outer momentum, kept on the host to save GPU memory."""
         self._averaged_ages: tuple[int, ...] = ()
 
     def state_dict(self) -> dict[str, list[torch.Tensor]]:
@@ -57,11 +61,11 @@ class ModelAverager:
                 self._outer_state[parameter] = tuple(state[key])
 
     def averaged_models(self) -> list[torch.nn.Module]:
-        """Return the models that were averaged at this boundary."""
+        """Return the models that the last synchronization averaged."""
         return [model for age, model in self._models_by_age().items() if age in self._averaged_ages]
 
     def on_step_boundary(self, step: int) -> None:
-        """Average if it is time to. ``step`` steps are over."""
+        """Synchronize parameters and floating-point buffers if ``step`` is a positive multiple of ``sync_every``."""
         if step == 0 or step % self._replicas.config.sync_every != 0:
             return
 
@@ -72,7 +76,7 @@ class ModelAverager:
         shards = [local_shard(tensor) for tensor in (*parameters, *buffers)]
         self._allreduce(shards, dist.AllreduceOptions(), scale=lambda num_replicas: 1 / num_replicas)
 
-        if self._replicas.ranks.size > 1:  # a replica that has died may be in the mean of one rank, and not of another
+        if self._replicas.ranks.size > 1:  # a dying replica may be included in one lane's mean but not in another's
             self._sync_within_replica(models)
         if self._is_diloco:
             self._outer_step(parameters)
@@ -87,8 +91,11 @@ class ModelAverager:
         sync_replicated_dtensors(parameter for model in models.values() for parameter in model.parameters())
 
     def _models_by_age(self) -> dict[int, torch.nn.Module]:
-        """Return the models that the program has used, by their age: 0 for the newest. So a model has the same number
-        on all ranks, also if one of them has called another one before, for example to print a summary."""
+        """Return the models that the program has used, keyed by age, where 0 is the newest.
+
+        Counting from the newest gives a model the same key on all ranks, even if one rank called an additional model
+        earlier, for example to print a summary.
+        """
         roots = self._engine.roots
         models = {
             roots.count - number: root for number, _, root in roots.entries() if isinstance(root, torch.nn.Module)
@@ -96,8 +103,10 @@ class ModelAverager:
         return {age: models[age] for age in sorted(models) if age < MAX_MODELS}
 
     def _find_changed_models(self) -> dict[int, torch.nn.Module]:
-        """Return the models that have changed since the last average. All ranks agree on them, because Python frees a
-        model that the program has dropped at another time on each rank."""
+        """Return the models that exist on all ranks and may have changed since the last synchronization, by age.
+
+        This takes a collective, because a discarded model is garbage-collected at a different time on each rank.
+        """
         models = self._models_by_age()
         flags = []
         for age in range(MAX_MODELS):
@@ -114,7 +123,7 @@ class ModelAverager:
         return {age: model for age, model in models.items() if has_changed[age] and not is_dropped[age]}
 
     def _is_unchanged(self, model: torch.nn.Module) -> bool:
-        """Return whether this model is still what all replicas have in common."""
+        """Return whether the outer state shows that no parameter has changed since the last synchronization."""
         for parameter in model.parameters():
             if parameter not in self._outer_state:
                 return False
@@ -138,8 +147,11 @@ class ModelAverager:
         self._reductions.finish()
 
     def _outer_step(self, parameters: Iterable[torch.Tensor]) -> None:
-        """Step with Nesterov's momentum from the last common parameters towards the mean, which the parameters have. A
-        model begins with its first mean: what it had before may not have been the same on all ranks."""
+        """Apply DiLoCo's outer optimizer, SGD with Nesterov momentum, to parameters that hold the replicas' mean.
+
+        The step starts at the last synchronized values. The first mean of a parameter only initializes its outer state,
+        because its earlier values may have differed between ranks.
+        """
         for parameter in parameters:
             mean = local_shard(parameter)
             if parameter not in self._outer_state:
@@ -157,11 +169,16 @@ class ModelAverager:
             mean.copy_(global_value)
 
             for host_tensor, updated in zip(host_state, (global_value, momentum), strict=True):
-                host_tensor.copy_(updated)  # nothing to do on the CPU
+                host_tensor.copy_(updated)  # a no-op for CPU parameters
 
 
 def _unique_tensors(kind: str, models: Mapping[int, torch.nn.Module]) -> dict[str, torch.Tensor]:
-    """Return the parameters or buffers by their place. Each has only its first one."""
+    """Return the tensors of the models, keyed by model number and index. A shared tensor has only its first key.
+
+    Args:
+        kind: Either ``parameters`` or ``buffers``.
+        models: The models, by number.
+    """
     tensors = {}
     seen_ids = set()
     for number, model in models.items():

@@ -1,4 +1,4 @@
-"""Make an unchanged worker one of the replicas, before its program begins."""
+"""The entry point of quorum mode in a worker: assemble its components before the unchanged program starts."""
 
 import atexit
 import functools
@@ -39,8 +39,14 @@ _StepHook = Callable[[int], None]
 
 
 def attach(settings_json: str, resume_settings: str | None, session: WorkerSession, counter: StepCounter) -> None:
-    """Take part in the training with the rank that torchrun has given. ``text``: the ``ReplicaSettings`` as JSON.
-    ``state``: the encoded ``ResumeSettings``, None if no snapshots are kept."""
+    """Attach this worker to the quorum with the rank that torchrun assigned, and patch torch's process groups.
+
+    Args:
+        settings_json: The ``ReplicaSettings``, as JSON.
+        resume_settings: The encoded ``ResumeSettings``, or None if no snapshots are kept.
+        session: The worker's connection to its agent.
+        counter: Publishes the number of completed steps.
+    """
     settings = msgspec.json.decode(settings_json, type=ReplicaSettings)
     policy = settings.policy
     configure_logging(policy.observe.log_level)
@@ -55,7 +61,7 @@ def attach(settings_json: str, resume_settings: str | None, session: WorkerSessi
     program_store = RunStore(store.clone(), f"{keys.quorum}program/")
     records = TrainingRecords(store, keys, replicas.rank)
     if records.has_started() and records.read_call_path() is None and replicas.membership.has_no_live_peers():
-        records.set_started(False)  # all have failed before their first step
+        records.set_started(False)  # all replicas failed before their first step
     is_joining = records.has_started()
 
     group_store = RunStore(store.clone(), f"{keys.quorum}groups/")
@@ -103,7 +109,19 @@ def _create_hooks(
     *,
     is_joining: bool,
 ) -> tuple[list[_StepHook], list[_StepHook]]:
-    """Return the hooks that run at each step boundary, and those that run before this replica donates its state."""
+    """Create the hooks for model averaging and for the equality, numerics and corruption checks.
+
+    Args:
+        engine: Tracks the program.
+        replicas: This process's quorum session.
+        program_store: The store that the programs of all replicas share.
+        policy: Selects the algorithm and the checks.
+        session: The worker's connection to its agent.
+        is_joining: Whether this replica joins a running quorum. If so, it skips the equality check.
+
+    Returns:
+        The hooks that run at each step boundary, and the hooks that run before this replica donates its state.
+    """
     boundary_hooks: list[_StepHook] = []
     donation_hooks: list[_StepHook] = [lambda _: engine.check_numerics()]
 
@@ -131,7 +149,16 @@ def _create_hooks(
 def _connect_replicas(
     settings: ReplicaSettings, store: Store, keys: RunKeys, rank: int, ranks_per_replica: int, num_slots: int
 ) -> QuorumSession:
-    """Return the place of the program's ``rank`` among ``slots`` replicas, each of which has so many ``ranks``."""
+    """Create this worker's quorum session, without joining the quorum yet.
+
+    Args:
+        settings: The settings from the agent.
+        store: The run's store.
+        keys: The layout of the run's keys.
+        rank: The global rank of this process.
+        ranks_per_replica: The number of ranks in each replica.
+        num_slots: The number of replicas in a complete quorum.
+    """
     slot, rank_in_replica = divmod(rank, ranks_per_replica)
     generation = int(os.environ["LMRES_GENERATION"])
     local_store = None
@@ -161,13 +188,19 @@ def _connect_replicas(
 
 
 def _on_numerical_fault(replicas: QuorumSession, records: TrainingRecords) -> None:
-    """NaN has reached all replicas. If none is missing, none may go on from its stored state without the others."""
+    """Make all replicas restart together after a numerical fault, if the quorum is complete.
+
+    Averaged gradients spread a NaN to every replica, so none of them may resume from its snapshot alone.
+    """
     if len(replicas.slots) == replicas.config.num_slots and not replicas.config.uses_local_steps:
         records.set_started(False)
 
 
 def _exit_corrupted(session: WorkerSession, replicas: QuorumSession) -> None:
-    """Let the others go on at once, and wait for the plan like a crashed worker. The agent knows the cause."""
+    """Leave the quorum after a corruption check failed, wait for the plan like a crashed worker, and exit.
+
+    Leaving first lets the other replicas continue immediately. The agent already knows the cause.
+    """
     session.mark_crashing()
     replicas.membership.leave(has_finished=False)
     session.wait_for_release()
@@ -175,7 +208,7 @@ def _exit_corrupted(session: WorkerSession, replicas: QuorumSession) -> None:
 
 
 class _WorkerLogHandler(logging.Handler):
-    """Writes with ``say``, because the program may replace the standard error."""
+    """Logs through the agent or with ``write_log_line``, because the program may replace ``sys.stderr``."""
 
     def emit(self, record: logging.LogRecord) -> None:
         was_forwarded = False
@@ -186,7 +219,7 @@ class _WorkerLogHandler(logging.Handler):
 
 
 def configure_logging(level: str) -> None:
-    """Let ``lmres`` log by itself. A handler of the root logger would make the program's ``basicConfig`` do nothing."""
+    """Give the ``lmres`` logger its own handler. A root handler would disable the program's ``basicConfig``."""
     log = logging.getLogger("lmres")
     handler = _WorkerLogHandler()
     handler.setFormatter(logging.Formatter("[lmres %(asctime)s] %(message)s", "%H:%M:%S"))
