@@ -246,7 +246,8 @@ class NcclGroup(DeviceGroup):
         while not work.is_completed():  # a running kernel could overwrite the tensor after it is restored for the retry
             if abort_limit.is_expired():
                 raise LmresError(
-                    f"an NCCL kernel is still running {ABORT_TIMEOUT_S:g} s after it was aborted. Check the GPU {self._device}"
+                    f"an NCCL kernel is still running {ABORT_TIMEOUT_S:g} s after it was aborted."
+                    f" Check the GPU {self._device}"
                 )
             time.sleep(_KERNEL_POLL_S)
 

@@ -465,8 +465,8 @@ class ProgramGroup(dist.ProcessGroup):  # type: ignore[misc]
                 missing_slot = next(filter(self.replicas.is_missing, range(self._num_slots)), None)
                 if missing_slot is None:
                     raise ProgramError(
-                        f"{self._all_slots_reason} before its training loop, but a joining replica runs that code without the"
-                        " other replicas. Do that after the first step, or use mode: restart"
+                        f"{self._all_slots_reason} before its training loop, but a joining replica runs that code"
+                        " without the other replicas. Do that after the first step, or use mode: restart"
                     )
                 self._restart_all(group, f"{self._all_slots_reason}, but slot {missing_slot} is missing")
             if ProgramGroup._before_unit is not None:

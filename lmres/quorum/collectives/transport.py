@@ -179,10 +179,10 @@ def _wait(group: ByteLink, work: dist.Work, timeout_s: float) -> None:
 def pack(payload: object) -> PackedObject:
     """Serialize an object for ``send``. Its tensors must not change until it has been sent."""
     file = io.BytesIO()
-    packer = _TensorPickler(file)
+    pickler = _TensorPickler(file)
     with plain_tensor_ops():
-        packer.dump(payload)
-    return PackedObject(file.getvalue(), packer.layouts, packer.pieces)
+        pickler.dump(payload)
+    return PackedObject(file.getvalue(), pickler.layouts, pickler.pieces)
 
 
 def send(group: ByteLink, receiver: int, payload: object, secret: Secret | None = None) -> None:

@@ -89,8 +89,8 @@ def loads(data: bytes, tensors: Sequence[torch.Tensor] = ()) -> Any:
 def _not_loadable(name: str, reason: str) -> NotLoadable:
     short_name = name.rsplit(".", maxsplit=1)[-1]
     return NotLoadable(
-        f"refusing to unpickle {name} in the state from another replica: {reason}. Use tensors and plain values instead,"
-        f" or allow it in the program with torch.serialization.add_safe_globals([{short_name}])"
+        f"refusing to unpickle {name} in the state from another replica: {reason}. Use tensors and plain values"
+        f" instead, or allow it in the program with torch.serialization.add_safe_globals([{short_name}])"
     )
 
 

@@ -145,7 +145,7 @@ class LaneExchange:
             rows_by_slot: Filled with the gathered rows on success.
         """
         connector = self._replicas.connector
-        is_leaving = self._replicas.threads.stopping.is_set
+        is_stopping = self._replicas.threads.stopping.is_set
         try:
             if self._group_epoch is not connected:
                 self._close_group()
@@ -161,7 +161,7 @@ class LaneExchange:
                 has_epoch_ended = connector.active is not connected or has_lost_member(
                     connected.epoch, connector.newest.epoch
                 )
-                if group.is_broken or has_epoch_ended or is_leaving():
+                if group.is_broken or has_epoch_ended or is_stopping():
                     group.abort()
                     break
                 with contextlib.suppress(RuntimeError):  # the poll timed out; ``group.wait`` raises real errors
@@ -266,7 +266,7 @@ class _EvictionHistory:
         self._key = key
         self._node_id = os.environ["LMRES_NODE_ID"]
         stored = json.loads(store.find(key) or "{}")
-        self._evictions = {subject: RankEviction(*removal) for subject, removal in stored.items()}
+        self._evictions = {subject: RankEviction(*eviction) for subject, eviction in stored.items()}
 
     def is_exempt(self, check: _Check) -> bool:
         """Return whether another mismatch in the check's subject would be attributed to the program."""

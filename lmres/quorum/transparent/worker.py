@@ -167,7 +167,7 @@ def _connect_replicas(
 
     quorum = settings.policy.quorum
     uses_local_steps = quorum.algorithm != "ddp"
-    rules = QuorumConfig(
+    config = QuorumConfig(
         num_slots=num_slots,
         min_replicas=quorum.min_replicas,
         sync_every=quorum.sync_every if uses_local_steps else 1,
@@ -179,7 +179,7 @@ def _connect_replicas(
         store,
         keys,
         settings.address,
-        rules,
+        config,
         timeout_s=settings.policy.heartbeat.timeout_s,
         takes_over=True,
         ports=settings.ports,
