@@ -20,8 +20,7 @@ from lmres.cli.text import format_bytes, format_table, output_width, sanitize
 from lmres.errors import ConfigError, StateError
 from lmres.export.directory import CheckpointDirectory
 from lmres.export.running_job import RunningJob
-from lmres.export.steps import SavedStep, StepCatalog, choose_export_step, select_steps, verify_step
-from lmres.export.steps import default_steps as defaults
+from lmres.export.steps import SavedStep, StepCatalog, choose_export_step, default_steps, select_steps, verify_step
 from lmres.export.target import ExportTarget
 from lmres.gemini.files.damage import REMEDIES, Damage, describe_damage
 from lmres.policy.paths import local_path
@@ -145,14 +144,14 @@ def _list(
         checkpoints: The directory or running job that holds the steps.
         steps: The steps of the selected runs, not yet filtered by ``--step``.
     """
-    default_steps = defaults(steps)
+    resume_steps = default_steps(steps)
     listed_steps = select_steps(steps, where=checkpoints.where, run_id=None, number=arguments.step)
 
     entries = []
     rows = [["run", "step", "generation", "ranks", "size", "state"]]
     for step in listed_steps:
         entry = _step_to_dict(step)
-        entry["default"] = any(step is default_step for default_step in default_steps)
+        entry["default"] = any(step is resume_step for resume_step in resume_steps)
         entries.append(entry)
         cells = (
             entry["run_id"],
@@ -189,9 +188,9 @@ def _describe_fallback(steps: Sequence[SavedStep], run_id: str, adjective: str) 
     if any(damage.kind in ("newer", "forbidden") for step in run_steps for damage in step.damaged):
         return "A new job will refuse to start"
 
-    default_steps = defaults(run_steps)
-    if default_steps:
-        return f"The newest {adjective} step is {default_steps[0].key.step}"
+    resume_steps = default_steps(run_steps)
+    if resume_steps:
+        return f"The newest {adjective} step is {resume_steps[0].key.step}"
     return f"No step is {adjective}"
 
 

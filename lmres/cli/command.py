@@ -75,7 +75,8 @@ def create_folder(option: str, raw_path: str) -> Path:
         path.mkdir(parents=True)
     except OSError as error:
         raise ConfigError(
-            f"{option}: cannot create {format_value(raw_path)}: {error.strerror}; choose a writable path that does not exist yet"
+            f"{option}: cannot create {format_value(raw_path)}: {error.strerror}; "
+            "choose a writable path that does not exist yet"
         ) from error
     return path
 

@@ -67,7 +67,8 @@ def execute(arguments: argparse.Namespace, output: CommandOutput) -> int:
         server = LighthouseServer(arguments.bind, arguments.min_replicas, **timeouts, secret_file=arguments.secret_file)
         if server.is_exposed:
             print(
-                f"lmres: this lighthouse has no secret, so {NO_SECRET_WARNING}. To secure future runs, run lmres secret FILE, "
+                f"lmres: this lighthouse has no secret, so {NO_SECRET_WARNING}. "
+                "To secure future runs, run lmres secret FILE, "
                 "copy the file to every host, and start the lighthouse with --secret-file FILE",
                 file=sys.stderr,
             )

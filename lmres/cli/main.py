@@ -37,9 +37,7 @@ from lmres.errors import ConfigError, LmresError
 
 
 class Command(NamedTuple):
-    """A subcommand. ``configure`` adds its arguments, and ``execute`` returns its exit code or raises
-    ``LmresError``.
-    """
+    """A subcommand. ``lmres.cli.command`` describes what ``configure`` and ``execute`` must do."""
 
     name: str
     help: str

@@ -423,7 +423,8 @@ def _cost_lines(status: RunStatus, width: int) -> list[str]:
         if budget is not None:
             replay_steps = replay_interval(interval.steps, replay_steps)
         notes.append(
-            f"replicas are compared at each snapshot, and a layer is replayed every {_format_step_interval(replay_steps)}"
+            "replicas are compared at each snapshot, "
+            f"and a layer is replayed every {_format_step_interval(replay_steps)}"
         )
 
     lines = [

@@ -132,7 +132,10 @@ class Observer:
                     encoded_id, _, _ = entry.key[len(ROOT) + 1 :].partition("/")
                     other_runs.add(encoded_id)
 
-            message = f"no run {format_value(self.run.run_id)} in the store at {format_value(self.run.endpoint)} (check --rdzv-id)"
+            message = (
+                f"no run {format_value(self.run.run_id)} in the store at {format_value(self.run.endpoint)} "
+                "(check --rdzv-id)"
+            )
             if other_runs:
                 message += f"; available runs: {join_truncated(sorted(map(unquote, other_runs)), 20)}"
             raise NoSuchRun(message)

@@ -90,8 +90,8 @@ def hold_node(observer: Observer, node_id: str, kind: HoldKind, reason: str) -> 
         if view.is_over:
             raise NoSuchRun(f"the run {format_value(observer.run.run_id)} is over: {run_state(view).reason}")
 
-        existing_hold = view.node_override(node_id)
-        is_drained = existing_hold is not None and existing_hold.kind == "drain"
+        existing_override = view.node_override(node_id)
+        is_drained = existing_override is not None and existing_override.kind == "drain"
         if kind == "drain":
             needs_write = not is_drained
         else:
@@ -99,9 +99,9 @@ def hold_node(observer: Observer, node_id: str, kind: HoldKind, reason: str) -> 
         if not needs_write:
             return None
 
-        hold = NodeOverride(node_id=node_id, kind=kind, generation=view.generation, reason=reason)
+        override = NodeOverride(node_id=node_id, kind=kind, generation=view.generation, reason=reason)
         # Fail if a new plan was committed meanwhile: a readmission must not undo a later quarantine.
-        return hold, (view.keys.key(Finished), view.keys.key(Plan, view.generation + 1))
+        return override, (view.keys.key(Finished), view.keys.key(Plan, view.generation + 1))
 
     snapshot, changed = observer.update(change)
     view = snapshot.view

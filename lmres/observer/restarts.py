@@ -27,8 +27,12 @@ from lmres.rendezvous.protocol.levels import RESTORED_LEVELS, least_exact
 from lmres.rendezvous.protocol.plan import Plan
 from lmres.rendezvous.protocol.planner.fallback import is_verification_failure
 from lmres.rendezvous.protocol.planner.numerical_faults import describe_skipped
-from lmres.rendezvous.protocol.planner.restarts import Request, pause_blocked_reason, rollback_blocked_reason
-from lmres.rendezvous.protocol.planner.restarts import decline_reason as why_declined
+from lmres.rendezvous.protocol.planner.restarts import (
+    Request,
+    decline_reason,
+    pause_blocked_reason,
+    rollback_blocked_reason,
+)
 from lmres.rendezvous.protocol.planner.resume import Checkpointing
 from lmres.rendezvous.protocol.records import Recovered, Rehearsal, Rollback
 from lmres.rendezvous.protocol.view import StoreView
@@ -122,14 +126,14 @@ def _submit(observer: Observer, new_request: Request) -> tuple[RunSnapshot, Requ
         if (
             previous is not None
             and previous.generation >= new_request.generation
-            and why_declined(view, previous) is None
+            and decline_reason(view, previous) is None
         ):
             return None
 
         number = previous.number + 1 if previous else 1
         request = replace(new_request, number=number)
         # If the previous request is unreadable, this number may already have been declined.
-        while why_declined(view, request) is not None:
+        while decline_reason(view, request) is not None:
             request = replace(request, number=request.number + 1)
         return request, ()
 
@@ -234,10 +238,10 @@ def rehearsal_result(view: StoreView, request: Rehearsal, run_id: str, cutoff_te
         run_id: The id of the run.
         cutoff_text: How the wait ended, such as "within 900 s". If non-empty, a result is always returned.
     """
-    decline_reason = why_declined(view, request)
+    refusal = decline_reason(view, request)
     plans = view.plans_after(request.generation)
-    if decline_reason is not None:
-        return _rehearsal_not_started(run_id, decline_reason)
+    if refusal is not None:
+        return _rehearsal_not_started(run_id, refusal)
     if not plans:
         if not cutoff_text:
             return None
@@ -381,10 +385,10 @@ def rollback_result(view: StoreView, request: Rollback, run_id: str, cutoff_text
         run_id: The id of the run.
         cutoff_text: How the wait ended, such as "within 900 s". If non-empty, a result is always returned.
     """
-    decline_reason = why_declined(view, request)
+    refusal = decline_reason(view, request)
     plans = view.plans_after(request.generation)
-    if decline_reason is not None:
-        return _rollback_not_started(run_id, request.step, decline_reason)
+    if refusal is not None:
+        return _rollback_not_started(run_id, request.step, refusal)
     if not plans:
         if not cutoff_text:
             return None

@@ -253,8 +253,8 @@ def node_role(view: StoreView, member: Member) -> Role:
         return Role(name="gone", slot=slot, reason=f"{gone.how}: {gone.reason}")
 
     quarantine_reason = view.quarantine_reason(member.node_id)
-    hold = view.node_override(member.node_id)
-    is_drained = hold is not None and hold.kind == "drain"
+    override = view.node_override(member.node_id)
+    is_drained = override is not None and override.kind == "drain"
     health_problem = view.unhealthy_reason(member.node_id)
     if slot is not None:
         replacement_reason = None
