@@ -1,0 +1,1 @@
+"""Fault detection: classify worker failures, and locate hangs, stragglers, corruption and unhealthy hosts."""

@@ -1,7 +1,8 @@
-"""Decide which ranks are wrong when replicas differ. Pure.
+"""Identify the faulty ranks by majority vote when replicas disagree. This module does no I/O.
 
-With three or more replicas, a strict majority is taken to be right and the others are wrong. With two replicas, or
-without a majority, it is only known that they differ. Source: symmetric consensus among equal peers (arXiv 2608.11034).
+With three or more replicas, a strict majority is assumed to be correct and all remaining ranks are wrong. With two
+replicas, or without a majority, the mismatch cannot be attributed. Source: symmetric consensus among equal peers (arXiv
+2608.11034).
 """
 
 from collections.abc import Sequence
@@ -10,18 +11,19 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MajorityVote:
-    """The ranks that are wrong and those that are right; both empty without a majority."""
+    """The outvoted ranks (``wrong``) and the majority (``right``). Both are empty if there is no majority."""
 
     wrong: tuple[int, ...]
     right: tuple[int, ...]
 
     @property
     def attributed(self) -> bool:
+        """Whether the vote identified the faulty ranks."""
         return bool(self.wrong)
 
 
 def majority_vote(groups: Sequence[Sequence[int]]) -> MajorityVote:
-    """Judge ``groups``, which hold the ranks that agree with each other. There are at least two groups."""
+    """Find the ranks that a strict majority outvotes, given two or more groups of ranks with identical results."""
     by_size = [tuple(sorted(group)) for group in groups if group]
     by_size.sort(key=lambda group: (-len(group), group))
     total = sum(map(len, by_size))
@@ -34,7 +36,7 @@ def majority_vote(groups: Sequence[Sequence[int]]) -> MajorityVote:
 
 
 def format_ranks(numbers: Sequence[int]) -> str:
-    """Format ranks as words: "rank 1", "ranks 0 and 2"."""
+    """Format ranks for a message, such as "rank 1" or "ranks 0 and 2"."""
     labels = [str(rank) for rank in numbers]
     if len(labels) == 1:
         return f"rank {labels[0]}"

@@ -1,17 +1,17 @@
-"""Tell from the words of an error of CUDA, cuBLAS, cuDNN or NCCL where it comes from.
+"""Classify CUDA, cuBLAS, cuDNN and NCCL error messages by their likely cause.
 
-The rank that reports such an error is often not at fault, so each error has a *source*:
+The rank that reports such an error is often not at fault, so each error is assigned a *source*:
 
-- ``hardware``: a GPU or a link of this node;
-- ``program``: it would come on any node;
-- ``memory``: the program needs more device memory than there is;
-- ``peer``: another rank has failed or is stuck, or the network between them;
-- ``unclear``: a wrong kernel and a broken GPU give the same words. Only the pattern over nodes tells them apart
-  (``planner/blame.py``).
+- ``hardware``: a GPU or link of this node is faulty.
+- ``program``: the error would occur on any node.
+- ``memory``: the program needs more device memory than is available.
+- ``peer``: another rank has failed or is stuck, or the network to that rank has failed.
+- ``unclear``: a buggy kernel and a broken GPU produce the same message. Only the pattern of failures across nodes can
+  distinguish them (``planner/blame.py``).
 
-One message may hold several errors: NCCL quotes CUDA's, and the watchdog quotes both. So the first row that matches
-counts, and the rows go from the most telling to the least. The words are those of ``cudaGetErrorString``, of the
-libraries' status names, and of torch's ``NCCLUtils.cpp`` and ``ProcessGroupNCCL.cpp``. ROCm's have the same form.
+A message may contain several errors: NCCL quotes CUDA errors, and the watchdog quotes both. The patterns are therefore
+ordered from most to least specific, and the first match wins. The strings come from ``cudaGetErrorString``, the
+libraries' status names, and torch's ``NCCLUtils.cpp`` and ``ProcessGroupNCCL.cpp``. ROCm errors have the same form.
 """
 
 import re
@@ -20,7 +20,7 @@ from typing import Literal
 ErrorSource = Literal["hardware", "program", "memory", "peer", "unclear"]
 
 _API_ERROR_PREFIX = r"(?:(?:CUDA|HIP)(?: driver| runtime)? (?:error|failure)|Triton Error \[\w+\])\W+(?:\d+\W+)?"
-"""Comes before words that are too common to count by themselves."""
+"""Required prefix for phrases that are too generic to match on their own, such as "invalid argument"."""
 _STATUS = r"(?:CU|HIP)(?:BLAS|DNN|SPARSE|SOLVER)_STATUS_"
 
 _PATTERNS: tuple[tuple[ErrorSource, tuple[str, ...]], ...] = (
@@ -35,7 +35,8 @@ _PATTERNS: tuple[tuple[ErrorSource, tuple[str, ...]], ...] = (
     (
         "program",
         (
-            r"device-side assert triggered",  # torch's advice below every CUDA error speaks of "device-side assertions"
+            # Match the whole phrase: torch appends a hint about "device-side assertions" to every CUDA error.
+            r"device-side assert triggered",
             r"cudaErrorAssert|CUDA_ERROR_ASSERT",
             _API_ERROR_PREFIX
             + r"(?:invalid (?:argument|configuration argument|device function|resource handle)|too many )",
@@ -43,7 +44,7 @@ _PATTERNS: tuple[tuple[ErrorSource, tuple[str, ...]], ...] = (
             + r"(?:no kernel image|device kernel image|a PTX JIT|the provided PTX|named symbol not found)",
             _API_ERROR_PREFIX
             + r"(?:part or all of the requested memory range|pointer does not correspond to a registered)",
-            _API_ERROR_PREFIX + r"[^\n]*\b(?:un)?captur(?:e|ed|ing)\b",  # the rules of CUDA graphs
+            _API_ERROR_PREFIX + r"[^\n]*\b(?:un)?captur(?:e|ed|ing)\b",  # violations of CUDA graph capture rules
             _STATUS + r"(?:INVALID_VALUE|BAD_PARAM|NOT_SUPPORTED|ARCH_MISMATCH|(?:SUBLIBRARY_)?VERSION_MISMATCH)",
             r"ncclInvalid(?:Usage|Argument)|CUDA NVRTC error",
         ),
@@ -72,7 +73,8 @@ _PATTERNS: tuple[tuple[ErrorSource, tuple[str, ...]], ...] = (
             r"NCCL communicator was aborted|(?:Received|Observed) [^\n]*dump signal",
         ),
     ),
-    # Also a host whose driver or fabric does not work ("system not yet initialized"), or all hosts, by their image.
+    # All remaining device errors. These include a broken driver or fabric ("system not yet initialized"), which may
+    # affect a single host, or all hosts because of a bad image.
     (
         "unclear",
         (
@@ -88,5 +90,5 @@ _COMPILED_PATTERNS = tuple((source, re.compile("|".join(patterns), re.IGNORECASE
 
 
 def classify_device_error(message: str) -> ErrorSource | None:
-    """Return where the error with this message comes from; None if it is no error of a device or of NCCL."""
+    """Return the likely source of a GPU or NCCL error, or None if the message is not such an error."""
     return next((source for source, pattern in _COMPILED_PATTERNS if pattern.search(message)), None)

@@ -1,14 +1,13 @@
-"""Classify a worker's exit: what kind of failure it was, and how likely it is the first cause.
+"""Classify a worker's exit or exception by failure class, and by how likely it is to be the root cause.
 
-When one rank dies, the others soon fail because their connections break. So each finding has a weight:
+When one rank dies, the remaining ranks soon fail because their connections break. Each finding therefore has a weight:
 
-- ``primary``: it explains the failure by itself (a kill signal, an exception of the program);
-- ``ambiguous``: it may be a cause or a consequence (exit code 1 without a report, SIGABRT of a communication watchdog);
-- ``secondary``: an error that reports a broken connection, so another rank failed first.
+- ``primary``: the finding fully explains the failure (a kill signal, an exception in the program).
+- ``ambiguous``: it may be a cause or a consequence (exit code 1 without a report, SIGABRT of a communication watchdog).
+- ``secondary``: it reports a broken connection, so another rank failed first.
 
-``device_errors`` has the errors of GPUs and of NCCL.
-
-The first cause is the finding with the strongest weight; among equal weights, the one that arrived first.
+The root cause is the finding with the strongest weight, and ties go to the finding that arrived first. GPU and NCCL
+errors are classified by ``device_errors``.
 """
 
 import errno
@@ -35,19 +34,19 @@ _CONNECTION = re.compile(
     re.IGNORECASE,
 )
 _QUOTED_TORCH_ERROR = re.compile(r"\b(Dist\w*|Runtime)Error\(")
-"""An error that a resume has met in a collective, as its own message quotes it."""
+"""Matches a torch error from a collective when it is quoted in the message of a ``ResumeError``."""
 PYTHON_CONNECTION_TYPES = frozenset(
     {"ConnectionError", "ConnectionResetError", "ConnectionAbortedError", "ConnectionRefusedError", "BrokenPipeError"}
 )
-"""Python's errors, which come from the program's own sockets and pipes. They may lead to another rank, or anywhere."""
+"""Built-in errors raised by the program's sockets and pipes. The remote end may or may not be another rank."""
 _CONNECTION_TYPES = PYTHON_CONNECTION_TYPES | {"lmres.quorum.collectives.gloo.GroupBroken"}
 _LOADER_KILLED = re.compile(
     r"DataLoader worker \(pid(?:\(s\))? (\d+)[\d, ]*\) (?:is killed by signal: Killed|exited unexpectedly)"
 )
 STATE_TYPES = frozenset({"lmres.errors.VaultError", "lmres.errors.StateError"})
-"""The state could not be restored. Neither the program nor the node of the worker that reports it is at fault."""
+"""Errors raised when the state cannot be restored. Neither the program nor the reporting node is at fault."""
 _RESUME_TYPES = frozenset({"lmres.errors.ResumeError", "lmres.errors.Unproved"})
-"""A resume has failed. That is no error of the program."""
+"""Errors raised when a resume fails. They are not attributed to the program."""
 _BY_SOURCE: dict[ErrorSource, tuple[FailureClass, Weight]] = {
     "hardware": ("process_crash", "primary"),
     "unclear": ("process_crash", "primary"),
@@ -56,13 +55,15 @@ _BY_SOURCE: dict[ErrorSource, tuple[FailureClass, Weight]] = {
     "peer": ("unknown", "secondary"),
 }
 _UNCAUGHT = re.compile(r"what\(\): +|(?=Process group watchdog thread terminated)|(?=Watchdog caught collective)")
-"""Where the message begins in what the C++ runtime, or NCCL's watchdog, prints before an abort."""
+"""Matches the start of the error message that the C++ runtime or the NCCL watchdog prints before aborting."""
 LMRES_MEMORY_MARKER = " (lmres held "
-"""Begins the last part of the detail of a kill for memory. Its numbers differ between equal failures."""
+"""Starts the suffix of an OOM kill's detail text, whose numbers differ between otherwise identical failures."""
 ABORT_TYPE = "C++ exception"
 DESYNC_TYPE = "CollectiveDesync"
-"""A worker has found that its collectives differ from those of other replicas. With ``NO_MAJORITY`` theirs may be the
-wrong ones."""
+"""The error type reported by a worker whose collectives differ from those of other replicas.
+
+If the message ends with ``NO_MAJORITY``, the other replicas may be at fault instead.
+"""
 NO_MAJORITY = "there is no majority"
 _OUTAGE_ERRNOS = "|".join(
     str(getattr(errno, f"E{name}"))
@@ -87,7 +88,13 @@ _OUTAGE = re.compile(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FaultFinding:
-    """The class of a failure, its weight, and one line for people. ``blames``: the reporting worker is the source."""
+    """The classification of one worker's failure.
+
+    Attributes:
+        weight: How likely this failure is to be the root cause.
+        detail: A one-line description for the user.
+        blames_reporter: Whether the failure originates in the worker that reported it.
+    """
 
     failure_class: FailureClass
     weight: Weight
@@ -101,15 +108,20 @@ def _exception_summary(type_name: str, message: str) -> str:
         return type_name
 
     first_line = lines[0][:300]
-    if type_name.startswith("lmres.errors."):  # its message is complete without the type
+    if type_name.startswith("lmres.errors."):  # lmres error messages are self-explanatory without the type
         return first_line
     return f"{type_name}: {first_line}"
 
 
 def classify_exception(*, type_name: str, message: str, out_of_memory: str = "") -> FaultFinding:
-    """Classify an exception by its qualified name (without ``builtins.``) and its ``str()``.
+    """Determine the failure class and weight of an exception that ended a worker.
 
-    ``out_of_memory``: how the kernel ended the data loader's worker that the message names (``killed_loader_pid``)."""
+    Args:
+        type_name: The exception's qualified type name, without ``builtins.``.
+        message: The exception's ``str()``.
+        out_of_memory: Evidence that the OOM killer ended the DataLoader worker named in the message (see
+            ``killed_loader_pid``), or an empty string.
+    """
     detail = _exception_summary(type_name, message)
     class_name = type_name.rsplit(".", 1)[-1]
 
@@ -143,10 +155,15 @@ def classify_exception(*, type_name: str, message: str, out_of_memory: str = "")
 
 
 def is_outage(type_name: str, message: str, last_lines: Sequence[str] = ()) -> bool:
-    """Return whether something outside of the run is out of order: a connection, a server, a file system.
+    """Return whether an exception indicates an outage of an external connection, server or file system.
 
-    Libraries wrap such errors in their own, and a data loader quotes those of its workers. So the text decides. The
-    errors of torch's groups and of lmres do not count, nor do the pipes to a process of the program.
+    This matches on text, because libraries wrap such errors in their own types, and a DataLoader quotes the errors of
+    its workers. Errors from torch's process groups, from lmres and from ``multiprocessing`` pipes are excluded.
+
+    Args:
+        type_name: The exception's qualified type name.
+        message: The exception's ``str()``.
+        last_lines: The last lines of the traceback.
     """
     if type_name.startswith(("torch.", "lmres.")) or any("/multiprocessing/" in line for line in last_lines):
         return False
@@ -154,19 +171,19 @@ def is_outage(type_name: str, message: str, last_lines: Sequence[str] = ()) -> b
 
 
 def is_address_in_use(message: str) -> bool:
-    """Return whether a server could not bind its port. That is a configuration error, not a failure of the network."""
+    """Return whether the message reports a port in use, which is a configuration error and not a network failure."""
     return re.search(r"EADDRINUSE|address already in use", message, re.IGNORECASE) is not None
 
 
 def was_closed_by_peer(message: str) -> bool:
-    """Return whether the other side has ended this connection, so the network between the two has worked."""
+    """Return whether the message says that the peer closed the connection, which implies a working network."""
     return re.search(r"(closed|reset) by peer|broken pipe", message, re.IGNORECASE) is not None
 
 
 def abort_message(output: str) -> str:
-    """Return the error of a device or of NCCL in the last output of an aborted process, or an empty string.
+    """Extract the GPU or NCCL error from the final output of an aborted process, or return an empty string.
 
-    Such an error aborts the process if NCCL's watchdog or a destructor meets it before the program's own thread does.
+    Such an error aborts the process if the NCCL watchdog or a destructor hits it before the program's thread does.
     """
     for part in reversed(_UNCAUGHT.split(output)[1:]):
         message = part.partition("Exception raised from")[0].strip()
@@ -182,14 +199,17 @@ def killed_loader_pid(message: str) -> int | None:
 
 
 def may_be_out_of_memory(status: int) -> bool:
-    """Return whether the exit status fits the kernel's out-of-memory killer: SIGKILL, or a shell's code for it."""
+    """Return whether the exit status is consistent with an OOM kill: SIGKILL, or a shell's exit code for it."""
     return status in (-signal.SIGKILL, 128 + signal.SIGKILL)
 
 
 def classify_exit(status: int, *, out_of_memory: str = "") -> FaultFinding:
-    """Classify an exit status as in ``Popen.returncode``: an exit code, or a negative signal number. Never 0.
+    """Determine the failure class and weight of a worker's exit status.
 
-    ``out_of_memory``: the evidence that the kernel killed the process because memory ran out; empty without any."""
+    Args:
+        status: A nonzero exit code or a negative signal number, as in ``Popen.returncode``.
+        out_of_memory: Evidence that the OOM killer ended the process, or an empty string.
+    """
     if out_of_memory:
         return FaultFinding(failure_class="out_of_memory", weight="primary", detail=out_of_memory)
     if status < 0:

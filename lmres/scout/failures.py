@@ -1,7 +1,7 @@
-"""The classes of failures, and how each is treated.
+"""The failure classes, and the traits that determine how each class is handled.
 
-A new class needs its name, its row, and a detector in ``rendezvous/agent/detectors`` that reports it.
-Without its row, this module cannot be imported.
+To add a class, extend ``FailureClass`` and ``_TRAITS``, and add a detector in ``rendezvous/agent/detectors`` that
+reports it. Importing this module fails if a class has no entry in ``_TRAITS``.
 """
 
 from __future__ import annotations
@@ -28,28 +28,37 @@ FAILURE_CLASSES: tuple[FailureClass, ...] = get_args(FailureClass)
 if TYPE_CHECKING:
     RecordedFailureClass = FailureClass | Literal["none"]
 else:
-    RecordedFailureClass = str  # a record that a newer release has written may name another class
+    RecordedFailureClass = str  # records written by a newer release may contain unknown classes
 
 
 @dataclass(frozen=True, slots=True)
 class FailureTraits:
-    """How a class of failures is treated."""
+    """The properties of a failure class that determine how it is attributed, reported and recovered from."""
 
     origin: Literal["program", "unclear", "node", "outside"]
-    """``unclear``: it counts as a strike against the node. With ``node`` and ``outside``, a resume that it interrupts
-    has not failed. Each ``node`` gets a message of its own."""
+    """Where the failure originates.
+
+    An ``unclear`` failure counts as a strike against the node. A resume that is interrupted by a ``node`` or
+    ``outside`` failure does not count as failed. ``node`` failures get a separate webhook message for each node.
+    """
     worker_state: Literal["ended", "stuck", "running"]
-    """``stuck``: they are killed at once, since others wait for them. ``running``: the policy may only report it.
-    A failure that is ``stuck`` or voids the state repeats if it strikes the same rank."""
+    """The state in which the failure leaves the workers.
+
+    ``stuck`` workers are killed immediately, because other ranks wait for them. If the workers keep ``running``, the
+    policy may choose to only report the failure. A failure that leaves workers ``stuck`` or invalidates the state
+    counts as repeated if it hits the same rank again.
+    """
     simulated_as: Literal["node_lost", "node_unhealthy", "process_crash", "hang", ""]
-    """The fault that ``lmres simulate`` plays for it; empty if it is none."""
+    """The fault with which ``lmres simulate`` models this class, or an empty string if the class is not a fault."""
     has_evidence: bool = True
-    """A witness reports it. Otherwise it is reported with its plan."""
+    """Whether an agent that observes the failure publishes evidence. If not, it is reported along with the plan."""
     invalidates_state: bool = False
-    """The steps since the last verified state cannot be trusted."""
+    """Whether the steps since the last certified state can no longer be trusted."""
     accumulates: bool = False
-    """It may come from what a process gathers in its steps: it never comes from outside, and it repeats by the age of
-    the process, not by the step."""
+    """Whether the failure can build up over a process's lifetime, like a memory leak.
+
+    Such a failure never counts as external, and recurs at the same process age rather than at the same step.
+    """
 
 
 _TRAITS: dict[FailureClass, FailureTraits] = {
@@ -71,5 +80,5 @@ _TRAITS_BY_NAME: dict[str, FailureTraits] = {kind: _TRAITS[kind] for kind in FAI
 
 
 def failure_traits(kind: str) -> FailureTraits:
-    """Return the row of a class. Records may name one of a newer release, or ``none``; these count as ``unknown``."""
+    """Return the traits of a failure class. ``none`` and classes from newer releases are treated as ``unknown``."""
     return _TRAITS_BY_NAME.get(kind, _TRAITS_BY_NAME["unknown"])

@@ -1,7 +1,8 @@
-"""Recognize a worker whose memory grows with its steps. Pure.
+"""Detect memory leaks in a worker from samples of its memory usage. This module does no I/O.
 
-Memory that is taken once (the first steps, a cache, an evaluation) is no leak. So it must have grown much, and in both
-halves of the steps. Each process counts from its own first sample, since loaders start new processes in each epoch.
+One-time allocations (the first steps, a cache, an evaluation) are not leaks, so usage must grow substantially, and in
+both halves of the observed steps. Each process is measured from its own first sample, because data loaders start new
+processes in each epoch.
 """
 
 from collections import deque
@@ -10,11 +11,11 @@ from dataclasses import dataclass
 
 MIN_GROWTH_BYTES = 128 << 20
 MIN_GROWTH_FRACTION = 0.1
-"""Of the memory at the beginning."""
+"""Minimum growth that counts as a leak, as a fraction of the process's initial memory usage."""
 MIN_GROWTH_PER_HALF = 0.2
-"""Of the growth, in each half of the steps."""
+"""Minimum fraction of the total growth that must occur in each half of the observed steps."""
 _MAX_SAMPLES = 64
-_LATE_SAMPLES = 3  # the killed process is missing from those that were taken after its end
+_LATE_SAMPLES = 3  # keep a killed process's history until it has been missing from this many samples
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,14 +25,14 @@ class _Sample:
 
 
 class MemoryHistory:
-    """The memory of one worker and of the processes below it. Its own size does not depend on the worker's age."""
+    """The memory usage of a worker and its descendant processes over time, downsampled to a bounded size."""
 
     def __init__(self) -> None:
         self._samples: dict[Hashable, list[_Sample]] = {}
         self._recent_processes: deque[frozenset[Hashable]] = deque(maxlen=_LATE_SAMPLES)
 
     def add(self, step: int, sizes: Mapping[Hashable, int]) -> None:
-        """Note the bytes of each living process after this step."""
+        """Record the memory usage in bytes of each live process after ``step``."""
         self._recent_processes.append(frozenset(sizes))
         recent_processes = frozenset().union(*self._recent_processes)
         self._samples = {process: self._samples.get(process, []) for process in recent_processes}
@@ -47,7 +48,7 @@ class MemoryHistory:
                 del samples[1:-1:2]
 
     def describe_growth(self) -> str:
-        """Return how the memory has grown, in words; empty if it has not grown steadily."""
+        """Describe the memory growth for a message, or return an empty string if it does not look like a leak."""
         growing = [samples for samples in self._samples.values() if _grows_steadily(samples)]
         before = sum(samples[0].size for samples in growing)
         after = sum(samples[-1].size for samples in growing)

@@ -1,17 +1,20 @@
-"""Tell a spike of the loss from its noise, from a bump that passes, and from other data. Pure.
+"""Detect loss spikes, and distinguish them from noise, transient bumps and data shifts. This module does no I/O.
 
-An *episode* begins with a loss far from its level, or with an update far larger than any before. It ends when the loss
-is back. If the loss stays high instead, the shape of the episode says why:
+An *episode* starts when the loss moves far from its *level* (its recent median), or when a parameter update is far
+larger than any previous update. It ends when the loss returns to its level. If the loss stays high, the shape of the
+episode indicates the cause:
 
-- After a change of the data the loss jumps once, and then falls, fastest at first. That is a ``shift``.
-- Any later *turn* shows a cause that has gone on or has ended: the loss rises further, or suddenly falls faster. That
-  is a ``spike``, and its cause has lasted until the last turn. So is any episode with a wild update.
-- But a loss that jumps again and again has no level, as in reinforcement learning. So turns count only if it has been
-  quiet for longer than they took, and has risen at most twice. Or if it has grown ``HUGE_LOSS_RATIO`` times.
+- After a change in the data, the loss jumps once and then falls, fastest at first. This is a ``shift``.
+- A later *turning point*, where the loss rises further or suddenly falls faster, shows that a disturbance has continued
+  or just ended. This is a ``spike``, whose cause lasted until the last turning point. An episode with an outlier update
+  is also a spike.
+- A loss that jumps repeatedly, as in reinforcement learning, has no stable level. Turning points therefore count only
+  if the loss was stable for longer than the span that they cover and rose at most twice, or if it grew by a factor of
+  ``HUGE_LOSS_RATIO``.
 
-A learning rate that has fallen and rises again, as in a warm restart, explains a higher loss: the level is unknown.
+A learning rate that rises again after decaying, as in a warm restart, explains a higher loss and resets the level.
 
-PaLM (Chowdhery et al. 2022, section 5.1) went back to before a spike, and left out the batches around it.
+Rolling back to before a spike and skipping the batches around it follows PaLM (Chowdhery et al. 2022, section 5.1).
 """
 
 from dataclasses import dataclass, field
@@ -24,7 +27,7 @@ HISTORY_STEPS = 64
 RECENT_STEPS = 16
 """Number of recent steps from which the level is estimated."""
 CONFIRM_STEPS = 32
-"""Number of steps for which the loss must stay high after its last turn."""
+"""Number of steps for which the loss must stay high after its last turning point to confirm a spike."""
 MAX_EPISODE_STEPS = 256
 """Number of steps after which any episode becomes the new level."""
 LEAD_STEPS = 8
@@ -32,16 +35,26 @@ LEAD_STEPS = 8
 MARGIN_STEPS = 2
 """The cause of an episode may precede it by this many steps."""
 REPORT_THRESHOLDS = {"spike": (1000, 2), "shift": (10_000, 10)}
-"""After a message, another needs so many steps, or so many times the loss."""
+"""Rate limit by kind, as (steps, factor): report again only after that many steps, or at that multiple of the loss."""
 OUTLIER_FACTOR = 5
 HIGH_LOSS_RATIO = 1.6
 HUGE_LOSS_RATIO = 30
 RECOVERY_FRACTION = 0.2
-"""Of the distance that begins an episode. A median of many steps tells a much smaller one from noise."""
+"""The loss has recovered once its excess is within this fraction of the deviation that starts an episode.
+
+The margin can be this tight because a median over many steps is far less noisy than a single loss.
+"""
 
 
 class LossAnomaly(NamedTuple):
-    """The loss has gone from ``level`` to ``loss`` since ``step``. ``until``: the last step of its cause."""
+    """A sustained increase of the training loss.
+
+    Attributes:
+        step: The first step of the episode.
+        until: The last step in which the cause was active.
+        level: The typical loss before the episode.
+        loss: The elevated loss when the anomaly was detected.
+    """
 
     kind: Literal["spike", "shift"]
     step: int
@@ -52,11 +65,23 @@ class LossAnomaly(NamedTuple):
 
 @dataclass(kw_only=True)
 class SpikeDetector:
-    """Gets the numbers of each step. Its fields are plain values, so that a snapshot can hold them.
+    """An online detector of loss spikes and shifts. Call ``add`` after each step.
 
-    ``far``: the distance from the ``level`` that begins an episode; 0 while it is not known. ``top_level``,
-    ``top_update``, ``top_rate``: the highest outside of episodes. ``told``: the step and the loss of the last news.
-    ``quiet``: the steps since the loss last rose for more than a few batches, less twice the length of such episodes.
+    All fields are plain data, so that the detector can be stored in a snapshot.
+
+    Attributes:
+        calm: The recent losses from which the level and the noise are estimated.
+        episode: The losses of the current episode, or empty if there is none.
+        is_wild: Whether the current episode contains an outlier update.
+        level: The typical loss.
+        far: The deviation from ``level`` that starts an episode, or 0 while it is unknown.
+        rate: The learning rate of the previous step.
+        top_level: The highest level so far.
+        top_update: The largest update outside of episodes.
+        top_rate: The highest learning rate outside of episodes.
+        quiet: A stability score: the steps since the loss last rose for more than a few batches, minus twice the length
+            of such episodes.
+        told: The step and loss of the last reported anomaly.
     """
 
     calm: list[float] = field(default_factory=list)
@@ -72,7 +97,14 @@ class SpikeDetector:
     told: tuple[int, float] = (0, 0.0)
 
     def add(self, step: int, loss: float, update: float, rate: float) -> LossAnomaly | None:
-        """Judge a step by its finite loss, the size of its update and its learning rate."""
+        """Record one training step, and return the loss anomaly that it confirms, if any.
+
+        Args:
+            step: The step number.
+            loss: The step's loss, which must be finite.
+            update: The magnitude of the step's parameter update.
+            rate: The step's learning rate.
+        """
         if self.rate < min(rate, self.top_rate) and rate < OUTLIER_FACTOR * self.top_rate:
             self.calm = []
             self.episode = []
@@ -101,14 +133,14 @@ class SpikeDetector:
         return anomaly
 
     def spike_before_nan(self, step: int) -> LossAnomaly | None:
-        """Return the spike that has led to NaN in this step, if there is one."""
+        """Return the ongoing loss spike that led up to a NaN at ``step``, or None if the loss was not elevated."""
         losses = self.episode
         if len(losses) < 2 or losses[-1] <= self.level + self.far:
             return None
         return LossAnomaly("spike", step - len(losses), step, self.level, losses[-1])
 
     def should_report(self, anomaly: LossAnomaly) -> bool:
-        """Return whether to tell people: not if they have lately heard of a loss that was nearly as high."""
+        """Rate-limit reports: return False if a similar loss was reported recently, else record this report."""
         steps, factor = REPORT_THRESHOLDS[anomaly.kind]
         reported_step, reported_loss = self.told
         if anomaly.step < reported_step + steps and anomaly.loss < factor * reported_loss:
@@ -117,11 +149,13 @@ class SpikeDetector:
         return True
 
     def _start_episode(self) -> None:
+        """Start an episode, and backdate it by up to ``LEAD_STEPS`` losses that were already elevated."""
         self.is_wild = False
         while len(self.episode) < LEAD_STEPS and self.calm[-1] > self.level + self.far / 2:
             self.episode.insert(0, self.calm.pop())
 
     def _end_episode(self, update: float, *, has_recovered: bool) -> None:
+        """End the episode and add its second half to the history, which is cleared first unless the loss recovered."""
         num_outliers = sum(1 for loss in self.episode if self._is_outlier(loss))
         if num_outliers >= LEAD_STEPS // 2:
             self.quiet = max(-2 * MAX_EPISODE_STEPS, min(0, self.quiet) - 2 * len(self.episode))
@@ -133,6 +167,7 @@ class SpikeDetector:
         self._update_baseline(0, second_half[-HISTORY_STEPS:], update)
 
     def _update_baseline(self, step: int, losses: list[float], update: float) -> None:
+        """Add losses to the history, and periodically re-estimate the level and the outlier threshold."""
         history = (self.calm + losses)[-HISTORY_STEPS:]
         self.calm = history
         self.top_update = max(self.top_update, update)
@@ -146,7 +181,8 @@ class SpikeDetector:
             recent_jump = median(history[-LEAD_STEPS:]) - median(history[-2 * LEAD_STEPS : -LEAD_STEPS])
             if recent_jump > max(2.5 * noise, self.level / 10):
                 self.quiet = min(0, self.quiet)
-            # A loss that is not positive has no scale. One that has nearly vanished keeps that of its beginning.
+            # A non-positive loss provides no scale, so detection is disabled. A loss near zero keeps the scale of its
+            # highest earlier level.
             if self.level > 0:
                 self.far = max(6 * noise, self.level / 5, self.top_level / 50)
             else:
@@ -162,6 +198,7 @@ class SpikeDetector:
         return len(self.episode) > len(recent) and is_near and not any(map(self._is_outlier, recent[-3:]))
 
     def _classify_episode(self, step: int) -> LossAnomaly | None:
+        """Classify the current episode as a spike or a shift, or return None if it is undecided or recovering."""
         losses = self.episode
         if len(losses) < CONFIRM_STEPS or len(losses) % LEAD_STEPS:
             return None
@@ -188,13 +225,16 @@ class SpikeDetector:
 
 
 def _estimate_noise(losses: list[float]) -> float:
-    """Return about the standard deviation, whatever the trend is."""
+    """Estimate the losses' standard deviation from consecutive differences, which makes it robust to trends."""
     return median(abs(after - before) for before, after in pairwise(losses))
 
 
 def _find_turning_points(losses: list[float], min_change: float) -> tuple[int, int]:
-    """Return the last place at which the loss rises, or falls much faster than before, by ``least``; 0 for none. And
-    return how often it has begun to rise."""
+    """Find where the loss rises, or falls much faster than before, by at least ``min_change``.
+
+    Returns:
+        The index of the last turning point (0 if there is none), and the number of separate rises.
+    """
     min_change = max(min_change, 4 * _estimate_noise(losses))
     relative_noise = median(abs(after / before - 1) if before else 0 for before, after in pairwise(losses))
     min_fraction = max(0.1, 4 * relative_noise)

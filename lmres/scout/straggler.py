@@ -1,36 +1,37 @@
-"""Find stragglers: ranks that are slower than their peers but still make progress.
+"""Detect stragglers: ranks that are slower than their peers but still make progress.
 
-All ranks wait for the slowest one in each step, so their steps take equally long. Only their work differs: the time
-without waiting for other ranks and without file access. It consists of computing (``busy``) and waiting for data
-(``input``). Ranks are compared with their equals, the other ranks of their stage of a pipeline (``stages``), over
-several windows, as in arXiv 2410.12588 and 2411.01791:
+All ranks wait for the slowest rank in each step, so their step times are equal. Only their *work* differs, which
+excludes waiting for other ranks and file access. Work consists of computing (``busy_us``) and waiting for data
+(``input_us``). Each rank is compared with its *peers*, the other ranks of its pipeline stage (``pipeline_stages``),
+over several windows, as in arXiv 2410.12588 and 2411.01791:
 
 1. A *window* closes when every rank has completed ``WINDOW_STEPS`` more steps and at least one second has passed.
-2. A rank is slow in a window if its work per step takes ``slowdown`` times the median of the others, and exceeds it by
-   at least 5 ms and a fifth of that median. Slowness that affects all ranks moves the median, so no rank is blamed.
-3. A rank that is slow in ``windows`` consecutive windows is reported, once per worker start. It is reported again only
-   if it was as fast as the others in between and a minute has passed.
-4. The cause is where the extra time in these windows was spent: computing or input.
-5. If a node has several ranks and all are slow for the same reason, the node is named instead of its ranks. So no rank
-   is named while another rank of its node is slow but not yet for enough windows. With one rank per node the two cases
-   look the same, and the rank is named.
-6. A rank without equals is not judged. With only one, it is known that the two differ, so the finding is not certain.
+2. A rank is *late* in a window if its work per step exceeds the peers' median by at least 5 ms and 20%. It is *slow* if
+   the work also takes ``slowdown`` times that median. A slowdown of all ranks moves the median, so no rank is blamed.
+3. A rank that is slow in ``windows`` consecutive windows is reported once per worker start. It is reported again only
+   if it recovered in between and a minute has passed.
+4. The cause is the activity that accounts for most of the extra time in these windows: computing or input.
+5. If a node has several ranks and all are slow for the same cause, the node is reported instead of its ranks. A rank's
+   report is therefore deferred while another rank on its node is slow, but not yet for enough windows. With one rank
+   per node the two cases are indistinguishable, and the rank is reported.
+6. A rank without peers is not evaluated. A single peer only shows that the two differ, so the verdict is not certain.
 
-On GPUs the times come from events on the device, so the late rank is the one whose GPU waits least for the others. But
-a healthy rank can be late too: if it alone reads its loss, only its host cannot run ahead of the GPU. So rules 2 and 4
-compare like with like:
+On GPUs the times come from device events, so the late rank is the rank whose GPU waits least for its peers. A healthy
+rank can be late too: if only one rank reads its loss, only that rank's host cannot run ahead of the GPU. Rules 2 and 4
+therefore compare kernel time and host time separately:
 
-7. A late rank is slow if its kernels take ``slowdown`` times as long as the others', or its host's work does. That must
-   explain a delay of at least 5 ms and a fifth of the others' work. The cause is the device, the host or the input.
-8. Hosts are compared phase by phase, and extra time counts only as far as it delays that phase on the GPU. A host that
-   runs ahead is held by the full launch queue in some phase, which must not make up for a difference in another one.
-9. Hosts that never wait for their GPU can stay apart at equal speed. So no host is slow while steps take about as long
-   as when no rank was late.
+7. A late rank is slow if its kernels or its host work take ``slowdown`` times as long as on its peers, and this
+   explains a delay of at least 5 ms and 20% of the peers' work. The cause is the device, the host or the input.
+8. Hosts are compared phase by phase, and extra time counts only to the extent that it delays that phase on the GPU. A
+   host that runs ahead blocks on the full launch queue in some phase, which must not offset a difference in another.
+9. Hosts that never wait for their GPU can keep a constant offset at equal speed. No host is therefore slow while steps
+   take about as long as they did when no rank was late.
 
-A node is slow too if its link is (``find_slow_links``), while the ranks wait for each other for 5 ms and a fifth of their
-work. Rule 3 holds for it. That finding is never certain, because the collectives may take another network.
+A node is also slow if its network link is slow (``find_slow_links``) while the ranks wait for each other for at least 5
+ms and 20% of their work. Rule 3 applies here too. Such a verdict is never certain, because the collectives may use a
+different network.
 
-``RankTiming`` counts from the start of the workers; if a counter goes back, a new window begins.
+The ``RankTiming`` counters are cumulative since the workers started. If a counter decreases, a new window begins.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ MIN_DELAY_US = 5_000
 MIN_DELAY_FRACTION = 0.2
 REPORT_COOLDOWN_MS = 60_000
 MAX_PEERS = 32
-"""A late rank with a GPU is compared with each of at most this many others."""
+"""Maximum number of peers that are sampled for the pairwise comparison with a late GPU rank."""
 
 SlowCause = Literal["compute", "input", "device", "host", "link"]
 _ACTIVITY: dict[SlowCause, str] = {
@@ -62,13 +63,20 @@ _LOADER = WORK_PHASES.index("loader")
 MIN_LINK_DELAY_US = 2_000
 
 RoundTripTimes: TypeAlias = Mapping[str, Mapping[str, int]]
-"""By node id, the round trips that the node has measured to others, in microseconds."""
+"""Round-trip times in microseconds, by the id of the measuring node and then by the id of the target node."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StragglerVerdict:
-    """A slow rank, or a slow node if ``rank`` is None. Times are per step in the last window; ``usual_us``: others.
-    For a link they are round trips. ``is_certain``: the evidence is enough to replace the node."""
+    """A rank, node or network link that was found to be persistently slow.
+
+    Attributes:
+        rank: The slow rank, or None if the whole node or its link is slow.
+        work_us: The straggler's work per step in the last window. For a link, its fastest round-trip time.
+        usual_us: The median of the same measurement on the peers.
+        detail: A description for the user.
+        is_certain: Whether the evidence is strong enough to replace the node.
+    """
 
     node_id: str
     rank: int | None = None
@@ -79,12 +87,23 @@ class StragglerVerdict:
     is_certain: bool = False
 
     def with_rank(self, rank: int) -> StragglerVerdict:
-        """Return this finding for a rank that its program knows by another number."""
+        """Return a copy with the rank renumbered, also in ``detail``, to match the number that the program uses."""
         return replace(self, rank=rank, detail=self.detail.replace(f"rank {self.rank} ", f"rank {rank} ", 1))
 
 
 class _StepTimes(NamedTuple):
-    """Microseconds per step in one window. Without a GPU, the times by phase are empty."""
+    """One rank's mean times per step over a window, in microseconds.
+
+    Attributes:
+        work: The sum of ``busy`` and ``data``.
+        busy: Time spent computing.
+        data: Time spent waiting for input data.
+        waiting: Time spent waiting for other ranks.
+        kernels: Time that the GPU spent on kernels that were already queued.
+        stream: GPU time in each of ``WORK_PHASES``. Empty without a GPU, as are ``host`` and ``blocked``.
+        host: The host's work in each phase.
+        blocked: The time in each phase during which the host may have been waiting for its GPU.
+    """
 
     work: float
     busy: float
@@ -98,14 +117,14 @@ class _StepTimes(NamedTuple):
 
 @dataclass(slots=True)
 class _SlowStreak:
-    """The measurements of one rank over the current series of slow windows."""
+    """The measurements of one rank or link over its current streak of slow windows, and when it was last reported."""
 
     streak: int = 0
     excess_us: dict[SlowCause, float] = field(default_factory=dict)
     work_us: float = 0.0
     usual_us: float = 0.0
     num_peers: int = 0
-    """The other ranks of its stage."""
+    """The number of other ranks in the same pipeline stage."""
     reported_ms: int | None = None
     recovered: bool = True
 
@@ -124,7 +143,13 @@ class _SlowStreak:
 
 @dataclass(slots=True)
 class StragglerDetector:
-    """Judge the ranks of one worker start. ``ranks``: their number; nothing is judged before all have reported."""
+    """Detects slow ranks and links from the timings of one worker start.
+
+    Attributes:
+        ranks: The number of ranks. Nothing is evaluated until all of them have reported.
+        slowdown: How many times longer than its peers a rank must take to count as slow.
+        windows: The number of consecutive slow windows before a straggler is reported.
+    """
 
     ranks: int
     slowdown: float
@@ -139,7 +164,12 @@ class StragglerDetector:
     _skips_window: bool = False
 
     def regroup(self, ranks: int, *, kept: Collection[int]) -> None:
-        """Go on with so many ranks, after a window that does not count. ``kept``: those that were not restarted."""
+        """Adapt to a membership change, and discard the next window.
+
+        Args:
+            ranks: The new number of ranks.
+            kept: The ranks that were not restarted, and so keep their streaks of slow windows.
+        """
         self.ranks = ranks
         self._window_start = {}
         self._skips_window = True
@@ -148,7 +178,13 @@ class StragglerDetector:
     def observe(
         self, timings: Mapping[str, Iterable[RankTiming]], now_ms: int, round_trips_us: RoundTripTimes | None = None
     ) -> tuple[StragglerVerdict, ...]:
-        """Add the newest pace of each rank, by node. Return new verdicts, ordered by rank."""
+        """Process the latest timings, and return newly detected stragglers, ordered by rank.
+
+        Args:
+            timings: The latest cumulative timing of each rank, grouped by node id.
+            now_ms: The current time.
+            round_trips_us: The round-trip times between nodes, for detecting slow links.
+        """
         node_by_rank = {pace.rank: node_id for node_id, node_paces in timings.items() for pace in node_paces}
         latest = {pace.rank: pace for node_paces in timings.values() for pace in node_paces}
         times = self._close_window(latest, now_ms)
@@ -172,7 +208,7 @@ class StragglerDetector:
         return (*self._report_slow_links(links, timings, now_ms), *self._report_slow_ranks(node_by_rank, now_ms))
 
     def _close_window(self, latest: dict[int, RankTiming], now_ms: int) -> dict[int, _StepTimes] | None:
-        """Return each rank's times per step if these samples complete a window that counts, else None."""
+        """Close the current window if it is complete. Return each rank's step times, or None if it yields none."""
         if len(latest) < max(2, self.ranks):
             return None
         mixes_cpu_and_gpu = len({pace.device is None for pace in latest.values()}) > 1
@@ -202,7 +238,7 @@ class StragglerDetector:
         return times
 
     def _compare_stage(self, times: Mapping[int, _StepTimes], step_us: float) -> bool:
-        """Compare equals. Return whether none of them was late."""
+        """Compare the ranks of one pipeline stage and update their slow streaks. Return True if no rank was late."""
         if len(times) == 1:
             for rank in times:
                 self._rank_streaks.setdefault(rank, _SlowStreak()).reset()
@@ -242,7 +278,7 @@ class StragglerDetector:
     def _report_slow_links(
         self, links: Mapping[str, SlowLink], nodes: Iterable[str], now_ms: int
     ) -> list[StragglerVerdict]:
-        """Update each node's series of windows with a slow link. Return new verdicts."""
+        """Update each node's streak of windows with a slow link, and return the verdicts that are due."""
         self._link_streaks = {node_id: self._link_streaks.get(node_id) or _SlowStreak() for node_id in sorted(nodes)}
         verdicts = []
         for node_id, track in self._link_streaks.items():
@@ -270,7 +306,17 @@ class StragglerDetector:
     def _excess_on_device(
         self, timing: _StepTimes, peers: Sequence[_StepTimes], usual_us: float, step_us: float
     ) -> dict[SlowCause, float]:
-        """Return the extra time of a late rank with a GPU, by cause; nothing if it is not slow."""
+        """Attribute a late GPU rank's delay to its device, host or input (rules 7 to 9 in the module docstring).
+
+        Args:
+            timing: The late rank's step times.
+            peers: The step times of a sample of its peers.
+            usual_us: The peers' median work per step.
+            step_us: The median step duration in this window.
+
+        Returns:
+            The extra microseconds per step by cause, or an empty dict if the rank is late but not slow.
+        """
         peer_kernels_us = median(peer.kernels for peer in peers)
         extra_kernels_us = max(0.0, timing.kernels - peer_kernels_us)
 
@@ -291,7 +337,7 @@ class StragglerDetector:
         if has_slow_kernels and extra_kernels_us >= max(MIN_DELAY_US, MIN_DELAY_FRACTION * delay_us):
             return {"device": delay_us}
 
-        # A slow host also works while its GPU finishes the last step, which looks as if it were held.
+        # A slow host also works while its GPU finishes the previous step, which is measured as blocked time.
         hidden_work_us = []
         for phase, phase_delay_us in enumerate(host_delays_us):
             extra_blocked_us = max(0.0, median(timing.blocked[phase] - peer.blocked[phase] for peer in peers))
@@ -307,6 +353,7 @@ class StragglerDetector:
         return {"host": host_delay_us - host_delays_us[_LOADER], "input": host_delays_us[_LOADER]}
 
     def _report_slow_ranks(self, nodes: Mapping[int, str], now_ms: int) -> tuple[StragglerVerdict, ...]:
+        """Return the verdicts that are due, merging the ranks of a uniformly slow node into a single verdict."""
         slow_ranks = [rank for rank, track in sorted(self._rank_streaks.items()) if track.streak >= self.windows]
         due_ranks = [rank for rank in slow_ranks if self._rank_streaks[rank].may_report(now_ms)]
 
@@ -365,8 +412,11 @@ class StragglerDetector:
 
 
 def _extra_on_host(timing: _StepTimes, peer: _StepTimes, phase: int) -> float:
-    """Return how much longer a host works in a phase than another. If that one seems to be held by its GPU, it may have
-    worked instead. So this time is believed only as far as it is held longer than the first."""
+    """Return a conservative estimate of how much longer a rank's host works in a phase than a peer's host.
+
+    The peer may have been working while it appeared blocked on its GPU. Its blocked time therefore counts as waiting
+    only to the extent that it exceeds this rank's blocked time.
+    """
     extra = timing.host[phase] - peer.host[phase]
     return max(0.0, extra - peer.blocked[phase], min(extra, peer.blocked[phase] - timing.blocked[phase]))
 
@@ -376,9 +426,9 @@ def _min_delay_us(usual_us: float) -> float:
 
 
 def _medians_of_others(values: Mapping[int, float]) -> dict[int, float]:
-    """Return for each rank the median of the values of all others. They are sorted only once."""
+    """Return, for each rank, the median of all other ranks' values, using a single sort."""
     order = sorted(values, key=values.__getitem__)
-    middle = ((len(order) - 2) // 2, (len(order) - 1) // 2)  # the places among the others
+    middle = ((len(order) - 2) // 2, (len(order) - 1) // 2)  # median indices once one rank is removed
     medians = {}
     for position, rank in enumerate(order):
         lower, upper = (order[i if i < position else i + 1] for i in middle)
@@ -387,11 +437,13 @@ def _medians_of_others(values: Mapping[int, float]) -> dict[int, float]:
 
 
 def _is_continuation(before: RankTiming, after: RankTiming) -> bool:
+    """Return whether two timings are comparable: no counter was reset, and both or neither come from a GPU."""
     has_risen = after.steps >= before.steps and after.busy_us >= before.busy_us and after.input_us >= before.input_us
     return has_risen and (before.device is None) == (after.device is None)
 
 
 def _per_step(before: RankTiming, after: RankTiming) -> _StepTimes:
+    """Compute the mean times per step between two cumulative timings."""
     steps = after.steps - before.steps
     busy = (after.busy_us - before.busy_us) / steps
     data = (after.input_us - before.input_us) / steps
@@ -415,9 +467,12 @@ def _per_step(before: RankTiming, after: RankTiming) -> _StepTimes:
 
 
 def pipeline_stages(partners: Mapping[int, Sequence[int]]) -> list[list[int]]:
-    """Divide the ranks into stages. ``partners``: by rank, the distances to its neighbours in a pipeline.
+    """Group the ranks by pipeline stage.
 
-    Ranks that are connected form a pipeline, in the order of their numbers. Without pipelines, all are one stage.
+    Connected ranks form a pipeline, whose stages are in rank order. Without pipelines, all ranks are in one stage.
+
+    Args:
+        partners: For each rank, the rank offsets of its pipeline neighbors.
     """
     neighbors: dict[int, set[int]] = {rank: set() for rank in partners}
     for rank, distances in partners.items():
@@ -442,23 +497,29 @@ def pipeline_stages(partners: Mapping[int, Sequence[int]]) -> list[list[int]]:
 
 
 class SlowLink(NamedTuple):
-    """``round_trips_us``: between this host and others, by their node ids. ``usual_us``: between other hosts."""
+    """The measurements that show a host's network link to be slow.
+
+    Attributes:
+        round_trips_us: The round-trip times between this host and its peers, by their node ids.
+        usual_us: The median round-trip time between healthy hosts.
+    """
 
     round_trips_us: Mapping[str, int]
     usual_us: int
 
 
 def find_slow_links(measured_us: RoundTripTimes, slowdown: float) -> dict[str, SlowLink]:
-    """Return the hosts with a slow link, by node id.
+    """Find the hosts whose network link is slow, and return their measurements by node id.
 
-    In a ring or a tree all ranks wait equally long for the slowest link, so their times cannot name it. Pairs of hosts
-    can: each agent measures the round trip to two others, and so each host is in up to four pairs.
+    In a ring or tree collective, all ranks wait equally long for the slowest link, so their timings cannot identify it.
+    Pairwise measurements can: each agent measures the round trip to two peers, so each host is in up to four pairs.
 
-    1. A pair is slow if its round trip takes ``slowdown`` times as long as the usual one, and at least 2 ms longer.
-    2. A host is a suspect if it is in at least two pairs, and even its fastest one is slow beside the fastest ones of
-       the other hosts. So one fast pair clears a host, and two hosts alone name none.
-    3. It is named if its pairs are also slow beside nine in ten of the pairs without a suspect, and no other host has
-       two such pairs that are as slow. Otherwise the network itself is uneven, as between two sites.
+    1. A pair is slow if its round trip takes ``slowdown`` times the reference time, and at least 2 ms longer.
+    2. A host is a suspect if it is in at least two pairs, and even its fastest pair is slow compared with the other
+       hosts' fastest pairs. A single fast pair thus clears a host, and with only two hosts neither is a suspect.
+    3. A suspect is reported if its pairs are also slow compared with the 90th percentile of the pairs without a
+       suspect, and no other host has two such pairs that are as slow. Otherwise the network itself is uneven, for
+       example between two sites.
     """
     pairs: dict[str, dict[str, int]] = {}
     for node, others in measured_us.items():

@@ -1,13 +1,14 @@
-"""Decide whether a quiet worker shows a sign of work, from two samples of its threads.
+"""Decide whether a worker that records no progress is still active, by comparing two samples of its threads.
 
-Silence alone is not a hang. A worker looks stuck only in one of two situations, and everything else is a sign of work:
+A lack of progress events alone is not a hang. A worker looks stuck in only two situations:
 
 - **It waits in a collective,** and the backend transfers no data.
-- **It is deadlocked.** Its main thread is blocked at a usual place (``places``) on a lock of its own process, and no
-  other thread and no child process is working, so nobody is going to release the lock.
+- **It is deadlocked.** Its main thread is blocked on a process-local lock, in code that every step runs (see
+  ``places``). No other thread or child process is working, so nothing will release the lock.
 
-Two kinds of wait count like such a lock. A sleep that outlasts the long timeout would end as a hang wherever it is. And
-a host that waits for its GPU spins, so processor time alone proves nothing on a line that every step executes.
+Two other waits are treated like such a lock. A sleep that outlasts the long timeout would end as a hang anyway,
+wherever it occurs. A host that waits for its GPU spins, so CPU time alone proves nothing on a line that every step
+runs.
 """
 
 import re
@@ -23,7 +24,7 @@ from lmres.system.stacks import LMRES_PATH_PATTERN
 BUSY_PERCENT = 5
 """The share of a core above which a background thread or the child processes count as working."""
 BULK_BYTES = 64 << 10
-"""Less I/O between two samples may be a heartbeat or a log line of a background thread."""
+"""Minimum I/O between two samples for a background thread to count as working. Less may be a heartbeat or log line."""
 ALLOCATING_FAULTS = 100
 """A thread with this many page faults between two samples does more than poll its GPU."""
 
@@ -31,12 +32,15 @@ _DEBUGGER = re.compile(r"/bdb\.py:\d+ ")
 _AUTOGRAD_ENGINE = re.compile(r"/torch/autograd/[^/]+$")
 
 WaitKind = Literal["running", "lock", "sleep", "external", "unknown"]
-"""What a thread is blocked on. ``lock``: something that only a thread of the same process can release. ``external``: a
-file, a socket, a pipe or another process."""
+"""What a thread is blocked on.
+
+A ``lock`` can only be released by a thread of the same process. An ``external`` wait is for a file, a socket, a pipe or
+another process.
+"""
 
 
 class Activity(Enum):
-    """A reason why a quiet worker does not count as stuck. The value completes the sentence "The worker ..."."""
+    """A reason why a worker without progress is not stuck. The value completes the sentence "The worker ..."."""
 
     RUNS = "is running code"
     SLEEPS = "sleeps"
@@ -93,14 +97,14 @@ def detect_activity(
     usual_places: Collection[int] | None,
     long_timeout_ms: int,
 ) -> Activity | None:
-    """Return what shows that the worker is working, or None if it looks stuck.
+    """Return the activity that shows that a worker is still working, or None if it looks stuck.
 
     Args:
-        before: The previous sample of the same pause. For the first sample, pass ``now`` again.
-        now: The newest sample.
+        before: The previous sample since the worker last made progress. For the first sample, pass ``after`` again.
+        after: The newest sample.
         phase: The phase of the main thread.
-        usual_places: The checksums of the places that ordinary steps visit. None: every place counts as usual.
-        long_timeout_ms: The timeout of a worker that shows signs of work.
+        usual_places: The checksums of the call sites that every step visits. If None, every call site counts as usual.
+        long_timeout_ms: The hang timeout for a worker that shows activity.
     """
     if any(_DEBUGGER.search(frame) for frame in after.main.frames):
         return Activity.DEBUGGER
@@ -114,7 +118,7 @@ def detect_activity(
     busy_ms = max(20, (after.at_ms - before.at_ms) * BUSY_PERCENT // 100)  # the kernel counts in ticks of 10 ms
     busy_threads = [new for old, new in sample_pairs if _is_busy(old, new, busy_ms, uses_gpu=after.uses_gpu)]
     if waits_in_collective(after, phase):
-        # The threads of the program do not help a collective. Those of the backend were started by native code.
+        # Only backend threads can advance a collective. Native code started them, so they have no Python name.
         is_backend_busy = any(thread.stack is None or not thread.stack.name for thread in busy_threads)
         return Activity.TRANSFERS if is_backend_busy else None
 
@@ -144,6 +148,14 @@ def waits_in_collective(sample: WorkerSample, phase: str) -> bool:
 def _main_thread_activity(
     before: WorkerSample, after: WorkerSample, usual_places: Collection[int] | None, long_timeout_ms: int
 ) -> Activity | None:
+    """Return the main thread's activity, or None if it looks blocked or only polls its GPU.
+
+    Args:
+        before: The previous sample.
+        after: The newest sample.
+        usual_places: The checksums of the call sites that every step visits, or None to treat all as usual.
+        long_timeout_ms: The longest remaining sleep that still counts as activity.
+    """
     main = after.main
     if usual_places is None:
         place = "usual line"
@@ -166,8 +178,10 @@ def _main_thread_activity(
 
 
 def _wakes_by_itself(thread: ThreadSample, within_ms: int) -> bool:
-    """Return whether the thread sleeps, and will wake up in time. The timeout of a native wait, such as that of a
-    collective, is only a safety net, so it does not make the wait a sleep."""
+    """Return whether the thread is in a sleep or a timed Python wait that should end within ``within_ms``.
+
+    A native wait, such as in a collective, does not count, because its timeout is only a safety net.
+    """
     if thread.wait == "sleep":
         return thread.wait_left_ms is None or thread.wait_left_ms <= within_ms
     is_timed = thread.wait_left_ms is not None and thread.wait_left_ms <= within_ms
@@ -175,26 +189,36 @@ def _wakes_by_itself(thread: ThreadSample, within_ms: int) -> bool:
 
 
 def _is_busy(before: ThreadSample, after: ThreadSample, busy_ms: int, *, uses_gpu: bool) -> bool:
-    """Return whether a background thread has moved data, or has computed for at least ``busy_ms``."""
+    """Return whether a background thread did significant I/O or computation between two samples.
+
+    Args:
+        before: The thread's previous sample.
+        after: The thread's newest sample.
+        busy_ms: The minimum CPU time that counts as computation.
+        uses_gpu: Whether the worker uses a GPU. If so, CPU time that may be spent polling the GPU is ignored.
+    """
     if after.io_bytes - before.io_bytes >= BULK_BYTES:
         return True
     return after.cpu_ms - before.cpu_ms >= busy_ms and not (uses_gpu and _may_poll_gpu(before, after))
 
 
 def _may_poll_gpu(before: ThreadSample, after: ThreadSample) -> bool:
-    """Return whether the thread has stayed in one native call, and has allocated no memory there."""
+    """Return whether the thread may be spin-waiting for its GPU: it stayed in one native call without allocating."""
     return after.stack == before.stack and after.page_faults - before.page_faults < ALLOCATING_FAULTS
 
 
 def _has_active_task(thread: ThreadSample, usual_places: Collection[int] | None, long_timeout_ms: int) -> bool:
-    """Return whether a background thread is neither where it idles in ordinary steps, nor blocked itself."""
+    """Return whether a background thread has left its usual idle stack, and is not blocked indefinitely."""
     if not thread.frames or places.is_idle_stack(thread.frames, usual_places or ()):
         return False
     return thread.wait not in ("lock", "sleep") or _wakes_by_itself(thread, long_timeout_ms)
 
 
 def _is_lmres_thread(thread: ThreadSample) -> bool:
-    """Return whether the thread belongs to lmres. One without a name may be autograd's, in a wrapper of lmres."""
+    """Return whether the thread belongs to lmres, judging by its name or by all of its frames.
+
+    A single lmres frame is not enough, because an unnamed autograd thread may be inside an lmres wrapper.
+    """
     if thread.stack is None:
         return False
     return thread.stack.name.startswith("lmres-") or all(LMRES_PATH_PATTERN.search(frame) for frame in thread.frames)

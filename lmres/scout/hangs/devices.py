@@ -1,16 +1,17 @@
-"""Say who waits for whom where collectives run on devices.
+"""Determine which ranks wait for which when collectives run on GPUs.
 
-A host only queues collectives. How many it has queued depends on when it next waits for its own device: a rank that
-logs its loss stops at once, and one that does not runs on until the launch queue is full. So only what a device has
-*started* counts. Each device is at its oldest unfinished launch or wait (``DeviceObservation``):
+The host only enqueues collectives, and how far it runs ahead depends on when it next synchronizes with its GPU. A rank
+that logs its loss stops immediately, while other ranks continue until the launch queue is full. Only the collectives
+that a GPU has *started* therefore count. A GPU's state is defined by its oldest unfinished collective launch or wait
+(``DeviceObservation``):
 
-- It **waits** there for other ranks, and blocks nobody by itself.
-- It **works**: it has not come there, although all earlier waits are over.
-- It is **idle**: nothing is unfinished, so its host must act next.
-- It is **unknown**: the worker's poller has not run lately. What it had started by then is still true.
+- ``waits``: the GPU waits there for other ranks, so it is not itself the cause.
+- ``works``: the GPU has not reached that point, although all earlier waits have completed.
+- ``idle``: nothing is unfinished, so the host must act next.
+- ``unknown``: the worker's poller has not run recently. Its last count of started collectives remains a lower bound.
 
-Ranks issue collectives in one order. So the earliest one that some member has not started is started by the healthy
-members, and the missing member neither waits nor is ahead of anyone.
+All ranks issue collectives in the same order. The healthy members therefore start the earliest collective that some
+member has missed, while that member neither waits nor is ahead of any other rank.
 """
 
 from dataclasses import replace
@@ -25,7 +26,7 @@ from lmres.scout.hangs.wait_graph import (
 )
 
 MAX_OBSERVATION_AGE_MS = 2_000
-"""An observation counts for this long, or for as long as the device had been seen in that place."""
+"""Age at which a GPU observation becomes stale. If the GPU had already stalled for longer, that duration applies."""
 _STATE_TEXTS = {
     "waits": "wait for other ranks",
     "works": "have not reached their next collective",
@@ -35,7 +36,7 @@ _STATE_TEXTS = {
 
 
 def device_state(rank: ObservedRank) -> str:
-    """Return ``waits``, ``works``, ``idle`` or ``unknown``. A rank without a device is idle."""
+    """Return the state of a rank's GPU: ``waits``, ``works``, ``idle`` (also without a GPU) or ``unknown``."""
     device = rank.observation.device
     if device is None or device.state == "idle":
         return "idle"
@@ -46,9 +47,11 @@ def device_state(rank: ObservedRank) -> str:
 
 
 class DeviceGraph:
-    """The ranks of a ``WaitGraph`` by the progress of their devices.
+    """A view of a ``WaitGraph`` that is based on the progress of the GPUs rather than of the hosts.
 
-    In ``ranks``, a rank whose device works or waits is quiet for as long as that device is.
+    Attributes:
+        states: The ``device_state`` of each rank.
+        ranks: The observed ranks. If a rank's GPU works or waits, ``quiet_ms`` is that GPU's time without progress.
     """
 
     def __init__(self, graph: WaitGraph) -> None:
@@ -57,7 +60,7 @@ class DeviceGraph:
         self.ranks = {number: self._with_device_quiet(rank) for number, rank in graph.ranks.items()}
 
         self._started = {group.name: dict(group.entered) for group in graph.groups}
-        """By group, how many operations each member has started at least."""
+        """A lower bound on the number of collectives started, by group name and rank."""
         for group in graph.groups:
             for member, observation in group.observations.items():
                 if observation.started is not None and self.states[member] != "idle":
@@ -70,13 +73,14 @@ class DeviceGraph:
             self._two_slowest[name] = sorted((count, member) for member, count in started.items())[:2]
 
         self.unblocked = [rank for rank in self.ranks.values() if not self._may_wait(rank)]
-        """The ranks that cannot be waiting for another one."""
+        """The ranks that cannot be waiting for another rank."""
 
     def _with_device_quiet(self, rank: ObservedRank) -> ObservedRank:
+        """Return the rank with ``quiet_ms`` derived from its GPU, if that GPU has unfinished collectives."""
         observation = rank.observation
         if observation.device is None or self.states[rank.number] not in ("works", "waits"):
             return rank
-        # The poller notices a stall a moment after the host does. That moment must not cost another timeout.
+        # The poller notices a stall slightly later than the host. That lag must not cost a second timeout period.
         quiet_ms = max(observation.device.quiet_ms, min(observation.quiet_ms, 2 * observation.device.quiet_ms))
         return replace(rank, observation=replace(observation, quiet_ms=quiet_ms))
 
@@ -86,6 +90,7 @@ class DeviceGraph:
         return self._started[group.name][rank]
 
     def _may_wait(self, rank: ObservedRank) -> bool:
+        """Return whether the rank could be waiting for another rank, either on its GPU or on its host."""
         number = rank.number
         state = self.states[rank.number]
         if state == "waits" or (state != "works" and rank.is_in_collective):
@@ -94,7 +99,7 @@ class DeviceGraph:
             observation = group.observations.get(number)
             if observation is None or observation.entered <= observation.left:
                 continue
-            if observation.started is None:  # on the host; that is no reason for a device to stand still
+            if observation.started is None:  # a CPU collective, which cannot explain a stalled GPU
                 if state != "works" and group.is_waiting(number):
                     return True
             elif any(
@@ -112,9 +117,9 @@ class DeviceGraph:
         return None
 
     def roots(self) -> list[ObservedRank]:
-        """Return the ranks that block others and wait for none.
+        """Return the roots of the wait-for graph: the ranks that block other ranks without waiting themselves.
 
-        Sends and receives have no numbers. There a rank blocks the others if all of them wait.
+        Sends and receives have no sequence numbers. For those, a rank is a root if all other ranks are waiting.
         """
         awaited = [rank for rank in self.unblocked if self.group_waiting_for(rank.number) is not None]
         if awaited:
@@ -128,8 +133,8 @@ class DeviceGraph:
     def is_certain(self, roots: list[ObservedRank]) -> bool:
         """Return whether the observations prove that these roots are at fault.
 
-        Kernels of a graph or of another library may wait for other ranks without a record. Then several ranks seem to
-        block. So a root must be the only one if it may be inside such a kernel, or may wait for one.
+        Kernels in a CUDA graph or from another library can wait for other ranks without being recorded, so several
+        ranks may appear to be roots. A root that may be running or awaiting such a kernel must be the only root.
         """
         states = {self.states[rank.number] for rank in roots}
         if "works" in states:
@@ -147,7 +152,7 @@ class DeviceGraph:
         )
 
     def root_text(self, rank: ObservedRank) -> str:
-        """Describe what a root does, and who waits for it."""
+        """Describe what a blocking rank is doing, and which ranks wait for it."""
         number = rank.number
         device = rank.observation.device
         activity = activity_text(rank)
@@ -162,7 +167,7 @@ class DeviceGraph:
         return f"{activity}: it has not started {operation}"
 
     def states_text(self) -> str:
-        """Describe what all devices do."""
+        """Describe the states of all GPUs, grouping the ranks by state."""
         descriptions = []
         for state, description in _STATE_TEXTS.items():
             ranks = [rank for rank, rank_state in self.states.items() if rank_state == state]

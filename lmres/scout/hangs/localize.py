@@ -1,49 +1,50 @@
-"""Localize a hang: find the ranks that block the others, from the agents' reports on their workers.
+"""Localize a hang: identify the ranks that block the group, from the agents' reports on their workers.
 
-All agents report at about the same moment. No report counts more than another, so a verdict is *attributed* only if a
-direct observation or a strict majority names the suspects. Otherwise it is *inconclusive*, and its suspects are only
-the ranks involved. The first rule that applies decides:
+All agents report at about the same time, and no report is trusted more than another. A verdict is therefore
+*attributed* only if a direct observation or a strict majority identifies the suspects. Otherwise it is *inconclusive*,
+and its suspects are merely the ranks involved. A stall that does not count as a hang yet is *tolerated*. The first
+matching rule decides:
 
-(a) **Stopped.** The process is in state T or t, or was in D for the whole time without progress. It is a suspect if it
-    is behind the others, if its progress is unknown, or if no other rank can be blamed.
-(b) **Desync.** Operations of a process group are aligned by number. At the first number where operation or shape
-    differ, a strict majority of the group's members names the deviating ranks. Without a majority (always so with two
-    ranks) all are named. If a deviating rank's later operations match the others' next ones, it skipped an operation;
-    if they match the previous ones, it made an extra one. Shapes are ignored where they may differ (gather,
-    all-to-all). Sends and receives have no number, because they differ between ranks by design.
-(c) **Wait-for.** A rank that entered fewer operations of a group blocks the members that wait in it. If it waits in a
-    collective of another group itself, it only passes the delay on. The remaining ranks are the roots, and what they
-    are doing is the cause. If all ranks that are behind wait for each other, there is a cycle. A root within its own
-    timeout *excuses* the waiting ranks: rank 0 may evaluate or write a long checkpoint. If the user has set the
-    timeout, the excuse ends after ``MAX_WAIT_FACTOR`` times that timeout, and a root that still makes progress is at fault.
-    With ``auto`` it lasts as long as the root makes progress; the program's own collective timeout still applies.
-    While a device has unfinished collectives, what it has started counts instead of what its host has entered
-    (``devices.py``). If that shows no root, the verdict is inconclusive.
-(d) **Uneven steps.** All ranks entered the same operations, but one number at different optimizer steps. The deviating
-    ranks are named. The verdict is inconclusive, because uneven inputs and local steps look the same. Steps are
-    compared only between ranks that agreed at the previous number: some ranks may have no optimizer.
-(e) **No rank returns.** All members of a group entered the same operation and wait in it. The network or the backend is
-    the likely cause, and there is no suspect. If a member is not inside the operation, rule (f) applies.
-(f) **No evidence from collectives.** A quiet minority is at fault while the other ranks make progress; so is the only
-    rank of a run. A rank in a phase of ``_MAY_WAIT_PHASES`` may poll a store or a file, which is a wait that cannot be
-    observed. It is at fault only if other members of its groups wait too, and ranks that make progress excuse it as in
-    (c). If all ranks are quiet in the same phase, the phase is reported without a suspect.
+(a) **Stopped.** The process is in state T or t, or was in state D for the whole time without progress. It is a suspect
+    if it lags behind its group, if its progress is unknown, or if no other rank can be blamed.
+(b) **Desync.** The collectives of a process group are aligned by sequence number. At the first number where the
+    operation or shape differs, the ranks that deviate from a strict majority are suspects. Without a majority (always
+    the case with two ranks), all ranks are. If a deviating rank's later operations are one ahead of the majority's, it
+    skipped an operation. If they are one behind, it issued an extra operation. Shapes are ignored where they may
+    legitimately differ (gather, all-to-all). Sends and receives differ between ranks by design, so they have no number.
+(c) **Wait-for.** A rank that has entered fewer collectives of a group blocks the members that wait in that group. If
+    the rank itself waits in another group, it only propagates the delay. The remaining lagging ranks are the *roots*,
+    and their activity is the cause. If all lagging ranks wait for each other, there is a cycle. The wait is tolerated
+    while the roots are within their own timeouts, because rank 0 may be evaluating or writing a large checkpoint. With
+    a user-defined timeout, this tolerance ends after ``MAX_WAIT_FACTOR`` times the timeout, and a root is then at fault
+    even if it makes progress. With ``auto``, it lasts while the root makes progress, although the program's collective
+    timeout still applies. While a GPU has unfinished collectives, the collectives that it has started count instead of
+    those that its host has entered (``devices.py``). If they reveal no root, the verdict is inconclusive.
+(d) **Uneven steps.** All ranks entered the same collectives, but entered one of them at different optimizer steps. The
+    deviating ranks are suspects, but the verdict is inconclusive, because uneven inputs and local steps look the same.
+    Only ranks that agreed at the previous collective are compared, because some ranks may have no optimizer.
+(e) **Stuck collective.** All members of a group entered the same collective and wait in it. The network or the backend
+    is the likely cause, and there is no suspect. If a member is not inside the collective, rule (f) applies.
+(f) **No evidence from collectives.** A timed-out minority is at fault if the other ranks make progress, as is the only
+    rank of a run. A rank in one of ``_MAY_WAIT_PHASES`` may be polling a store or a file, which is an unobservable
+    wait. Such a rank is at fault only if other members of its groups wait too, and is tolerated as in (c) while other
+    ranks make progress. If all ranks time out in the same phase, that phase is reported without a suspect.
 
-In ``mode: quorum`` the ranks of each replica are judged by themselves. A wait in a group of the replicas has no number
-and counts as progress, so only a replica that holds up the others raises an alarm. Before (d), its quiet ranks are at
-fault if they do not wait and all its other ranks do.
+In ``mode: quorum``, each replica is analyzed separately. A wait in a cross-replica group has no sequence number and
+counts as progress, so only a replica that blocks the quorum raises an alarm. An extra rule precedes (d): the replica's
+stalled ranks are at fault if they are not waiting while all its other ranks are.
 
-The reports are never from exactly the same moment. A long wait may end between two of them: one rank is then seen still
-waiting, and the rank that it waited for is seen after its arrival. So ranks that wait in collectives are excused while
-another member has only just arrived. If the wait does not end, that member soon waits too and raises its own alarm.
+The reports are never exactly simultaneous. If a long wait ends between two reports, one report shows a rank still
+waiting, while the next shows that the awaited rank has arrived. Waits in collectives are therefore tolerated if another
+member has only just arrived. If the wait does not end, that member soon times out too and raises its own alarm.
 
-Two things excuse any hang, unless a process is stopped. A rank makes progress while it resumes at a restored step,
-however long that takes. Or, with ``auto``, a quiet rank shows signs of work (``activity.py``): the other ranks may be
-waiting for it in a way that is not recorded. A device that is stuck in its own kernels is not excused by that.
+Unless a process is stopped, any hang is tolerated in two cases. First, a rank makes progress while resuming from a
+restored step, however long that takes. Second, with ``auto``, a stalled rank shows activity (``activity.py``), because
+other ranks may be waiting for it in an unrecorded way. The second case does not cover a GPU stuck in its own kernels.
 
-Ranks of a node that sent no report are suspects only if there are no others. If a worker's page cannot be read, only
-its process state is used. Sources: PyTorch's Flight Recorder (wait-for over sequence numbers); symmetric agreement
-among peers as in arXiv 2608.11034.
+The ranks of a node that sent no report are suspects only if there are no other suspects. If a worker's progress page is
+unreadable, only its process state is used. Sources: PyTorch's Flight Recorder (wait-for analysis over sequence
+numbers), and symmetric agreement among peers as in arXiv 2608.11034.
 """
 
 from collections import Counter
@@ -79,11 +80,11 @@ from lmres.system.formatting import pluralize
 MAX_WAIT_FACTOR = 4
 _MAY_WAIT_PHASES = frozenset({"start", "user", "collective", "end"})
 _RECENT_EVENT_MS = 5_000
-"""A rank whose last event is younger than this does not wait."""
+"""A rank whose last progress event is more recent than this is not considered to be waiting."""
 MIN_STALL_MS = 2_000
-"""A worker that aborts while its device has stood still for this long has met the timeout of its backend."""
+"""If a worker aborts while its GPU has been stalled for this long, the abort is attributed to the backend's timeout."""
 LONG_STALL_MS = 60_000
-"""So has one whose device was released from such a stall just before."""
+"""A GPU stall of this length indicates a backend timeout even if the stall ended just before the abort."""
 MAX_DETAIL_CHARS = 1200
 _VARIABLE_SHAPE_OPS = frozenset({"gather", "scatter", "alltoall", "alltoall_base", "allgather", "reduce_scatter"})
 """Operations on lists of tensors, whose sizes may differ; not the single-tensor variants (``_allgather_base``)."""
@@ -93,15 +94,22 @@ _Verdict = Literal["attributed", "inconclusive"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Suspect:
+    """A rank that is implicated in a hang, and the node that runs it."""
+
     node_id: str
     rank: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HangDiagnosis:
-    """The result: ``detail`` describes it in one or two sentences. An inconclusive verdict may name suspects too.
-    ``excused``: the ranks that block the others are still within their own timeout, so this is not a hang yet.
-    ``is_network``: all ranks wait in the same collectives."""
+    """The result of localizing a hang.
+
+    Attributes:
+        suspects: The ranks at fault if the verdict is attributed. Otherwise, the ranks involved, if any.
+        detail: A description for the user, in one or two sentences.
+        tolerated: Whether the stall is not a hang yet, for example because the blocking ranks have not timed out.
+        is_network: Whether all ranks wait in the same collectives, which points to the network or the backend.
+    """
 
     failure_class: Literal["hang", "collective_desync"] = "hang"
     verdict: _Verdict
@@ -117,8 +125,15 @@ def localize(
     unreported: Mapping[str, Sequence[int]] | None = None,
     is_replica: bool = False,
 ) -> HangDiagnosis:
-    """Find the ranks that cause a hang, from the newest report of each active node. ``unheard`` maps nodes without a
-    report to their ranks. The order of the reports does not matter. Without an alarm, only a desync is meaningful."""
+    """Identify the ranks that cause a hang, by applying the rules in the module docstring.
+
+    If no report is an alarm, only a ``collective_desync`` diagnosis is meaningful.
+
+    Args:
+        hang_reports: The newest report of each active node, in any order.
+        unreported: The ranks of each node that sent no report, by node id.
+        is_replica: Whether the reports cover a single replica group in quorum mode.
+    """
     graph = WaitGraph(hang_reports, unreported or {}, is_replica=is_replica)
     direct_diagnosis = _diagnose_single_rank(graph) or _find_stopped_ranks(graph, direct=True) or _find_desync(graph)
     if direct_diagnosis is not None:
@@ -144,10 +159,17 @@ def localize(
 
 
 def localize_timeout(hang_reports: Iterable[HangReport], aborted: Collection[int]) -> HangDiagnosis | None:
-    """Find the ranks that caused the backend's own timeout, which has ended the ``aborted`` ranks. Mostly these are
-    healthy ranks that waited. None if their devices show no such timeout.
+    """Identify the ranks that caused a collective timeout, after the backend has aborted some workers.
 
-    The program's timeout is over, so nothing is excused. A root is at fault if it was quiet for half of the wait.
+    The program's timeout has already expired, so the stall is never tolerated. A blocking rank is at fault if it made
+    no progress for half of the wait.
+
+    Args:
+        hang_reports: The newest report of each active node.
+        aborted: The aborted ranks. These are usually healthy ranks that were waiting.
+
+    Returns:
+        The diagnosis, or None if the GPUs of the aborted ranks show no sign of a timeout.
     """
     reports = list(hang_reports)
     aborted_devices = {}
@@ -176,11 +198,11 @@ def _with_timeout(report: HangReport, timeout_ms: int) -> HangReport:
     return replace(report, auto=True, workers=workers)
 
 
-# -- excuses that hold whatever the rule ------------------------------------------------------------------------------
+# -- tolerating a stall, regardless of the rule -----------------------------------------------------------------------
 
 
 def _wait_may_be_over(graph: WaitGraph, diagnosis: HangDiagnosis) -> bool:
-    """Return whether the verdict rests on ranks that wait, and that may have been released since they were observed."""
+    """Return whether the diagnosis relies on waiting ranks that may have been unblocked since their report."""
     suspects = {suspect.rank for suspect in diagnosis.suspects}
     if any(rank.is_stopped for rank in graph.ranks.values() if rank.number in suspects):
         return False
@@ -201,7 +223,7 @@ def _wait_may_be_over(graph: WaitGraph, diagnosis: HangDiagnosis) -> bool:
 
 
 def _group_has_advanced(group: GroupProgress, active: set[int], waiting: set[int]) -> bool:
-    """Return whether a member that just made progress is in a collective too, or beyond that of a waiting member."""
+    """Return whether an ``active`` rank of the group is in a collective, or has passed that of a ``waiting`` rank."""
     active_members = [member for member in group.observations if member in active]
     waiting_members = [member for member in group.entered if member in waiting]
     if not active_members or not waiting_members:
@@ -231,13 +253,14 @@ def _is_waiting(graph: WaitGraph, rank: ObservedRank) -> bool:
 
 
 def _tolerate_if_working(graph: WaitGraph, diagnosis: HangDiagnosis) -> HangDiagnosis:
+    """Mark a hang as tolerated if a rank is still resuming or shows activity, unless a process is stopped."""
     ranks = graph.ranks.values()
     if not ranks or diagnosis.failure_class != "hang" or any(rank.is_stopped for rank in ranks):
         return diagnosis
     longest_ms = max(rank.observation.quiet_ms for rank in ranks)
 
     def is_advancing(rank: ObservedRank) -> bool:
-        if rank.observation.blind:  # it still starts, or fetches its state
+        if rank.observation.blind:  # the worker is still starting, or fetching its state
             is_loading = rank.observation.blind == EMPTY_PAGE_REASON and rank.observation.quiet_ms < LONG_STALL_MS
             return rank.observation.state != "Z" and (is_loading or longest_ms < LONG_TIMEOUT_MIN_MS)
         if graph.is_replica and rank.is_in_collective:
@@ -245,7 +268,7 @@ def _tolerate_if_working(graph: WaitGraph, diagnosis: HangDiagnosis) -> HangDiag
         may_wait = rank.phase in ("collective", "backward")
         return rank.makes_progress and (not may_wait or rank.observation.quiet_ms < _RECENT_EVENT_MS)
 
-    # A stream is read up to its place, which may take any time. So may the first batch of an epoch.
+    # Advancing a data stream to its saved position can take arbitrarily long, as can the first batch of an epoch.
     is_resuming = any(rank.observation.on_way_back and is_advancing(rank) for rank in ranks)
     is_any_working = any(
         rank.has_auto_timeout and rank.observation.activity and device_state(rank) != "waits" for rank in ranks
@@ -258,7 +281,7 @@ def _tolerate_if_working(graph: WaitGraph, diagnosis: HangDiagnosis) -> HangDiag
 
 
 def _find_stopped_ranks(graph: WaitGraph, *, direct: bool) -> HangDiagnosis | None:
-    """Name stopped processes. With ``direct``: only those that are behind or whose progress is unknown."""
+    """Attribute the hang to stopped processes. If ``direct``, consider only lagging or unobserved ranks."""
     stopped = [rank for rank in graph.ranks.values() if rank.is_stopped]
     if direct:
         observed = {member for group in graph.groups for member in group.entered}
@@ -273,6 +296,7 @@ def _find_stopped_ranks(graph: WaitGraph, *, direct: bool) -> HangDiagnosis | No
 
 
 def _find_desync(graph: WaitGraph) -> HangDiagnosis | None:
+    """Diagnose the first collective whose operation or shape differs between the members of a group, if any."""
     for group in graph.groups:
         for number, marks in _ops_by_number(group):
             if len({_op_signature(mark) for mark in marks.values()}) > 1:
@@ -281,7 +305,10 @@ def _find_desync(graph: WaitGraph) -> HangDiagnosis | None:
 
 
 def _find_uneven_steps(graph: WaitGraph) -> HangDiagnosis | None:
-    """Name ranks whose steps differ although they agreed at the previous number. Without an alarm that is no fault."""
+    """Find ranks that entered a collective at different optimizer steps after agreeing at the previous collective.
+
+    This is rule (d). Uneven steps alone are not a fault, so the rule applies only after an alarm.
+    """
     if not graph.alarm:
         return None
 
@@ -304,7 +331,7 @@ def _find_uneven_steps(graph: WaitGraph) -> HangDiagnosis | None:
 
 
 def _ops_by_number(group: GroupProgress) -> list[tuple[int, dict[int, CollectiveRecord]]]:
-    """Return the operations of each number, by rank."""
+    """Return the group's recent collectives as sorted (sequence number, record by rank) pairs."""
     marks: dict[int, dict[int, CollectiveRecord]] = {}
     for rank in sorted(group.observations):
         for mark in group.observations[rank].recent:
@@ -314,6 +341,7 @@ def _ops_by_number(group: GroupProgress) -> list[tuple[int, dict[int, Collective
 
 
 def _op_signature(mark: CollectiveRecord) -> tuple[str, str]:
+    """Return the operation name and shape that must match across ranks. The shape is empty where it may differ."""
     op = short_op_name(mark.op)
     if op in _VARIABLE_SHAPE_OPS:
         return op, ""
@@ -323,6 +351,15 @@ def _op_signature(mark: CollectiveRecord) -> tuple[str, str]:
 def _diagnose_desync(
     graph: WaitGraph, group: GroupProgress, number: int, marks: Mapping[int, CollectiveRecord], *, compare_steps: bool
 ) -> HangDiagnosis:
+    """Build the diagnosis for a mismatched collective, blaming the ranks that deviate from a strict majority.
+
+    Args:
+        graph: All observed ranks.
+        group: The process group with the mismatch.
+        number: The sequence number of the mismatched collective.
+        marks: Each rank's record of that collective.
+        compare_steps: Whether to compare optimizer steps instead of operations and shapes.
+    """
     signatures: dict[int, object] = {
         rank: mark.step if compare_steps else _op_signature(mark) for rank, mark in marks.items()
     }
@@ -353,8 +390,17 @@ def _diagnose_desync(
 
 
 def _describe_offset(group: GroupProgress, deviating_rank: int, reference_rank: int, number: int) -> str:
-    """Describe whether the odd rank skipped an operation or made an extra one; empty if neither fits. If the others
-    wait in this operation, nothing follows it yet. Then the operation that followed it last time is used."""
+    """Return a hint that a rank skipped a collective or issued an extra one, or an empty string if neither fits.
+
+    If the majority still waits in the mismatched collective, its next operation is unknown. The operation that followed
+    the previous occurrence of that collective is used instead.
+
+    Args:
+        group: The process group with the mismatch.
+        deviating_rank: A rank that deviates from the majority.
+        reference_rank: A rank of the majority.
+        number: The sequence number of the first mismatch.
+    """
     actual = {
         mark.number: _op_signature(mark) for mark in group.observations[deviating_rank].recent if mark.number >= number
     }
@@ -390,6 +436,8 @@ def _describe_offset(group: GroupProgress, deviating_rank: int, reference_rank: 
 
 
 def _find_blocking_ranks(graph: WaitGraph) -> HangDiagnosis | None:
+    """Blame the roots of the wait-for graph: lagging ranks that do not wait for another rank themselves."""
+
     def waits_elsewhere(rank: ObservedRank) -> bool:
         if not rank.is_in_collective:
             return False
@@ -412,14 +460,14 @@ def _find_blocking_ranks(graph: WaitGraph) -> HangDiagnosis | None:
 
     excused = _may_keep_waiting(graph, roots)
     if not excused and not any(graph.waits_for.values()):
-        # If no rank waits and others have just made progress, the roots may have been observed earlier.
+        # If no rank waits and another rank has just made progress, the roots' reports may simply be older.
         excused = any(rank not in roots and _progressed_recently(rank) for rank in graph.ranks.values())
 
     return _make_diagnosis(verdict, suspects, "; ".join(clauses) + silent_nodes_text(graph), tolerated=excused)
 
 
 def _may_keep_waiting(graph: WaitGraph, roots: Sequence[ObservedRank]) -> bool:
-    """Return whether all roots are within their own timeout and the other ranks may still wait for them."""
+    """Return whether to tolerate a wait for ``roots``: none has timed out, and no waiter has exceeded its limit."""
     if not roots or any(rank.has_timed_out for rank in roots):
         return False
     longest_ms = max(rank.timeout_ms for rank in roots)
@@ -428,7 +476,7 @@ def _may_keep_waiting(graph: WaitGraph, roots: Sequence[ObservedRank]) -> bool:
 
 
 def _find_waiting_roots(graph: WaitGraph) -> HangDiagnosis | None:
-    """Handle the case that all ranks that are behind wait themselves: in a cycle, or in a group where none returns."""
+    """Diagnose a hang in which all lagging ranks are themselves waiting, either in a cycle or in another group."""
     behind = graph.lagging_ranks
     if not behind:
         return None
@@ -485,6 +533,7 @@ def _find_cycle(waits: Mapping[int, set[int]]) -> tuple[int, ...]:
 
 
 def _diagnose_from_devices(graph: WaitGraph) -> HangDiagnosis:
+    """Diagnose a hang from the collectives that the GPUs have started, rather than those that the hosts entered."""
     devices = DeviceGraph(graph)
     if roots := devices.roots():
         suspects = [rank for rank in roots if rank.has_timed_out] or roots
@@ -498,7 +547,7 @@ def _diagnose_from_devices(graph: WaitGraph) -> HangDiagnosis:
 
     timed_out = [rank for rank in graph.ranks.values() if rank.has_timed_out]
     idle = {rank.number for rank in devices.unblocked if devices.states[rank.number] == "idle"}
-    if timed_out and all(rank.number in idle for rank in timed_out):  # none of them waits for its device
+    if timed_out and all(rank.number in idle for rank in timed_out):  # no timed-out rank waits for its GPU
         return _diagnose_timed_out_ranks(graph)
 
     progressing = [rank for rank in devices.ranks.values() if rank.makes_progress and _progressed_recently(rank)]
@@ -512,10 +561,11 @@ def _diagnose_from_devices(graph: WaitGraph) -> HangDiagnosis:
     )
 
 
-# -- the rest ---------------------------------------------------------------------------------------------------------
+# -- remaining rules --------------------------------------------------------------------------------------------------
 
 
 def _diagnose_single_rank(graph: WaitGraph) -> HangDiagnosis | None:
+    """Attribute the hang to the only rank, or return None if there are several ranks."""
     if len(graph.ranks) != 1 or graph.unreported or graph.silent_nodes:
         return None
     rank = next(iter(graph.ranks.values()))
@@ -526,21 +576,22 @@ def _diagnose_single_rank(graph: WaitGraph) -> HangDiagnosis | None:
 
 
 def _find_replica_blockers(graph: WaitGraph) -> HangDiagnosis | None:
+    """In quorum mode, blame a replica's ranks that are stalled outside of collectives while its other ranks wait."""
     stuck = [rank for rank in graph.ranks.values() if not rank.is_in_collective and rank.observation.state != "Z"]
     if not graph.is_replica or graph.silent_nodes or not any(rank.has_timed_out for rank in stuck):
         return None
-    # Ranks that stop at the same place reach their timeouts a moment apart.
+    # Ranks that hang at the same point reach their timeouts at slightly different times.
     if any(rank.observation.blind or _progressed_recently(rank) for rank in stuck):
         return None
-    stuck = [
-        rank for rank in stuck if not _is_waiting(graph, rank)
-    ]  # a backward may wait in a group within the replica
+    # A backward pass may wait in a process group within the replica.
+    stuck = [rank for rank in stuck if not _is_waiting(graph, rank)]
     if not stuck:
         return None
     return _make_diagnosis("attributed", stuck, "; ".join(map(activity_text, stuck[:MAX_LISTED_RANKS])))
 
 
 def _find_silent_nodes(graph: WaitGraph, summary: str = "") -> HangDiagnosis | None:
+    """Return an inconclusive diagnosis that suspects the nodes that sent no report, or None if all reported."""
     if not graph.silent_nodes:
         return None
     suspects = [Suspect(node_id=node_id, rank=rank) for rank, node_id in graph.unreported.items()]
@@ -549,6 +600,7 @@ def _find_silent_nodes(graph: WaitGraph, summary: str = "") -> HangDiagnosis | N
 
 
 def _find_stuck_collective(graph: WaitGraph) -> HangDiagnosis | None:
+    """Apply rule (e): find a collective that all members of its group have entered and none has completed."""
     for group in graph.groups:
         waiting = [member for member in group.entered if group.is_waiting(member)]
         if waiting and len(waiting) == len(group.entered):
@@ -561,6 +613,7 @@ def _find_stuck_collective(graph: WaitGraph) -> HangDiagnosis | None:
 
 
 def _diagnose_timed_out_ranks(graph: WaitGraph) -> HangDiagnosis:
+    """Apply rule (f): diagnose the hang from the ranks' phases and timeouts when collectives give no evidence."""
     ranks = list(graph.ranks.values())
     timed_out = [rank for rank in ranks if rank.has_timed_out]
     progressing = [rank for rank in ranks if rank.makes_progress]
@@ -615,6 +668,15 @@ def _make_diagnosis(
     tolerated: bool = False,
     is_network: bool = False,
 ) -> HangDiagnosis:
+    """Build a ``HangDiagnosis`` with sorted, deduplicated suspects.
+
+    Args:
+        verdict: Whether the suspects are known to be at fault.
+        ranks: The suspects.
+        detail: The description for the user, which is truncated to ``MAX_DETAIL_CHARS``.
+        tolerated: Whether the stall does not count as a hang yet.
+        is_network: Whether the network or the backend is the likely cause.
+    """
     unique_suspects = set()
     for rank in ranks:
         if isinstance(rank, Suspect):

@@ -1,9 +1,9 @@
-"""Decide whether a stack is at a *usual* place, which every training step visits. Any other place is *rare*.
+"""Classify a stack as *usual* if every training step visits its call sites, and as *rare* otherwise.
 
-The worker records the places of a few ordinary steps (``lmres.adapters.watch.call_site_profiler``) and sends their checksums. A
-stack is usual if all of its outer frames are on lines that make a call in every step, and its innermost frame is in a
-function that every step calls. That frame may be on any line, because a call that blocks often takes another branch.
-The frames of ``threading`` and ``queue`` are ignored: waiting is no work of its own.
+The worker profiles the call sites of a few ordinary steps (``lmres.adapters.watch.call_site_profiler``) and sends their
+checksums to its agent. A stack is usual if all its outer frames are on lines that make a call in every step, and its
+innermost frame is in a function that every step calls. That frame may be on any line, because a call that blocks often
+takes a different branch. Frames in ``threading`` and ``queue`` are ignored, because they only wait for their caller.
 """
 
 import re
@@ -15,13 +15,13 @@ from typing import Literal
 from lmres.system.stacks import LMRES_PATH_PATTERN
 
 ANY_LINE = 0
-"""Stands for all lines of a function."""
+"""Wildcard line number that matches every line of a function."""
 MAX_PLACES = 5_000
-"""So many checksums fit into one message."""
+"""Maximum number of checksums, so that they fit into one message."""
 
 _PYTHON_WAIT = re.compile(r"/python3[.\w]*/(threading|queue)\.py:\d+ ")
 _COUNTING_WRAPPER = "/lmres/adapters/variables/counted.py:"
-"""It stands between the program and a queue or an iterator from which the loop takes its data."""
+"""Identifies frames of the lmres wrapper around a queue or iterator from which the training loop reads its data."""
 _LINE = re.compile(r":\d+( \S+)$")
 
 
@@ -29,7 +29,7 @@ def checksums(places: Iterable[tuple[str, int, str]], idle_stacks: Iterable[Sequ
     """Return the checksums that the other functions of this module take as ``usual``.
 
     Args:
-        places: The file, line and function of each place that the main thread visits in every step.
+        places: The file, line and function of each call site that the main thread visits in every step.
         idle_stacks: The stacks at which background threads idle in ordinary steps.
     """
     texts = ["\n".join(stack) for stack in idle_stacks]
@@ -38,7 +38,14 @@ def checksums(places: Iterable[tuple[str, int, str]], idle_stacks: Iterable[Sequ
 
 
 def classify(stack: Sequence[str], usual: Collection[int]) -> Literal["usual line", "usual function", "rare"]:
-    """Classify the main thread's stack, outermost frame first. A wait of lmres has its own timeout, so it is rare."""
+    """Classify the main thread's stack by whether every training step visits its line, its function, or neither.
+
+    A wait inside lmres counts as rare, because it has its own timeout.
+
+    Args:
+        stack: The frames, outermost first.
+        usual: The result of ``checksums``.
+    """
     frames = list(stack)
     while is_in_python_wait(frames) or (frames and _COUNTING_WRAPPER in frames[-1]):
         frames.pop()

@@ -1,7 +1,7 @@
-"""Records that agents exchange after a hang alarm: what each agent observed of its own workers at one moment.
+"""The records in which agents describe their workers: hang reports, and timings for straggler detection.
 
-An agent observes its workers from outside: their progress pages, ``/proc``, and the stacks of their threads.
-Nothing here is sent while training makes progress.
+An agent observes its workers from outside, through their progress pages, ``/proc`` and their thread stacks. Hang
+reports are exchanged after an alarm, and are not sent while training makes progress.
 """
 
 from dataclasses import dataclass
@@ -14,14 +14,18 @@ WORK_PHASES: tuple[Phase, ...] = ("user", "forward", "backward", "optimizer", "l
 MAX_RECENT_OPS = 16
 MAX_STACK_LINES = 40
 EMPTY_PAGE_REASON = "its page has no entries"
-"""Why a worker is blind while it starts. It still marks the progress of the state that its vault loads."""
+"""``WorkerObservation.blind`` for a starting worker, which still signals progress while its vault loads the state."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CollectiveRecord:
-    """One collective as a rank entered it. ``number`` counts the operations of its group from 1; it is 0 for a send or
-    receive. ``shape`` is text like ``float32[1024, 16]``, empty without a tensor. ``step`` is the number of steps that
-    were complete at that moment."""
+    """One collective call, as recorded by the rank that entered it.
+
+    Attributes:
+        number: The sequence number within the process group, starting at 1. It is 0 for a send or receive.
+        shape: The dtype and shape, such as ``float32[1024, 16]``. Empty if the operation has no tensor.
+        step: The number of steps that the rank had completed at the time of the call.
+    """
 
     number: int
     op: str
@@ -31,9 +35,17 @@ class CollectiveRecord:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupObservation:
-    """A process group as one rank used it. ``name`` is the same on all members. ``ranks`` are global, empty if unknown.
-    ``entered`` and ``left`` count the operations begun and completed. ``recent`` starts with the oldest.
-    ``started``: operations that its device is known to have started, None if the group has none on a device."""
+    """One rank's progress in one process group.
+
+    Attributes:
+        name: The group's name, which is the same on all members.
+        ranks: The members' global ranks, or empty if unknown.
+        entered: The number of collectives that the rank has entered.
+        left: The number of collectives that the rank has completed.
+        recent: The most recent operations, oldest first.
+        started: The number of collectives that the rank's GPU is known to have started, or None if the group has no GPU
+            collectives.
+    """
 
     name: str
     ranks: tuple[int, ...]
@@ -45,12 +57,16 @@ class GroupObservation:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeviceObservation:
-    """A worker's device, as the events around its collectives show it.
+    """The progress of a worker's GPU, derived from the device events around its collectives.
 
-    ``state`` is ``waits`` (for other ranks), ``works`` (all earlier waits are over, and it has not come to the next
-    collective that the host has queued), or ``idle`` (it has completed all queued collectives, but may still run
-    kernels). ``quiet_ms``: how long it was seen in that place. ``age_ms``: time since it was last seen. ``stall_ms``:
-    the longest ``quiet_ms`` of its last half minute."""
+    Attributes:
+        state: ``waits`` if the GPU waits for other ranks. ``works`` if all earlier waits have completed, but the GPU
+            has not reached the next queued collective. ``idle`` if all queued collectives have completed, although
+            other kernels may still be running.
+        quiet_ms: How long the GPU has been observed at the same point.
+        age_ms: The time since the GPU was last polled.
+        stall_ms: The maximum ``quiet_ms`` of the last 30 seconds.
+    """
 
     state: str
     quiet_ms: int = 0
@@ -60,15 +76,21 @@ class DeviceObservation:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerObservation:
-    """One worker as its agent observed it.
+    """The state of one worker, as observed by its agent.
 
-    ``quiet_ms``: time since its last recorded event. ``phase_ms``: time since its phase began. ``timeout_ms``: how long
-    it may be quiet in this phase, 0 if unknown. ``phase``: one of ``PHASES``, or a phase that only a newer version has.
-    ``state``: as in ``/proc/PID/stat`` (R, S, D, T, t, Z), empty if unknown. ``stack``: main thread, outermost frame
-    first. ``blind``: why its progress page cannot be read; then only ``state`` and ``stack`` are valid.
-    ``on_way_back``: it restores a state, and has not completed a new step yet. ``device``: None until it has queued a
-    collective on one. ``activity``: the sign of work that a quiet worker has shown, as the value of an
-    ``activity.Activity``; empty if it makes progress, looks stuck, or has exceeded its timeout."""
+    Attributes:
+        phase: One of ``PHASES``, or an unknown phase from a newer version.
+        phase_ms: The time since the phase began.
+        quiet_ms: The time since the worker's last progress event.
+        state: The process state from ``/proc/PID/stat`` (R, S, D, T, t or Z), or empty if unknown.
+        stack: The main thread's stack, outermost frame first.
+        blind: Why the progress page is unreadable, or empty. If set, only ``state`` and ``stack`` are valid.
+        timeout_ms: How long the worker may go without progress in this phase, or 0 if unknown.
+        on_way_back: Whether the worker is resuming from a restored state and has not completed a new step yet.
+        device: The GPU's progress, or None until the worker has queued a GPU collective.
+        activity: The ``activity.Activity`` value that shows a stalled worker to be still working. Empty if the worker
+            makes progress, looks stuck, or has exceeded its timeout.
+    """
 
     rank: int
     local_rank: int
@@ -89,11 +111,14 @@ class WorkerObservation:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HangReport:
-    """One agent's report on its workers.
+    """One agent's observations of its workers, from which a hang is localized.
 
-    ``alarm``: a worker was quiet for longer than ``timeout_ms``; otherwise this answers another agent's alarm.
-    ``number`` rises with each report of a worker start, and the newest one counts. ``auto``: the timeout is not set by
-    the user."""
+    Attributes:
+        number: A counter that increases with each report of a worker start. Only the newest report counts.
+        alarm: Whether a worker made no progress for longer than ``timeout_ms``. If False, the report responds to
+            another agent's alarm.
+        auto: Whether the timeout is automatic rather than set by the user.
+    """
 
     TAG = "Sighting"
 
@@ -109,11 +134,15 @@ class HangReport:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeviceTiming:
-    """What events on a rank's GPU have measured, in microseconds (``lmres.adapters.watch.stream_times``).
+    """A rank's times in microseconds, as measured with GPU events by ``lmres.adapters.watch.stream_times``.
 
-    ``kernels_us``: the GPU had work that the host had finished to queue. For each of ``WORK_PHASES``: ``stream_us``,
-    how long it took on the GPU's clock without waiting for other ranks, ``host_us``, the host's work in it, and
-    ``held_us``, the rest of the host's time, in which it may have waited for its GPU.
+    Each tuple has one entry for each of ``WORK_PHASES``.
+
+    Attributes:
+        kernels_us: Time that the GPU spent on work that the host had already finished queuing.
+        stream_us: The phase's duration on the GPU's clock, excluding waits for other ranks.
+        host_us: The time that the host worked in the phase.
+        held_us: The host's remaining time in the phase, during which it may have been waiting for its GPU.
     """
 
     kernels_us: int
@@ -129,9 +158,15 @@ class DeviceTiming:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RankTiming:
-    """Time that a rank has spent since its workers started, in microseconds, and its number of steps. ``busy_us``
-    excludes waiting for other ranks (``waiting_us``), waiting for data, and file access. With ``device``, steps and
-    times are those of the GPU. ``partners``: the distances from this rank to its neighbours in a pipeline."""
+    """A rank's cumulative step count and times since its worker started, for straggler detection.
+
+    Attributes:
+        busy_us: Time spent computing. It excludes file access, and waiting for data or other ranks.
+        input_us: Time spent waiting for data.
+        waiting_us: Time spent waiting for other ranks.
+        device: The GPU measurements. If set, the step count and the times above also refer to the GPU.
+        partners: The rank offsets of this rank's pipeline neighbors.
+    """
 
     rank: int
     steps: int

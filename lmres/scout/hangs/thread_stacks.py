@@ -1,4 +1,4 @@
-"""The format in which a worker gives the stacks of its threads to its agent.
+"""The format in which a worker reports its thread stacks to its agent.
 
 The worker has a thread named ``INSPECTOR_THREAD`` that waits for a signal. On each signal, the thread appends one line
 of JSON, a ``WorkerStacks``, to a file in memory. This module imports neither torch nor msgspec.
@@ -13,7 +13,7 @@ STACKS_FILE = "lmres-stacks"
 MAX_FRAMES = 300
 MAX_THREADS = 256
 OMITTED_FRAMES = "..."
-"""Stands for the outermost frames of a stack that is deeper than ``MAX_FRAMES``."""
+"""Placeholder for the outermost frames of a stack that is deeper than ``MAX_FRAMES``."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,7 +35,11 @@ class ThreadStack:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerStacks:
-    """The stacks of a worker's Python threads at one moment. ``uses_gpu``: the worker has initialized CUDA."""
+    """The stacks of a worker's Python threads at one moment.
+
+    Attributes:
+        uses_gpu: Whether the worker has initialized CUDA.
+    """
 
     main: ThreadStack
     others: tuple[ThreadStack, ...] = ()

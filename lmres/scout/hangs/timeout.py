@@ -1,24 +1,22 @@
-"""Decide how long a worker may be quiet before it counts as hung.
+"""Compute how long a worker may go without progress before it counts as hung.
 
-A worker is *quiet* while nothing is recorded on its progress page: no event and no step. With the default policy,
-``hang_timeout_s: auto``, there are two timeouts:
+A worker is *quiet* while it records no event and no step on its progress page, and such a period is a *gap*. The
+default policy, ``hang_timeout_s: auto``, uses two timeouts:
 
-- The **short timeout** applies to the time for which a worker has looked stuck: it is stopped, its device stands still,
-  or it shows no sign of work (``activity``). It is ten times the longest such stall that has ended by itself in this
-  run, and at least a minute. It does not apply before the third step, when the usual places are still unknown.
-- The **long timeout** applies to any quiet worker. It is ten times the longest pause of this run, and at least ten
-  minutes. Before the first forward it is two hours, because a program may prepare its data then. So it is in a
-  debugger.
+- The **short timeout** limits how long a worker may look stuck: its process is stopped, its GPU is stalled, or it shows
+  no activity (see ``activity``). It is ten times the longest such stall that has resolved itself in this run, and at
+  least one minute. It does not apply before the third step, while the usual call sites are still unknown.
+- The **long timeout** applies to any quiet worker. It is ten times the longest gap in this run, and at least ten
+  minutes. It is two hours before the first forward pass, when a program may be preparing its data, and in a debugger.
 
-Neither grows beyond half an hour. If the policy sets a number instead, that number applies whatever the worker does,
-except before the first step and while the interpreter exits. There the timeout is three times the setting, and at least
-ten minutes.
+Neither timeout scales beyond 30 minutes. If the policy sets a number instead, that fixed timeout applies regardless of
+activity. Before the first step and during interpreter exit, it is tripled and raised to at least ten minutes.
 
-A worker that restores a state repeats the setup and a first step. If earlier workers on the same node have shown how
-long these take, ``resume_timeout_ms`` takes the place of the short or the fixed timeout until its first new step.
+A resuming worker repeats the setup and a first step. If their durations are known from earlier workers on the same
+node, ``resume_timeout_ms`` replaces the short or fixed timeout until the first new step.
 
-Time in which the agent itself did not run is not counted: a host that slept is not hung. Times are milliseconds of the
-caller's monotonic clock.
+Time during which the agent itself was not running does not count, so a suspended host does not look hung. All times are
+in milliseconds on the caller's monotonic clock.
 """
 
 from dataclasses import dataclass
@@ -30,7 +28,7 @@ AUTO_FACTOR = 10
 AUTO_MIN_MS = 60_000
 AUTO_MAX_MS = 1_800_000
 FIRST_INSPECTION_MS = 10_000
-"""A worker is inspected when it has been quiet for this long, and then twice in each such interval."""
+"""Time without progress until a worker's threads are first sampled. Later samples follow at half this interval."""
 LONG_TIMEOUT_MIN_MS = 600_000
 """The minimum of the long timeout."""
 SETUP_TIMEOUT_MS = 7_200_000
@@ -44,14 +42,17 @@ _EXTERNAL_WAIT_PHASES: frozenset[Phase] = frozenset({"collective", "checkpoint_i
 
 @dataclass(slots=True)
 class StallHistory:
-    """The longest pauses of this node's workers. It is kept when they restart, because the program is the same.
+    """The longest gaps in the progress of this node's workers, from which the automatic timeouts are derived.
+
+    The history survives worker restarts, because the program stays the same.
 
     Attributes:
-        longest_ms: The longest pause after the first step.
-        stall_ms: The longest time for which a worker has looked stuck, and has then continued.
-        set_up_ms: The longest pause during the program's setup.
-        first_step_ms: The longest pause between the setup and the end of the first step.
-        has_stepped: A worker has completed its first step, so the last two are known.
+        longest_ms: The longest gap after the first step.
+        stall_ms: The longest time for which a worker looked stuck and then continued.
+        setup_ms: The longest gap during the program's setup.
+        first_step_ms: The longest gap between the setup and the end of the first step.
+        has_stepped: Whether a worker has completed its first step, so that ``setup_ms`` and ``first_step_ms`` are
+            known.
     """
 
     longest_ms: int = 0
@@ -61,26 +62,36 @@ class StallHistory:
     has_stepped: bool = False
 
     def record_startup(self, pause_ms: int, *, phase: Phase, in_loop: bool) -> None:
-        """Record a pause before the first step. ``in_loop``: the first forward had begun."""
+        """Record a gap in progress that occurred during the setup or the first step.
+
+        Args:
+            pause_ms: The length of the gap.
+            phase: The worker's phase during the gap.
+            in_loop: Whether the first forward pass had begun.
+        """
         if in_loop or phase == "loader":
             self.first_step_ms = max(self.first_step_ms, pause_ms)
         else:
             self.setup_ms = max(self.setup_ms, pause_ms)
 
     def record(self, pause_ms: int, stall_ms: int = 0) -> None:
-        """Record a pause after the first step, and the part of it in which the worker looked stuck."""
+        """Record a gap in progress after the first step, during which the worker looked stuck for ``stall_ms``."""
         self.longest_ms = max(self.longest_ms, pause_ms)
         self.stall_ms = max(self.stall_ms, min(stall_ms, pause_ms))
 
 
 def counts_toward_history(phase: Phase, *, stopped: bool) -> bool:
-    """Return whether a pause in this phase shows how long the worker's own work may take. ``stopped``: the worker was
-    stopped during the pause."""
+    """Return whether a gap in progress reflects the worker's own work, and so should extend the timeouts.
+
+    Args:
+        phase: The worker's phase during the gap. Collectives and checkpoint I/O do not count.
+        stopped: Whether the process was stopped during the gap.
+    """
     return phase not in _EXTERNAL_WAIT_PHASES and not stopped
 
 
 def short_timeout_ms(history: StallHistory) -> int:
-    """Return how long a worker may look stuck."""
+    """Return the hang timeout for a worker that looks stuck, scaled from the longest stall so far."""
     return _scaled_ms(history.stall_ms)
 
 
@@ -92,14 +103,14 @@ def timeout_ms(
     steps: int = SETTLED_STEPS,
     stopped: bool = False,
 ) -> int:
-    """Return how long a worker may be quiet, whatever it does: the long timeout, or the fixed one.
+    """Return how long a worker may go without progress even if it shows activity: the long or the fixed timeout.
 
     Args:
         setting_s: The policy's ``hang_timeout_s``.
-        history: The pauses so far.
+        history: The longest gaps in progress so far.
         phase: The phase of the worker's main thread.
-        steps: The steps that the worker has completed since it started.
-        stopped: The process is stopped by a signal, so it is not preparing anything.
+        steps: The number of steps that the worker has completed since it started.
+        stopped: Whether the process is stopped by a signal, in which case it gets no extra time to start or exit.
     """
     if setting_s == "auto":
         if phase == "start" and steps == 0 and not stopped:
@@ -114,17 +125,17 @@ def timeout_ms(
 def resume_timeout_ms(
     setting_s: float | Literal["auto"], history: StallHistory, *, phase: Phase, in_loop: bool
 ) -> int | None:
-    """Return the timeout of a worker that restores a state, until its first new step.
+    """Return the hang timeout of a resuming worker, which applies until its first new step.
 
     Args:
         setting_s: The policy's ``hang_timeout_s``.
-        history: The pauses of the earlier workers.
+        history: The longest gaps in the progress of earlier workers.
         phase: The phase of the worker's main thread.
-        in_loop: The first forward has begun.
+        in_loop: Whether the first forward pass has begun.
 
     Returns:
-        None if there were no earlier workers, or if this one waits for something that may be slower this time: input,
-        files, or during the setup other ranks, which may be on a node that starts for the first time.
+        The timeout, or None if no earlier worker completed a step, or if the current wait may be slower this time. That
+        applies to input, to files, and during setup to other ranks, whose node may be starting for the first time.
     """
     if not history.has_stepped or phase in ("loader", "checkpoint_io", "end"):
         return None
@@ -134,7 +145,7 @@ def resume_timeout_ms(
     min_timeout_ms = _scaled_ms(history.longest_ms)
     if setting_s != "auto":
         min_timeout_ms = max(round(START_FACTOR * setting_s * 1000), RESUME_MIN_MS)
-    if not in_loop:  # the program may do more than at its first start, such as look for its checkpoint
+    if not in_loop:  # setup may take longer than on the first start, for example to look for a checkpoint
         return START_FACTOR * max(min_timeout_ms, history.setup_ms)
     return max(min_timeout_ms, START_FACTOR * max(history.first_step_ms, history.longest_ms))
 
@@ -145,8 +156,10 @@ def _scaled_ms(pause_ms: int) -> int:
 
 @dataclass(slots=True)
 class InactivityTimer:
-    """Measure how long one worker has been quiet. Call ``saw`` each time its page was read. Time between two reads
-    counts for at most ``MAX_TICK_MS``."""
+    """Measures how long a worker has gone without progress. Call ``update`` after each read of its progress page.
+
+    The time between two reads counts for at most ``MAX_TICK_MS``, so that a suspended agent does not report a hang.
+    """
 
     quiet_ms: int = 0
     _count: int | None = None
@@ -155,8 +168,13 @@ class InactivityTimer:
     MAX_TICK_MS = 2_000
 
     def update(self, count: int, event_ms: int, now_ms: int) -> int:
-        """Return the length of the pause that has just ended, or 0. ``count`` changes with every recorded event.
-        ``event_ms``: when the newest event was recorded."""
+        """Advance or reset the timer, and return the length of the gap in progress that just ended, or 0.
+
+        Args:
+            count: A counter that changes with every progress event.
+            event_ms: The time of the newest event.
+            now_ms: The current time.
+        """
         if self._count is None:
             elapsed_ms = 0
             pause_ms = 0
@@ -171,6 +189,6 @@ class InactivityTimer:
             self.quiet_ms += elapsed_ms
             return 0
 
-        # An event recorded long ago, while the page was not read, does not prove a long pause.
+        # An old event from a time when the page was not being read does not prove a long gap.
         self.quiet_ms = min(max(0, now_ms - event_ms), elapsed_ms)
         return pause_ms

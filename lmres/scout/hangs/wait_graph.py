@@ -1,4 +1,4 @@
-"""Arrange the agents' reports for localization: ranks, their process groups, and the words that describe them."""
+"""Build a wait-for graph of ranks and process groups from hang reports, and format its parts for messages."""
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -29,7 +29,7 @@ PHASE_TEXTS = {
     "checkpoint_io": _PhaseText("reads or writes a checkpoint", "read or write a checkpoint"),
     "end": _PhaseText("is exiting the interpreter", "are exiting the interpreter"),
 }
-"""Each phase in words, for one rank and for several."""
+"""The description of each phase in messages, in singular and plural form."""
 PROCESS_STATE_TEXTS = {
     "T": "is stopped (SIGSTOP)",
     "t": "is stopped by a debugger",
@@ -40,11 +40,13 @@ PROCESS_STATE_TEXTS = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ObservedRank:
+    """A worker's observation, together with its node and its effective hang timeout."""
+
     node_id: str
     observation: WorkerObservation
     timeout_ms: int
     has_auto_timeout: bool = False
-    """The timeout is not set by the user."""
+    """Whether the timeout is automatic rather than set by the user."""
 
     @property
     def number(self) -> int:
@@ -52,13 +54,14 @@ class ObservedRank:
 
     @property
     def phase(self) -> str:
-        """The worker's phase. A phase that only a newer version has counts as the program's own code."""
+        """The worker's phase. An unknown phase from a newer version is treated as ``user``."""
         if self.observation.phase in PHASES:
             return self.observation.phase
         return "user"
 
     @property
     def is_stopped(self) -> bool:
+        """Whether the process is stopped by a signal or debugger, or has timed out in uninterruptible sleep."""
         state = self.observation.state
         return state in ("T", "t") or (state == "D" and self.has_timed_out)
 
@@ -82,7 +85,13 @@ class ObservedRank:
 
 
 class WaitGraph:
-    """All reported ranks and the process groups that they share."""
+    """The wait-for relation between all reported ranks, derived from their progress in shared process groups.
+
+    Args:
+        hang_reports: The newest report of each node.
+        unreported: The ranks of each node that sent no report, by node id.
+        is_replica: Whether the reports cover a single replica group in quorum mode.
+    """
 
     def __init__(
         self, hang_reports: Iterable[HangReport], unreported: Mapping[str, Sequence[int]], *, is_replica: bool = False
@@ -118,7 +127,7 @@ class WaitGraph:
             GroupProgress(name, observations[name], self.ranks, num_unreported=len(self.unreported))
             for name in sorted(observations)
         )
-        # A run of thousands of ranks has as many groups, of which each rank uses a few.
+        # Index the groups by rank: a large run has thousands of groups, but each rank uses only a few.
         self.groups_by_rank: dict[int, list[GroupProgress]] = {number: [] for number in self.ranks}
         for group in self.groups:
             for number in group.entered:
@@ -126,10 +135,11 @@ class WaitGraph:
         self.default_group = next((group for group in self.groups if group.name in _DEFAULT_GROUP), None)
 
     def is_behind(self, rank: int) -> bool:
+        """Return whether the rank has entered fewer collectives than another member in any of its groups."""
         return any(group.is_behind(rank) for group in self.groups_by_rank[rank])
 
     def is_awaited(self, rank: int) -> bool:
-        """Return whether another member of one of its groups waits, possibly for this rank."""
+        """Return whether another member of the rank's groups is in a collective, possibly waiting for this rank."""
         members = {member for group in self.groups_by_rank[rank] for member in group.entered}
         return any(self.ranks[member].is_in_collective for member in members - {rank})
 
@@ -145,14 +155,24 @@ class WaitGraph:
 
     @cached_property
     def lagging_ranks(self) -> list[ObservedRank]:
-        """The ranks that are waited for; if there are none, all ranks that entered fewer operations."""
+        """The ranks that other ranks wait for. If there are none, all ranks that are behind in some group."""
         behind = [rank for number, rank in self.ranks.items() if self.is_behind(number)]
         blocking = {blocker for blockers in self.waits_for.values() for blocker in blockers}
         return [rank for rank in behind if rank.number in blocking] or behind
 
 
 class GroupProgress:
-    """One process group and how many operations each known member has entered (0 if it never used the group)."""
+    """The progress of all members of one process group.
+
+    Args:
+        name: The group's name.
+        observations: Each member's view of the group, by rank.
+        ranks: All observed ranks, by number.
+        num_unreported: The number of ranks without a report. They count as members if no rank lists the members.
+
+    Attributes:
+        entered: The number of collectives that each observable member has entered, or 0 if it never used the group.
+    """
 
     def __init__(
         self,
@@ -162,8 +182,6 @@ class GroupProgress:
         *,
         num_unreported: int,
     ) -> None:
-        """``observations``: the group as its members have reported it. ``unheard``: the number of ranks without a
-        report. They may be members if no rank lists the members."""
         self.name = name
         self.observations = observations
         self.ranks = ranks
@@ -193,24 +211,24 @@ class GroupProgress:
     def ranks_behind(self, rank: int) -> list[int]:
         """Return the members that have entered fewer operations than this rank."""
         num_entered = self.entered.get(rank, 0)
-        if num_entered not in self._behind:  # most members have entered equally many
+        if num_entered not in self._behind:  # cached, because most members have the same count
             self._behind[num_entered] = [member for member, entered in self.entered.items() if entered < num_entered]
         return self._behind[num_entered]
 
     def is_waiting(self, rank: int) -> bool:
-        """Return whether the rank is inside a collective of this group. Backward counts: it reduces gradients."""
+        """Return whether the rank waits in a collective of this group, including gradient reductions in backward."""
         group = self.observations.get(rank)
         if group is None or group.entered <= group.left or self.ranks[rank].observation.state == "Z":
             return False
         return self.ranks[rank].phase in ("collective", "backward")
 
     def find_op(self, number: int) -> CollectiveRecord | None:
-        """Return operation ``number`` as the lowest rank that entered it recorded it."""
+        """Return the record of collective ``number`` from the lowest rank that has it, or None."""
         marks = (mark for member in sorted(self.observations) for mark in self.observations[member].recent)
         return next((mark for mark in marks if mark.number == number), None)
 
     def awaited_text(self, number: int, progress: Mapping[int, int]) -> str:
-        """Describe an operation, and the members that wait in it. ``progress``: how far each member has come."""
+        """Describe collective ``number`` and the ranks waiting in it, given each member's count of collectives."""
         mark = self.find_op(number)
         name = "operation"
         shape = ""
@@ -223,7 +241,7 @@ class GroupProgress:
         return f"{name} number {number}{shape} of {self.title}, where {waiting_ranks_text(waiting)}"
 
 
-# -- words ------------------------------------------------------------------------------------------------------------
+# -- message formatting -----------------------------------------------------------------------------------------------
 
 
 def missing_operation_text(graph: WaitGraph, rank: ObservedRank) -> str:
@@ -249,7 +267,7 @@ def activity_text(rank: ObservedRank) -> str:
         location = f", at {program_line(observation.stack)}"
     busy = ", using the CPU" if observation.state == "R" else ""
 
-    # Only quorum mode counts as a call of lmres. The other adapters wrap calls of the program.
+    # Only quorum mode frames count as a call to lmres. The other adapters merely wrap the program's calls.
     lines = [
         line
         for line in observation.stack
@@ -264,12 +282,12 @@ def activity_text(rank: ObservedRank) -> str:
 
 
 def state_text(rank: ObservedRank) -> str:
-    """Describe the state of a process that does not run, and for how long it has made no progress."""
+    """Describe a stopped, kernel-blocked or exited process, and for how long it has made no progress."""
     return f"{rank.label} {PROCESS_STATE_TEXTS[rank.observation.state]}, without progress for {format_seconds(rank.observation.quiet_ms)}"
 
 
 def program_line(stack: Sequence[str]) -> str:
-    """Return the innermost stack line of the program itself; without one, the innermost line."""
+    """Return the innermost frame in the user's program, falling back to the innermost frame of the stack."""
     return (program_frame(stack) or stack[-1]).strip()[:200]
 
 

@@ -1,1 +1,1 @@
-"""Decide whether a host is fit for training. Only ``probes`` reads the host."""
+"""Decide whether a host is healthy enough for training. Only the ``probes`` subpackage does I/O."""

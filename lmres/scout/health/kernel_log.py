@@ -1,9 +1,9 @@
-"""Judge new lines of the kernel log for faults of this host. Old lines are ignored: the fault may be repaired.
+"""Detect hardware faults in new kernel log messages. Older messages are ignored, because the fault may be repaired.
 
-For NVIDIA GPUs (Xid) and NVSwitches (SXid): an Xid is a *fault* of the host if NVIDIA's Xid catalogue asks for more
-than a restart of the application: a reset of the GPU, a reboot, or a look at the hardware. An Xid that a program can
-cause means nothing for the host. Every other Xid, also one that is newer than this table, is a warning. If it needs a
-reset, the driver says so with Xid 154.
+NVIDIA GPUs report errors as Xid messages, and NVSwitches as SXid messages. An Xid is a *fault* of the host if NVIDIA's
+Xid catalog calls for more than an application restart: a GPU reset, a reboot, or a hardware inspection. An Xid that a
+program can cause is harmless for the host. Every other Xid, including any that is newer than these tables, is a
+warning. If such an error requires a reset, the driver reports that with Xid 154.
 
 Sources: the column "Resolution Bucket (Immediate Action)" of
 https://docs.nvidia.com/deploy/xid-errors/analyzing-xid-catalog.html as of October 2025, and NVML's recovery actions.
@@ -28,7 +28,7 @@ _ZERO_ERRORS = re.compile(r"\b0 (?:UE|uncorrect)", re.IGNORECASE)
 _MEMORY = re.compile(r"EDAC|Memory failure|memory", re.IGNORECASE)
 Severity = Literal["fault", "warning", "harmless"]
 PciAddress = tuple[int, int, int]
-"""Domain, bus and device."""
+"""A PCI address as (domain, bus, device)."""
 
 FATAL_XIDS = frozenset(
     {
@@ -42,7 +42,7 @@ FATAL_XIDS = frozenset(
         95,  # uncontained memory error
         109,  # context switch timeout
         110,  # security fault
-        119,  # the GPU's system processor (GSP) does not answer
+        119,  # GPU system processor (GSP) timeout
         120,  # GSP error
         136,  # link training failed
         140,  # unrecovered ECC error
@@ -54,10 +54,12 @@ FATAL_XIDS = frozenset(
     }
 )
 PROGRAM_XIDS = frozenset({11, 13, 25, 31, 32, 43, 45, 69, 80})
-"""A wrong address or instruction, an assert, or the clean-up after a killed process. If the hardware causes them, the
-worker's own error leads to the node (``scout.device_errors``)."""
+"""Xids that a program can cause: an illegal address or instruction, an assert, or the cleanup after a killed process.
+
+If the hardware is the real cause, the worker's error identifies the node instead (``scout.device_errors``).
+"""
 NVLINK5_XIDS = range(144, 151)
-"""Each of these messages says whether it is fatal."""
+"""NVLink 5 Xids, whose message text states whether the error is fatal."""
 RECOVERY_XID = 154
 
 
@@ -70,19 +72,19 @@ _NEW_ACTION = re.compile(r" to 0x([0-9a-fA-F]+)")
 
 
 def killed_pids(lines: Iterable[str]) -> list[int]:
-    """Return the processes that the kernel killed because memory ran out, numbered in its own pid namespace."""
+    """Extract the pids of OOM-killed processes from kernel messages. They are in the kernel's root PID namespace."""
     return [int(match[1]) for match in map(_OOM.search, lines) if match]
 
 
 def evaluate_lines(
     lines: Collection[str], checks: Collection[str], job_gpus: Collection[PciAddress] | None = None
 ) -> Reading:
-    """Judge new messages.
+    """Scan new kernel messages for GPU, memory and CPU faults, and return the most severe finding.
 
     Args:
-        lines: The messages, without their prefix and in order.
-        checks: The parts of the host to judge.
-        own_gpus: The GPUs of this job. Messages about the GPUs of other jobs are ignored. None: all GPUs count.
+        lines: The messages in order, without their prefix.
+        checks: The enabled health checks. Faults of other components are ignored.
+        job_gpus: This job's GPUs. Messages about other GPUs are ignored. If None, all GPUs count.
     """
     faults: list[str] = []
     warnings: list[str] = []
@@ -108,7 +110,7 @@ def evaluate_lines(
 
 
 def _concerns_other_job(line: str, job_gpus: Collection[PciAddress] | None) -> bool:
-    """Return whether a message names a GPU that this job does not use. An NVSwitch serves all jobs."""
+    """Return whether a message is about a GPU that this job does not use. NVSwitch messages concern all jobs."""
     match = _GPU_ADDRESS.search(line)
     if job_gpus is None or match is None:
         return False
@@ -117,7 +119,7 @@ def _concerns_other_job(line: str, job_gpus: Collection[PciAddress] | None) -> b
 
 
 def parse_gpu_message(line: str) -> tuple[Severity, str] | None:
-    """Return what a kernel message means for the host, and its words. None: it is no error of a GPU or a switch."""
+    """Return the severity and description of a GPU or NVSwitch error, or None for any other kernel message."""
     if match := _XID.search(line):
         address, xid, details = match.groups()
         return _severity(int(xid), details), f"GPU {address}: Xid {xid}{details}"
@@ -129,7 +131,7 @@ def parse_gpu_message(line: str) -> tuple[Severity, str] | None:
             return "fault", description
         if level:
             return "warning", description
-        return "harmless", description  # without a severity, the line continues an earlier one
+        return "harmless", description  # a line without a severity continues an earlier message
 
     if _OFF_THE_BUS.search(line):
         return "fault", " ".join(line.split())

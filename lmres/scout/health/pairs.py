@@ -1,8 +1,8 @@
-"""Find a faulty host by trying: hosts in a ring try a collective with one neighbour, and then with the other.
+"""The rules of the pairwise check, in which hosts form a ring and run an all-reduce with each of their two neighbors.
 
-Each host judges only itself, from its own record and those of its two partners. So a check costs a host the same at any
-size. A host is at fault if its product is wrong, or if both of its links fail or are slow while one of its partners
-does well with another host. If the whole network is down, no host is at fault.
+Each host diagnoses only itself, from its own record and those of its two partners, so the cost per host does not depend
+on the cluster size. A host is at fault if its test matmul is wrong, or if both its links fail or are slow while a
+partner performs well with another host. If the whole network is down, no host is blamed.
 """
 
 from collections.abc import Sequence
@@ -10,13 +10,20 @@ from dataclasses import dataclass, field
 
 SLOWDOWN = 4
 SLOW_THRESHOLD_S = {False: 0.1, True: 0.025}
-"""By whether GPUs take part. A quicker collective is never slow, because a busy processor explains such times."""
+"""Minimum duration of a slow all-reduce, keyed by whether it uses GPUs. A busy CPU could explain shorter times."""
 COLLECTIVE_BYTES = {False: 2 << 20, True: 128 << 20}
+"""Size of the test all-reduce, keyed by whether it uses GPUs."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PairResult:
-    """``seconds``: the best of several all-reduces, on the slowest of the GPUs (``devices``; 0: gloo)."""
+    """The outcome of the test all-reduce between two hosts.
+
+    Attributes:
+        devices: The number of GPUs tested on each host, or 0 for a CPU test with gloo.
+        seconds: The best time of several all-reduces, on the slowest GPU.
+        error: Why the test failed, or empty on success.
+    """
 
     devices: int = 0
     seconds: float = 0.0
@@ -31,12 +38,20 @@ class PairResult:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PairCheck:
-    """How far the host ``by`` has come in a check. ``node_id``: the host that has asked for it, and names the ``ring``.
+    """The record in which one host publishes its progress and results during a pairwise check.
 
-    - ``token``: the same in all records of one check.
-    - ``partner``: whom it tries now, or waits for. ``values``: what its backend has to tell that of the partner.
-    - ``devices``: its GPUs that are free for the check. ``has_rdma``: whether a port is active; None without ports.
-    - ``product``: what was wrong with its matrix product. ``unchecked``: why that has no result.
+    Attributes:
+        node_id: The host that requested the check.
+        by: The host that publishes this record.
+        token: Identifies the check, and is the same in all its records.
+        ring: The participating hosts in ring order, set by the requester.
+        devices: The number of this host's GPUs that are free for the check.
+        has_rdma: Whether any RDMA port is active, or None if the host has no such ports.
+        partner: The host that this host is currently testing with, or waiting for.
+        values: The c10d store entries that this host's backend passes to the partner's backend.
+        results: The all-reduce results, by partner.
+        product: The fault that the matmul test found, or empty.
+        unchecked: Why the matmul test could not run, or empty.
     """
 
     node_id: str
@@ -54,7 +69,10 @@ class PairCheck:
 
 
 def ring_partners(ring: Sequence[str], name: str) -> tuple[str, ...]:
-    """Return the neighbours in the order in which this host tries them. That takes two rounds, three in an odd ring."""
+    """Return a host's ring neighbors in the order in which it tests them.
+
+    The order lets all pairs finish in two parallel rounds, or in three if the ring has an odd length.
+    """
     index = ring.index(name)
     direction = -1 if index % 2 else 1
     first = ring[(index + direction) % len(ring)]
@@ -63,14 +81,23 @@ def ring_partners(ring: Sequence[str], name: str) -> tuple[str, ...]:
 
 
 def is_suspect(record: PairCheck) -> bool:
-    """Return whether no link of this host has proved good, so that its verdict needs the results of its partners."""
+    """Return whether none of the host's links was clearly good, so that its diagnosis needs its partners' results."""
     return all(
         result.error or result.seconds > SLOW_THRESHOLD_S[result.devices > 0] for result in record.results.values()
     )
 
 
 def diagnose_host(record: PairCheck, partners: Sequence[PairCheck], *, is_alone: bool = False) -> str | None:
-    """Return what is wrong with this host, "" if it has passed, None if the check has shown neither."""
+    """Decide from the results of a pairwise check whether a host is faulty.
+
+    Args:
+        record: The record of the host to diagnose.
+        partners: The records of its ring neighbors.
+        is_alone: Whether the host is alone in the ring, so that only the matmul test counts.
+
+    Returns:
+        A description of the fault, an empty string if the host passed, or None if the check was inconclusive.
+    """
     if record.product:
         return record.product
 
@@ -81,6 +108,7 @@ def diagnose_host(record: PairCheck, partners: Sequence[PairCheck], *, is_alone:
 
 
 def _diagnose_links(record: PairCheck, partners: Sequence[PairCheck]) -> str | None:
+    """Compare a host's links with its partners' other links. The return value is as for ``diagnose_host``."""
     if record.has_rdma is False and len(partners) > 1 and all(partner.has_rdma for partner in partners):
         return f"none of its RDMA ports is active, unlike on {' and '.join(partner.by for partner in partners)}"
     if not is_suspect(record):

@@ -1,9 +1,9 @@
-"""Judge the RDMA ports of a host (InfiniBand, RoCE, EFA) by their state and their error counters.
+"""Evaluate the health of a host's RDMA ports (InfiniBand, RoCE, EFA) from their state and error counters.
 
-A port that has never been active is no fault: many hosts have ports without a cable.
+A port that has never been active is not a fault, because many hosts have uncabled ports.
 
-Without ``NCCL_IB_HCA`` it is not known which ports carry the training, and which only the storage. Then the slower
-ports do not count. A storage port may be as fast as the others, so a port must stay down, or fail a second time.
+Without ``NCCL_IB_HCA``, it is unknown which ports carry training traffic and which serve only storage, so only the
+fastest ports are evaluated. A storage port may be equally fast, so a port must then stay down or fail twice to count.
 """
 
 from collections import Counter
@@ -23,13 +23,23 @@ ERROR_COUNTERS = {
     "hw_counters/rx_roce_errors": 1,  # RoCE, bnxt_re
     "hw_counters/rx_drops": 1000,  # EFA; not every drop is a fault of the port
 }
-"""How much of each counter makes one error. Timeouts and retries are none: a dead peer causes them on healthy hosts."""
+"""Maps each sysfs counter to the number of increments that count as one error.
+
+Timeout and retry counters are excluded, because a dead peer raises them on healthy hosts.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RdmaPort:
-    """``name``: as NCCL writes it, ``mlx5_0:1``. ``downed``: how often its link has failed. ``errors``: the sum of
-    ``ERROR_COUNTERS``. ``is_configured``: ``NCCL_IB_HCA`` names it. ``rate``: in Gb/s, 0 if not known."""
+    """A sample of one RDMA port's state and counters.
+
+    Attributes:
+        name: The device and port in NCCL's notation, such as ``mlx5_0:1``.
+        link_down_count: How often the link has gone down.
+        errors: The weighted sum of ``ERROR_COUNTERS``.
+        is_configured: Whether ``NCCL_IB_HCA`` selects this port.
+        rate: The link rate in Gb/s, or 0 if unknown.
+    """
 
     name: str
     state: str
@@ -46,7 +56,7 @@ class RdmaPort:
 def is_selected(selector: str, name: str) -> bool:
     """Return whether a value of ``NCCL_IB_HCA`` or ``NCCL_SOCKET_IFNAME`` allows this port or interface.
 
-    It lists the beginnings of names, with ``=`` whole names, and with ``^`` those to leave out.
+    The selector lists name prefixes. A leading ``=`` requires exact names, and a leading ``^`` excludes the matches.
     """
     is_exclusion = selector.startswith("^")
     listed = selector.removeprefix("^")
@@ -66,19 +76,29 @@ def is_selected(selector: str, name: str) -> bool:
 
 
 def is_any_active(ports: Sequence[RdmaPort]) -> bool | None:
+    """Return whether any port is active, or None if there are no ports."""
     if not ports:
         return None
     return any(port.is_active for port in ports)
 
 
 def describe_active_ports(ports: Sequence[RdmaPort]) -> str:
-    """Return what hosts compare. It has no names, because these depend on the order of the devices."""
+    """Summarize the active ports for comparison between hosts, such as "8 x 400 Gb/s".
+
+    Port names are omitted, because they depend on the order in which the devices are enumerated.
+    """
     rates = Counter(port.rate for port in ports if port.is_active)
     return " + ".join(f"{rates[rate]} x {rate:g} Gb/s" for rate in sorted(rates, reverse=True)) or "none"
 
 
 def evaluate_ports(first: Mapping[str, RdmaPort], last: Mapping[str, RdmaPort], ports: Sequence[RdmaPort]) -> Reading:
-    """``first``, ``last``: of the readings of each port in which it was active."""
+    """Check whether an RDMA port that may carry training traffic went down, flapped or has new errors.
+
+    Args:
+        first: The first sample in which each port was active, by port name.
+        last: The latest earlier sample in which each port was active, by port name.
+        ports: The current samples.
+    """
     current = {port.name: port for port in ports}
     max_rate = max((port.rate for port in first.values()), default=0.0)
     training_ports = sorted(name for name, port in first.items() if port.is_configured or port.rate == max_rate)

@@ -1,16 +1,15 @@
-"""Decide whether a host is healthy enough for training. The module turns measurements into readings, and readings into
-the host's fitness. It does no I/O.
+"""The rules that turn host measurements into readings, and readings into a health verdict. This module does no I/O.
 
-- *Facts* (a lost device, a link without carrier, the result of the site's command) count at once.
-- *Trends* (little memory, rising errors) count after ``TREND_READINGS`` bad readings in a row.
+- *Immediate* failures (a lost GPU, a link without carrier, a failed health command) make the host unhealthy at once.
+- *Trends* (low memory, rising error counts) do so after ``TREND_READINGS`` consecutive bad readings.
 
-A host is healthy again after ``GOOD_READINGS`` good readings in a row. A kernel message is an event, not a state, so it
-counts for ``EVENT_TTL_MS``. A check that cannot run changes nothing.
+A host becomes healthy again after ``GOOD_READINGS`` consecutive good readings. A kernel message is an event rather than
+a state, so it stays in effect for ``EVENT_TTL_MS``. A check that cannot run leaves the verdict unchanged.
 
-Training itself must not make a host unhealthy. So processor load has no rule, and an exhausted processor quota, little
-memory or disk space while workers run, or a clock jump only produce a warning. So do dropped packets: the kernel also
-counts bursts of the training, and other hosts' traffic for unknown protocols and VLANs. Limits in percent are capped,
-because 2 % of a memory of 2 TB is still plenty.
+Training itself must never make a host unhealthy, so there is no rule for CPU load. An exhausted CPU quota, low memory
+or disk space while workers run, and a clock jump only produce warnings. The same goes for dropped packets, because the
+kernel also counts drops from training bursts, and from other hosts' traffic for unknown protocols and VLANs. Percentage
+thresholds are capped, because 2% of 2 TB of memory is still plenty.
 """
 
 from collections.abc import Iterable, Iterator
@@ -32,7 +31,7 @@ MIN_DISK_FRACTION = 0.01
 MIN_DISK_BYTES = 64 << 20
 CAP_DISK_BYTES = 1 << 30
 SMALL_CAPACITY_DIVISOR = 16
-"""For a small memory or disk, one part in this many is enough, even if that is below the fixed minimum."""
+"""A small memory or disk needs only its capacity divided by this value free, even if that is below the minimum."""
 
 MAX_QUOTA_WAIT = 0.5
 MAX_THERMAL_FRACTION = 0.1
@@ -51,7 +50,7 @@ RECOVERY_ACTIONS = {
     6: "a reset of its bus",
     7: "a reboot of the system",
 }
-"""What a GPU needs, by the number in Xid 154 and in NVML. 0 is nothing; 5 concerns the IMEX domain, not one host."""
+"""GPU recovery actions by their code in Xid 154 and NVML. Omits 0 (none) and 5 (for the IMEX domain, not one host)."""
 
 
 # -- measurements -----------------------------------------------------------------------------------------------------
@@ -59,8 +58,12 @@ RECOVERY_ACTIONS = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HostMemorySample:
-    """Memory in bytes. ``group_limit``: the tightest control group's limit, or None. ``group_free``: what is left under
-    it, including pages that the kernel can reclaim."""
+    """A sample of the host's and the cgroup's memory, in bytes.
+
+    Attributes:
+        group_limit: The limit of the most constrained cgroup, or None if there is no limit.
+        group_free: The memory left under that limit, including reclaimable pages.
+    """
 
     total: int
     available: int
@@ -70,7 +73,7 @@ class HostMemorySample:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DiskSample:
-    """The file system that holds the agent's folder; sizes in bytes."""
+    """A sample of the file system that holds the agent's state directory. Sizes are in bytes."""
 
     path: str
     total: int
@@ -80,8 +83,13 @@ class DiskSample:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CpuSample:
-    """Counters that only rise; None if the system has none. ``quota_wait_us``: how long this process's control groups
-    waited for their quota. ``thermal_ms``, ``thermal_events``: throttling by heat, of the worst core."""
+    """A sample of the cumulative CPU throttling counters. A counter is None if the system does not provide it.
+
+    Attributes:
+        quota_wait_us: How long this process's cgroups have been throttled by their CPU quota.
+        thermal_ms: The thermal throttling time of the worst core.
+        thermal_events: The number of thermal throttling events of the worst core.
+    """
 
     at_ms: int
     quota_wait_us: int | None = None
@@ -91,7 +99,12 @@ class CpuSample:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NetworkSample:
-    """The interface that has ``address``; empty without one. ``carrier`` is None if unknown. Counters only rise."""
+    """A sample of a network interface's state and cumulative packet counters.
+
+    Attributes:
+        interface: The name of the interface that has ``address``, or empty if there is none.
+        carrier: Whether the link has a carrier, or None if unknown.
+    """
 
     at_ms: int
     address: str
@@ -105,10 +118,17 @@ class NetworkSample:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GpuSample:
-    """``lost``: why the device does not answer. ``uncorrected``: memory errors since the driver was loaded.
-    ``recovery_action``: a key of ``RECOVERY_ACTIONS``, or 0. ``links_up``: the NVLinks that are up. Values that the
-    device does not report are None. ``unread``: why a value, or all, cannot be read now; ``unreadable_links``: the NVLinks
-    among these values."""
+    """A sample of one GPU's health from NVML. Optional values are None if the GPU does not report them.
+
+    Attributes:
+        lost_reason: Why the GPU does not respond, or empty.
+        uncorrected: The number of uncorrectable memory errors since the driver was loaded.
+        recovery_action: A key of ``RECOVERY_ACTIONS``, or 0.
+        links_up: The NVLinks that are up.
+        unreadable_links: The NVLinks whose state could not be read.
+        read_error: Why some or all values could not be read, or empty.
+        slowdown_celsius: The temperature at which the GPU throttles.
+    """
 
     index: int
     name: str = ""
@@ -125,7 +145,7 @@ class GpuSample:
 
     @property
     def is_unreadable(self) -> bool:
-        """Whether nothing is known of the device, although it is not lost."""
+        """Whether no value could be read at all, although the GPU is not lost."""
         return bool(self.read_error) and self == GpuSample(
             index=self.index, read_error=self.read_error, unreadable_links=self.unreadable_links
         )
@@ -136,10 +156,14 @@ class GpuSample:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reading:
-    """The result of one check. ``found``: one line that says what was measured, and why it is unfit or skipped.
+    """The result of running one health check once.
 
-    ``fact``: it counts at once. ``ttl_ms``: it counts for this long, even if the next reading is good. ``warning``:
-    worth reporting, but without consequences.
+    Attributes:
+        check: The name of the check.
+        summary: One line that says what was measured, or why the status is ``unfit`` or ``skipped``.
+        is_immediate: Whether a single ``unfit`` reading makes the host unhealthy.
+        ttl_ms: How long an ``unfit`` reading stays in effect, even if later readings are good.
+        warning: A message for the user that does not affect the health verdict.
     """
 
     check: str
@@ -153,11 +177,12 @@ class Reading:
 
 
 def skipped(check: str, reason: str) -> Reading:
+    """Return the reading of a check that could not run."""
     return Reading(check=check, status="skipped", summary=one_line(reason))
 
 
 def evaluate_memory(sample: HostMemorySample, *, is_busy: bool = False) -> Reading:
-    """``is_busy``: workers run on this host, so little free memory is only a warning."""
+    """Check for low host or cgroup memory. While workers are running (``is_busy``), this is only a warning."""
     summary = f"{format_bytes(sample.available)} of memory available of {format_bytes(sample.total)}"
     is_low = sample.available < _min_free_bytes(sample.total, MIN_MEMORY_FRACTION, MIN_MEMORY_BYTES, CAP_MEMORY_BYTES)
     limit = sample.group_limit
@@ -174,7 +199,10 @@ def evaluate_memory(sample: HostMemorySample, *, is_busy: bool = False) -> Readi
 
 
 def evaluate_disk(sample: DiskSample, *, is_busy: bool = False) -> Reading:
-    """``is_busy``: workers run on this host. They may fill the disk of any host, so little space is only a warning."""
+    """Check for a read-only or almost full file system.
+
+    While workers are running (``is_busy``), low space is only a warning, because they could fill any host's disk.
+    """
     if sample.read_only:
         return Reading(
             check="disk", status="unfit", summary=f"the file system of {sample.path} is read-only", is_immediate=True
@@ -189,11 +217,20 @@ def evaluate_disk(sample: DiskSample, *, is_busy: bool = False) -> Reading:
 
 
 def _min_free_bytes(total: int, fraction: float, min_bytes: int, max_bytes: int) -> float:
+    """Return how much of a memory or disk must be free on a healthy host.
+
+    Args:
+        total: The capacity in bytes.
+        fraction: The fraction of the capacity that should be free.
+        min_bytes: The lower bound of the result, which is relaxed for small capacities.
+        max_bytes: The upper bound of the result.
+    """
     lower_bound = min(min_bytes, total / SMALL_CAPACITY_DIVISOR)
     return min(max(total * fraction, lower_bound), max_bytes)
 
 
 def evaluate_cpu(before: CpuSample | None, after: CpuSample) -> Reading:
+    """Check for thermal throttling between two samples, and warn about throttling by the CPU quota."""
     if before is None or after.at_ms <= before.at_ms:
         return Reading(check="cpu", summary="no earlier sample to compare with yet")
 
@@ -227,6 +264,7 @@ def _counter_increase(before: int | None, after: int | None) -> int:
 
 
 def evaluate_network(before: NetworkSample | None, after: NetworkSample) -> Reading:
+    """Check that the interface is up, keeps its address and has a low error rate. Warn about dropped packets."""
     if before is not None and before.address != after.address:
         before = None
     if not after.interface:
@@ -261,7 +299,10 @@ def evaluate_network(before: NetworkSample | None, after: NetworkSample) -> Read
 
 
 def evaluate_clock(before_ms: int | None, now_ms: int) -> Reading:
-    """Warn if the offset of the wall clock jumps. That is never unfit: only people rely on it, to read times."""
+    """Warn if the wall clock jumped, given two consecutive samples of its offset from the monotonic clock.
+
+    A jump never makes the host unhealthy, because the wall clock only provides timestamps for people to read.
+    """
     if before_ms is None:
         return Reading(check="clock", summary="no earlier sample to compare with yet")
     jump_ms = now_ms - before_ms
@@ -273,8 +314,14 @@ def evaluate_clock(before_ms: int | None, now_ms: int) -> Reading:
 
 
 def evaluate_gpus(before: Iterable[GpuSample], after: Iterable[GpuSample]) -> Reading:
-    """Report the worst device; faults come before heat. ``before``: the result of ``update_gpu_baseline``. Links that were never
-    up and memory errors from before the first reading are no faults."""
+    """Check the GPUs for new faults and overheating, and report the worst GPU. Faults take precedence.
+
+    NVLinks that were never up and memory errors from before the first reading are not faults.
+
+    Args:
+        before: The reference samples from ``update_gpu_baseline``.
+        after: The current samples.
+    """
     baseline = {device.index: device for device in before}
     devices = sorted(after, key=lambda device: device.index)
     for device in devices:
@@ -304,8 +351,11 @@ def evaluate_gpus(before: Iterable[GpuSample], after: Iterable[GpuSample]) -> Re
 
 
 def update_gpu_baseline(before: Iterable[GpuSample], after: Iterable[GpuSample]) -> tuple[GpuSample, ...]:
-    """Return what later readings are compared with: each device as first seen, with its lowest error count. The count
-    is the lowest because reloading the driver resets it to 0."""
+    """Merge the current GPU samples (``after``) into the reference samples (``before``), and return the result.
+
+    The reference is each GPU's first readable sample with its lowest error count so far, because reloading the driver
+    resets the count to 0.
+    """
     baseline = {gpu.index: gpu for gpu in before}
     for device in after:
         if device.lost_reason or device.is_unreadable:
@@ -317,6 +367,7 @@ def update_gpu_baseline(before: Iterable[GpuSample], after: Iterable[GpuSample])
 
 
 def _gpu_fault(device: GpuSample, before: GpuSample | None) -> str:
+    """Describe a GPU's fault relative to its reference sample, or return an empty string if there is none."""
     if device.lost_reason:
         return f"not responding: {device.lost_reason}"
     if before is not None:
@@ -339,20 +390,24 @@ def _gpu_fault(device: GpuSample, before: GpuSample | None) -> str:
 
 
 def evaluate_command(code: int, output: str) -> Reading:
-    """Judge the exit code of the site's command. The first line of its output is the reason."""
+    """Convert the exit code of the user's health command to a reading, with its first output line as the summary."""
     if code == 0:
         return Reading(check="command", summary=one_line(output) or "exit code 0")
     reason = one_line(output) or f"the health command ended with exit code {code}"
     return Reading(check="command", status="unfit", summary=reason, is_immediate=True)
 
 
-# -- from readings to the host's fitness------------------------------------------------------------------------------
+# -- from readings to a health verdict --------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HealthVerdict:
-    """``reason``: one line that says why the host is unfit; empty while it is fit. It keeps the numbers of the first
-    bad reading while the same checks fail, so that it does not change with every reading."""
+    """Whether the host is healthy, according to all checks.
+
+    Attributes:
+        reason: One line that says why the host is unhealthy, or empty. While the same checks fail, it keeps the numbers
+            of the original failure, so that it does not change with every reading.
+    """
 
     is_healthy: bool = True
     reason: str = ""
@@ -362,7 +417,7 @@ class HealthVerdict:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HealthMessage:
-    """A message to report once. ``kind``: ``skipped``, ``runs`` (the check works again) or ``warning``."""
+    """A one-time notice that a check is now ``skipped``, ``runs`` again, or has a ``warning``."""
 
     check: str
     kind: Literal["skipped", "runs", "warning"]
@@ -371,8 +426,10 @@ class HealthMessage:
 
 @dataclass(slots=True)
 class _CheckHistory:
+    """The streaks of good and bad readings that debounce one health check."""
+
     reason: str | None = None
-    """Why the check makes the host unfit, None if it does not."""
+    """Why this check makes the host unhealthy, or None if it does not."""
     bad_streak: int = 0
     good_streak: int = 0
     until_ms: int = 0
@@ -380,6 +437,7 @@ class _CheckHistory:
     warning_streak: int = 0
 
     def update(self, reading: Reading, now_ms: int) -> Iterator[HealthMessage]:
+        """Apply a reading to the streaks, and yield any messages to report."""
         was_skipped = self.skipped
         self.skipped = reading.status == "skipped"
         if self.skipped:
@@ -406,18 +464,19 @@ class _CheckHistory:
             self.warning_streak = 0
             return
         self.warning_streak += 1
-        # A lasting state is reported once, an event each time.
+        # Report a lasting condition once, but an event every time.
         if reading.warning_is_event or self.warning_streak == TREND_READINGS:
             yield HealthMessage(check=reading.check, kind="warning", text=reading.warning)
 
 
 @dataclass(slots=True)
 class HealthTracker:
-    """Keep the history of each check. Call ``take`` with the readings of each round."""
+    """Combines the readings of all health checks over time into a debounced verdict for the host."""
 
     _checks: dict[str, _CheckHistory] = field(default_factory=dict)
 
     def update(self, readings: Iterable[Reading], now_ms: int) -> tuple[HealthVerdict, tuple[HealthMessage, ...]]:
+        """Record new readings, and return the current verdict and any messages to report."""
         messages: list[HealthMessage] = []
         for reading in readings:
             history = self._checks.setdefault(reading.check, _CheckHistory())
@@ -436,7 +495,7 @@ class HealthTracker:
 
 
 def one_line(text: str) -> str:
-    """Return the first line that is not blank, printable, with at most ``MAX_REASON_CHARS`` characters."""
+    """Return the first non-blank line, with unprintable characters replaced, truncated to ``MAX_REASON_CHARS``."""
     for line in text.splitlines():
         printable = "".join(char if char.isprintable() else " " for char in line).strip()
         if printable:

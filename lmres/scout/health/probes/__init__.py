@@ -1,1 +1,1 @@
-"""Read the health of this host: the kernel, GPUs, and the command of the site."""
+"""Measure this host's health through the kernel, NVML, test collectives and the user's health command."""

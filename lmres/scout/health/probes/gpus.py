@@ -1,14 +1,15 @@
-"""Read NVIDIA devices through NVML. This needs the package ``nvidia-ml-py`` and a driver.
+"""Query the health of NVIDIA GPUs through NVML. This requires the ``nvidia-ml-py`` package and a driver.
 
-Only the devices in ``CUDA_VISIBLE_DEVICES`` are read, because the host may be shared. Each device is read by itself, so
-an error of one hides nothing about the others. A return code of NVML means one of three things:
+Only the GPUs in ``CUDA_VISIBLE_DEVICES`` are queried, because the host may be shared. Each GPU is queried separately,
+so that one GPU's error does not mask the state of the rest. An NVML error code means one of three things:
 
-- the device is broken (``_FAULT_CODES``);
-- the device or the driver does not have this value (``_UNSUPPORTED_CODES``), which is then None;
-- any other: the value cannot be read now (no permission, a timeout, a damaged infoROM). That is no fault.
+- The GPU is broken (``_FAULT_CODES``).
+- The GPU or the driver does not support the query (``_UNSUPPORTED_CODES``), and the value is None.
+- For any other code, the value is currently unreadable (no permission, a timeout, a damaged infoROM). This is not a
+  fault.
 
-A card that has fallen off the bus often gives only "Unknown Error". That counts as broken, except for an optional value
-that this card has never given.
+A GPU that has fallen off the bus often returns only "Unknown Error". That error counts as a fault, except for an
+optional query that has never succeeded on this GPU.
 """
 
 import contextlib
@@ -23,7 +24,7 @@ from lmres.scout.health.rules import GpuSample
 
 MAX_LINKS = 36
 
-# The numbers of nvmlReturn_t. Older packages lack some of the names.
+# Numeric nvmlReturn_t codes, because older pynvml versions lack some of the named constants.
 _UNKNOWN = 999
 _FAULT_CODES = frozenset({8, 11, 15, 16, _UNKNOWN})  # INSUFFICIENT_POWER, IRQ_ISSUE, GPU_IS_LOST, RESET_REQUIRED
 _NO_SUCH_DEVICE = frozenset({2, 6, 28})  # INVALID_ARGUMENT, NOT_FOUND, GPU_NOT_FOUND
@@ -35,30 +36,38 @@ _RECOVERY_ACTION_FIELD = 230
 
 
 class BrokenDriver(CannotRead):
-    """The driver is there, but a fault keeps NVML from listing the devices."""
+    """Raised if the NVIDIA driver is installed, but a fault prevents NVML from listing the GPUs."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GpuMemory:
-    """The used memory of a device in bytes, and how much of it each process has, by the pid that the driver knows."""
+    """A GPU's used memory in bytes, in total and per process. The pids are those that the driver reports."""
 
     used: int
     by_pid: Mapping[int, int]
 
 
 def all_gpus_hidden(environ: Mapping[str, str] = os.environ) -> bool:
-    """Return whether the environment gives this job no GPU."""
+    """Return whether ``CUDA_VISIBLE_DEVICES`` hides all GPUs from this job."""
     return environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1")
 
 
 class NvmlReader:
-    """Not for several threads at once. Raises CannotRead if no device can be read.
+    """Reads the health and memory usage of the visible GPUs through NVML. Not thread-safe.
 
-    ``pci_addresses``: those of the visible devices, or None if one of them is not known.
+    Args:
+        nvml: The NVML bindings, or None to import ``pynvml``.
+        environ: The environment that provides ``CUDA_VISIBLE_DEVICES``.
+
+    Attributes:
+        pci_addresses: The PCI addresses of the visible GPUs, or None if any address is unknown.
+
+    Raises:
+        CannotRead: If NVML is unavailable or no GPU is visible.
     """
 
     def __init__(self, nvml: Any = None, environ: Mapping[str, str] = os.environ) -> None:
-        if all_gpus_hidden(environ):  # a broken driver does not concern this job
+        if all_gpus_hidden(environ):  # a broken driver is irrelevant to a job without GPUs
             raise CannotRead("no NVIDIA device is visible")
         self._nvml = nvml if nvml is not None else _import_pynvml()
         self._supported_queries: set[tuple[int, str]] = set()
@@ -77,13 +86,14 @@ class NvmlReader:
         self.pci_addresses = self._pci_addresses()
 
     def read(self) -> tuple[GpuSample, ...]:
+        """Return a health sample of each visible GPU. Raise CannotRead if all of them are unreadable."""
         devices = tuple(self._read(index) for index in self._visible)
         if all(device.is_unreadable for device in devices):
             raise CannotRead(f"GPU {devices[0].index} cannot be read: {devices[0].read_error}")
         return devices
 
     def memory(self) -> dict[int, GpuMemory]:
-        """Return the memory of each device that reports it, by index."""
+        """Return the memory usage of each visible GPU that reports it, by GPU index."""
         nvml = self._nvml
         usage = {}
         for index in self._visible:
@@ -103,7 +113,10 @@ class NvmlReader:
             self._nvml.nvmlShutdown()
 
     def _visible_indices(self, count: int, visible: str | None) -> list[int]:
-        """Return the indices of the visible devices, which may be given by index, UUID or the beginning of a UUID."""
+        """Resolve ``CUDA_VISIBLE_DEVICES`` to GPU indices. Each entry is an index, a UUID or a UUID prefix.
+
+        A UUID that matches no GPU selects all broken GPUs, because it may belong to one of them.
+        """
         if visible is None:
             return list(range(count))
         indices = []
@@ -128,7 +141,7 @@ class NvmlReader:
         return frozenset((info.domain, info.bus, info.device) for info in pci_infos)
 
     def _uuid(self, index: int) -> str | None:
-        """Return None for a broken device, which may be the one that is meant."""
+        """Return a GPU's UUID, None if the GPU is broken, or an empty string after any other NVML error."""
         nvml = self._nvml
         try:
             return _decode(nvml.nvmlDeviceGetUUID(nvml.nvmlDeviceGetHandleByIndex(index)))
@@ -145,15 +158,15 @@ class NvmlReader:
             return GpuSample(index=index, read_error=str(error))
 
     def _query_device(self, index: int, device: Any) -> GpuSample:
-        """Raises NVMLError if the device is broken."""
+        """Query all health values of one GPU. Raise NVMLError if the GPU is broken."""
         nvml = self._nvml
         unread: dict[str, str] = {}
 
         def query(what: str, function: str, *args: int | list[int]) -> Any:
-            """Return a value, or None. If the device may have the value, the reason goes to ``unread``."""
+            """Call an NVML function, or return None if it is unsupported or unreadable (recorded in ``unread``)."""
             try:
                 value = getattr(nvml, function)(device, *args)
-            except AttributeError:  # an older pynvml
+            except AttributeError:  # an older pynvml lacks this function
                 return None
             except nvml.NVMLError as error:
                 is_expected = what in _REQUIRED_QUERIES or (index, what) in self._supported_queries
@@ -198,7 +211,7 @@ class NvmlReader:
 
 
 def _decode(value: str | bytes) -> str:
-    """Older packages return bytes."""
+    """Convert an NVML string to ``str``. Older pynvml versions return bytes."""
     if isinstance(value, bytes):
         return value.decode(errors="replace")
     return value

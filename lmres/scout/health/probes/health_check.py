@@ -13,11 +13,16 @@ from lmres.scout.health.rules import Reading
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CheckedHost:
-    """What the checks need to know of this host.
+    """The information and callbacks that health checks need from the local host's agent.
 
-    ``address``: the address at which peers reach it. ``environ``: for the site's command. ``on_spawn`` and ``on_exit``
-    get the process id of that command, so that it can be killed if this agent dies. ``is_busy``: whether workers run
-    here.
+    Attributes:
+        folder: The directory whose file system the disk check examines.
+        address: Returns the address at which peers reach this host.
+        environ: Extra environment variables for the user's health command.
+        on_spawn: Called with the pid of each subprocess that a check starts, so that it can be killed if the agent
+            dies.
+        on_exit: Called with the same pid after the subprocess has ended.
+        is_busy: Returns whether workers are running on this host.
     """
 
     folder: Path

@@ -1,9 +1,9 @@
-"""Find out whether the kernel killed a process because memory ran out.
+"""Determine whether a process was killed by the kernel's OOM killer.
 
-The evidence is the kernel log, which names the pid, or a risen counter of such kills. The log may be unreadable or, in
-a container, show other pids. The control group's counter covers all its processes, so each rise explains one killed
-process. The host's counter (``/proc/vmstat``) is used only if neither of the two can be read. The group's counter also
-rises if the host itself ran out of memory: the group's limit is the reason only if that limit was hit.
+The evidence is either a kernel log message with the pid, or an increase of an OOM kill counter. The log may be
+unreadable, or show different pids inside a container. The cgroup's counter covers all its processes, so each increment
+explains one killed process. The host-wide counter (``/proc/vmstat``) is used only if neither source is readable. The
+cgroup's counter also increases when the host runs out of memory, so the cgroup's limit is blamed only if it was hit.
 """
 
 import contextlib
@@ -20,7 +20,14 @@ UNSPECIFIED_OOM = "killed by the kernel because memory ran out"
 
 
 class OomKillDetector:
-    """Explain kills since the last ``renew``. For any thread."""
+    """Attributes process deaths to OOM kills that occurred since the last ``reset``. Thread-safe.
+
+    Args:
+        log: The kernel log device.
+        vmstat: The file with the host-wide OOM kill counter.
+        membership: The file that lists this process's cgroups.
+        root: The mount point of the cgroup file system.
+    """
 
     def __init__(
         self,
@@ -41,7 +48,7 @@ class OomKillDetector:
         self.reset()
 
     def reset(self) -> None:
-        """Ignore all kills until now."""
+        """Forget all OOM kills so far, so that they are not attributed to later process deaths."""
         with self._lock:
             self._read_log()
             self._killed.clear()
@@ -49,7 +56,7 @@ class OomKillDetector:
             self._limit_hits = cgroups.limit_hits(self._membership, self._root)
 
     def explain_kill(self, pid: int) -> str:
-        """Return the evidence that the kernel killed this process because memory ran out; empty if there is none."""
+        """Describe the OOM kill that ended ``pid``, or return an empty string. Each kill is attributed only once."""
         with self._lock:
             self._read_log()
             cgroup_kills, host_kills = self._read_kill_counts()
@@ -94,7 +101,7 @@ def _has_increased(before: int | None, after: int | None) -> bool:
 
 
 def _consume_kill(before: int | None, after: int | None) -> int | None:
-    """Count one kill of the rise as explained."""
+    """Advance the count of attributed OOM kills (``before``) by one, if the kernel's count (``after``) is higher."""
     if before is not None and _has_increased(before, after):
         return before + 1
     return before

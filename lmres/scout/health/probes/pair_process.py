@@ -1,7 +1,8 @@
-"""The process that computes a matrix product, or tries a collective with a partner. It may hang or crash.
+"""The probe subprocess of the pairwise check, which runs a test matmul or all-reduce that may hang or crash.
 
-It exchanges lines of JSON with its parent over a socket: ``{"set": {KEY: VALUE}}`` in both directions for what the
-backend puts into its store, and at last ``{"devices": N}``, ``{"seconds": S}`` or ``{"error": TEXT}``.
+The probe exchanges JSON lines with its parent over a socket. ``{"set": {KEY: VALUE}}`` relays the backend's store
+entries in both directions. The final message is ``{"devices": N}``, ``{"seconds": S}``, ``{"wrong": TEXT}`` or
+``{"error": TEXT}``.
 """
 
 import base64
@@ -22,9 +23,9 @@ from lmres.scout.health.pairs import COLLECTIVE_BYTES
 
 REPEATS = 5
 MATRIX_SIZE = 128
-"""Sums of so many products of -1, 0 and 1 are exact in every type that training uses."""
+"""Size of the test matrices. With entries of -1, 0 and 1, their product is exact in every dtype that training uses."""
 GPU_TILES = 32
-"""The product is repeated so often in both directions, which gives work to every multiprocessor."""
+"""How often the product is tiled along both dimensions on a GPU, so that every multiprocessor gets work."""
 _SINGLE_THREADED_STORE_ENV = {
     "TORCH_NCCL_ENABLE_MONITORING": "0",
     "TORCH_NCCL_DUMP_ON_TIMEOUT": "0",
@@ -34,7 +35,10 @@ _SINGLE_THREADED_STORE_ENV = {
 
 
 class _RelayStore(dist.Store):  # type: ignore[misc]
-    """A store of two ranks, whose parents pass the values on. The parent ends a wait that takes too long."""
+    """A c10d store for two ranks, whose entries are relayed by the ranks' parent processes.
+
+    Waits have no timeout, because the parent kills a probe that takes too long.
+    """
 
     def __init__(self, channel: socket.socket) -> None:
         super().__init__()
@@ -53,7 +57,7 @@ class _RelayStore(dist.Store):  # type: ignore[misc]
         self.send_to_parent({"set": {key: self._values[key]}})
 
     def add(self, key: str, amount: int) -> int:
-        """Count for this rank alone."""
+        """Increment a local counter, which is not shared with the other rank."""
         self._counts[key] += amount
         return self._counts[key]
 
@@ -70,7 +74,11 @@ class _RelayStore(dist.Store):  # type: ignore[misc]
 
 
 def check_matmul(devices: int) -> dict[str, object]:
-    """Multiply on at most so many GPUs, or else on the processor, and compare with sums of integers."""
+    """Verify a matmul against exact integer arithmetic on up to ``devices`` GPUs, or on the CPU if there are none.
+
+    Returns:
+        ``{"devices": N}`` with the number of GPUs tested, or ``{"wrong": TEXT}`` on a mismatch.
+    """
     left, right = torch.randint(-1, 2, (2, MATRIX_SIZE, MATRIX_SIZE), generator=torch.Generator().manual_seed(0))
     expected = torch.stack([(row[:, None] * right).sum(0) for row in left])
 
@@ -99,14 +107,20 @@ def _device_names(num_gpus: int) -> list[str]:
 
 
 def check_all_reduce(store: dist.Store, rank: int, devices: int) -> dict[str, object]:
-    """All-reduce between each GPU and that of the partner with its number, since each may have its own port."""
+    """Verify and time an all-reduce with the partner host, using gloo on the CPU if ``devices`` is 0.
+
+    Each GPU is tested with the partner's GPU of the same index, because each GPU may have its own network port.
+
+    Returns:
+        ``{"seconds": S}`` with the best time of the slowest GPU, or ``{"error": TEXT}`` for a wrong result.
+    """
     dist.init_process_group("nccl" if devices else "gloo", store=store, rank=rank, world_size=2)
     slowest_s = 0.0
     for device in _device_names(devices):
         group = None
         if devices:
             torch.cuda.set_device(device)
-            group = dist.new_group()  # a group of NCCL serves one GPU
+            group = dist.new_group()  # each GPU needs its own NCCL process group
 
         values = torch.empty(COLLECTIVE_BYTES[devices > 0] // 4, device=device)
         durations_s = []
@@ -123,7 +137,7 @@ def check_all_reduce(store: dist.Store, rank: int, devices: int) -> dict[str, ob
 
 
 def serve(channel: socket.socket, task: Mapping[str, Any]) -> None:
-    """Do the task, report its result, and wait until the parent ends this process or has ended itself."""
+    """Run the requested test and send its result, then block until the parent kills this process or exits."""
     relay = _RelayStore(channel)
     os.environ.update(task["environ"] | _SINGLE_THREADED_STORE_ENV)
     torch.set_num_threads(1)

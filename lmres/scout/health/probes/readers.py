@@ -1,7 +1,7 @@
-"""Read the measurements for a host's health from ``/proc``, ``/sys``, control groups and the file system.
+"""Read host health measurements from ``/proc``, ``/sys``, cgroups and the file system.
 
-Each reader returns a record of ``lmres.scout.health.rules``. If it cannot read, it raises ``CannotRead`` with the
-reason, and its check is skipped.
+The readers return the samples that ``lmres.scout.health.rules`` evaluates. If a value is unavailable, the reader raises
+``CannotRead`` with the reason, and the check is skipped.
 """
 
 import os
@@ -24,7 +24,7 @@ IFF_UP = 1
 
 
 class CannotRead(Exception):
-    """The system does not provide a value. The message says which one, and why."""
+    """Raised if a health measurement is unavailable. The message names the measurement and the reason."""
 
 
 def read_memory() -> HostMemorySample:
@@ -60,11 +60,11 @@ def read_cpu(now_ms: int, cpus: Path = CPUS) -> CpuSample:
 
 
 def read_network(now_ms: int, address: str, networks: Path = NETWORKS) -> NetworkSample:
-    """Read the interface that has ``address``."""
+    """Sample the state and packet counters of the network interface that has ``address``."""
     interface = next((name for name, assigned in interface_addresses() if assigned == address), "")
     if not interface:
         return NetworkSample(at_ms=now_ms, address=address, interface="")
-    folder = networks / interface.partition(":")[0]  # eth0:1 is another address of eth0
+    folder = networks / interface.partition(":")[0]  # eth0:1 is an alias of eth0
     if not folder.is_dir():
         raise CannotRead(f"{folder} does not exist")
 
@@ -90,6 +90,7 @@ def read_network(now_ms: int, address: str, networks: Path = NETWORKS) -> Networ
 
 
 def interface_addresses() -> Iterator[tuple[str, str]]:
+    """Yield (interface name, IP address) for each address of this host."""
     for name, entries in psutil.net_if_addrs().items():
         for entry in entries:
             if entry.family != psutil.AF_LINK:
@@ -117,7 +118,7 @@ def _read_port(folder: Path, name: str, *, is_configured: bool) -> rdma.RdmaPort
 
     def read_counter(counter: str) -> int:
         path = folder / counter
-        if not path.exists():  # ``hw_counters`` may be those of the device
+        if not path.exists():  # ``hw_counters`` may exist per device instead of per port
             path = folder.parent.parent / counter
         return cgroups.read_counter(path) or 0
 
@@ -132,14 +133,17 @@ def _read_port(folder: Path, name: str, *, is_configured: bool) -> rdma.RdmaPort
 
 
 def read_driver(modules: Path = Path("/sys/module")) -> str:
-    """Return the version of the GPU's kernel driver."""
+    """Return the version of the NVIDIA or AMD kernel driver, or "none" if neither reports a version."""
     files = (modules / name / "version" for name in ("nvidia", "amdgpu"))
     return next((_read_text(file).strip() for file in files if file.exists()), "none")
 
 
 def read_clock_offset_ms() -> int:
-    """Return the milliseconds by which the wall clock is ahead of the monotonic one. That is read before and after it,
-    so that a pause in between is not taken for a jump."""
+    """Return the wall clock's offset from the monotonic clock, in milliseconds.
+
+    The monotonic clock is read before and after the wall clock, so that a delay between reads does not look like a
+    jump.
+    """
     before = time.monotonic_ns()
     wall = time.time_ns()
     after = time.monotonic_ns()
@@ -148,7 +152,11 @@ def read_clock_offset_ms() -> int:
 
 
 class KernelLog:
-    """New lines of ``/dev/kmsg`` since it was opened. Raises CannotRead if it may not be read."""
+    """A non-blocking reader of the messages that are added to ``/dev/kmsg`` after it is opened.
+
+    Raises:
+        CannotRead: If the log is not readable.
+    """
 
     LINE_BYTES = 8192
     MAX_LINES = 4096

@@ -1,7 +1,8 @@
-"""Take part in one check of hosts (``lmres.scout.health.pairs``), in a thread.
+"""Run this host's part of a pairwise check (``lmres.scout.health.pairs``) in a background thread.
 
-The owner publishes ``record`` and passes the records of the partners to ``see``. The backends meet through these
-records too, so the check opens no port of its own. Each try is a process (``pair_process.py``) with a time limit.
+The caller publishes ``RingCheck.record`` and passes the partners' records to ``update_partners``. The collective
+backends also rendezvous through these records, so the check opens no port of its own. Each test runs in a *probe*
+subprocess (``pair_process.py``) with a time limit.
 """
 
 import contextlib
@@ -33,7 +34,7 @@ log = logging.getLogger("lmres")
 
 PROBE_TIMEOUT_S = 10.0
 GPU_PROBE_TIMEOUT_S = 90.0
-"""A new interpreter imports torch, and creates a context and a communicator for each GPU."""
+"""Timeout of a GPU probe, which must import torch and create a context and a communicator for each GPU."""
 MAX_PAIRINGS = 3
 _POLL_S = 0.01
 _KILL_TIMEOUT_S = 5.0
@@ -45,10 +46,21 @@ class _Cancelled(Exception):
 
 
 class RingCheck:
-    """``ring``: all hosts in their order. ``gpus``: how many the product may use; None: this host is only a partner.
-    ``shares_gpus``: the collectives use them too. ``poke`` is called when ``record`` has changed.
+    """Tests this host with a matmul, and with an all-reduce with each of its ring neighbors.
 
-    When ``record.is_done``, ``fault`` is the verdict on this host, as of ``fault_of``.
+    The constructor starts the check in a background thread.
+
+    Args:
+        record: This host's initial record.
+        ring: All participating hosts, in ring order.
+        host: This host's address and subprocess callbacks.
+        gpus: The number of GPUs that the matmul may use, or None if this host only serves as a partner for other hosts.
+        shares_gpus: Whether the all-reduces also use these GPUs.
+        on_change: Called whenever ``record`` changes.
+
+    Attributes:
+        record: The current progress, which the caller must publish to the partners.
+        fault: This host's result from ``diagnose_host``. Valid once ``record.is_done`` is set.
     """
 
     def __init__(
@@ -73,15 +85,17 @@ class RingCheck:
         self._thread = threading.Thread(target=self._run, name="lmres-pair-check", daemon=True)
         try:
             self._thread.start()
-        except RuntimeError as error:  # no more threads
+        except RuntimeError as error:  # the process cannot start more threads
             self._give_up(error)
 
     def update_partners(self, records: Iterable[PairCheck | None]) -> None:
+        """Provide the partners' latest records. Missing records and records of other checks are ignored."""
         self._partner_records = {
             record.by: record for record in records if record is not None and record.token == self.record.token
         }
 
     def cancel(self, wait_s: float = 0.0) -> None:
+        """Stop the check, and wait up to ``wait_s`` for its thread to exit."""
         self._cancelled.set()
         if self._thread.is_alive():
             self._thread.join(wait_s)
@@ -100,6 +114,7 @@ class RingCheck:
         self._publish(is_done=True)
 
     def _check(self) -> str | None:
+        """Run all tests, wait for the partners' results if they are needed, and return this host's diagnosis."""
         self._publish(has_rdma=rdma.is_any_active(readers.read_ports()))
         if self._gpus is not None:
             self._check_matmul(self._gpus if has_gpus() else 0)
@@ -123,6 +138,7 @@ class RingCheck:
         self._on_change()
 
     def _poll_for(self, limit_s: float) -> Iterator[None]:
+        """Yield once per polling interval for ``limit_s`` seconds. Raise ``_Cancelled`` if the check is cancelled."""
         deadline_s = time.monotonic() + limit_s
         while time.monotonic() < deadline_s:
             yield
@@ -130,7 +146,11 @@ class RingCheck:
                 raise _Cancelled
 
     def _check_matmul(self, gpus: int) -> None:
-        """Only a wrong result or a broken GPU is a fault. Another job may hold the memory, for example."""
+        """Run the matmul test and publish its outcome.
+
+        Only a wrong result or a hardware error is a fault. Other errors skip the test, because they can have harmless
+        causes, such as another job that holds the GPU memory.
+        """
         with start_probe(self._host, None, gpus) as messages:
             timeout_reply = {"error": f"no result within {_probe_timeout_s(gpus):g} s"}
             replies = (message for _ in self._poll_for(_probe_timeout_s(gpus)) for message in messages.read())
@@ -146,7 +166,7 @@ class RingCheck:
             self._publish(devices=reply["devices"])
 
     def _check_link(self, partner: str) -> PairResult | None:
-        """Return None if the partner does not come."""
+        """Wait for ``partner`` to be ready, and test the link to it. Return None if the partner never joins."""
         local_id = self.record.by
         self._publish(partner=partner, values={})
         for _ in self._poll_for(MAX_PAIRINGS * _probe_timeout_s(self.record.devices)):
@@ -158,7 +178,10 @@ class RingCheck:
         return None
 
     def _run_collective(self, peer: PairCheck) -> PairResult | None:
-        """Both sides have a result from the first that has one. It then ends its process."""
+        """Run the all-reduce probe with ``peer``, relaying the backends' store entries through the records.
+
+        If the peer publishes a result first, this host adopts that result and stops its own probe.
+        """
         local_id = self.record.by
         devices = min(self.record.devices, peer.devices)
         rank = 1 if local_id > peer.by else 0
@@ -178,7 +201,7 @@ class RingCheck:
                     error = one_line(message.get("error", ""))
                     result = PairResult(devices=devices, seconds=message.get("seconds", 0.0), error=error)
                     self._publish(results={**self.record.results, peer.by: result})
-                    # Keep the process until the partner has a result too, or it would see a broken link.
+                    # Keep the probe alive until the partner also has a result, or it would see a broken link.
                     for _ in self._poll_for(PROBE_TIMEOUT_S):
                         if local_id in self._partner_records[peer.by].results or self._partner_records[peer.by].is_done:
                             break
@@ -190,26 +213,27 @@ def _probe_timeout_s(devices: int) -> float:
     return GPU_PROBE_TIMEOUT_S if devices else PROBE_TIMEOUT_S
 
 
-# -- the process of one try -------------------------------------------------------------------------------------------
+# -- the probe subprocess ---------------------------------------------------------------------------------------------
 
 
 def has_gpus() -> bool:
-    """Return whether torch could use a GPU here. Asking torch would start the driver in this process."""
+    """Return whether torch could use a GPU on this host, without initializing the driver in this process."""
     return bool(torch.version.cuda or torch.version.hip) and any(path.exists() for path in _GPU_DRIVERS)
 
 
 class ProbeChannel:
-    """The parent's end of the socket. The end of the process reads as an error."""
+    """The parent's end of the JSON-lines socket to a probe subprocess."""
 
     def __init__(self, channel: socket.socket) -> None:
         self._channel = channel
         self._partial_line = b""
 
     def send(self, message: Mapping[str, object]) -> None:
-        with contextlib.suppress(ConnectionError):  # ``read`` reports it
+        with contextlib.suppress(ConnectionError):  # ``read`` reports a dead probe
             self._channel.sendall(json.dumps(message).encode() + b"\n")
 
     def read(self) -> list[dict[str, Any]]:
+        """Return the messages received so far without blocking, or an error message if the probe has exited."""
         try:
             data = self._channel.recv(1 << 16, socket.MSG_DONTWAIT)
         except BlockingIOError:
@@ -224,7 +248,15 @@ class ProbeChannel:
 
 @contextlib.contextmanager
 def start_probe(host: CheckedHost, rank: int | None, devices: int) -> Iterator[ProbeChannel]:
-    """Start a try. Without GPUs it is a fork, which has torch already, so a host that trains hardly notices it."""
+    """Start a probe subprocess, yield the channel to it, and kill the probe on exit.
+
+    A CPU probe is forked, so it does not import torch again and barely disturbs a host that is training.
+
+    Args:
+        host: This host's address and subprocess callbacks.
+        rank: This host's rank in the all-reduce test (0 or 1), or None to run the matmul test.
+        devices: The number of GPUs to use, or 0 for the CPU.
+    """
     environ = {} if devices else _gloo_interface(host.address())
     task = {"rank": rank, "devices": devices, "environ": environ}
     parent_socket, child_socket = socket.socketpair()
@@ -250,7 +282,9 @@ def start_probe(host: CheckedHost, rank: int | None, devices: int) -> Iterator[P
 
 
 def _fork(channel: socket.socket, task: Mapping[str, object]) -> int:
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # the agent's handlers are not the child's
+    """Fork a probe that runs ``task`` and communicates over ``channel``, and return its pid."""
+    # Keep the agent's signal handlers from running in the child.
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     pid = -1
     try:
         if pid := os.fork():
@@ -259,18 +293,18 @@ def _fork(channel: socket.socket, task: Mapping[str, object]) -> int:
         if pid:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
     try:
-        gc.disable()  # the agent's objects would close descriptors that are in use again
+        gc.disable()  # finalizers of the agent's objects would close file descriptors that have been reused
         os.dup2(channel.fileno(), 0)
         for fd in (1, 2):
             os.dup2(os.open(os.devnull, os.O_WRONLY), fd)
-        os.closerange(3, os.sysconf("SC_OPEN_MAX"))  # or other hosts would not notice the end of the agent
+        os.closerange(3, os.sysconf("SC_OPEN_MAX"))  # inherited sockets would hide the agent's death from peers
         pair_process.serve(socket.socket(fileno=0), task)
     finally:
         os._exit(0)
 
 
 def _gloo_interface(address: str) -> dict[str, str]:
-    """Return the variable that leads gloo over the network of the program, or else over that of the agents."""
+    """Return environment overrides that make gloo use the program's network interface, or else the agent's."""
     nccl_ifname = os.environ.get("NCCL_SOCKET_IFNAME", "") if has_gpus() else ""
     if os.environ.get("GLOO_SOCKET_IFNAME") and not nccl_ifname:
         return {}

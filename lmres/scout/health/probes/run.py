@@ -1,7 +1,7 @@
 """Load the registered health checks, and run them on this host.
 
 Checks that may block (a dead file system, an unresponsive driver, the user's command) run in their own threads. While
-one blocks, it is skipped and the others continue.
+a check blocks, it is skipped and the remaining checks continue.
 """
 
 import importlib
@@ -90,7 +90,7 @@ class HealthCheckRunner:
 
 
 def _read_or_skip(check: HealthCheck) -> Reading:
-    """Run a check. If it raises anything, it is skipped: its failure says nothing about the host."""
+    """Run a check, and turn any exception into a skipped reading, because it says nothing about the host's health."""
     try:
         return check.read()
     except readers.CannotRead as error:
@@ -132,7 +132,7 @@ class _BackgroundCheck:
 
 
 def run_checks_once(settings: HealthPolicy, host: CheckedHost, *, sample_interval_s: float = 0.5) -> list[Reading]:
-    """Run all checks once, for ``lmres doctor``. Counters are read twice, ``apart_s`` seconds apart."""
+    """Run all enabled checks once, for ``lmres doctor``. Counters are sampled twice, ``sample_interval_s`` apart."""
     checks = HealthCheckRunner(settings, host)
     try:
         readings = {reading.check: reading for reading in checks.read(FIRST_READ_TIMEOUT_S)}

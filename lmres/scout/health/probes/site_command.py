@@ -1,8 +1,8 @@
-"""Run the site's own health command: a shell line whose exit code says whether the host is healthy.
+"""Run the user's ``detection.health.command``, a shell command whose exit code says whether the host is healthy.
 
-The command has its own session, no input, and one pipe for both outputs, of which the first line counts. It is killed
-with all its descendants when it takes too long or when the agent ends. Descendants that have left its process tree are
-found by a mark in their environment. If the command cannot run, this says nothing about the host.
+The command runs in a new session without stdin. Its stdout and stderr share one pipe, and only the first line is
+reported. On a timeout or at agent shutdown, the command is killed with all its descendants. Descendants that have left
+the process tree are found by a marker in their environment. A command that cannot run says nothing about the host.
 """
 
 import contextlib
@@ -30,7 +30,13 @@ _SHUTDOWN_REASON = "the agent is shutting down"
 
 @dataclass
 class SiteCommand:
-    """``run`` is for one thread, ``close`` for any. ``on_spawn`` and ``on_exit`` get the command's process id."""
+    """Runs the user's health command with a timeout. Call ``run`` from one thread only; ``close`` is thread-safe.
+
+    Attributes:
+        env: Extra environment variables for the command.
+        on_spawn: Called with the command's pid after it starts.
+        on_exit: Called with the command's pid after it ends.
+    """
 
     command: str
     timeout_s: float
@@ -47,8 +53,13 @@ class SiteCommand:
         self._has_run = False
 
     def run(self) -> tuple[int, str]:
-        """Run the command once, and return its exit code and the beginning of its output. Blocks for little more than
-        ``timeout_s``. Raises CannotRead if the command could not judge the host."""
+        """Run the command once, and return its exit code and the start of its output.
+
+        This blocks for at most slightly longer than ``timeout_s``.
+
+        Raises:
+            CannotRead: If the command cannot be run, times out, is killed by a signal, or ``close`` was called.
+        """
         with self._lock:
             if self._stopped.is_set():
                 raise CannotRead(_SHUTDOWN_REASON)
@@ -74,7 +85,7 @@ class SiteCommand:
             self.on_exit(process.pid)
 
     def close(self, timeout_s: float = CLOSE_TIMEOUT_S) -> None:
-        """Kill the command and all that it started, for good. ``bound_s``: how long to wait for ``run`` to end."""
+        """Kill the command and its descendants, and refuse further runs. Wait up to ``timeout_s`` for ``run``."""
         with self._lock:
             self._stopped.set()
         self._idle.wait(timeout_s)
@@ -112,15 +123,15 @@ class SiteCommand:
 
 
 def _drain_output(output: int, head: bytes) -> bytes:
-    """Read the output that is there. Return its first ``MAX_OUTPUT_BYTES``; the rest is dropped."""
+    """Append the pipe's pending output to ``head``, and return the first ``MAX_OUTPUT_BYTES`` of the result."""
     with contextlib.suppress(BlockingIOError):
-        for _ in range(_MAX_READS):  # a command may write without end
+        for _ in range(_MAX_READS):  # bounded, because the command may never stop writing
             head = (head + os.read(output, 1 << 16))[:MAX_OUTPUT_BYTES]
     return head
 
 
 def _kill_process_tree(process: subprocess.Popen[bytes]) -> None:
-    """Kill the whole process tree. Does nothing the second time."""
+    """Kill the process with its process group and descendants, and reap it. Do nothing if it is already reaped."""
     if process.returncode is not None:
         return
     descendants: list[psutil.Process] = []

@@ -27,7 +27,7 @@ class CommandCheck(HealthCheck):
 
     @property
     def timeout_s(self) -> float:
-        # The command's own timeout must expire first, because that one kills it.
+        # ``SiteCommand`` must time out first, because only its timeout kills the command.
         return self.context.timeout_s * 1.5
 
     def read(self) -> Reading:
