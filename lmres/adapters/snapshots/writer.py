@@ -9,7 +9,7 @@ turns out to be wrong.
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 
 from lmres.adapters.capture.async_reads import DeviceAssumption
@@ -343,7 +343,7 @@ class SnapshotWriter:
             finite=True,
             all_finite=copy_result.all_finite or numerics.has_accepted_values,
             layout=capture.comparison_key,
-            changes=capture.changes(),
+            changes=replace(capture.changes(), holds_nonfinite=numerics.has_accepted_values),
             topology=self._topology,
             blocking_ms=blocking_ms,
             checksum=copy_result.checksum,

@@ -492,6 +492,8 @@ class _StateCheck:
             if not self._group.ranks <= reported.keys():
                 continue
             for group in self._comparable_groups(reported):
+                if any(reported[rank].changes.holds_nonfinite for rank in group):
+                    continue  # replicas accept a new mask at different steps, so all of them may hold the same values
                 digests = {rank: reported[rank].digest for rank in group}
                 if NOT_FINITE in digests.values() and len(set(digests.values())) > 1 and key not in self.mismatches:
                     self._on_mismatch(key, digests, safe)

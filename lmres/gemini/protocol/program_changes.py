@@ -28,6 +28,7 @@ class ProgramChanges:
         rates: The sum of the hashes of the learning rates of all steps, modulo ``RATES_MODULUS``.
         updates: The number of optimizer steps that ``rates`` covers.
         rewrites: How often the values of several parameters have changed between two optimizer steps.
+        holds_nonfinite: Whether the worker has accepted non-finite values, such as a mask, as intentional.
     """
 
     writes: int = 0
@@ -35,6 +36,7 @@ class ProgramChanges:
     rates: int = 0
     updates: int = 0
     rewrites: int = 0
+    holds_nonfinite: bool = False
 
     def since(self, earlier: ProgramChanges) -> ProgramChanges:
         """Return the difference between these counters and an earlier reading from the same worker."""

@@ -286,6 +286,15 @@ def test_a_rank_that_is_not_finite_while_its_replicas_are_is_wrong(ranks: int) -
     assert finding.check == "state" and finding.ranks == (1,) and finding.trusted == key(1)
 
 
+def test_a_replica_that_has_accepted_a_mask_is_no_witness_against_one_that_has_not_yet() -> None:
+    group = Group(2)
+    group.step(1)
+    masked = StateDigest(layout="l", digest="d2", changes=ProgramChanges(holds_nonfinite=True))
+    group.reports(0, key(2), settled_step=1, prints={key(2): {0: masked}})
+    group.reports(1, settled_step=1, prints={key(2): {1: StateDigest(layout="l", digest=NOT_FINITE, finite=False)}})
+    assert group.findings() == []
+
+
 def test_if_no_rank_is_finite_the_program_causes_it() -> None:
     group = Group(2)
     group.step(1)
