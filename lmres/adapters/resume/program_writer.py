@@ -448,7 +448,7 @@ class ProgramWriter(VariableWriter):
             consumed_nodes.update(index for index, _ in opaque.iter_upstream(graph, [saved.node]))
             count, is_estimated = sources.items_to_skip(source, saved, self._captured.step, user_checkpoint_step)
             if is_estimated:
-                findings.unverified.append(f"the place of {name} is estimated")
+                findings.unverified.append(f"the position of {name} is estimated")
             if not user_checkpoint_step and sources.first_batch_differs(source, saved):
                 findings.unverified.append(f"the data order differs: {name} has begun with another batch")
 

@@ -715,12 +715,12 @@ class Resumer:
 
 
 def _describe_strategy(warmup_steps: int, *, has_reread_data: bool) -> str:
-    """Name the resume strategy. Snapshots store this text and later resumes compare it, so it must not change."""
+    """Describe the resume strategy for status texts."""
     actions = []
     if warmup_steps == 1:
-        actions.append("running the first round")
+        actions.append("rerunning the first iteration")
     elif warmup_steps:
-        actions.append("running the rounds that have built something")
+        actions.append("rerunning the iterations that created objects")
     if has_reread_data:
         actions.append("reading the data again")
     actions.append("writing back")

@@ -57,7 +57,7 @@ VERIFIED_STRATEGY = "how the resume was proved"
 """Key in ``learned`` for the resume strategy that passed verification, and the findings that proved harmless."""
 NONDETERMINISTIC = "the program does not repeat itself"
 """Key in ``learned`` that is set once two attempts have deviated in different ways."""
-WARMUP_SKIPPED = "the first round has not run again, so what it does once may be missing"
+WARMUP_SKIPPED = "the warm-up iteration was skipped, so lazy initialization may be missing"
 _NON_DATA_FINDINGS = (WARMUP_SKIPPED, PARTIAL_RESTORE)
 """Findings that do not excuse a deviating step, because a resume from an ordinary checkpoint would not have them."""
 _NOT_EXACT_ADVICE = (

@@ -717,7 +717,7 @@ class QuorumSession:
             if state.held_state is not HeldState.IDENTICAL:
                 warn = _PeriodicWarning(functools.partial(_heal_wait_message, connected))
         elif len(connected.epoch.members) > len(self.slots):
-            self.threads.start(functools.partial(self._renew_if_stalled, connected, self.step), "lmres-newcomers")
+            self.threads.start(functools.partial(self._renew_if_stalled, connected, self.step), "lmres-joining")
 
         rows = connected.control.allgather_rows(self._local_progress().to_row(), warn)
         progress = [MemberProgress.from_row(row) for row in rows]

@@ -235,7 +235,7 @@ class StateTransfer:
                     self._membership.remove(connected.epoch.members[connected.control.rank], reason)
                     return
 
-        self._threads.start(watchdog, "lmres-hand-over")
+        self._threads.start(watchdog, "lmres-state-transfer")
         try:
             yield limit
         finally:

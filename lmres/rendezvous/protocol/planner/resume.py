@@ -128,7 +128,7 @@ def valid_inventories(view: StoreView, generation: int) -> tuple[SnapshotInvento
         (stored.revision, h) for stored, h in view.scan(SnapshotInventory) if view.is_live(h.node_id, h.incarnation)
     )
     fresh = (inventory for revision, inventory in live if _is_fresh(view, inventory, revision, generation))
-    return view.memoize(("valid holdings", generation), lambda: tuple(fresh))
+    return view.memoize(("valid inventories", generation), lambda: tuple(fresh))
 
 
 def _is_fresh(view: StoreView, inventory: SnapshotInventory, revision: int, generation: int) -> bool:
