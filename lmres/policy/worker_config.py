@@ -150,8 +150,8 @@ def _validate_field(name: str, value: object) -> str | None:
         return f"{name}: found {format_value(value)}; allowed: a table, [{name}]"
     if name == "adapter":  # ignoring the adapter could silently lose part of the program's state
         return (
-            f"adapter: found {format_value(value)}, but LM Resiliency adapters are not compatible with lmres. Remove the "
-            "line, since most programs need no adapter, or name an lmres adapter in a YAML policy"
+            f"adapter: found {format_value(value)}, but LM Resiliency adapters are not compatible with lmres. "
+            "Remove the line, since most programs need no adapter, or name an lmres adapter in a YAML policy"
         )
     if name not in FIELD_MAPPING:
         hint = suggest_name(name, [*FIELD_MAPPING, *IGNORED_FIELDS])

@@ -80,7 +80,8 @@ _OUTAGE_TYPES = (
 _OUTAGE_HTTP_STATUS = r"(408|429|50[0234])"
 _OUTAGE = re.compile(
     rf"\b({_OUTAGE_TYPES})[:(]|\[Errno ({_OUTAGE_ERRNOS}|-3)\]|(TimeoutError|timeout|URLError): .*timed out"
-    rf"|(?i:\b(http|status|server error)\w*\b[^\d\n]{{0,16}}){_OUTAGE_HTTP_STATUS}\b|\b{_OUTAGE_HTTP_STATUS} (Server|Client) Error"
+    rf"|(?i:\b(http|status|server error)\w*\b[^\d\n]{{0,16}}){_OUTAGE_HTTP_STATUS}\b"
+    rf"|\b{_OUTAGE_HTTP_STATUS} (Server|Client) Error"
     r"|Service Unavailable|Bad Gateway|Gateway Time-?out|Too Many Requests|StatusCode\.UNAVAILABLE"
     rf"|An error occurred \(({_OUTAGE_HTTP_STATUS}|SlowDown|ServiceUnavailable|InternalError|RequestTimeout)\)"
 )

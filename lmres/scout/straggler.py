@@ -185,14 +185,14 @@ class StragglerDetector:
             now_ms: The current time.
             round_trips_us: The round-trip times between nodes, for detecting slow links.
         """
-        node_by_rank = {pace.rank: node_id for node_id, node_paces in timings.items() for pace in node_paces}
-        latest = {pace.rank: pace for node_paces in timings.values() for pace in node_paces}
+        node_by_rank = {sample.rank: node_id for node_id, samples in timings.items() for sample in samples}
+        latest = {sample.rank: sample for samples in timings.values() for sample in samples}
         times = self._close_window(latest, now_ms)
         if times is None:
             return ()
 
         step_us = median(timing.work + timing.waiting for timing in times.values())
-        stages = pipeline_stages({rank: pace.partners for rank, pace in latest.items()})
+        stages = pipeline_stages({rank: sample.partners for rank, sample in latest.items()})
         is_balanced = True
         for stage in stages:
             if not self._compare_stage({rank: times[rank] for rank in stage}, step_us):
@@ -211,25 +211,25 @@ class StragglerDetector:
         """Close the current window if it is complete. Return each rank's step times, or None if it yields none."""
         if len(latest) < max(2, self.ranks):
             return None
-        mixes_cpu_and_gpu = len({pace.device is None for pace in latest.values()}) > 1
+        mixes_cpu_and_gpu = len({sample.device is None for sample in latest.values()}) > 1
         if mixes_cpu_and_gpu:
             return None
 
         previous = self._last
         self._last = latest
         has_same_ranks = latest.keys() == self._window_start.keys()
-        if not has_same_ranks or not all(_is_continuation(previous[rank], pace) for rank, pace in latest.items()):
+        if not has_same_ranks or not all(_is_continuation(previous[rank], sample) for rank, sample in latest.items()):
             self._window_start = latest
             self._window_start_ms = now_ms
             return None
 
         has_enough_steps = all(
-            pace.steps - self._window_start[rank].steps >= WINDOW_STEPS for rank, pace in latest.items()
+            sample.steps - self._window_start[rank].steps >= WINDOW_STEPS for rank, sample in latest.items()
         )
         if not has_enough_steps or now_ms - self._window_start_ms < WINDOW_MS:
             return None
 
-        times = {rank: _per_step(self._window_start[rank], pace) for rank, pace in latest.items()}
+        times = {rank: _per_step(self._window_start[rank], sample) for rank, sample in latest.items()}
         self._window_start = latest
         self._window_start_ms = now_ms
         if self._skips_window:
@@ -292,8 +292,8 @@ class StragglerDetector:
                 trips_us, usual_us = links[node_id]
                 trips = ", ".join(f"{us / 1000:.1f} ms with {other}" for other, us in sorted(trips_us.items()))
                 detail = (
-                    f"the link of node {node_id} is slow, in {pluralize(track.streak, 'window')} in a row: a round trip "
-                    f"takes {trips}, compared with {usual_us / 1000:.2f} ms between other nodes"
+                    f"the link of node {node_id} is slow, in {pluralize(track.streak, 'window')} in a row: "
+                    f"a round trip takes {trips}, compared with {usual_us / 1000:.2f} ms between other nodes"
                 )
                 fastest_us = min(trips_us.values())
                 verdicts.append(

@@ -79,7 +79,10 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "--trial-limit",
         metavar="SECONDS",
         type=number_in_range(float, 0, 3600, "s"),
-        help=f"time limit of the trial runs (default: {trials.DEFAULT_TIMEOUT_S:g}, with --gpu {gpu.DEFAULT_TIMEOUT_S:g}); 0 skips them",
+        help=(
+            f"time limit of the trial runs (default: {trials.DEFAULT_TIMEOUT_S:g}, "
+            f"with --gpu {gpu.DEFAULT_TIMEOUT_S:g}); 0 skips them"
+        ),
     )
 
 

@@ -99,7 +99,8 @@ def _describe_usage(policy: Policy, budget: VaultHeadroom, state_bytes: int, sha
     factors = _factors(policy, shards)
     advice = ""
     lines = [
-        f"it takes up to {format_gib(factors[-1] * state_bytes)}: {factors[-1]} x the {format_gib(state_bytes)} of state on one host"
+        f"it takes up to {format_gib(factors[-1] * state_bytes)}: "
+        f"{factors[-1]} x the {format_gib(state_bytes)} of state on one host"
     ]
     for (previous_factor, factor), (purpose, alternative) in zip(pairwise([0, *factors]), _MEMORY_USES, strict=True):
         if factor <= previous_factor:

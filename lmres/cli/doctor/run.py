@@ -219,7 +219,10 @@ def _connect_error(node: NodeStatus) -> str:
     try:
         socket.create_connection((node.address, node.pulse_port), timeout=CONNECT_TIMEOUT_S).close()
     except (OSError, OverflowError, ValueError) as error:  # the address and port from the store may be malformed
-        return f"{LOCAL_HOST_LABEL} cannot reach {sanitize(node.node_id)} at {sanitize(node.address)} port {node.pulse_port}: {error}"
+        return (
+            f"{LOCAL_HOST_LABEL} cannot reach {sanitize(node.node_id)} "
+            f"at {sanitize(node.address)} port {node.pulse_port}: {error}"
+        )
     return ""
 
 

@@ -298,9 +298,9 @@ def _find_stopped_ranks(graph: WaitGraph, *, direct: bool) -> HangDiagnosis | No
 def _find_desync(graph: WaitGraph) -> HangDiagnosis | None:
     """Diagnose the first collective whose operation or shape differs between the members of a group, if any."""
     for group in graph.groups:
-        for number, marks in _ops_by_number(group):
-            if len({_op_signature(mark) for mark in marks.values()}) > 1:
-                return _diagnose_desync(graph, group, number, marks, compare_steps=False)
+        for number, records in _ops_by_number(group):
+            if len({_op_signature(record) for record in records.values()}) > 1:
+                return _diagnose_desync(graph, group, number, records, compare_steps=False)
     return None
 
 
@@ -313,31 +313,31 @@ def _find_uneven_steps(graph: WaitGraph) -> HangDiagnosis | None:
         return None
 
     for group in graph.groups:
-        previous_marks: dict[int, CollectiveRecord] = {}
-        for number, marks in _ops_by_number(group):
+        previous_records: dict[int, CollectiveRecord] = {}
+        for number, records in _ops_by_number(group):
             by_previous_step: dict[int, dict[int, CollectiveRecord]] = {}
-            for rank, mark in marks.items():
-                previous = previous_marks.get(rank)
+            for rank, record in records.items():
+                previous = previous_records.get(rank)
                 if previous is not None and previous.number == number - 1 and group.ranks[rank].observation.step > 0:
-                    by_previous_step.setdefault(previous.step, {})[rank] = mark
+                    by_previous_step.setdefault(previous.step, {})[rank] = record
 
-            for peer_marks in by_previous_step.values():
-                if len({mark.step for mark in peer_marks.values()}) > 1:
+            for peer_records in by_previous_step.values():
+                if len({record.step for record in peer_records.values()}) > 1:
                     progressing = [rank for rank in graph.ranks.values() if rank.makes_progress]
-                    desync = _diagnose_desync(graph, group, number, peer_marks, compare_steps=True)
+                    desync = _diagnose_desync(graph, group, number, peer_records, compare_steps=True)
                     return replace(desync, verdict="inconclusive", tolerated=_may_keep_waiting(graph, progressing))
-            previous_marks = marks
+            previous_records = records
     return None
 
 
 def _ops_by_number(group: GroupProgress) -> list[tuple[int, dict[int, CollectiveRecord]]]:
     """Return the group's recent collectives as sorted (sequence number, record by rank) pairs."""
-    marks: dict[int, dict[int, CollectiveRecord]] = {}
+    records: dict[int, dict[int, CollectiveRecord]] = {}
     for rank in sorted(group.observations):
-        for mark in group.observations[rank].recent:
-            if mark.number > 0:
-                marks.setdefault(mark.number, {})[rank] = mark
-    return sorted(marks.items())
+        for record in group.observations[rank].recent:
+            if record.number > 0:
+                records.setdefault(record.number, {})[rank] = record
+    return sorted(records.items())
 
 
 def _op_signature(mark: CollectiveRecord) -> tuple[str, str]:
@@ -361,7 +361,7 @@ def _diagnose_desync(
         compare_steps: Whether to compare optimizer steps instead of operations and shapes.
     """
     signatures: dict[int, object] = {
-        rank: mark.step if compare_steps else _op_signature(mark) for rank, mark in marks.items()
+        rank: record.step if compare_steps else _op_signature(record) for rank, record in marks.items()
     }
     majority, count = Counter(signatures.values()).most_common(1)[0]
     has_majority = count * 2 > group.size
@@ -402,14 +402,18 @@ def _describe_offset(group: GroupProgress, deviating_rank: int, reference_rank: 
         number: The sequence number of the first mismatch.
     """
     actual = {
-        mark.number: _op_signature(mark) for mark in group.observations[deviating_rank].recent if mark.number >= number
+        record.number: _op_signature(record)
+        for record in group.observations[deviating_rank].recent
+        if record.number >= number
     }
-    reference_marks = {mark.number: mark for mark in group.observations[reference_rank].recent if mark.number > 0}
-    expected = {seq: _op_signature(mark) for seq, mark in reference_marks.items()}
+    reference_records = {
+        record.number: record for record in group.observations[reference_rank].recent if record.number > 0
+    }
+    expected = {seq: _op_signature(record) for seq, record in reference_records.items()}
     if number not in expected or number not in actual:
         return ""
 
-    operation = operation_text(reference_marks[number])
+    operation = operation_text(reference_records[number])
     skipped_hint = f"; it seems that rank {deviating_rank} skipped {operation}"
     matches_next = [kind == expected[seq + 1] for seq, kind in actual.items() if seq + 1 in expected]
     if not matches_next:
@@ -458,12 +462,12 @@ def _find_blocking_ranks(graph: WaitGraph) -> HangDiagnosis | None:
     elif all(rank.makes_progress and rank.has_auto_timeout for rank in suspects):
         verdict = "inconclusive"
 
-    excused = _may_keep_waiting(graph, roots)
-    if not excused and not any(graph.waits_for.values()):
+    tolerated = _may_keep_waiting(graph, roots)
+    if not tolerated and not any(graph.waits_for.values()):
         # If no rank waits and another rank has just made progress, the roots' reports may simply be older.
-        excused = any(rank not in roots and _progressed_recently(rank) for rank in graph.ranks.values())
+        tolerated = any(rank not in roots and _progressed_recently(rank) for rank in graph.ranks.values())
 
-    return _make_diagnosis(verdict, suspects, "; ".join(clauses) + silent_nodes_text(graph), tolerated=excused)
+    return _make_diagnosis(verdict, suspects, "; ".join(clauses) + silent_nodes_text(graph), tolerated=tolerated)
 
 
 def _may_keep_waiting(graph: WaitGraph, roots: Sequence[ObservedRank]) -> bool:
@@ -604,8 +608,8 @@ def _find_stuck_collective(graph: WaitGraph) -> HangDiagnosis | None:
     for group in graph.groups:
         waiting = [member for member in group.entered if group.is_waiting(member)]
         if waiting and len(waiting) == len(group.entered):
-            mark = group.find_op(group.max_entered)
-            operation = operation_text(mark) if mark is not None else "an operation"
+            record = group.find_op(group.max_entered)
+            operation = operation_text(record) if record is not None else "an operation"
             detail = f"ranks {rank_ranges(group.entered)} have all entered {operation}, number {group.max_entered}"
             detail += f" of {group.title}, and none has completed it: {_NO_SUSPECT}; {no_progress_text(graph)}"
             return _make_diagnosis("inconclusive", [], detail, is_network=True)
@@ -652,7 +656,10 @@ def _diagnose_timed_out_ranks(graph: WaitGraph) -> HangDiagnosis:
             f"ranks {rank_ranges(rank.number for rank in timed_out)} all {PHASE_TEXTS[phases[0]].plural}{location}"
         )
         if graph.default_group is not None and graph.default_group.max_entered:
-            summary += f", after the same {pluralize(graph.default_group.max_entered, 'operation')} of {graph.default_group.title}"
+            summary += (
+                f", after the same {pluralize(graph.default_group.max_entered, 'operation')} "
+                f"of {graph.default_group.title}"
+            )
         return _make_diagnosis(
             "inconclusive", [], f"{summary}; {no_progress_text(graph)}", is_network=len(in_collective) == len(ranks)
         )

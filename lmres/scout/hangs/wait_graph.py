@@ -224,18 +224,18 @@ class GroupProgress:
 
     def find_op(self, number: int) -> CollectiveRecord | None:
         """Return the record of collective ``number`` from the lowest rank that has it, or None."""
-        marks = (mark for member in sorted(self.observations) for mark in self.observations[member].recent)
-        return next((mark for mark in marks if mark.number == number), None)
+        records = (record for member in sorted(self.observations) for record in self.observations[member].recent)
+        return next((record for record in records if record.number == number), None)
 
     def awaited_text(self, number: int, progress: Mapping[int, int]) -> str:
         """Describe collective ``number`` and the ranks waiting in it, given each member's count of collectives."""
-        mark = self.find_op(number)
+        record = self.find_op(number)
         name = "operation"
         shape = ""
-        if mark is not None:
-            name = short_op_name(mark.op)
-            if mark.shape:
-                shape = f" ({mark.shape})"
+        if record is not None:
+            name = short_op_name(record.op)
+            if record.shape:
+                shape = f" ({record.shape})"
 
         waiting = [member for member, count in progress.items() if count >= number]
         return f"{name} number {number}{shape} of {self.title}, where {waiting_ranks_text(waiting)}"
@@ -283,7 +283,10 @@ def activity_text(rank: ObservedRank) -> str:
 
 def state_text(rank: ObservedRank) -> str:
     """Describe a stopped, kernel-blocked or exited process, and for how long it has made no progress."""
-    return f"{rank.label} {PROCESS_STATE_TEXTS[rank.observation.state]}, without progress for {format_seconds(rank.observation.quiet_ms)}"
+    return (
+        f"{rank.label} {PROCESS_STATE_TEXTS[rank.observation.state]}, "
+        f"without progress for {format_seconds(rank.observation.quiet_ms)}"
+    )
 
 
 def program_line(stack: Sequence[str]) -> str:
